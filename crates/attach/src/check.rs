@@ -11,7 +11,14 @@
 //! that it has read, and does not ask an unreachable engine a second time.
 //!
 //! `DriftChecker::find_drift` checks one attachment, and `repair_attachment_and_renewer` repairs
-//! it.
+//! it. A check has one of these results:
+//!
+//! - The target cannot be read, as when its engine is down. The drift is `TargetUnreadable`.
+//! - The target is stopped or deleted. The drift is `Stopped` or `TargetGone`.
+//! - The target runs. Its link is compared with the record, and the record with its network's
+//!   settings.
+//! - All of that matches, but the *renewer*, the process that renews the DHCP leases, is missing.
+//!   The drift is `NoRenewer`.
 
 use std::collections::BTreeMap;
 
@@ -37,6 +44,7 @@ use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
 use netpipe_spec::{IfName, NetworkName, Target, escape_and_truncate};
 use netpipe_tenants::ComparisonDepth;
 
+/// An attachment's record, and how reality differs from it. `drift` is empty if all is well.
 #[derive(Debug)]
 pub struct AttachmentDrift {
     pub record: AttachmentRecord,
@@ -46,6 +54,7 @@ pub struct AttachmentDrift {
 /// The state of one target that its attachments are compared with.
 struct TargetSnapshot {
     netns_state: NetnsSnapshot,
+    /// The state of the nftables table that blocks Docker's DNS server in the target.
     dns_reject_table: DockerDnsRejectTableState,
     /// The container's namespace inode and main process, if known.
     processes: Option<NetnsInodeAndMainPid>,
@@ -87,6 +96,7 @@ pub struct DriftChecker<'a> {
     dumps_all_links: bool,
     /// The host's links, dumped on first use if `dumps_all_links` is set.
     host: Option<HostLinkSnapshot<'a>>,
+    /// The target that was read last. Its other attachments reuse the snapshot.
     target: Option<CachedTarget>,
     /// The network records that were read so far. `None` if a record could not be found.
     networks: BTreeMap<NetworkName, Option<NetworkRecord>>,
@@ -132,6 +142,8 @@ impl<'a> DriftChecker<'a> {
         resolved_target: &ResolvedTarget,
         records: &[AttachmentRecord],
     ) -> Result<()> {
+        // The cache needs one of this container's records as its key. Records of an earlier
+        // container with the same name do not count.
         if let Some(record) = records
             .iter()
             .find(|record| record.container == resolved_target.container)
@@ -164,7 +176,10 @@ impl<'a> DriftChecker<'a> {
         Ok(drift)
     }
 
+    /// Reads the record's target, or reuses the last reading, and compares the record with it.
     fn compare_with_kernel(&mut self, record: &AttachmentRecord) -> Result<Vec<Drift>> {
+        // The target is taken out of the cache and put back below, because the comparison borrows
+        // `self` mutably too.
         let mut target = self.take_cached_or_read_target(record)?;
         let result = match &mut target.reading {
             TargetReading::Snapshot(snapshot) => self.compare_with_snapshot(record, snapshot),
@@ -200,6 +215,8 @@ impl<'a> DriftChecker<'a> {
             records,
         } = snapshot;
         let host_side = self.read_host_side(record)?;
+        // A *self-managed* container may change its own network configuration, and such changes do
+        // not count as drift.
         let mut drift = self_managed::find_drift_unless_self_managed(
             self.ctx,
             processes.as_ref(),
@@ -244,6 +261,7 @@ impl<'a> DriftChecker<'a> {
         let Some(name) = record.network.clone() else {
             return Ok(None);
         };
+        // Read each network's record once, however many attachments it has.
         let read = || inherited_settings::read_attachment_network_record(self.ctx, record);
         let Some(network) = self.networks.entry(name).or_insert_with(read) else {
             return Ok(None);
@@ -252,6 +270,8 @@ impl<'a> DriftChecker<'a> {
         if inherited_settings::is_on_old_bridge_or_vlan(self.ctx, record, network)? {
             return Ok(Some(Drift::NetworkMoved));
         }
+        // Work out the record that the network's current settings call for. There is one only if it
+        // differs from the present record.
         let updated = inherited_settings::plan_record_matching_network(self.ctx, record, network)?;
         Ok(updated.map(|updated| {
             Drift::NetworkChanged(inherited_settings::describe_inherited_changes(
@@ -282,6 +302,7 @@ impl<'a> DriftChecker<'a> {
             Err(reason) => return Ok(TargetReading::Unavailable(Drift::TargetGone(reason))),
         };
 
+        // Collect the target's attachments, from the caller's list if there is one.
         let records = match &self.records {
             Some(all_records) => all_records
                 .iter()
@@ -355,10 +376,10 @@ fn load_selected_records(
     ifname: Option<&IfName>,
 ) -> Result<Vec<AttachmentRecord>> {
     let registry = ctx.registry()?;
-    let name = ctx.recorded_target_name(target)?;
-    let list = registry.attachment_list_of_target(&name)?;
+    let recorded_target = ctx.recorded_target_name(target)?;
+    let target_list = registry.attachment_list_of_target(&recorded_target)?;
     let is_selected = |name: &IfName| ifname.is_none_or(|selected| selected == name);
-    let mut records = list.records;
+    let mut records = target_list.records;
     records.retain(|record| is_selected(&record.owner.ifname));
 
     // Include the veth pairs whose peer end is in this target: such a pair is recorded under the
@@ -369,23 +390,23 @@ fn load_selected_records(
     };
     records.extend(
         registry
-            .attachments_with_peer_in(&name)?
+            .attachments_with_peer_in(&recorded_target)?
             .into_iter()
             .filter(has_selected_peer),
     );
 
     // A record that cannot be read should not hide the target's other interfaces, so it gets a
     // warning. It becomes an error if there is nothing else to show.
-    for broken in list.unreadable {
-        if let Some(owner) = &broken.owner
+    for unreadable in target_list.unreadable {
+        if let Some(owner) = &unreadable.owner
             && !is_selected(&owner.ifname)
         {
             continue;
         }
         if records.is_empty() {
-            return Err(broken.error);
+            return Err(unreadable.error);
         }
-        ctx.warn(broken.to_string());
+        ctx.warn(unreadable.to_string());
     }
     Ok(records)
 }
@@ -433,6 +454,7 @@ fn nothing_attached_error(ctx: &Context, target: &Target, ifname: Option<&IfName
     let ifname_suffix = ifname.map(|name| format!(" `{name}`")).unwrap_or_default();
     let error = Error::not_found(format!("nothing is attached to `{target}`{ifname_suffix}"));
 
+    // Choose the hint. A name that is no target may be a network's, or a misspelling.
     let is_unknown = ctx.resolve_target(target, None).is_err();
     let is_network = is_unknown
         && target.to_string().parse().is_ok_and(|name| {
@@ -470,6 +492,8 @@ pub fn load_attachments_to_check(ctx: &Context, target: Option<&Target>) -> Resu
         Some(target) => {
             let name = ctx.recorded_target_name(target)?;
             let mut list = ctx.registry()?.attachment_list_of_target(&name)?;
+            // Include the veth pairs that are recorded under another target, but have their peer
+            // end in this one.
             list.records
                 .extend(ctx.registry()?.attachments_with_peer_in(&name)?);
             // A target without any record may simply have nothing attached, but the user may also
@@ -505,6 +529,8 @@ pub fn repair_attachment_and_renewer(
     }
     renewer_process::restart_if_needed(ctx, &record.owner, rebuild)?;
 
+    // Last, apply any change of the network's settings to the repaired record, unless it was
+    // detached meanwhile.
     match ctx.registry()?.attachment(&record.owner)? {
         Some(repaired) => network_change::sync_member_with_network(ctx, &repaired),
         None => Ok(()),

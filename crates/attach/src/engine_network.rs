@@ -12,8 +12,16 @@
 //! by which netpipe recognises it, is updated to match. The record also keeps the *sandbox*, the
 //! container's network namespace as the engine passed it.
 //!
-//! A container that starts again without having been disconnected, as after a reboot, finds its old
-//! record and gets the same addresses if they are still free.
+//! A container that connects may find one of these under its name:
+//!
+//! - Its own record, because it starts again without having been disconnected, as after a reboot.
+//!   It gets the same addresses if they are still free.
+//! - The record of another container that is running. That record moves to its container's id.
+//! - The record of another container that is stopped. The call fails.
+//! - The record of a container that no longer exists. The new container inherits it, unless it has
+//!   a record of its own under an earlier name.
+//! - Nothing. It may still have a record under an earlier name, or one from before an outage of the
+//!   store.
 //!
 //! Start at `attach_for_plugin_call` and `detach_for_plugin_call`.
 
@@ -51,16 +59,24 @@ pub fn attach_for_plugin_call(ctx: &Context, request: &AttachRequest) -> Result<
     // Records are looked up by interface name, so without one there is no earlier record to look
     // for.
     let Some(ifname) = &request.ifname else {
+        // The `None` says not to wait for the container to appear.
         return attach::attach_target(ctx, request, None);
     };
     check_not_connected(ctx, &request.target, ifname)?;
 
+    // Look for an earlier record whose addresses the container should get back. Without one, attach
+    // as requested.
     let owner = ctx.attachment_id(&request.target, ifname);
-    if let Some(previous) = take_over_previous_record(ctx, &owner)? {
-        return reattach_restarted_container(ctx, request, &previous);
+    if let Some(previous_record) = take_over_previous_record(ctx, &owner)? {
+        return reattach_restarted_container(ctx, request, &previous_record);
     }
-    if let Some(previous) = find_pre_outage_record(ctx, &owner)? {
-        return attach_with_previous_addresses(ctx, request, &previous, PreviousLeases::Released);
+    if let Some(previous_record) = find_pre_outage_record(ctx, &owner)? {
+        return attach_with_previous_addresses(
+            ctx,
+            request,
+            &previous_record,
+            PreviousLeases::Released,
+        );
     }
     attach::attach_target(ctx, request, None)
 }
@@ -68,6 +84,8 @@ pub fn attach_for_plugin_call(ctx: &Context, request: &AttachRequest) -> Result<
 /// Disconnects the container of a plugin call. Succeeds if it is not connected. The name `target`
 /// may belong to another container by now, because engines rename containers and clean up late.
 pub fn detach_for_plugin_call(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
+    // Use the record under this name if it is the calling container's, and otherwise search by the
+    // container's id.
     let record_by_name = ctx
         .registry()?
         .attachment(&ctx.attachment_id(target, ifname))?
@@ -109,6 +127,7 @@ fn check_not_connected(ctx: &Context, target: &Target, ifname: &IfName) -> Resul
         return Ok(());
     };
 
+    // The record is just what a failed call has left behind.
     if record.is_unfinished()
         && read_container_netns_snapshot(ctx, target)?
             .link(ifname)
@@ -185,6 +204,8 @@ pub fn find_recorded_container_netns(
     Ok(find_attachment_by_container_id(ctx, container, ifname)?.and_then(|record| record.sandbox))
 }
 
+/// Finds the record of the interface `ifname` by the engine's id for its container, whatever name
+/// it is stored under.
 fn find_attachment_by_container_id(
     ctx: &Context,
     id: &str,
@@ -208,24 +229,24 @@ fn take_over_previous_record(
     owner: &AttachmentId,
 ) -> Result<Option<AttachmentRecord>> {
     // Nothing is stored under the container's name, but it may have run under another name before.
-    let Some(record_with_name) = ctx.registry()?.attachment(owner)? else {
+    let Some(record_under_name) = ctx.registry()?.attachment(owner)? else {
         return find_record_of_renamed_container(ctx, &owner.ifname);
     };
-    if is_record_of_plugin_call_container(ctx, &record_with_name) {
-        return Ok(Some(record_with_name));
+    if is_record_of_plugin_call_container(ctx, &record_under_name) {
+        return Ok(Some(record_under_name));
     }
 
     // Another container's record has this name.
     let record_by_container_id = find_record_of_renamed_container(ctx, &owner.ifname)?;
-    match free_name_if_holder_runs(ctx, &record_with_name)? {
+    match free_name_if_holder_runs(ctx, &record_under_name)? {
         NameHolder::RenamedToId => Ok(record_by_container_id),
         // The container was replaced by a new one of the same name, which has no record of its own
         // and so inherits the old one.
-        NameHolder::Gone if record_by_container_id.is_none() => Ok(Some(record_with_name)),
+        NameHolder::Gone if record_by_container_id.is_none() => Ok(Some(record_under_name)),
         NameHolder::Gone => {
             // Both containers were renamed before a reboot. Move the other container's record to
             // its id, so that each container finds its own record.
-            rename_to_id_or_detach(ctx, &record_with_name)?;
+            rename_to_id_or_detach(ctx, &record_under_name)?;
             Ok(record_by_container_id)
         }
     }
@@ -250,10 +271,12 @@ fn find_pre_outage_record(ctx: &Context, owner: &AttachmentId) -> Result<Option<
 
 /// Returns whether a record belongs to the container of the current plugin call.
 fn is_record_of_plugin_call_container(ctx: &Context, record: &AttachmentRecord) -> bool {
-    let caller = ctx.origin.engine_network();
-    let recorded = record.engine_network.as_ref();
-    caller.is_some_and(|caller| {
-        recorded.is_some_and(|recorded| recorded.container == caller.container)
+    let calling_membership = ctx.origin.engine_network();
+    let recorded_membership = record.engine_network.as_ref();
+    calling_membership.is_some_and(|calling_membership| {
+        recorded_membership.is_some_and(|recorded_membership| {
+            recorded_membership.container == calling_membership.container
+        })
     })
 }
 
@@ -285,11 +308,11 @@ fn free_name_if_holder_runs(ctx: &Context, record: &AttachmentRecord) -> Result<
         TargetState::Stopped => return Err(name_taken_by_container_error(&record.owner)),
         _ => return Ok(NameHolder::Gone),
     };
-    let Some(target) = record_to_container_id_target(record)? else {
+    let Some(id_target) = record_to_container_id_target(record)? else {
         return Err(name_taken_by_container_error(&record.owner));
     };
 
-    rekey_record_and_update_link_mark(ctx, record, &resolved_target, target)?;
+    rekey_record_and_update_link_mark(ctx, record, &resolved_target, id_target)?;
     Ok(NameHolder::RenamedToId)
 }
 
@@ -302,8 +325,8 @@ pub fn rename_record_to_id_with_alias(
 ) -> Result<()> {
     // A record that has no container id, or is stored under its id already, has no other key to
     // move to.
-    let target = record_to_container_id_target(record)?.filter(|id| *id != record.owner.target);
-    let target = target.ok_or_else(|| name_taken_by_container_error(&record.owner))?;
+    let id_target = record_to_container_id_target(record)?.filter(|id| *id != record.owner.target);
+    let id_target = id_target.ok_or_else(|| name_taken_by_container_error(&record.owner))?;
 
     let mut aliased = record.clone();
     if let Ok(name) = record.owner.target.to_string().parse()
@@ -313,7 +336,7 @@ pub fn rename_record_to_id_with_alias(
     }
 
     ctx.registry()?.update_attachment(record, &aliased)?;
-    rekey_record_and_update_link_mark(ctx, &aliased, resolved_target, target)
+    rekey_record_and_update_link_mark(ctx, &aliased, resolved_target, id_target)
 }
 
 /// Returns the record's container as a target named by its id, shortened if it is a full id.
@@ -371,6 +394,7 @@ pub fn owner_mark_step_after_rename(
     previous: &AttachmentRecord,
     renamed: &AttachmentRecord,
 ) -> Step {
+    // The mark is on the host's end of a veth pair, or else on the link in the container.
     let (side, name) = match &renamed.host_ifname {
         Some(name) => (NetnsSide::Host, name),
         None => (NetnsSide::Target, &renamed.owner.ifname),
@@ -389,6 +413,7 @@ fn reattach_restarted_container(
     request: &AttachRequest,
     previous: &AttachmentRecord,
 ) -> Result<AttachOutcome> {
+    // Remove what is left of the previous run first, which also frees its addresses.
     detach_by_record(ctx, previous)?;
     attach_with_previous_addresses(ctx, request, previous, PreviousLeases::Reusable)
 }
@@ -417,6 +442,7 @@ fn attach_with_previous_addresses(
         && previous.vlan == request.port_vlan();
     let lease_source = reuses_leases.then_some(previous);
 
+    // First ask for exactly the previous addresses.
     if is_same_network && let Some(pinned_request) = pin_previous_addresses(request, previous) {
         match attach::attach_with_previous_leases(ctx, &pinned_request, lease_source) {
             // The conflict may be that another container, starting concurrently, has taken a
@@ -480,6 +506,8 @@ fn detach_by_record(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     let AttachmentId { target, ifname, .. } = &record.owner;
     let ctx = &context_for_record_name(ctx, record);
     let _lock = ctx.lock_target(target)?;
+    // `record` was read before the lock was taken, so another container may have got the name
+    // since.
     check_same_container(ctx, record)?;
     detach::detach_interfaces(ctx, target, &InterfaceSelector::Named(ifname.clone())).map(drop)
 }
@@ -535,6 +563,8 @@ pub fn check_link_matches_record(
             Drift::NoRoute(destination, _) => prev_result.routes.contains(destination),
             _ => true,
         });
+        // If the link matches its record, also check the addresses that later plugins of the chain
+        // have reported.
         if drift.is_empty() {
             let addresses = read_container_netns_snapshot(ctx, target)?.addresses;
             let is_missing = |ip: &&IpNetwork| addresses.iter().all(|address| address.ip != **ip);
@@ -543,11 +573,11 @@ pub fn check_link_matches_record(
         }
     }
 
-    let drift: Vec<_> = drift.iter().map(ToString::to_string).collect();
-    if drift.is_empty() {
+    let descriptions: Vec<_> = drift.iter().map(ToString::to_string).collect();
+    if descriptions.is_empty() {
         Ok(())
     } else {
-        Err(Error::failed(drift.join("; ")))
+        Err(Error::failed(descriptions.join("; ")))
     }
 }
 

@@ -7,9 +7,16 @@
 //! The first backend writes a *claim* to the store, which says that `api` owns port `8080`. The
 //! claim is deleted when no backend uses it any more.
 //!
-//! A fabric port conflicts with the same port on any other host, and with the ports on which
-//! netpipe itself listens. `check_ports_against_other_hosts` looks for both. Conflicts among this
-//! host's own attachments are checked in `publish`.
+//! `check_ports_against_other_hosts` compares a new port with those of other hosts. For the same
+//! port number:
+//!
+//! - Two ordinary ports do not conflict, because each is on its own host.
+//! - A fabric port conflicts with an ordinary or fabric port on any other host.
+//! - The exception is two backends of one service that publish the port in the same way.
+//! - A fabric port also conflicts with the ports on which netpipe itself listens.
+//!
+//! Conflicts among this host's own attachments, the interfaces of its containers, are checked in
+//! `publish`.
 //!
 //! The rest of the file keeps the claims up to date, and then *converges*: it brings the host's
 //! firewall rules, and the routers of its *tenants* (isolated groups of networks), in line with the
@@ -72,6 +79,7 @@ pub fn check_ports_against_other_hosts(
     new_ports.retain(|mapping| !needs_no_new_claim(mapping, service, &claims));
 
     reject_ports_used_by_netpipe(ctx, &new_ports)?;
+    // Outside a fabric there are no other hosts to compare with.
     if ctx.fabric_overlay().is_some() {
         check_new_ports_in_fabric(ctx, &new_ports, service, claims)?;
     }
@@ -108,18 +116,21 @@ fn check_new_ports_in_fabric(
     service: Option<&ServiceId>,
     claims: FabricPortClaims,
 ) -> Result<()> {
+    // An ordinary port can clash with another host only through a fabric port, and each of those
+    // has a claim.
     let possible_conflicts: Vec<_> = new_ports
         .iter()
         .filter(|mapping| mapping.fabric || claims.overlaps(mapping))
         .collect();
-    let Some(first) = possible_conflicts.first() else {
+    let Some(first_port) = possible_conflicts.first() else {
         return Ok(());
     };
     if let Some(outage) = ctx.records.outage_error() {
-        return Err(outage.with_prefix(&format!("cannot publish port {first}")));
+        return Err(outage.with_prefix(&format!("cannot publish port {first_port}")));
     }
     reject_ports_published_elsewhere(ctx, &possible_conflicts, service)?;
 
+    // The limit applies to the stored claims together with those that are about to be added.
     let mut all_claims = list_missing_claims(new_ports, service, &claims);
     all_claims.add_unclaimed(claims);
     port_claims::check_fabric_port_limit(&all_claims)
@@ -147,17 +158,17 @@ fn reject_ports_published_by(
     service: Option<&ServiceId>,
 ) -> Result<()> {
     let other_service = record.published_ports_service_id();
-    for other in &record.publish {
+    for other_mapping in &record.publish {
         for mapping in ports {
             // Two ordinary ports on different hosts do not get in each other's way, even if their
             // numbers are the same.
-            let is_on_every_host = mapping.fabric || other.fabric;
+            let is_on_every_host = mapping.fabric || other_mapping.fabric;
             if !is_on_every_host
-                || may_share_host_port(mapping, service, other, other_service.as_ref())
+                || may_share_host_port(mapping, service, other_mapping, other_service.as_ref())
             {
                 continue;
             }
-            if let Some(port) = mapping.conflicting_host_port(other) {
+            if let Some(port) = mapping.conflicting_host_port(other_mapping) {
                 return Err(port_claims::published_port_taken_error(
                     mapping.protocol,
                     port,
@@ -201,6 +212,8 @@ struct NetpipePort {
     user: &'static str,
 }
 
+/// Returns the ports of netpipe's DNS server and, in a fabric, those of its managers, store and
+/// tunnels.
 fn list_ports_used_by_netpipe(ctx: &Context) -> Result<Vec<NetpipePort>> {
     let mut ports = Vec::new();
     let mut add = |protocol, port, user| {
@@ -236,6 +249,7 @@ fn list_ports_used_by_netpipe(ctx: &Context) -> Result<Vec<NetpipePort>> {
         }
     }
 
+    // Each host may have a tunnel port of its own, besides the fabric's.
     let hosts = mesh::read_fabric_hosts(ctx)?.0;
     let host_tunnel_ports = hosts
         .into_values()
@@ -274,9 +288,12 @@ pub(super) fn roll_back_port_claims(ctx: &Context, records: &[&AttachmentRecord]
         return Ok(());
     }
     delete_unused_claims_and_converge_services(ctx)?;
+    // Then claim again the ports of any backend on this host that lacks its claims.
     port_claims::restore_missing_claims(ctx)
 }
 
+/// Deletes the claims that no backend uses and, if there were any, updates this host's services to
+/// match.
 fn delete_unused_claims_and_converge_services(ctx: &Context) -> Result<()> {
     if !port_claims::delete_unused_claims(ctx)?.is_empty() {
         converge(ctx, ConvergeScope::Services)?;
@@ -306,9 +323,9 @@ pub fn restore_lost_port_claims(ctx: &Context) -> Result<()> {
 
 /// Converges the host's NAT rules, and the routers of the tenants that own the `changed` claims.
 fn converge_affected_tenants(ctx: &Context, changed: &FabricPortClaims) -> Result<()> {
-    let mut routers = lookup::list_tenants_with_router(ctx)?;
-    routers.retain(|tenant| changed.has_tenant(tenant));
-    for component in routers
+    let mut affected_tenants = lookup::list_tenants_with_router(ctx)?;
+    affected_tenants.retain(|tenant| changed.has_tenant(tenant));
+    for component in affected_tenants
         .into_iter()
         .map(ConvergeComponentId::Router)
         .chain([ConvergeComponentId::Nat])

@@ -6,9 +6,14 @@
 //! the copy no longer equals the network, which shows that the member is behind.
 //!
 //! The functions here compute the updated record in memory, and leave writing it and changing the
-//! kernel to their callers. `plan_record_matching_network` is a preview, for checks and dry runs.
-//! `merge_network_into_record` also chooses real addresses, which a member with the address `auto`
-//! needs when, say, an IPv4 network gains an IPv6 subnet.
+//! kernel to their callers. A member with the address `auto` needs a new address when, say, an IPv4
+//! network gains an IPv6 subnet. The entry points differ in how they get it:
+//!
+//! - `plan_record_matching_network` is a preview, for checks and dry runs. It uses the subnet as a
+//!   placeholder.
+//! - `merge_network_into_record` chooses a real address.
+//! - `merge_network_for_link_rebuild` does too, but leaves the record alone if that would need an
+//!   unreachable store.
 //!
 //! A network that has moved to another bridge or VLAN cannot be followed in place, so its members
 //! are left as they are. `is_on_old_bridge_or_vlan` detects that case.
@@ -65,20 +70,21 @@ pub(crate) fn list_subnets_needing_address(
     record: &AttachmentRecord,
     network: &NetworkRecord,
 ) -> Vec<IpNetwork> {
+    // `network.original` serves a member whose record has no copy of what it inherited.
     let inherited = member_settings::find_inherited_settings(record, network.original.as_deref());
     inherited.map_or_else(Vec::new, |inherited| {
         member_settings::list_subnets_needing_address(record, &inherited, &network.spec)
     })
 }
 
-/// Returns a copy of the attachment's record with the network's current settings, and with the
-/// addresses `added` for new subnets. Returns `None` if nothing changes, or if the network has
+/// Returns a copy of the attachment's record with the network's current settings, and with
+/// `added_addresses` for new subnets. Returns `None` if nothing changes, or if the network has
 /// moved to another bridge or VLAN.
 fn apply_network_settings(
     ctx: &Context,
     record: &AttachmentRecord,
     network: &NetworkRecord,
-    added: &[IpNetwork],
+    added_addresses: &[IpNetwork],
 ) -> Result<Option<AttachmentRecord>> {
     let spec = &network.spec;
     let current_settings = InheritedNetworkSettings::from(spec);
@@ -95,7 +101,7 @@ fn apply_network_settings(
     }
 
     let mut updated =
-        member_settings::build_updated_attachment_record(record, &inherited, spec, added);
+        member_settings::build_updated_attachment_record(record, &inherited, spec, added_addresses);
     // The network has turned port security off, but another network on the same bridge and VLAN may
     // still rely on it. In that case the attachment keeps it.
     let loses_port_security = record.has_port_security() && !updated.has_port_security();
@@ -111,7 +117,8 @@ fn apply_network_settings(
         return Ok(None);
     }
 
-    avoid_default_route_clashes(ctx, record, &mut updated, added)?;
+    // Store the network's current settings as the new copy, which marks the member as up to date.
+    avoid_default_route_clashes(ctx, record, &mut updated, added_addresses)?;
     inherited.settings = current_settings;
     updated.inherited = Some(Box::new(inherited));
     Ok(Some(updated))
@@ -133,7 +140,7 @@ fn avoid_default_route_clashes(
     ctx: &Context,
     record: &AttachmentRecord,
     updated: &mut AttachmentRecord,
-    added: &[IpNetwork],
+    added_addresses: &[IpNetwork],
 ) -> Result<()> {
     let backup_metric = multihomed::BACKUP_DEFAULT_ROUTE_METRIC;
     let read_target_records = || ctx.registry()?.attachments_of_target(&record.owner.target);
@@ -147,19 +154,19 @@ fn avoid_default_route_clashes(
     } else if record.gateways.is_empty() {
         // The attachment gains its first default route. If the container has one through another
         // interface already, the backup metric ranks the new route below that one.
-        let others = read_target_records()?;
-        if others
+        let target_records = read_target_records()?;
+        if target_records
             .iter()
             .any(|other| other.default_route || !other.gateways.is_empty())
         {
             updated.metric.get_or_insert(backup_metric);
         }
-    } else if !added.is_empty() {
+    } else if !added_addresses.is_empty() {
         // The attachment had a default route, and may gain one for another address family.
-        let others = read_target_records()?;
+        let target_records = read_target_records()?;
         updated
             .gateways
-            .retain(|gateway| !gateway_displaces_default_route(record, *gateway, &others));
+            .retain(|gateway| !gateway_displaces_default_route(record, *gateway, &target_records));
     }
     Ok(())
 }
@@ -171,15 +178,18 @@ fn gateway_displaces_default_route(
     gateway: IpAddr,
     others: &[AttachmentRecord],
 ) -> bool {
-    let has_family = |attachment: &AttachmentRecord| {
+    let has_gateway_of_family = |attachment: &AttachmentRecord| {
         attachment
             .gateways
             .iter()
             .any(|ip| ip.is_ipv4() == gateway.is_ipv4())
     };
-    !has_family(record)
+    // The link had no gateway of this family, and another interface has one at the same metric.
+    !has_gateway_of_family(record)
         && others.iter().any(|other| {
-            other.owner != record.owner && other.metric == record.metric && has_family(other)
+            other.owner != record.owner
+                && other.metric == record.metric
+                && has_gateway_of_family(other)
         })
 }
 
@@ -283,15 +293,16 @@ fn allocate_and_probe_ips(
 
     // Collect the addresses that are taken although no address space records them.
     let mut host = ctx.open_host_netlink()?;
-    let mut used = record.gateways.clone();
-    used.extend(ctx.probes.addresses_in_use());
+    let mut used_ips = record.gateways.clone();
+    used_ips.extend(ctx.probes.addresses_in_use());
     for (other_name, other_spec) in &networks {
         if other_spaces.contains(other_name) {
-            used.extend(&other_spec.gateways);
+            used_ips.extend(&other_spec.gateways);
         }
     }
+    // The host is not part of a routed network, so its addresses cannot conflict there.
     if record.kind != LinkKind::Routed {
-        used.extend(ip_and_mac_in_use::list_host_and_gateway_ips(
+        used_ips.extend(ip_and_mac_in_use::list_host_and_gateway_ips(
             ctx, &mut host,
         )?);
     }
@@ -300,18 +311,18 @@ fn allocate_and_probe_ips(
         sibling_spaces: &other_spaces,
         // A restored store may still lack the addresses of other hosts, which are usually low ones.
         from_top: ctx.records.is_awaiting_hosts_after_restore()?,
-        ..AddressPool::new(name, pool_spec, &used)
+        ..AddressPool::new(name, pool_spec, &used_ips)
     };
     let chosen = pool.find_free_addresses(&registry, lost_races)?;
 
     // Skip the probe if the attach point cannot be resolved, as for a NIC that has moved off the
     // host.
-    if let Ok(link) = nic::resolve_recorded_attach_point(ctx, &mut host, record) {
+    if let Ok(attach_point) = nic::resolve_recorded_attach_point(ctx, &mut host, record) {
         neighbour_probe::reject_ips_taken_before_restore(
             ctx,
             &mut host,
             record,
-            &link,
+            &attach_point,
             chosen.iter().map(IpNetwork::ip),
         )?;
     }
@@ -350,6 +361,7 @@ pub(crate) fn describe_inherited_changes(
         if before.addresses.contains(address) {
             continue;
         }
+        // The same IP with another prefix length is a real address.
         if had_ip(address.ip()) {
             parts.push(format!("the address {address}"));
         } else {

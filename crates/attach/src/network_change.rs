@@ -11,7 +11,16 @@
 //! the change on the other hosts. Afterwards the user is warned about members that could not follow
 //! completely.
 //!
-//! Start at `update_network_and_members`. Every path ends in `update_one_member`.
+//! The ways in differ in whether the network's record is written, and in how many members follow:
+//!
+//! - `update_network_and_members` writes the record, and updates this host's members. Start there.
+//! - `set_access_lists_exit_and_ipv6` writes a few settings, and updates the members if it turns
+//!   IPv6 on.
+//! - `sync_local_attachments_to_network` makes this host's members match the record that is stored
+//!   already.
+//! - `sync_member_with_network` does so for one member, as part of a repair.
+//!
+//! Every path ends in `update_one_member`.
 
 use std::collections::BTreeSet;
 
@@ -53,10 +62,20 @@ pub fn update_network_and_members(
     let former_records = ctx
         .registry()?
         .find_attachments(&[AttachmentFilter::Network(name)])?;
-    let update = |ctx: &Context| update_all_members(ctx, name, &former_records);
-    network_update::replace_network_and_update_members(ctx, name, before, after, moving, &update)?;
+    let update_members = |ctx: &Context| update_all_members(ctx, name, &former_records);
+    network_update::replace_network_and_update_members(
+        ctx,
+        name,
+        before,
+        after,
+        moving,
+        &update_members,
+    )?;
+    // Container engines offer netpipe's networks through files, such as that of the Container
+    // Device Interface (CDI). Bring those up to date.
     netpipe_host::setup::sync_cdi_and_podman_networks_or_warn(ctx);
 
+    // A network is *managed* if netpipe provides its gateway, for a tenant or for NAT.
     if before.spec.is_managed() && !after.spec.is_managed() {
         ctx.warn(format!(
             "without a tenant or NAT, `docker run --network {name}` no longer works"
@@ -81,7 +100,7 @@ pub fn set_access_lists_exit_and_ipv6(
     exit: Option<TenantExitSelector>,
     ipv6: bool,
 ) -> Result<bool> {
-    let update = |ctx: &Context| {
+    let update_members = |ctx: &Context| {
         if ipv6 {
             sync_local_attachments_to_network(ctx, name)
         } else {
@@ -89,7 +108,13 @@ pub fn set_access_lists_exit_and_ipv6(
         }
     };
     let has_changed = network_defaults::store_network_access_lists_exit_ipv6(
-        ctx, name, before, lists, exit, ipv6, &update,
+        ctx,
+        name,
+        before,
+        lists,
+        exit,
+        ipv6,
+        &update_members,
     )?;
 
     if ipv6 && has_changed {
@@ -178,11 +203,13 @@ fn update_one_member(
     network: &NetworkRecord,
     former_addresses: &[IpNetwork],
 ) -> Result<()> {
-    let updated = plan_record_matching_network(ctx, member, network)?;
-    if let Some(updated) = &updated {
-        reject_subnets_routed_in_container(ctx, member, updated)?;
+    // This is a preview, which tells whether there is anything to do and lets new subnets be
+    // checked before the member is locked.
+    let planned_record = plan_record_matching_network(ctx, member, network)?;
+    if let Some(planned_record) = &planned_record {
+        reject_subnets_routed_in_container(ctx, member, planned_record)?;
     }
-    if updated.is_none() && !has_unfinished_update(member) {
+    if planned_record.is_none() && !has_unfinished_update(member) {
         return Ok(());
     }
     update_member_with_retries(ctx, member, former_addresses)
@@ -223,6 +250,7 @@ fn update_member_with_retries(
     Ok(())
 }
 
+/// An attempt to update a member that has failed.
 struct FailedUpdate {
     error: Error,
     /// The addresses that the member would have had. Empty if the attempt failed before choosing.
@@ -236,6 +264,8 @@ fn attempt_update(
     ip_hints: &FormerIpsAndRetryCount<'_>,
 ) -> Option<FailedUpdate> {
     let mut chosen_addresses = Vec::new();
+    // The closure edits the record under the lock. Note the addresses that it chooses, so that the
+    // caller can tell a lost race from other failures.
     let result = lock_and_update_attachment(ctx, &member.owner, |record| {
         inherited_settings::merge_network_into_record(ctx, record, ip_hints)?;
         chosen_addresses.clone_from(&record.addresses);
@@ -272,15 +302,16 @@ fn reject_subnets_routed_in_container(
     member: &AttachmentRecord,
     updated: &AttachmentRecord,
 ) -> Result<()> {
-    let find_old = |new: IpNetwork| member.addresses.iter().find(|old| old.ip() == new.ip());
+    let find_old_address =
+        |new: IpNetwork| member.addresses.iter().find(|old| old.ip() == new.ip());
     // A shorter prefix, such as `/16` in place of `/24`, covers addresses that the old one did not.
-    let is_new_or_enlarged = |new: &IpNetwork| match find_old(*new) {
+    let is_new_or_enlarged = |new: &IpNetwork| match find_old_address(*new) {
         Some(old) => new.prefix() < old.prefix(),
         None => true,
     };
-    let mut grown = updated.addresses.clone();
-    grown.retain(is_new_or_enlarged);
-    if grown.is_empty() {
+    let mut grown_addresses = updated.addresses.clone();
+    grown_addresses.retain(is_new_or_enlarged);
+    if grown_addresses.is_empty() {
         return Ok(());
     }
 
@@ -289,6 +320,7 @@ fn reject_subnets_routed_in_container(
     if member.is_host_target() {
         return check_subnets_against_host_routes(ctx, updated).map(drop);
     }
+    // A stopped or vanished container has no routes to collide with.
     let TargetState::Here(resolved_target) = target_state::query_for_record(ctx, member)? else {
         return Ok(());
     };
@@ -303,17 +335,17 @@ fn reject_subnets_routed_in_container(
         return Ok(());
     }
 
-    let check =
+    let check_no_overlap =
         |address| netns_state.check_address_free(address, &member.owner.ifname, member.same_subnet);
-    for new in grown {
+    for new in grown_addresses {
         // Skip a subnet that already overlapped before the change: a later interface may share that
         // subnet on purpose.
-        if let Some(old) = find_old(new)
-            && check(*old).is_err()
+        if let Some(old) = find_old_address(new)
+            && check_no_overlap(*old).is_err()
         {
             continue;
         }
-        check(new)
+        check_no_overlap(new)
             .map_err(|error| error.replace_hints("remove that route, or detach the container"))?;
     }
     Ok(())
@@ -372,12 +404,15 @@ fn find_outdated_members(
     let mut outdated = OutdatedMembers::default();
     for member in network_update::list_affected_members(ctx, name, before, &network.spec)? {
         let target = member.owner.target.to_string();
+        // A container uses its network's gateway as its DNS server, so a new gateway is a new
+        // server.
         let obsolete_gateway =
             member_settings::find_obsolete_gateway(&member, &old_settings, &network.spec);
         if member.container.is_some() && obsolete_gateway.is_some() {
             outdated.new_resolver.insert(target.clone());
         }
 
+        // A member that still differs from the network has yet to be updated by its own host.
         let updated = plan_record_matching_network(ctx, &member, network)?;
         if updated.is_some() {
             outdated
@@ -386,18 +421,18 @@ fn find_outdated_members(
         }
 
         // Compare the new subnets with the addresses that the member has once it is updated.
-        let member = updated.unwrap_or(member);
+        let updated_member = updated.unwrap_or(member);
         for subnet in &new_subnets {
             let has_other_prefix = |address: &IpNetwork| {
                 subnet.contains(address.ip()) && subnet.prefix() != address.prefix()
             };
-            if member.addresses.iter().any(has_other_prefix) {
+            if updated_member.addresses.iter().any(has_other_prefix) {
                 outdated.other_prefix.insert(target.clone());
             }
             // The member lets netpipe choose its addresses, so the user would expect one in the new
             // subnet, yet it has none of that IP family.
-            if member.auto
-                && !member_settings::includes_ip_family_of(&member.addresses, subnet.ip())
+            if updated_member.auto
+                && !member_settings::includes_ip_family_of(&updated_member.addresses, subnet.ip())
             {
                 outdated.missing_family.insert(target.clone());
             }

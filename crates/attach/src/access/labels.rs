@@ -17,6 +17,17 @@
 //! they were the container's. The two are told apart by comparing them, so a label with the same
 //! value as the image's counts as the image's. That is why some warnings advise adding a comma or a
 //! space to the value.
+//!
+//! A label goes through three checks:
+//!
+//! - `describe_invalid_or_image_label`: is the label misspelled, or the same as the image's?
+//! - `describe_label_ignored_by_links`: does the label mean anything for links that were made this
+//!   way?
+//! - `compare_labels_with_links`: do the links really have the lists, services and ports that the
+//!   labels ask for?
+//!
+//! A finding is a *mistake* if it may expose the container or cut off its clients, and otherwise a
+//! *notice*.
 
 use std::collections::BTreeMap;
 
@@ -51,6 +62,7 @@ pub fn read_access_lists(ctx: &Context, resolved_target: &ResolvedTarget) -> Res
     }
 
     let mut labels = resolved_target.labels.clone();
+    // Ask the engine for the image's labels, to tell them from the container's own.
     if labels.image_needing_label_check().is_some() {
         let socket = resolved_target
             .engine
@@ -77,6 +89,7 @@ pub fn merge_option_and_label_lists(
     let own_label_lists = label_lists.without_image_lists();
     let lists_if_labels_won = own_label_lists.with_defaults(lists.clone());
     let overrides_label = lists_if_labels_won != lists;
+    // Warn a user who typed the option, but not an engine that called netpipe.
     if overrides_label && !ctx.origin.is_from_engine() {
         ctx.warn_once(format!(
             "the specified access list replaces the label of `{}` on this link, but the label may \
@@ -96,6 +109,8 @@ pub(crate) fn save_lists_of_recreated_container(
     resolved_target: &ResolvedTarget,
     record: &AttachmentRecord,
 ) -> Result<Option<AttachmentRecord>> {
+    // A recreated container has the record's name but another ID, so equal IDs mean that nothing
+    // was recreated.
     if resolved_target.container == record.container || !resolved_target.labels.has_access_lists() {
         return Ok(None);
     }
@@ -112,21 +127,27 @@ pub fn find_ineffective_label_warnings(
 ) -> Result<Vec<LabelOrAccessListWarning>> {
     let mut engine = ctx.connect_engine()?;
     let mut warnings = Vec::new();
-    let ids = id.as_slice();
-    let filters: &[_] = if ids.is_empty() { &[] } else { &[("id", ids)] };
+    // List the one container with this ID, or without a filter all of them.
+    let requested_ids = id.as_slice();
+    let filters: &[_] = if requested_ids.is_empty() {
+        &[]
+    } else {
+        &[("id", requested_ids)]
+    };
     let mut containers = engine.list_containers(filters, &ctx.interrupt)?;
     containers.retain(|container| container.state == "running");
 
-    let records = read_attachments_for_containers(ctx, &containers)?;
+    let attachments = read_attachments_for_containers(ctx, &containers)?;
     let mut networks = NetworksByName::new();
-    if !records.is_empty() {
+    if !attachments.is_empty() {
         networks.extend(ctx.registry()?.readable_networks()?);
     }
 
     for container in &containers {
-        let ids = container_to_record_id_filters(container);
-        let belongs_to_container = |link: &&AttachmentRecord| ids.iter().any(|id| id.matches(link));
-        let links = Vec::from_iter(records.iter().filter(belongs_to_container).cloned());
+        let id_filters = container_to_record_id_filters(container);
+        let belongs_to_container =
+            |link: &&AttachmentRecord| id_filters.iter().any(|id| id.matches(link));
+        let links = Vec::from_iter(attachments.iter().filter(belongs_to_container).cloned());
 
         let findings = check_container(ctx, &mut engine, &networks, container, &links)?;
         let is_clean = findings.mistakes.is_empty() && findings.notices.is_empty();
@@ -175,7 +196,7 @@ fn read_attachments_for_containers(
 
     let registry = ctx.registry()?;
     match containers {
-        [only] => registry.find_attachments(&container_to_record_id_filters(only)),
+        [container] => registry.find_attachments(&container_to_record_id_filters(container)),
         _ => Ok(registry.attachments()?.records),
     }
 }
@@ -190,6 +211,7 @@ fn check_container(
 ) -> Result<LabelFindings> {
     let mut findings = LabelFindings::default();
     let mut own_labels = container.labels.clone();
+    // Check the labels if any of them is meant for netpipe, even one with wrong capitals.
     if own_labels
         .keys()
         .any(|name| is_netpipe_label_any_case(name))
@@ -243,6 +265,8 @@ fn is_still_running(ctx: &Context, engine: &mut EngineClient, container: &Listed
     }
 }
 
+/// Returns whether `label` is one of netpipe's if case is ignored, so that a wrongly capitalised
+/// label is reported too.
 fn is_netpipe_label_any_case(label: &str) -> bool {
     is_netpipe_label(&label.to_ascii_lowercase())
 }
@@ -260,6 +284,8 @@ fn add_label_problems(
             continue;
         }
 
+        // A label that is valid and the container's own may still mean nothing for its kind of
+        // links.
         let Some(problem) = describe_invalid_or_image_label(name, value, own_labels) else {
             findings
                 .notices
@@ -312,6 +338,8 @@ fn describe_invalid_or_image_label(
     if is_own_label {
         return None;
     }
+    // Suggest a character that makes the value differ from the image's, without changing its
+    // meaning.
     let suffix = if is_access_list_label(name) {
         "comma"
     } else {
@@ -355,11 +383,15 @@ fn docker_mac_option_ignored_warning(
     container: &ListedContainer,
     links: &[AttachmentRecord],
 ) -> Option<String> {
+    // The case arises for a container with `--network none` and a link that a device created at its
+    // start.
     if container.network_mode != "none" {
         return None;
     }
     let link = links.iter().find(|link| link.at_start.is_some())?;
 
+    // Find the requested MAC address in the engine's files for the container, or else in its
+    // Compose files.
     let Ok(Some(on_disk)) =
         starting::find_container_on_disk(link.described_in.as_ref()?, &container.id)
     else {
@@ -437,6 +469,8 @@ fn container_to_record_id_filters(container: &ListedContainer) -> Vec<Attachment
     // A container that was started with `--network container:<ID>` lives in that other container's
     // namespace, and so has that container's links.
     let owner = container.network_mode.strip_prefix("container:");
+    // An *endpoint* is the container's link to one of the engine's networks. Skip one whose ID is
+    // empty or too short to search by.
     let endpoints = container
         .endpoints
         .iter()
@@ -466,6 +500,8 @@ fn unenforced_list_warnings(
         return Vec::from_iter(lists_differ.then(|| SHARED_NETNS_MESSAGE.to_owned()));
     }
 
+    // The container has links of its own. Report each one that lacks a list for a direction that
+    // the labels restrict.
     let mut warnings = Vec::new();
     for link in links {
         let lacks_in = lists.inbound.is_some() && link.inbound.is_none();
@@ -517,6 +553,8 @@ fn unapplied_service_or_port_warning(
     let is_backend_of = |name: &ServiceName| services().any(|service| service.name == *name);
     let is_published = |port: &&PortMapping| {
         let mut published = links.iter().flat_map(|link| &link.publish);
+        // A requested port counts as published if one of the links publishes a mapping with an
+        // overlapping host port.
         published.any(|other| other.conflicting_host_port(port).is_some())
     };
 
@@ -535,6 +573,7 @@ fn explain_unapplied_service_label(
     container: &ListedContainer,
     links: &[AttachmentRecord],
 ) -> String {
+    // Services need a network whose traffic passes through a tenant's router.
     let mut names = links.iter().filter_map(|link| link.network.as_ref());
     let has_routed_network = names.any(|name| {
         networks
@@ -562,5 +601,6 @@ pub(crate) const SHARED_NETNS_MESSAGE: &str = "its access lists cannot be enforc
 /// Returns whether an attachment has exactly the given lists. A list that is not set in `lists` is
 /// ignored.
 pub(crate) fn link_matches_access_lists(link: &AttachmentRecord, lists: &AccessLists) -> bool {
+    // Filling the unset lists from the link makes those equal, so just the set lists can differ.
     lists.clone().with_defaults(link.own_access_lists()) == link.own_access_lists()
 }

@@ -8,9 +8,14 @@
 //! interface's *own*, as opposed to its network's defaults.
 //!
 //! A list with a misspelled client, say `5432 from ap`, is valid, but silently locks `app` out. The
-//! second half of the file, from `unknown_client_warnings`, looks for such names. It has to be
-//! careful about calling them mistakes, because a listed container may just not be running at the
-//! moment.
+//! second half of the file, from `unknown_client_warnings`, looks for such names. Each unknown name
+//! gets a warning, but not each is called a mistake:
+//!
+//! - An unknown network is a mistake.
+//! - An unknown container is a mistake if a similar name exists, as `app` does for `ap`.
+//! - An unknown container without a similar name is not, because it may just not be running at the
+//!   moment.
+//! - Neither is a name that belongs to a stopped container.
 
 pub mod bypass;
 pub mod labels;
@@ -43,6 +48,8 @@ pub fn set_access_lists_and_names(
     lists: AccessLists,
     edit_names: impl FnOnce(&mut AttachmentRecord),
 ) -> Result<AttachmentRecord> {
+    // Describe the edit of the record. The call below stores the result, and then applies it with
+    // `update_router_and_dns`.
     let change = |before: &AttachmentRecord, after: &mut AttachmentRecord| {
         let lists = prepare_lists_for_record(ctx, lists, before)?;
         after.inbound = lists.inbound;
@@ -88,6 +95,7 @@ pub fn save_compose_identity(
     identity: Option<Box<ComposeIdentity>>,
 ) {
     if record.compose != identity {
+        // The lists stay as they are, and just the identity is edited.
         match set_access_lists_and_names(ctx, record, record.own_access_lists(), |after| {
             after.compose = identity;
         }) {
@@ -107,13 +115,15 @@ pub fn save_compose_identity(
 pub fn save_labels_unreadable_flag(
     ctx: &Context,
     record: &mut AttachmentRecord,
-    are_unreadable: bool,
+    labels_are_unreadable: bool,
 ) -> Result<()> {
-    let are_unreadable =
-        are_unreadable && record.kind == LinkKind::Routed && record.own_access_lists().is_empty();
-    if record.labels_unknown != are_unreadable {
+    let may_miss_lists = labels_are_unreadable
+        && record.kind == LinkKind::Routed
+        && record.own_access_lists().is_empty();
+    if record.labels_unknown != may_miss_lists {
+        // The lists stay as they are, and just the flag is edited.
         *record = set_access_lists_and_names(ctx, record, record.own_access_lists(), |after| {
-            after.labels_unknown = are_unreadable;
+            after.labels_unknown = may_miss_lists;
         })?;
     }
     Ok(())
@@ -125,15 +135,16 @@ fn update_router_and_dns(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
 ) -> Result<()> {
-    let converge =
+    // Make the router match the records of the attachment, old and new.
+    let update_router =
         || netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[before, after])).map(drop);
     // An outbound list can also block Docker's DNS, with a rule inside the container's namespace.
     // That rule needs no update if the list is unchanged, and cannot get one before the engine has
     // moved the link there, because the namespace is not known yet.
     if before.outbound == after.outbound || after.awaits_engine_move() {
-        converge()
+        update_router()
     } else {
-        bypass_guard::apply_attachment_acl_and_dns_block(ctx, after, converge)
+        bypass_guard::apply_attachment_acl_and_dns_block(ctx, after, update_router)
     }
 }
 
@@ -181,6 +192,7 @@ pub fn unknown_client_warnings(
     ctx: &Context,
     target: Option<&Target>,
 ) -> Result<Vec<LabelOrAccessListWarning>> {
+    // Collect the inbound lists to check, each with the tenants in which it applies.
     let registry = ctx.registry()?;
     let networks = registry.readable_networks()?;
     let mut records = registry.find_attachments(&[AttachmentFilter::InboundList])?;
@@ -191,6 +203,7 @@ pub fn unknown_client_warnings(
         return Ok(Vec::new());
     }
 
+    // Compare the clients in each list with those that exist in the list's tenants, on any host.
     let names_by_tenant = read_client_names_by_tenant(&registry)?;
     let mut warnings = Vec::new();
     for (OwnedList { subject, list }, tenants) in tenants_by_list {
@@ -209,6 +222,7 @@ pub fn unknown_client_warnings(
                 text: format!("the list `in` of {subject} names {}", client.description),
             });
         }
+        // Add the list's own lint warnings, which do not depend on what exists.
         for lint in list.lint_warnings() {
             warnings.push(LabelOrAccessListWarning {
                 subject: subject.replace('`', ""),
@@ -283,15 +297,19 @@ fn read_client_names_by_tenant(
 /// A stopped container has no attachment, but keeps the reservation of its address. A service such
 /// as `db` is recognised by its place in a container's name, such as `shop-db-1`.
 fn is_stopped_container(registry: &Registry<'_>, name: &str) -> bool {
+    // `None` asks for the addresses of all networks. If they cannot be read, no container counts as
+    // stopped.
     let addresses = registry.used_addresses(None).unwrap_or_default();
-    let service = format!("-{name}-");
+    // An address's note says for what it is reserved. Look for a Docker reservation that is not in
+    // use and has a matching name.
+    let service_infix = format!("-{name}-");
     addresses
         .iter()
         .filter_map(|(_, _, address)| address.note.as_deref())
         .any(|note| match ReservationNote::from(note) {
             ReservationNote::Docker(_, reservation) => {
                 !reservation.in_use
-                    && (reservation.name == name || reservation.name.contains(&service))
+                    && (reservation.name == name || reservation.name.contains(&service_infix))
             }
             _ => false,
         })
@@ -304,6 +322,7 @@ struct KnownClients {
 }
 
 impl KnownClients {
+    /// Collects the names of the containers in `tenants`, and their networks as `net:<NAME>`.
     fn in_tenants(
         tenants: &BTreeSet<&TenantName>,
         names_by_tenant: &BTreeMap<TenantName, BTreeSet<String>>,
@@ -345,12 +364,15 @@ fn find_unknown_clients(
     tenants: &BTreeSet<&TenantName>,
     known: &KnownClients,
 ) -> Vec<UnknownClient> {
-    let tenant = Vec::from_iter(tenants.iter().map(|tenant| tenant.as_str())).join("` or `");
+    // The message puts backticks around the whole text, so several tenants are joined with the
+    // backticks between them.
+    let tenant_names = Vec::from_iter(tenants.iter().map(|tenant| tenant.as_str())).join("` or `");
     let clients = BTreeSet::from_iter(list.entries.iter().flat_map(|entry| &entry.from));
-    let is_listed = |name: &str| clients.iter().any(|listed| listed.to_string() == name);
+    let is_in_list = |name: &str| clients.iter().any(|listed| listed.to_string() == name);
 
     let mut unknown = Vec::new();
     for client in &clients {
+        // Just containers and networks are looked up. Any other kind of source is skipped.
         let (known_names, kind) = match client {
             InboundSource::Name(_) => (&known.containers, "attached container"),
             InboundSource::Network(_) => (&known.networks, "network"),
@@ -365,7 +387,7 @@ fn find_unknown_clients(
         // not a misspelling of `web1`.
         let suggestion =
             match find_similar_name(&client_name, known_names.iter().map(String::as_str)) {
-                Some(similar) if !is_listed(similar) => {
+                Some(similar) if !is_in_list(similar) => {
                     Some(format!("; did you mean `{similar}`?"))
                 }
                 _ => None,
@@ -375,7 +397,7 @@ fn find_unknown_clients(
             // exists. A missing network counts in any case.
             is_likely_mistake: suggestion.is_some() || matches!(client, InboundSource::Network(_)),
             description: format!(
-                "`{client_name}`, but tenant `{tenant}` has no such {kind}{}",
+                "`{client_name}`, but tenant `{tenant_names}` has no such {kind}{}",
                 suggestion.unwrap_or_default()
             ),
             name: client_name,

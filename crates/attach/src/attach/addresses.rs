@@ -6,11 +6,15 @@
 //! where it can.
 //!
 //! An address must be unique on the whole layer 2 *segment* of the *attach point*, the bridge or
-//! NIC that the link connects to. The store alone cannot tell. It records addresses under network
-//! names, called *address spaces*, and several of those can share `br0`. The host and the gateways
-//! have addresses too, and so do machines that netpipe has never heard of, which a *probe* finds
-//! with ARP or neighbour discovery. Finally, the new subnet must not overlap that of another link
-//! in the *target*, here the container `web`.
+//! NIC that the link connects to. No single source can tell, so several are checked:
+//!
+//! - The *store*, netpipe's database. It records addresses under network names, called *address
+//!   spaces*, and several of those can share `br0`.
+//! - The host and the gateways, which have addresses too.
+//! - Machines that netpipe has never heard of, which a *probe* finds with ARP or neighbour
+//!   discovery.
+//! - The other links in the *target*, here the container `web`, whose subnets must not overlap the
+//!   new one.
 //!
 //! Start at `choose_and_validate_ips`. Afterwards, `check_gateways_and_mtu` checks the settings
 //! that depend on the addresses.
@@ -40,8 +44,13 @@ use netpipe_tenants::ipam::network;
 /// Returns the requested addresses that the attachment still lacks, after checking them for
 /// conflicts on the segment and in the target.
 ///
-/// Addresses for `auto` come from the network's pool. `record` is the attachment without the new
-/// addresses, and `missing` says which addresses it lacks.
+/// Addresses for `auto` come from the network's pool. The attachment, which is the interface that
+/// netpipe gives to the target, appears in three forms:
+///
+/// - `request` is what the user asked for.
+/// - `record` is the attachment without the new addresses. Its `replaces` holds the earlier
+///   attachment that it replaces, if any.
+/// - `missing` says which of the requested addresses `record` lacks.
 pub fn choose_and_validate_ips(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -51,23 +60,25 @@ pub fn choose_and_validate_ips(
     attach_point: &AttachPoint,
     networks: &NamedNetworkSpecs,
 ) -> Result<Vec<IpNetwork>> {
+    // Describe the segment for the conflict checks. The addresses to check are filled in later.
     let network = record.network.as_ref();
-    let spaces = address::list_segment_address_spaces(
+    let address_spaces = address::list_segment_address_spaces(
         ctx,
         networks,
         Segment::from_attachment(record).as_ref(),
         network,
     )?;
-    let reserved = request.requested_reserved_ips();
+    let reserved_ips = request.requested_reserved_ips();
     // With `--no-register` nothing is recorded, so the rules of registered networks do not apply.
     let networks: &NamedNetworkSpecs = if request.no_register { &[] } else { networks };
     let ips_not_chosen_yet = &[];
-    let requester = AddressRequesterKind::Attachment(&reserved);
+    let requester = AddressRequesterKind::Attachment(&reserved_ips);
     let query = AddressConflictQuery {
         networks,
-        ..AddressConflictQuery::new(requester, ips_not_chosen_yet, &spaces)
+        ..AddressConflictQuery::new(requester, ips_not_chosen_yet, &address_spaces)
     };
 
+    // Start with the addresses that the user named, and add those for `auto`.
     let mut addresses = missing.addresses.clone();
     if missing.needs_auto_address
         && let Some(name) = network
@@ -84,6 +95,8 @@ pub fn choose_and_validate_ips(
         addresses.extend(auto_addresses);
     }
 
+    // An address that is kept from the replaced attachment would conflict with itself, so it is not
+    // checked.
     let new_ips = list_ips_new_to_attachment(record, &addresses);
     check_unused_on_segment(ctx, open_target, request, attach_point, &query, &new_ips)?;
 
@@ -113,6 +126,8 @@ fn check_unused_on_segment(
         ..*base_query
     };
 
+    // Unless the user passed `--no-probe`, find the link to send the probes from. Without such a
+    // link, nothing is probed.
     if !request.no_probe && !ips.is_empty() {
         let vlan = request.port_vlan();
         let link_and_mac = neighbour_probe::find_probe_link(
@@ -126,6 +141,7 @@ fn check_unused_on_segment(
             query.probe_links = std::slice::from_ref(link);
         }
     }
+    // Also tell the check which of the host's links is on the segment.
     if !request.no_probe {
         query.segment_link = ip_and_mac_in_use::find_host_link_on_segment(request, attach_point);
     }
@@ -195,12 +211,12 @@ fn choose_auto_ips(
     attach_point: &AttachPoint,
 ) -> Result<Vec<IpNetwork>> {
     let registry = ctx.registry()?;
-    let registered = query
+    let registered_network = query
         .networks
         .iter()
         .find(|(network_name, _)| network_name == name)
         .map(|(_, spec)| spec);
-    let whole_network = pool_spec_for_request(registered, request)?;
+    let whole_network = pool_spec_for_request(registered_network, request)?;
 
     // Keep the replaced attachment's addresses, and allocate only in the remaining subnets.
     let KeptAddresses {
@@ -219,10 +235,12 @@ fn choose_auto_ips(
 
     // The replaced attachment's addresses may be reused.
     let replaced_owner = record.replaces.as_ref().map(|_| &record.owner);
+    // Also avoid the addresses recorded under the segment's other network names, and those in use
+    // without a record.
     let mut other_spaces = query.address_spaces.to_vec();
     other_spaces.retain(|space| space != name);
-    let mut used = list_unregistered_ips_in_use(ctx, open_target, request, replaced_owner)?;
-    used.extend(query.segment_gateways().map(|(_, ip)| ip));
+    let mut used_ips = list_unregistered_ips_in_use(ctx, open_target, request, replaced_owner)?;
+    used_ips.extend(query.segment_gateways().map(|(_, ip)| ip));
 
     let pool = pool::AddressPool {
         // A restored store may still lack the addresses of other hosts, which are usually low ones.
@@ -230,7 +248,7 @@ fn choose_auto_ips(
         name,
         sibling_spaces: &other_spaces,
         network: &remaining_network,
-        used: &used,
+        used: &used_ips,
         reusing_owner: replaced_owner,
     };
     let allocated = match pool.find_free_addresses(&registry, open_target.auto_address_retries) {
@@ -243,12 +261,15 @@ fn choose_auto_ips(
             let error = add_full_pool_hint(ctx, &open_target.exhausted_networks, error);
             return Err(registry.add_offline_host_hints(name, error));
         }
+        // `auto` has no subnet to pick from, so suggest one.
         Err(error) if error.kind() == ErrorKind::Usage && remaining_network.subnets.is_empty() => {
             return Err(add_missing_subnet_hint(open_target, request, name, error));
         }
         Err(error) => return Err(error),
     };
 
+    // Where no probe can be sent, another host might pick the same address unnoticed, which may
+    // deserve a warning.
     if let Some(segment) = find_unprobed_segment(request, record, attach_point) {
         ipam_warning::warn_if_tunnel_peers_may_reuse_ip(ctx, &segment, &remaining_network);
     }
@@ -327,6 +348,7 @@ pub(super) fn find_previous_auto_ip(
         .filter(|ip| {
             subnet.contains(*ip) && !requested_ips.contains(ip) && !record.reserved.contains(ip)
         })
+        // `false` sorts first, so an allocated address wins over a static one, and then the lowest.
         .min_by_key(|ip| (is_static(ip), *ip))
 }
 
@@ -389,6 +411,7 @@ fn add_missing_subnet_hint(
     };
 
     let host_addresses = links::list_addresses(&mut open_target.host_netlink).unwrap_or_default();
+    // Take the link's first address that is neither link-local nor unfit for a container.
     let link_address = host_addresses
         .into_iter()
         .filter(|address| address.link == link.index)
@@ -425,6 +448,7 @@ pub fn check_gateways_and_mtu(record: &AttachmentRecord) -> Result<()> {
 /// Checks that the gateway is in one of the record's subnets, unless a DHCP lease or an on-link
 /// route can make the gateway reachable.
 fn check_gateway_is_reachable(record: &AttachmentRecord, gateway: IpAddr) -> Result<()> {
+    // With DHCP for the gateway's address family, the subnet is not known until the lease arrives.
     let lease_kinds = &record.leasing.requested_kinds;
     let is_leased = lease_kinds
         .iter()
@@ -433,6 +457,8 @@ fn check_gateway_is_reachable(record: &AttachmentRecord, gateway: IpAddr) -> Res
         return Ok(());
     }
 
+    // One address whose subnet has the gateway is enough. Otherwise report why the first address of
+    // that family does not fit.
     let mut first_error = None;
     for address in &record.addresses {
         if address.is_ipv4() != gateway.is_ipv4() {

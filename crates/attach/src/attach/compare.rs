@@ -6,17 +6,21 @@
 //! one, the *attachment*, among the container's stored *records*. If none matches, the request is
 //! for a new interface.
 //!
-//! `diff_request_against_record` then sorts the differences into three kinds. Some can be applied
-//! to the existing link, such as a second address or an access list. Some are *extras*, which the
-//! attachment has and the request does not mention; they are harmless. The rest are *conflicts*,
-//! such as `10.0.0.5/16` where the attachment has `10.0.0.5/24`. A conflicting attachment is
-//! changed only with `--replace`, which keeps some settings that the request omits, or with
-//! `--exact`, which removes them.
+//! `diff_request_against_record` then sorts the differences into three kinds:
 //!
-//! Two fields of a request alter the rules. With `at_start`, the container itself declares the
-//! attachment for each start, so the request is complete and an omitted access list or service is
-//! not wanted. With `same_subnet`, the user asks for a second interface in a subnet, so a shared
-//! subnet is no sign of the same attachment.
+//! - Changes that the existing link can take, such as a second address or an access list (a
+//!   firewall rule). They are applied.
+//! - *Extras*, which the attachment has and the request does not mention. They are harmless.
+//! - *Conflicts*, such as `10.0.0.5/16` where the attachment has `10.0.0.5/24`. They need
+//!   `--replace`, which keeps some settings that the request omits, or `--exact`, which removes
+//!   them.
+//!
+//! Two fields of a request alter the rules:
+//!
+//! - With `at_start`, the container itself declares the attachment for each start. The request is
+//!   then complete, so an omitted access list or service is not wanted.
+//! - With `same_subnet`, the user asks for a second interface in a subnet, so a shared subnet is no
+//!   sign of the same attachment.
 
 use ipnetwork::IpNetwork;
 
@@ -125,6 +129,7 @@ pub fn diff_request_against_record(
         .into_iter()
         .filter(|kind| !record.leasing.requested_kinds.contains(kind))
         .collect();
+    // An access list that the request omits stays as it is in the record.
     let lists = request
         .access_lists()
         .with_defaults(record.own_access_lists());
@@ -154,8 +159,11 @@ fn find_conflicts_and_extras(
 ) -> AttachmentDiff {
     let mut diff = AttachmentDiff::default();
     let (recorded_link, requested_link) = format_old_and_new_link(request, record);
+    // The last argument, `"none"`, is how the message spells a missing value.
     diff.add_conflict_if_different("link", &Some(requested_link), &Some(recorded_link), "none");
     diff.add_conflict_if_different("kind", &request.link.kind, &Some(record.kind), "none");
+    // With `auto`, the request stands for addresses that it does not name, so the record's
+    // addresses are no extras.
     if !request.wants_auto_address() {
         diff.add_unrequested_as_extras(static_ips, &record.addresses, "it has the address {}");
     }
@@ -170,6 +178,7 @@ fn find_conflicts_and_extras(
 
 /// Returns whether `auto` must allocate an address for the existing attachment.
 fn needs_auto_address(request: &AttachRequest, record: &AttachmentRecord) -> bool {
+    // `record.auto` says that the attachment has its `auto` addresses already.
     if !request.wants_auto_address() || record.auto {
         return false;
     }
@@ -239,6 +248,8 @@ pub(super) fn format_old_and_new_link(
         _ => record.link_label(),
     };
 
+    // A veth pair or a routed link is compared as the whole argument was written. For other links
+    // the name is enough.
     let is_veth_or_routed = request.peer.is_some() || request.link.kind == Some(LinkKind::Routed);
     let requested_link = if is_veth_or_routed {
         request.format_link_arg()
@@ -287,6 +298,8 @@ fn find_record_by_rules<'r>(
     request: &AttachRequest,
     records: &'r [AttachmentRecord],
 ) -> Option<&'r AttachmentRecord> {
+    // The rules go from the closest match to the loosest. Each is tried on all records before the
+    // next, so that a loose match cannot hide an exact one.
     let rules: [fn(&AttachRequest, &AttachmentRecord) -> bool; 5] = [
         link_lists_and_services_satisfy_request,
         link_satisfies_request,
@@ -302,6 +315,8 @@ fn find_record_by_rules<'r>(
     find_only_replaceable_record(request, records)
 }
 
+/// Returns whether the record satisfies the request completely, in its access lists and services
+/// too.
 fn link_lists_and_services_satisfy_request(
     request: &AttachRequest,
     record: &AttachmentRecord,
@@ -387,6 +402,8 @@ pub fn subnet_overlaps_attachment(request: &AttachRequest, record: &AttachmentRe
         return true;
     }
 
+    // Finally compare the subnets that the request spells out: those of its static addresses, and
+    // those from `--subnet`.
     let static_ips = request.static_addresses().map(|address| address.ip);
     for subnet in static_ips.chain(request.subnets.iter().copied()) {
         if recorded_ips
@@ -422,6 +439,8 @@ pub fn already_attached_error(record: &AttachmentRecord, difference: &AttachRequ
     let ifname = &record.owner.ifname;
     let error = Error::conflict(format!("`{ifname}` is already attached, and {conflicts}"))
         .with_hint("pass --exact to change it; that also removes what this command omits");
+    // A second interface with the same address would not help, so a different prefix length gets no
+    // further hint.
     if difference.only_prefix_lengths_conflict() {
         return error;
     }
@@ -465,6 +484,7 @@ pub fn with_previous_shape_and_security(
         request.no_port_security = has_opted_out;
     }
 
+    // The *shape* is the traffic shaping, such as a rate limit.
     // Keep the shaping of a veth pair's other end too, if that end stays the same.
     if let (Some(requested_peer), Some(previous_peer)) = (&mut request.peer, &previous.peer) {
         let requested_ifname = request.config.peer_ifname.as_ref();

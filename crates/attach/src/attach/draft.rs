@@ -8,14 +8,21 @@
 //! `AttachmentDraft::choose_addresses_and_plan` then settles the addresses and derives the *plan*,
 //! the list of `Step`s that change the kernel.
 //!
-//! Some attachments need more. One in a *tenant*, an isolated group of networks, is linked to the
-//! tenant's router. A *backend* stands behind a load-balanced service. A macvlan or ipvlan may need
-//! a *shim*, the host's own link of that kind, through which it reaches the containers on the NIC.
-//! And in *pipework mode*, the defaults imitate the `pipework` script.
+//! Some attachments need more:
 //!
-//! A record has four MTU fields. `mtu` is the link's MTU, and `own_mtu` says whether the user chose
-//! it. `asked_mtu` keeps the requested MTU after a tunnel on the bridge has lowered `mtu`.
-//! `least_port_mtu` is a lower limit for the host end.
+//! - One in a *tenant*, an isolated group of networks, is linked to the tenant's router.
+//! - A *backend* stands behind a load-balanced service, and needs routes for the service's
+//!   addresses.
+//! - A macvlan or ipvlan may need a *shim*, the host's own link of that kind, through which it
+//!   reaches the containers on the NIC.
+//! - In *pipework mode*, the defaults imitate the `pipework` script.
+//!
+//! A record has four MTU fields:
+//!
+//! - `mtu` is the link's MTU.
+//! - `own_mtu` says whether the user chose it.
+//! - `asked_mtu` keeps the requested MTU after a tunnel on the bridge has lowered `mtu`.
+//! - `least_port_mtu` is a lower limit for the host end.
 
 use std::rc::Rc;
 
@@ -83,13 +90,13 @@ pub struct PlannedAttachment {
 }
 
 impl AttachmentDraft {
-    /// Drafts the record for a request, given the target's existing `records`. Chooses names, but
+    /// Drafts the record for a request, given the target's `existing_records`. Chooses names, but
     /// reserves nothing.
     pub fn new(
         ctx: &Context,
         open_target: &mut OpenTarget<'_>,
         request: &AttachRequest,
-        records: &[AttachmentRecord],
+        existing_records: &[AttachmentRecord],
         attach_point_and_rules: AttachPointAndMissingRules,
         host_snapshot: &HostLinksAndNetworks,
     ) -> Result<Self> {
@@ -98,7 +105,10 @@ impl AttachmentDraft {
             rules,
             ..
         } = attach_point_and_rules;
-        let owner = choose_free_container_ifname_as_id(ctx, open_target, request, records)?;
+        // Choose the interface's name, and reject options that do not suit the attach point.
+        // `owner` is the attachment's ID: its host, target and interface name.
+        let owner =
+            choose_free_container_ifname_as_id(ctx, open_target, request, existing_records)?;
         let subinterface = validate_link_options(request, &attach_point)?;
         reject_isolation_on_mesh(ctx, request)?;
 
@@ -134,6 +144,8 @@ impl AttachmentDraft {
         record.rules.clone_from(&rules);
         fill_default_dhcp_hostname_and_mac(ctx, open_target.resolved_target, request, &mut record)?;
 
+        // For a link on a NIC, check the NIC and look up its shim. A backend also gets its first
+        // health status.
         nic::validate_parent_and_load_shim(
             ctx,
             &mut open_target.host_netlink,
@@ -147,7 +159,7 @@ impl AttachmentDraft {
             open_target,
             request,
             record,
-            records,
+            existing_records,
             attach_point,
             host_snapshot,
         )?;
@@ -178,6 +190,7 @@ impl AttachmentDraft {
         if request.mtu.is_none() {
             record.mtu = omitted_options::find_default_mtu(ctx, previous)?;
         }
+        // A new MTU ends any lowering by a tunnel, and must suit the parent NIC if there is one.
         if record.mtu != previous.mtu {
             record.asked_mtu = None;
             if let AttachPoint::OnNic(nic) = &attach_point {
@@ -204,6 +217,8 @@ impl AttachmentDraft {
 
         // The link keeps its router port, and its priority among the target's default routes.
         draft.record.router_port.clone_from(&previous.router_port);
+        // A default route that had no metric was the preferred one, and must not become a backup
+        // now.
         let had_unweighted_default_route =
             previous.metric.is_none() && !previous.gateways.is_empty();
         if had_unweighted_default_route {
@@ -213,6 +228,8 @@ impl AttachmentDraft {
         draft.choose_addresses(ctx, open_target, request)?;
         draft.record.replaces = None;
 
+        // Check the settings that depend on the addresses. If the target is the host itself, new
+        // subnets must also not clash with its routes.
         check_gateways_and_mtu(&draft.record)?;
         if previous.is_host_target() && draft.record.addresses != previous.addresses {
             host_target::check_subnets_against_host_routes(ctx, &draft.record)?;
@@ -308,12 +325,14 @@ impl AttachmentDraft {
     /// managers.
     fn host_links_to_create(&self) -> Vec<(&str, &str)> {
         match &self.attach_point {
+            // A bridge that does not exist yet is created together with the first veth pair.
             AttachPoint::Bridge(ExistingOrMissingBridge::Missing(name)) => {
                 vec![
                     (name.as_str(), "bridge"),
                     network_manager::VETH_LINK_PATTERN,
                 ]
             }
+            // On a NIC, the new links are the VLAN interfaces and the shim that do not exist yet.
             AttachPoint::OnNic(nic) => {
                 let mut new_links = Vec::new();
                 for vlan in &nic.vlans {
@@ -370,7 +389,7 @@ impl AttachmentDraft {
         let attach_point = &self.attach_point;
         let networks = &self.registered_networks;
         let static_ips = request.static_addresses().map(|address| address.ip);
-        let requested = AttachRequestDiff {
+        let missing = AttachRequestDiff {
             addresses: static_ips.collect(),
             needs_auto_address: request.wants_auto_address(),
             ..AttachRequestDiff::default()
@@ -379,7 +398,7 @@ impl AttachmentDraft {
             ctx,
             open_target,
             request,
-            &requested,
+            &missing,
             record,
             attach_point,
             networks,
@@ -417,6 +436,8 @@ impl AttachmentDraft {
             &self.attach_point,
         )?;
         self.record.gateways.extend(gateways);
+        // Make this link's default routes a backup for those of another interface, unless the user
+        // chose a metric.
         if self.needs_backup_metric && !self.record.gateways.is_empty() {
             self.record
                 .metric
@@ -532,6 +553,8 @@ fn inherit_lowest_neighbour_mtu(
     request: &AttachRequest,
     record: &mut AttachmentRecord,
 ) -> Result<()> {
+    // The case is a link without `--mtu` and without static IPv6 addresses that has taken exactly
+    // 1280 from its bridge.
     if request.mtu.is_none()
         && record.mtu == IPV6_MIN_MTU
         && request
@@ -539,6 +562,8 @@ fn inherit_lowest_neighbour_mtu(
             .all(|address| address.ip.is_ipv4())
     {
         let neighbours = ctx.registry()?.attachments_on_link(&record.link)?;
+        // A neighbour with `least_port_mtu` is one whose own MTU is lower than that of its host
+        // end.
         let low_mtu_neighbours = neighbours.iter().filter(|neighbour| {
             neighbour.owner != record.owner && neighbour.least_port_mtu.is_some()
         });
@@ -616,6 +641,7 @@ fn apply_required_port_security(
 ) -> Result<()> {
     let network_specs = host_snapshot.networks.iter().map(|(_, spec)| spec);
     if managed_network::requires_port_security(ctx, record, network, network_specs) {
+        // An explicit choice on the attachment, on or off, is kept.
         record.port_security.get_or_insert(true);
     }
     if record.has_port_security() {
@@ -672,6 +698,7 @@ fn derive_dhcp_hostname(ctx: &Context, resolved_target: &ResolvedTarget) -> Opti
     if name == ctx.host {
         return None;
     }
+    // Use the hostname as it is if DHCP allows that, or else derive a valid one from it.
     name.parse()
         .ok()
         .or_else(|| DhcpHostname::from_text_lossy(name))
@@ -690,6 +717,8 @@ fn copy_record_with_new_settings(
         .map(|mtu| mtu.0)
         .filter(|mtu| previous.asked_mtu != Some(*mtu));
     let mtu = mtu.unwrap_or(previous.mtu);
+    // Build a fresh record from the request, as the source of the new settings. All other fields
+    // stay as in `previous`.
     let requested = AttachmentRecord::new(
         request,
         previous.owner.clone(),
@@ -733,6 +762,8 @@ fn needs_backup_route_metric(
     records: &[AttachmentRecord],
     network: Option<&NetworkSpec>,
 ) -> bool {
+    // The question arises if the network gives a default route. It is skipped when the link is left
+    // on the host for an engine to move.
     network.is_some_and(NetworkSpec::gives_default_route)
         && !ctx.origin.leaves_link_on_host()
         && multihomed::needs_backup_route_metric(request, records)
@@ -769,6 +800,8 @@ pub(super) fn build_initial_attachment_record(
         Some(peer) => veth::derive_network_name_for_pair(&owner, peer)?,
         None => request.link.name.clone(),
     };
+    // The record names the network in which its addresses are registered: none with
+    // `--no-register`, the requested one, or else one chosen by link and VLAN.
     let network = match &request.network {
         _ if request.no_register => None,
         Some(name) => Some(name.clone()),
@@ -816,6 +849,8 @@ fn build_initial_lease_state(
         .filter_map(LeaseKind::from_address_spec)
         .collect();
 
+    // Reject DHCP on links that cannot carry it. The first kind of lease just supplies the name for
+    // the message.
     match lease_kinds.first() {
         Some(lease_kind) if kind == LinkKind::Ipoib => Err(Error::usage(format!(
             "`{lease_kind}` requires an Ethernet link"
@@ -862,6 +897,7 @@ fn choose_host_ifname(
                     .with_hint("specify another name with --host-ifname, or omit it"),
             );
         }
+        // `build_initial_attachment_record` has already put the requested name into the record.
         return Ok(record.host_ifname.clone());
     }
 
@@ -873,6 +909,7 @@ fn choose_host_ifname(
     {
         return Ok(Some(name));
     }
+    // Keep the name that was derived from the attachment's ID.
     Ok(record.host_ifname.clone())
 }
 
@@ -919,6 +956,8 @@ fn choose_default_mac(
     }
 
     let mac = names::derive_target_mac(owner);
+    // Outside a plugin call that passes the container's namespace, the derived MAC is used without
+    // a check.
     let Some(driver_call) = ctx
         .origin
         .driver_call()

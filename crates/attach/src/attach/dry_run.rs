@@ -1,9 +1,16 @@
 //! `netpipe attach --dry-run`, which prints the shell commands that would do what the attach does,
 //! and changes nothing.
 //!
-//! The dry run makes the same decision as a real attach: it creates a new interface (an
-//! *attachment*), extends one that the container's stored *records* already describe, or replaces
-//! it. It uses the same planning code, too, and then formats the steps instead of running them.
+//! The dry run makes the same decision as a real attach, by comparing the request with the stored
+//! *records* of the container's interfaces, its *attachments*:
+//!
+//! - No attachment matches, as on the first run of the command. A new one is *created*.
+//! - One matches without a conflict, as when the command adds an address. It is *extended*.
+//! - One matches with a conflict, such as another prefix length. With `--replace` it is *replaced*,
+//!   and otherwise the command fails.
+//!
+//! The dry run uses the same planning code, too, and then formats the steps instead of running
+//! them.
 //!
 //! A replacement is the awkward case. A real attach removes the old link and then plans the new one
 //! from what is left. A dry run cannot remove anything, so it pretends: it takes the old link out
@@ -69,6 +76,8 @@ pub fn dry_run_with_given_networks(
     policy: ExistingAttachmentPolicy,
     mut host_snapshot: HostLinksAndNetworks,
 ) -> Result<Vec<String>> {
+    // Find the container, and for a veth pair between two containers also the *peer* at the other
+    // end. Then read the container's records and take a snapshot of its namespace.
     let (resolved_target, peer) = veth::resolve_target_and_peer(ctx, request, wait)?;
     let request = &veth::with_canonical_peer_name(request, peer.as_ref());
     let records = ctx
@@ -163,6 +172,8 @@ fn check_list_and_service_changes(
     difference: &AttachRequestDiff,
 ) -> Result<()> {
     if let Some(lists) = &difference.lists {
+        // An engine may manage the link, as in a Docker network. A command must not change such a
+        // link.
         ctx.origin.reject_engine_managed_link(record)?;
         access::validate_access_lists(ctx, lists, record.network.as_ref())?;
     }
@@ -171,6 +182,7 @@ fn check_list_and_service_changes(
         ctx.origin.reject_engine_managed_link(record)?;
         let spec = host_snapshot.network_by_name(record.network.as_ref())?;
         let network = record.network.as_ref().zip(spec.as_ref());
+        // The addresses that the request adds play no part in this check.
         let new_addresses = &[];
         services::allocate::check_services_can_be_allocated(ctx, services, network, new_addresses)?;
     }
@@ -197,11 +209,15 @@ fn plan_new_attachment(
     )?;
     let planned = draft.choose_addresses_and_plan(ctx, open_target, request)?;
 
+    // A real attach finds these conflicts when it reserves the addresses and services. The dry run
+    // checks for them without reserving, and expects no address to be freed first.
     let networks = &host_snapshot.networks;
     let will_be_freed = |_: &AddressRecord| false;
     address::check_attachment_ips_for_dry_run(ctx, &planned.record, networks, will_be_freed)?;
     services::allocate::check_record_services_allocatable(ctx, &planned.record, networks)?;
 
+    // Also show the user's routes that depend on a DHCP lease, which are not among the planned
+    // steps.
     let mut steps = planned.steps;
     steps.extend(lease::dry_run_user_route_steps(
         &planned.record,
@@ -239,10 +255,12 @@ fn plan_replacement(
     replaced: &AttachmentRecord,
     target_records: &[AttachmentRecord],
 ) -> Result<Vec<Step>> {
+    // Plan the teardown, and then pretend that it has run: remove the old link from the snapshot
+    // and from the list of records.
     let mut steps = plan_teardown_for_replacement(ctx, open_target, replaced, request)?;
     simulate_teardown(open_target, replaced, &steps);
-    let mut others = target_records.to_vec();
-    others.retain(|other| other != replaced);
+    let mut other_records = target_records.to_vec();
+    other_records.retain(|other| other != replaced);
 
     // The teardown would free the name of the old host end, but the kernel still has that name. If
     // the request reuses it, draft without the name, which skips the check that it is free.
@@ -250,8 +268,15 @@ fn plan_replacement(
     let reused_host_ifname = request
         .host_ifname
         .take_if(|name| replaced.host_ifname.as_ref() == Some(&*name));
-    let mut draft =
-        draft_after_teardown(ctx, open_target, host_snapshot, &request, replaced, &others)?;
+    let mut draft = draft_after_teardown(
+        ctx,
+        open_target,
+        host_snapshot,
+        &request,
+        replaced,
+        &other_records,
+    )?;
+    // Put the name back, so that the printed commands use it.
     if reused_host_ifname.is_some() {
         draft.record.host_ifname = reused_host_ifname;
     }
@@ -279,6 +304,7 @@ fn simulate_teardown(
 ) {
     open_target.netns_state.remove_link(&record.owner.ifname);
     steps::simulate_steps_on_snapshot(&mut open_target.netns_state, teardown);
+    // Also remove the other end of a veth pair, if the request leads to the same peer as before.
     if let (Some(peer_target), Some(peer)) = (&mut open_target.peer, &record.peer)
         && peer_target.resolved_target.target == peer.target
     {
@@ -304,6 +330,8 @@ fn draft_after_teardown(
     } else {
         None
     };
+    // The host cannot see a NIC that is still in the container, so describe the NIC from the state
+    // that was recorded when it was moved.
     let attach_point_and_rules = match returned_nic {
         Some(nic) => {
             let attach_point = AttachPoint::Nic(replaced.kind, nic.to_link(&replaced.link));
@@ -323,6 +351,7 @@ fn draft_after_teardown(
     if let Some(nic) = returned_nic {
         draft.record.original_nic_state = Some(nic.clone());
     }
+    // Name the replaced attachment, so that its addresses may be reused.
     draft.record.replaces = Some(Box::new(replaced.clone()));
     Ok(draft)
 }

@@ -6,9 +6,16 @@
 //!
 //! Deleting the interface and creating it again would do that, but interrupts its traffic. So the
 //! change is made *in place* where possible: the link is repaired, a new version of its stored
-//! *record* is drafted, and the difference between the two records is applied. Several things can
-//! turn out along the way to need a new link after all, such as another VLAN or tenant. The
-//! functions here then return `None`, and the interface, called an *attachment*, is recreated.
+//! *record* is drafted, and the difference between the two records is applied.
+//!
+//! Several things can turn out along the way to need a new link after all. The functions here then
+//! return `None`, and the interface, called an *attachment*, is recreated. The checks come in this
+//! order:
+//!
+//! - `can_change_in_place` compares the request with the record, and may find another VLAN.
+//! - `try_keep_link` finds that the link is gone, or cannot be repaired.
+//! - `plan_in_place_change` finds that the link would be of another kind.
+//! - `can_link_take_change` looks at the drafted record, which may be in another tenant.
 //!
 //! The *target* is the container, process or namespace that has the interface. It is *self-managed*
 //! if it looks after its own addresses and routes.
@@ -80,6 +87,8 @@ fn attach_with_neighbour_mtu_update(
     request: &AttachRequest,
     wait: Option<Duration>,
 ) -> Result<AttachOutcome> {
+    // Lock the target and attach. But if the other attachments on the bridge, the *neighbours*,
+    // need a new MTU first, just plan that and release the lock.
     let first_attempt =
         with_locked_recovered_target(ctx, request, wait, |open_target, request, records| {
             if let Some(mtu_update) = plan_neighbour_mtu_update(ctx, request, records)? {
@@ -125,8 +134,10 @@ fn create_or_update_attachment(
     records: &[AttachmentRecord],
 ) -> Result<AttachOutcome> {
     let Some((record, _)) = find_matching_attachment(request, records) else {
+        // No attachment matches, so create one. The `None` says that it replaces nothing.
         return create_attachment(ctx, &mut open_target, request, records, None);
     };
+    // Refuse to change a link that an engine manages, as in a Docker network.
     ctx.origin.reject_engine_managed_link(record)?;
 
     let mut record = record.clone();
@@ -134,6 +145,8 @@ fn create_or_update_attachment(
         return Ok(outcome);
     }
 
+    // The link has to be recreated. If the request wants a NIC that a vanished target still holds,
+    // free the NIC first.
     remove::free_nic_if_gone_target_holds_it(ctx, &mut open_target, request)?;
     recreate_link(ctx, open_target, request, &record)
 }
@@ -156,16 +169,19 @@ fn try_keep_link(
         return Ok(None);
     }
 
-    let skip = repair::NetAdminRepairMode::Skip;
-    let was_repaired = match repair::repair_attachment(ctx, open_target, record, records, skip) {
-        Ok(repaired) => repaired.is_some(),
-        Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => return Err(error),
-        // A new link may still work: the request may remove the setting that cannot be repaired.
-        Err(error) => {
-            tracing::debug!(%error, "the link cannot be repaired");
-            return Ok(None);
-        }
-    };
+    // Repair the link first, so that the difference between the records is the whole change that
+    // the kernel needs.
+    let net_admin_mode = repair::NetAdminRepairMode::Skip;
+    let was_repaired =
+        match repair::repair_attachment(ctx, open_target, record, records, net_admin_mode) {
+            Ok(repaired) => repaired.is_some(),
+            Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => return Err(error),
+            // A new link may still work: the request may remove the setting that cannot be repaired.
+            Err(error) => {
+                tracing::debug!(%error, "the link cannot be repaired");
+                return Ok(None);
+            }
+        };
     if let Some(stored) = ctx.registry()?.attachment(&record.owner)? {
         *record = stored;
     }
@@ -179,6 +195,7 @@ fn try_keep_link(
     else {
         return Ok(None);
     };
+    // The settings were right already, so the repair is all that there is to report.
     if was_repaired && outcome.change == AttachChangeKind::Unchanged {
         outcome.change = AttachChangeKind::Repaired;
     }
@@ -197,6 +214,8 @@ fn recreate_link(
         return replace_attachment(ctx, open_target, request, record);
     }
 
+    // `at_start` ties the link to the container's start, and the origin ties it to a topology file.
+    // Carry both over.
     let mut request = request.clone();
     request.at_start.clone_from(&record.at_start);
     let origin = record
@@ -217,12 +236,16 @@ fn apply_to_existing_link(
     let ExactChangeInput {
         request, before, ..
     } = input;
-    let change = classify_in_place_change_for_report(ctx, request, before, host_snapshot);
+    let change_kind = classify_in_place_change_for_report(ctx, request, before, host_snapshot);
+    // Plan and apply the change. If a chosen address turns out to be taken, the closure may run
+    // again.
     retry_on_address_conflict(ctx, open_target, request, |open_target| {
         let Some(planned) = plan_in_place_change(ctx, open_target, host_snapshot, input)? else {
             // `Reserved` ends the retries, and `None` tells the caller to create a new link.
             return Ok(ReservationOutcome::Reserved(None));
         };
+        // The new addresses may still have to be probed on the network. In that case stop here,
+        // before anything is changed.
         ctx.probes.fail_and_schedule_if_pending()?;
 
         let updated = update::update_attachment(
@@ -233,7 +256,7 @@ fn apply_to_existing_link(
         )?;
         Ok(updated.map(|record| {
             Some(build_in_place_outcome(
-                change,
+                change_kind,
                 before,
                 record,
                 planned.warnings,
@@ -309,25 +332,25 @@ fn plan_in_place_change(
     }
 
     // Only the draft needs `is_self_managed`, so the flag is reset even if drafting fails.
-    let mut others = records.to_vec();
-    others.retain(|other| other.owner != before.owner);
+    let mut other_records = records.to_vec();
+    other_records.retain(|other| other.owner != before.owner);
     open_target.netns_state.is_self_managed = is_target_self_managed(ctx, open_target, before)?;
     let draft_result = AttachmentDraft::for_in_place_change(
         ctx,
         open_target,
         request,
         before,
-        &others,
+        &other_records,
         attach_point,
         host_snapshot,
     );
     open_target.netns_state.is_self_managed = false;
     let draft = draft_result?;
 
-    if !can_link_take_change(open_target, before, &draft.record, &others) {
+    if !can_link_take_change(open_target, before, &draft.record, &other_records) {
         return Ok(None);
     }
-    plan_steps_to_draft(ctx, open_target, before, draft, &others).map(Some)
+    plan_steps_to_draft(ctx, open_target, before, draft, &other_records).map(Some)
 }
 
 /// Returns whether the existing link can go from `before` to `after`. `others` are the target's other
@@ -410,6 +433,8 @@ fn must_reclaim_default_route(
     after: &AttachmentRecord,
     others: &[AttachmentRecord],
 ) -> bool {
+    // A link with published ports needs the default route for its replies, unless it has a routing
+    // table of its own for them.
     let needs_default_route = |record| {
         multihomed::port_publishers_without_reply_table(from_ref(record))
             .next()
@@ -417,6 +442,8 @@ fn must_reclaim_default_route(
     };
     let is_newly_needed = needs_default_route(after) && !needs_default_route(before);
     is_newly_needed
+        // Compare the default routes that the link still has with those in its record. A difference
+        // means that another attachment has taken one.
         && default_routes::list_not_displaced_by_other_attachment(before, others)
             != default_routes::list_in_attachment_record(before)
 }
@@ -431,6 +458,7 @@ pub fn dry_run_exact_attach(
     mut host_snapshot: HostLinksAndNetworks,
     will_be_freed: impl Fn(&AddressRecord) -> bool,
 ) -> Result<Vec<String>> {
+    // The `None` means that the dry run does not wait for the target to appear.
     let (resolved_target, peer) = veth::resolve_target_and_peer(ctx, request, None)?;
     let request = &veth::with_canonical_peer_name(request, peer.as_ref());
     let records = ctx
@@ -439,6 +467,7 @@ pub fn dry_run_exact_attach(
     let mut open_target =
         open_target_for_requests(ctx, &resolved_target, peer, &[request], &records)?;
 
+    // The commands for the neighbours' MTU come first, as in a real run.
     let mtu_update = plan_neighbour_mtu_update(ctx, request, &records)?;
     let mut lines = mtu_update
         .map(|update| update.to_dry_run_commands())
@@ -446,6 +475,7 @@ pub fn dry_run_exact_attach(
 
     let in_place_plan =
         plan_for_matching_link(ctx, &mut open_target, &mut host_snapshot, request, &records)?;
+    // There is no link to keep, so show the commands that create or recreate it.
     let Some(planned) = in_place_plan else {
         let policy = ExistingAttachmentPolicy::Recreate;
         lines.extend(dry_run_with_given_networks(

@@ -9,9 +9,13 @@
 //! two links, the second is planned before the first exists, against a snapshot to which the first
 //! has been added by simulation.
 //!
-//! That works for simple requests. If one turns out to need more, such as a new bridge or a change
-//! to an existing attachment, the batch gives up before it has created any, and the caller runs the
-//! requests one by one.
+//! That works for simple requests. If one turns out to need more, the batch gives up before it has
+//! created any, and the caller runs the requests one by one. That happens, among other cases, when:
+//!
+//! - A request changes an existing attachment, or its link sits on a NIC (`draft_attachment`).
+//! - A step creates something shared, such as a bridge, or has to wait (`step_prevents_batching`).
+//! - The records do not fit into one transaction of the *store*, netpipe's database.
+//! - A container has restarted meanwhile, or an address is taken.
 
 use std::collections::BTreeSet;
 
@@ -122,6 +126,8 @@ fn lock_targets_and_attach_batch(
 
 /// Recovers the unfinished records of all targets, opens the targets, and creates the attachments.
 fn attach_locked_targets(ctx: &Context, jobs: &[TargetAttachJob<'_>]) -> Result<BatchOutcome> {
+    // Three passes are needed, because each list borrows from the one before. First finish or undo
+    // what interrupted commands have left, which yields each target's records.
     let mut records_per_job = Vec::new();
     for job in jobs {
         records_per_job.push(recover::recover_pending_records(ctx, &job.resolved_target)?);
@@ -203,6 +209,7 @@ pub fn create_attachments(
     let (link_locks, mut host_snapshot) =
         lock_and_snapshot_host_links(ctx, &mut targets, batch_mode)?;
 
+    // Plan every attachment before anything is changed.
     let mut plans: Vec<TargetAttachPlan> = targets
         .iter_mut()
         .map(|target| target.plan_attachments(ctx, &mut host_snapshot, batch_mode))
@@ -217,6 +224,9 @@ pub fn create_attachments(
         return Err(not_batchable_error());
     }
 
+    // Create the load-balanced services that the new attachments stand behind, then reserve the
+    // addresses and run the steps. If any attachment fails, remove those new services that nothing
+    // uses.
     let mut created_services = CreatedServiceIds::default();
     let result = ensure_planned_services(ctx, &mut plans, &mut created_services)
         .and_then(|()| reserve_apply_and_commit_plans(ctx, targets, plans, link_locks));
@@ -251,6 +261,7 @@ fn reserve_apply_and_commit_plans(
 ) -> Result<BatchOutcome> {
     let mut target_plans = Vec::new();
     for (target, plan) in targets.into_iter().zip(&plans) {
+        // For a replacement, the reservation starts from the record that the teardown has left.
         let torn_down = target.replaced.map(|replaced| replaced.torn_down);
         let reservations = plan
             .records
@@ -298,6 +309,7 @@ fn check_macs_and_schedule_probes(
     targets: &mut [OpenTargetWithRequests<'_, '_>],
     plans: &[TargetAttachPlan],
 ) -> Result<()> {
+    // Each request has produced one record, in the same order, so the two can be paired.
     let requests = targets.iter().flat_map(|target| target.requests).copied();
     let records = plans.iter().flat_map(|plan| &plan.records);
     let planned: Vec<_> = requests.zip(records).collect();
@@ -315,7 +327,7 @@ fn lock_and_snapshot_host_links(
     targets: &mut [OpenTargetWithRequests<'_, '_>],
     batch_mode: AttachBatchMode,
 ) -> Result<(Vec<FileLock>, HostLinksAndNetworks)> {
-    let names: BTreeSet<_> = targets
+    let link_names: BTreeSet<_> = targets
         .iter()
         .flat_map(|target| target.requests)
         .filter(|request| request.peer.is_none())
@@ -330,7 +342,7 @@ fn lock_and_snapshot_host_links(
     else {
         return Ok(Default::default());
     };
-    let (mut locks, mut links) = ctx.lock_links(&mut open_target.host_netlink, &names)?;
+    let (mut link_locks, mut links) = ctx.lock_links(&mut open_target.host_netlink, &link_names)?;
 
     // The requested NIC may still belong to an attachment whose target no longer exists.
     if batch_mode == AttachBatchMode::Unbatched
@@ -338,11 +350,11 @@ fn lock_and_snapshot_host_links(
         && remove::may_gone_target_hold_nic(request, links.get(&request.link.name))
     {
         // Release the locks first: moving the NIC back to the host takes the same link lock.
-        drop(locks);
+        drop(link_locks);
         remove::free_nic_held_by_gone_target(ctx, request, &open_target.resolved_target.target)?;
-        (locks, links) = ctx.lock_links(&mut open_target.host_netlink, &names)?;
+        (link_locks, links) = ctx.lock_links(&mut open_target.host_netlink, &link_names)?;
     }
-    Ok((locks, HostLinksAndNetworks::read(ctx, links)?))
+    Ok((link_locks, HostLinksAndNetworks::read(ctx, links)?))
 }
 
 /// The planned attachments of one target.
@@ -384,6 +396,8 @@ impl OpenTargetWithRequests<'_, '_> {
                 known_records.push(planned.record.clone());
             }
 
+            // Warn if this link takes the default route from published ports, or if another network
+            // undermines its VLAN.
             planned
                 .warnings
                 .extend(multihomed::ports_lose_default_route_warning(
@@ -456,6 +470,8 @@ impl OpenTargetWithRequests<'_, '_> {
         let mut planned = draft
             .choose_addresses_and_plan(ctx, self.open_target, request)
             .map_err(|error| add_extend_existing_link_hint(error, request, known_records))?;
+        // If the target has a record from an earlier run, its DHCP steps may fall back on that
+        // run's lease.
         if let Some(previous_run) = &self.open_target.previous_record {
             lease_fallback::allow_fallback_in_steps(ctx, previous_run, &mut planned.steps);
         }
@@ -499,6 +515,7 @@ fn other_network_bypasses_vlan_warning(
     let Target::Container(name) = &request.target else {
         return None;
     };
+    // The warning is just for a request with a VLAN.
     request.port_vlan()?;
 
     let netns_state = &open_target.netns_state;
@@ -507,6 +524,7 @@ fn other_network_bypasses_vlan_warning(
             .iter()
             .any(|record| record.owner.ifname.as_str() == link.name)
     };
+    // Look for a link that is neither the loopback nor netpipe's, and that has an address.
     let mut foreign_links = netns_state
         .links
         .iter()
@@ -600,6 +618,7 @@ fn is_host_side_step(step: &Step) -> bool {
         | Step::SetSysctl { side, .. }
         | Step::AddAddress { side, .. }
         | Step::DelAddress { side, .. } => *side == NetnsSide::Host,
+        // These steps configure the link inside the target, or need it to be there.
         Step::AddRoute(_)
         | Step::DelRoute(_)
         | Step::Announce { .. }

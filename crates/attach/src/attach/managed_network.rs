@@ -7,10 +7,17 @@
 //! with its own router. The command line and all engines draft their records through this module,
 //! so they configure a container identically.
 //!
-//! A tenant's network may be *routed*. Each container then has its own link to the router, which
-//! ends in a *router port*, instead of a port on a shared bridge. There are no broadcasts and no
-//! other gateway, so DHCP and addresses from outside the network are refused. A container behind a
-//! load-balanced service, a *backend*, also gets routes for its replies.
+//! So there are three kinds of network:
+//!
+//! - An unmanaged one, such as a LAN. Its gateway is used if the network or the request asks for a
+//!   default route.
+//! - A managed one on a bridge. The link must be on that bridge and in the network's VLAN, where
+//!   the gateway is.
+//! - A *routed* one, in a tenant. Each container has its own link to the router, which ends in a
+//!   *router port*. There are no broadcasts and no other gateway, so DHCP and addresses from
+//!   outside the network are refused.
+//!
+//! A container behind a load-balanced service, a *backend*, also gets routes for its replies.
 //!
 //! A draft calls `fill_tenant_and_router_port`, chooses its addresses, and then calls
 //! `fill_routes_and_check_ports`. `copy_without_network_defaults` goes the other way, to show what
@@ -47,6 +54,7 @@ pub fn fill_tenant_and_router_port(
         network,
     )?;
 
+    // The router's end of a routed link is named like the host's end of a veth pair on a bridge.
     if record.kind == LinkKind::Routed {
         record.router_port = Some(names::derive_host_ifname(
             &record.owner,
@@ -91,6 +99,7 @@ pub fn fill_routes_and_check_ports(
     Ok(())
 }
 
+/// Returns whether the record gets routes from its network even without `--default-route`.
 fn network_provides_routes(record: &AttachmentRecord, spec: &NetworkSpec) -> bool {
     // On an unmanaged network that Docker routes, Docker's gateway provides the default route.
     spec.is_managed() || (spec.default_route && !record.is_routed_by_docker())
@@ -120,6 +129,7 @@ fn add_network_routes(
     };
     let mut routes = managed_network::ipv6_subnet_routes_via_gateway(spec);
     routes.retain(|route| has_address_in(route.destination) && !record.routes.contains(route));
+    // Splicing into the empty range at the front inserts the routes there.
     record.routes.splice(..0, routes);
 
     if record.backend.is_some() {
@@ -166,6 +176,8 @@ fn reject_link_or_lease_mismatch(
     lease: Option<LeaseKind>,
     network: NamedNetwork<'_>,
 ) -> Result<()> {
+    // Without a managed network there is no gateway to reach. Any link will do, except a routed
+    // one, which needs a router.
     let Some((name, spec)) = network.filter(|(_, spec)| spec.is_managed()) else {
         return match link.kind {
             LinkKind::Routed => Err(Error::usage("a routed link requires a network")
@@ -200,6 +212,7 @@ pub fn check_request_fits_network(
     request: &AttachRequest,
     network: NamedNetwork<'_>,
 ) -> Result<()> {
+    // The link may not exist yet, so one of unstated kind is assumed to be a bridge.
     let kind = request.link.kind.unwrap_or(LinkKind::Bridge);
     let lease = request
         .addresses
@@ -256,6 +269,8 @@ fn check_routed_network_ips_and_gateway(
         return Ok(());
     };
 
+    // Look for each kind of mistake, and report the first. An address must match a subnet in its
+    // prefix length too.
     let is_in_network = |address: &IpNetwork| {
         spec.subnets
             .iter()
@@ -327,10 +342,13 @@ pub fn copy_without_network_defaults<'n>(
 ) -> AttachmentRecord {
     let mut stripped = record.clone();
     let is_security_inherited = requires_port_security(ctx, record, spec, all_networks);
+    // An explicit opt-out, `Some(false)`, is the user's choice, and stays.
     if is_security_inherited && stripped.port_security == Some(true) {
         stripped.port_security = None;
     }
 
+    // Remove the routes that came with the network's gateway: to its IPv6 subnets, for a backend's
+    // replies, and to service addresses.
     if let Some(spec) = spec
         && has_gateway_from_network(record, spec)
     {
@@ -360,6 +378,7 @@ fn has_gateway_from_network(record: &AttachmentRecord, spec: &NetworkSpec) -> bo
 /// Removes the network's gateways from the record, and the metric that netpipe gave to their route.
 fn remove_network_default_route(record: &mut AttachmentRecord, spec: &NetworkSpec) {
     record.gateways.retain(|ip| !spec.gateways.contains(ip));
+    // netpipe gives one of two metrics by itself. Any other is the user's, and stays.
     let implied_metric = if spec.internal {
         INTERNAL_DEFAULT_ROUTE_METRIC
     } else {

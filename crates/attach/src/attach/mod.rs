@@ -6,11 +6,14 @@
 //! which claims `10.0.0.5`. It then applies the plan and marks the record as active. A failure on
 //! the way is undone.
 //!
-//! The command can be repeated, so it first looks for an attachment that the request refers to, and
-//! `create_update_or_replace` chooses one of three paths. If there is none, `create_attachment`
-//! makes one. If the request merely adds to it, say a second address, `update_in_place` keeps the
-//! link. If the request contradicts it, say with another VLAN, the command fails unless it may
-//! replace the attachment, which `replace_attachment` does.
+//! The command can be repeated, so it first looks for an attachment that the request refers to.
+//! `create_update_or_replace` then chooses a path:
+//!
+//! - There is none, as on the first run. `create_attachment` makes one.
+//! - The request matches it or merely adds to it, say a second address. `update_in_place` keeps the
+//!   link, and repairs it if needed.
+//! - The request contradicts it, say with another VLAN. The command fails, unless it may replace
+//!   the attachment, which `replace_attachment` does.
 //!
 //! Other processes choose addresses at the same time, so an attempt can lose its address and be
 //! repeated. An address may also have a *reservation*, as from `netpipe ip reserve`, which sets it
@@ -148,6 +151,7 @@ pub fn attach_target(
     request: &AttachRequest,
     wait: Option<Duration>,
 ) -> Result<AttachOutcome> {
+    // The `None` says that there is no previous run whose DHCP leases could be reused.
     let result = lock_target_and_attach(ctx, request, wait, None);
     update_dns_and_restart_renewer(ctx, request, result)
 }
@@ -159,6 +163,7 @@ pub fn attach_with_previous_leases(
     request: &AttachRequest,
     previous_run: Option<&AttachmentRecord>,
 ) -> Result<AttachOutcome> {
+    // The `None` says not to wait for the target to appear.
     let result = lock_target_and_attach(ctx, request, None, previous_run);
     update_dns_and_restart_renewer(ctx, request, result)
 }
@@ -183,12 +188,15 @@ fn update_dns_and_restart_renewer(
     let bypasses = access::bypass::find_bypass_warnings(ctx, &outcome.record);
     outcome.warnings.extend(bypasses.unwrap_or_default());
 
+    // If the host itself has joined a network, its own firewall may block the inbound ports.
     if outcome.record.is_host_target() {
         firewall_check::warn_of_blocking_rules(ctx, |survey| {
             survey.check_host_inbound_ports(&outcome.record)
         });
     }
 
+    // The renewer may need a restart if the link was recreated. A replacement that was made in
+    // place has kept the link.
     let link_was_recreated = matches!(
         outcome.change,
         AttachChangeKind::Repaired | AttachChangeKind::Replaced
@@ -255,6 +263,8 @@ fn create_update_or_replace(
         return update_in_place(ctx, &mut open_target, request, record, records, difference);
     }
 
+    // The request conflicts with the attachment. If it wants a NIC that a vanished target still
+    // holds, free the NIC first.
     remove::free_nic_if_gone_target_holds_it(ctx, &mut open_target, request)?;
     if !request.replace {
         return Err(already_attached_error(record, &difference));
@@ -343,6 +353,8 @@ fn prepare_target_and_run<T>(
 ) -> Result<T> {
     // Check the kernel now, because the repairs below run before the target is opened.
     ctx.require_supported_kernel()?;
+    // For a veth pair between two targets, `peer` is the target at the other end, and is locked
+    // too.
     let (resolved_target, peer, _locks) = veth::resolve_and_lock_targets(ctx, request, wait)?;
     let request = &veth::with_canonical_peer_name(request, peer.as_ref());
     let records = recover::recover_pending_records(ctx, &resolved_target)?;
@@ -353,6 +365,8 @@ fn prepare_target_and_run<T>(
     netpipe_tenants::converge(ctx, ConvergeScope::ForRequest(request))?;
     recover::reclaim_abandoned_published_ports(ctx, &resolved_target.target, request)?;
 
+    // Open the target and run `work`. For a `pipework` request, first remove the links that the
+    // container has inherited from an earlier one of the same name.
     let open_and_work = |records: &[AttachmentRecord]| {
         let open_target =
             open_target_for_requests(ctx, &resolved_target, peer, &[request], records)?;
@@ -377,8 +391,11 @@ fn add_was_repaired_hint(error: Error, was_repaired: bool, object: &str) -> Erro
     }
 }
 
-/// Runs `attempt`, and retries it in three cases: a chosen address was taken, the attempt queued
-/// address probes (which are sent first), or abandoned addresses could be freed from a full pool.
+/// Runs `attempt` until it has reserved its addresses, and retries it in three cases:
+///
+/// - A chosen address was taken. Such retries are limited to `MAX_CAS_ATTEMPTS`.
+/// - The attempt queued address probes. They are sent first.
+/// - The pool was full, and abandoned addresses could be freed.
 fn retry_on_address_conflict<T>(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -529,11 +546,15 @@ fn update_in_place(
     // Remove the lists and services from `difference`, which leaves the changes to the link.
     let lists = difference.lists.take();
     let services = difference.services.take();
+    // Check that the network can have services, and note which ones are about to be created, so
+    // that a failure can remove them again.
     let network = record.network.as_ref();
     let service_names = services.as_deref().unwrap_or_default();
     services::allocate::check_named_network_allows_backends(ctx, service_names, network)?;
     let new_services = services::allocate::find_missing_services(ctx, network, service_names)?;
 
+    // Set the lists and services, and then repair and extend the link. `applied` follows the stored
+    // record from step to step.
     let mut applied = record.clone();
     let result = set_lists_and_services(
         ctx,
@@ -550,6 +571,7 @@ fn update_in_place(
 
     match result {
         Ok(mut outcome) => {
+            // The link needed nothing, but its lists or services have changed.
             if outcome.change == AttachChangeKind::Unchanged {
                 outcome.change = AttachChangeKind::Updated;
             }
@@ -706,21 +728,22 @@ fn replace_attachment(
     ctx: &Context,
     open_target: OpenTarget<'_>,
     request: &AttachRequest,
-    record: &AttachmentRecord,
+    old_record: &AttachmentRecord,
 ) -> Result<AttachOutcome> {
-    validate_replacement_request(ctx, request, record)?;
+    validate_replacement_request(ctx, request, old_record)?;
 
+    // Look at the default route now, while the old link still exists.
     let keeps_container_default_route =
-        has_container_moved_default_route(ctx, &open_target, record)?;
+        has_container_moved_default_route(ctx, &open_target, old_record)?;
     let resolved_target = open_target.resolved_target;
     let peer = open_target.peer.map(|peer| peer.resolved_target);
     // Lock the old attachment's veth peer too, because it may be in a third target.
-    let _locks = ctx.lock_target_and_peer(record)?;
+    let _locks = ctx.lock_target_and_peer(old_record)?;
 
-    let result =
-        release_leases_and_tear_down(ctx, resolved_target, request, record).and_then(|torn_down| {
+    let result = release_leases_and_tear_down(ctx, resolved_target, request, old_record).and_then(
+        |torn_down| {
             let replaced = ReplacedRecord {
-                original: record,
+                original: old_record,
                 torn_down: &torn_down,
             };
             create_replacement(
@@ -731,14 +754,16 @@ fn replace_attachment(
                 replaced,
                 keeps_container_default_route,
             )
-        });
+        },
+    );
     let outcome =
-        result.map_err(|error| restore_and_add_hint(ctx, resolved_target, record, error))?;
+        result.map_err(|error| restore_and_add_hint(ctx, resolved_target, old_record, error))?;
 
-    crate::change::resolv_conf::remove_netpipe_dns_if_unreachable(ctx, record);
+    // The old link may have been the container's way to netpipe's DNS server.
+    crate::change::resolv_conf::remove_netpipe_dns_if_unreachable(ctx, old_record);
     Ok(AttachOutcome {
         change: AttachChangeKind::Replaced,
-        freed: list_freed_addresses(record, &outcome.record),
+        freed: list_freed_addresses(old_record, &outcome.record),
         ..outcome
     })
 }
@@ -754,6 +779,7 @@ fn release_leases_and_tear_down(
     let leases = dhcp::find_leases_to_release(record, request);
     let presence = TargetPresence::Here(resolved_target);
     let mut failed_steps = remove::release_dhcp_leases_best_effort(ctx, presence, record, &leases);
+    // A lease that could not be released stops the replacement, before the link is touched.
     if let Some((_step, error)) = failed_steps.pop() {
         return Err(error);
     }
@@ -770,17 +796,23 @@ fn create_replacement(
     replaced: ReplacedRecord<'_>,
     keeps_container_default_route: bool,
 ) -> Result<AttachOutcome> {
-    let mut others = ctx
+    let mut other_records = ctx
         .registry()?
         .attachments_of_target(&resolved_target.target)?;
-    others.retain(|other| other.owner != replaced.original.owner);
+    other_records.retain(|other| other.owner != replaced.original.owner);
 
     let mut open_target =
-        open_target_for_requests(ctx, resolved_target, peer, &[request], &others)?;
+        open_target_for_requests(ctx, resolved_target, peer, &[request], &other_records)?;
     // The container has moved its default route to another link by itself. Marking it as
     // self-managed makes the plan leave its routes alone, so that the route stays there.
     open_target.netns_state.is_self_managed = keeps_container_default_route;
-    create_attachment(ctx, &mut open_target, request, &others, Some(replaced))
+    create_attachment(
+        ctx,
+        &mut open_target,
+        request,
+        &other_records,
+        Some(replaced),
+    )
 }
 
 /// Restores the old attachment after a failed replacement. Returns `error` with a hint that says
@@ -818,6 +850,7 @@ fn validate_replacement_request(
 
     services::allocate::check_named_network_allows_backends(ctx, &request.services, network)
         .map_err(|error| {
+            // The hint applies if the services are those of the old attachment.
             if request.services == record.service_names() {
                 error
                     .with_hint("a replacement keeps the services; to leave them, pass --no-service")
@@ -849,6 +882,7 @@ fn restore_with_retries(
     for _ in 0..MAX_RESTORE_RETRIES {
         let is_store_unreachable =
             matches!(&result, Err(error) if error.kind() == ErrorKind::Unreachable);
+        // Stop on success, on any other error, or on an interrupt during the pause.
         if !is_store_unreachable || ctx.interrupt.sleep_for(Duration::from_secs(1)).is_err() {
             break;
         }
@@ -868,6 +902,8 @@ pub fn restore_torn_down_attachment(
         return Err(Error::failed("its record no longer exists"));
     };
 
+    // The record describes the old link, so an ordinary repair rebuilds whatever the teardown has
+    // removed.
     let mut open_target = OpenTarget::open_for_record(ctx, resolved_target, &stored_record)?;
     let records = registry.attachments_of_target(&resolved_target.target)?;
     let mode = repair::NetAdminRepairMode::Restore;

@@ -11,10 +11,16 @@
 //! record's `own_*` fields, which mark what the user chose as opposed to what came from a network
 //! or bridge.
 //!
-//! `describe_unrequested_settings` lists the extras. `describe_unmet_minor_options` lists minor
-//! options that the interface lacks, and `describe_setting_origin_mismatches` what is explicit on
-//! one side only. `can_change_in_place` decides whether the differences need a new link: the MTU
-//! above does not, but the MAC does.
+//! The public functions answer four questions:
+//!
+//! - What does the interface have that the request omits, such as that MTU? See
+//!   `describe_unrequested_settings`.
+//! - Which minor options does the request have that the interface lacks, such as `--no-announce`?
+//!   See `describe_unmet_minor_options`.
+//! - What is explicit on one side and a default on the other, such as `--mtu 1500`? See
+//!   `describe_setting_origin_mismatches`.
+//! - Can the differences be removed without a new link? The MTU above can, but the MAC cannot. See
+//!   `can_change_in_place`.
 
 use std::net::IpAddr;
 
@@ -51,23 +57,25 @@ pub fn describe_unrequested_settings(
         .iter()
         .find(|(name, _)| Some(name) == record.network.as_ref())
         .map(|(_, spec)| spec);
-    let stripped = managed_network::copy_without_network_defaults(
+    let record_without_defaults = managed_network::copy_without_network_defaults(
         ctx,
         record,
         network,
         networks.iter().map(|(_, spec)| spec),
     );
     let mut diff = AttachmentDiff {
-        extras: diff_request_against_record(request, &stripped).extras,
+        extras: diff_request_against_record(request, &record_without_defaults).extras,
         ..AttachmentDiff::default()
     };
 
+    // The ordinary comparison cannot tell which addresses `auto` stands for, so find the surplus
+    // ones here.
     if request.wants_auto_address() {
         diff.extras
             .extend(describe_addresses_beyond_auto(request, record, network));
     }
     if request.wants_lease() {
-        add_default_route_extras(&mut diff, request, &stripped);
+        add_default_route_extras(&mut diff, request, &record_without_defaults);
     }
 
     // Ignore a failure to look up the link here: it is reported when the attachment is changed or
@@ -102,6 +110,7 @@ fn describe_addresses_beyond_auto(
     record: &AttachmentRecord,
     network: Option<&NetworkSpec>,
 ) -> Vec<String> {
+    // `auto` draws from the request's subnets, or else from the network's.
     let subnets = match network {
         Some(spec) if request.subnets.is_empty() => &spec.subnets,
         _ => &request.subnets,
@@ -137,6 +146,7 @@ fn add_default_route_extras(
         );
     }
 
+    // A request with a metric implies a default route, even without `--default-route`.
     let omits_default = !request.default_route && request.metric.is_none();
     diff.add_extra_if(
         record.default_route && omits_default,
@@ -182,6 +192,8 @@ pub fn describe_unmet_minor_options(
         "it lacks --reserved",
     );
 
+    // `inherited` says which of the record's settings came from its network, and which the user
+    // chose.
     if let Some(inherited) = &record.inherited {
         add_merely_inherited_conflicts(&mut diff, request, record, inherited);
     }
@@ -209,6 +221,8 @@ fn add_merely_inherited_conflicts(
         "it has port security only from its network",
     );
 
+    // The default route counts as the network's if the network gives one and the route has no
+    // metric.
     let inherits_default_route = inherited.settings.default_route && record.metric.is_none();
     let is_inherited_gateway =
         |ip| record.gateways.contains(ip) && !inherited.own_gateways.contains(ip);
@@ -297,6 +311,8 @@ fn describe_extras_needing_new_link(
             find_custom_host_ifname(record),
             request.host_ifname.as_ref(),
         ),
+        // `--mode` appears twice, because it applies to a macvlan or ipvlan as well as to an IPoIB
+        // (InfiniBand) link.
         describe_if_unrequested("mode", find_custom_nic_mode(record), request.mode.as_ref()),
         describe_if_unrequested("mode", record.ipoib.mode, request.mode.as_ref()),
         describe_if_unrequested("partition", record.ipoib.pkey, request.pkey.as_ref()),
@@ -329,6 +345,7 @@ fn find_custom_mac(record: &AttachmentRecord) -> Option<Mac> {
     (record.mac != default_mac && !record.shares_parent_mac()).then_some(record.mac)
 }
 
+/// Returns the MAC of a veth pair's peer end, unless it is the one that netpipe derives by default.
 fn find_custom_peer_mac(record: &AttachmentRecord) -> Option<Mac> {
     let peer = record.peer.as_ref()?;
     let default_mac = names::derive_target_mac(&peer.attachment_id(&record.owner.host));
@@ -343,6 +360,7 @@ fn find_custom_peer_ifname(record: &AttachmentRecord) -> Option<&IfName> {
     (!is_default).then_some(name)
 }
 
+/// Returns the name of the link's end on the host, unless netpipe generated that name.
 fn find_custom_host_ifname(record: &AttachmentRecord) -> Option<&IfName> {
     record
         .host_ifname
@@ -350,6 +368,7 @@ fn find_custom_host_ifname(record: &AttachmentRecord) -> Option<&IfName> {
         .filter(|name| !names::is_generated_host_ifname(name.as_str()))
 }
 
+/// Returns the mode of a macvlan or ipvlan, unless it is the default for that kind of link.
 fn find_custom_nic_mode(record: &AttachmentRecord) -> Option<NicSubinterfaceMode> {
     let default_mode = NicSubinterfaceMode::default_for_link_kind(record.kind);
     record.nic_mode().filter(|mode| Some(*mode) != default_mode)
@@ -460,6 +479,8 @@ pub(super) fn find_default_mtu(ctx: &Context, record: &AttachmentRecord) -> Resu
     if !may_have_user_chosen_mtu(record) {
         return Ok(record.mtu);
     }
+    // The default depends on the kind of link. A moved NIC returns to its original MTU, a veth pair
+    // between containers to the standard one, and a bridge port follows its bridge.
     if let Some(original_nic) = &record.original_nic_state {
         return Ok(original_nic.mtu);
     }
@@ -470,12 +491,14 @@ pub(super) fn find_default_mtu(ctx: &Context, record: &AttachmentRecord) -> Resu
         return find_default_mtu_on_bridge(ctx, record);
     }
 
+    // Any other link gets what a new one would get from its attach point, such as the parent NIC.
     let attach_point =
         nic::resolve_recorded_attach_point(ctx, &mut ctx.open_host_netlink()?, record)?;
     let requested_mtu = None;
     Ok(link_kind::choose_link_mtu(&attach_point, requested_mtu))
 }
 
+/// Returns whether the record's MTU may have come from `--mtu`.
 fn may_have_user_chosen_mtu(record: &AttachmentRecord) -> bool {
     if let Some(is_user_chosen) = record.own_mtu {
         return is_user_chosen;
@@ -489,8 +512,8 @@ fn may_have_user_chosen_mtu(record: &AttachmentRecord) -> bool {
 /// Returns the MTU that a new attachment on the record's bridge would get.
 fn find_default_mtu_on_bridge(ctx: &Context, record: &AttachmentRecord) -> Result<u32> {
     // Do not use the bridge's current MTU, because this port may have lowered it.
-    let default = find_default_attachment_mtu(ctx, &record.link)?.unwrap_or(record.mtu);
-    if record.own_mtu.is_none() && default != record.mtu {
+    let default_mtu = find_default_attachment_mtu(ctx, &record.link)?.unwrap_or(record.mtu);
+    if record.own_mtu.is_none() && default_mtu != record.mtu {
         // A record from an earlier release does not say whether its MTU was explicit. If a
         // neighbour has the same MTU, assume that it was inherited.
         let neighbours = ctx.registry()?.attachments_on_link(&record.link)?;
@@ -501,5 +524,5 @@ fn find_default_mtu_on_bridge(ctx: &Context, record: &AttachmentRecord) -> Resul
             return Ok(record.mtu);
         }
     }
-    Ok(default)
+    Ok(default_mtu)
 }

@@ -3,10 +3,19 @@
 //! Each operation on a container's interface marks the interface's record as *unfinished*, or
 //! *pending*, before it changes the kernel, and makes it *active* afterwards. Suppose
 //! `netpipe attach web br0 10.0.0.5/24` is killed in between. The next process that holds the lock
-//! of `web` finds a pending record, and so knows that nobody is working on it any more. If the
-//! kernel has everything that the record describes, the record is made active. Otherwise the
-//! operation is rolled back. `LifecyclePhase` says which operation it was; a detach or an in-place
-//! update is finished instead of undone. Start at `recover_pending_records`.
+//! of `web` finds a pending record, and so knows that nobody is working on it any more. Start at
+//! `recover_pending_records`.
+//!
+//! The record's `LifecyclePhase` says which operation was interrupted. `complete_or_roll_back` goes
+//! through the cases in this order:
+//!
+//! - A detach (`Leaving`) is finished, even after a reboot.
+//! - Any other record from an earlier boot is made active, so that a repair can recreate its link.
+//! - An in-place update (`Updating`) is finished.
+//! - If the kernel has everything that the record describes, the record is made active.
+//! - Otherwise the operation is rolled back. A replacement returns to the old record, a repair
+//!   (`Restoring`) loses its partial link, an extension (`Extending`) loses the added addresses,
+//!   and a new attachment is removed.
 //!
 //! The leftover may also be in another container's way: `db` asks for `10.0.0.5`, which the store
 //! still lists for `web`. Such an address is *abandoned* if its record was left unfinished, or is
@@ -55,6 +64,7 @@ pub enum AttachmentRecoveryOutcome {
 }
 
 impl AttachmentRecoveryOutcome {
+    /// Returns the record that the store has after the recovery, or `None` if it was deleted.
     pub fn into_remaining_record(self) -> Option<AttachmentRecord> {
         match self {
             Self::Completed(record)
@@ -132,6 +142,8 @@ fn recover_record(
     resolved_target: &ResolvedTarget,
     record: AttachmentRecord,
 ) -> Result<Option<AttachmentRecord>> {
+    // Refuse a record that was written from another network namespace than the one that netpipe now
+    // takes for the host.
     target_state::reject_other_host_netns(ctx, &record)?;
     let is_in_target_netns = || -> Result<bool> {
         Ok(record.is_in_netns(ctx.boot_id()?, resolved_target.netns.cookie()?))
@@ -201,9 +213,10 @@ pub fn complete_or_roll_back(
     let Some(resolved_target) = resolved_target else {
         return roll_back_pending_record(ctx, None, record);
     };
+    // Read the target and the host, and compare them with the record. *Drift* is any difference.
     let mut open_target = OpenTarget::open(ctx, resolved_target, |_| list_sysctl_keys(record))?;
     let host_side = inspect::read_host_side(ctx, &mut open_target.host_netlink, record)?;
-    let others = ctx
+    let target_records = ctx
         .registry()?
         .attachment_list_of_target(&record.owner.target)?
         .records;
@@ -211,11 +224,13 @@ pub fn complete_or_roll_back(
     let drift = find_attachment_drift(
         ctx.boot_id()?,
         record,
-        &others,
+        &target_records,
         &host_side,
         &open_target.netns_state,
     );
     if drift.is_empty() {
+        // The link is complete, but the killed process may not have updated the tenant's router
+        // yet.
         netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[record]))?;
         return transaction::activate_record(ctx, record).map(AttachmentRecoveryOutcome::Completed);
     }
@@ -233,6 +248,7 @@ pub fn roll_back_even_if_complete(
     roll_back_pending_record(ctx, Some(open_target), record).map(drop)
 }
 
+/// Describes a target that was found as `Here`, and a stopped or vanished one (`None`) as `Gone`.
 fn optional_target_to_here_or_gone(resolved_target: Option<&ResolvedTarget>) -> TargetPresence<'_> {
     resolved_target.map_or(TargetPresence::Gone, TargetPresence::Here)
 }
@@ -257,6 +273,7 @@ fn roll_back_pending_record(
     }
 
     match record.phase() {
+        // A repair was recreating the link. Remove what it has built, and keep the attachment.
         LifecyclePhase::Restoring => {
             let before = record.to_active();
             run_rollback_and_restore_record(
@@ -268,6 +285,7 @@ fn roll_back_pending_record(
             )?;
             Ok(AttachmentRecoveryOutcome::LinkRemoved(before))
         }
+        // Addresses or leases were being added. Take those back, and keep the link.
         LifecyclePhase::Extending => {
             let before = copy_record_without_added_ips(record);
             let mut steps = teardown::roll_back_added_address_steps(record);
@@ -275,6 +293,7 @@ fn roll_back_pending_record(
             run_rollback_and_restore_record(ctx, open_target, record, &before, &steps)?;
             Ok(AttachmentRecoveryOutcome::AdditionsRolledBack(before))
         }
+        // The attachment was new, so remove all of it.
         _ => {
             remove::remove_attachment(ctx, presence, record)?;
             Ok(AttachmentRecoveryOutcome::RolledBack)
@@ -293,20 +312,22 @@ fn copy_record_without_added_ips(record: &AttachmentRecord) -> AttachmentRecord 
             .retain(|ip| record.adding.iter().all(|added| added.ip() != *ip));
     }
 
-    let snapshot = before.clone();
+    // Keep a reservation just for an address that the record still has. The copy is needed because
+    // `before` is borrowed mutably.
+    let remaining = before.clone();
     before
         .reserved
-        .retain(|ip| snapshot.all_addresses().any(|address| address.ip() == *ip));
+        .retain(|ip| remaining.all_addresses().any(|address| address.ip() == *ip));
 
-    let added = &record.leasing.adding;
+    let added_lease_kinds = &record.leasing.adding;
     before
         .leasing
         .requested_kinds
-        .retain(|kind| !added.contains(kind));
+        .retain(|kind| !added_lease_kinds.contains(kind));
     before
         .leasing
         .leases
-        .retain(|lease| !added.contains(&lease.kind));
+        .retain(|lease| !added_lease_kinds.contains(&lease.kind));
     before
 }
 
@@ -318,16 +339,16 @@ fn run_rollback_and_restore_record(
     before: &AttachmentRecord,
     steps: &[Step],
 ) -> Result<()> {
-    let failed = run_rollback_steps(ctx, open_target, record, steps)?;
-    fail_if_rollback_must_be_repeated(ctx, record, failed)?;
+    let failed_steps = run_rollback_steps(ctx, open_target, record, steps)?;
+    fail_if_rollback_must_be_repeated(ctx, record, failed_steps)?;
 
     // Restore the record, and then release what only the pending record had.
     ctx.registry()?.update_attachment(record, before)?;
     publish::withdraw_ports_and_access_lists(ctx, &[record])?;
-    let mut freed = record.adding.clone();
-    freed.extend(record.leasing.addresses());
-    freed.retain(|ip| !before.has_address(before.network.as_ref(), ip.ip()));
-    ctx.registry()?.free_addresses(record, &freed)
+    let mut ips_to_free = record.adding.clone();
+    ips_to_free.extend(record.leasing.addresses());
+    ips_to_free.retain(|ip| !before.has_address(before.network.as_ref(), ip.ip()));
+    ctx.registry()?.free_addresses(record, &ips_to_free)
 }
 
 /// Runs the rollback steps, in the target if it still has the recorded network namespace. Returns the
@@ -342,7 +363,7 @@ fn run_rollback_steps(
     let resolved_target = open_target
         .as_ref()
         .map(|open_target| open_target.resolved_target);
-    let mut failed = match open_target {
+    let mut failed_steps = match open_target {
         Some(mut open_target)
             if record.is_in_netns(ctx.boot_id()?, open_target.netns_state.cookie) =>
         {
@@ -353,19 +374,20 @@ fn run_rollback_steps(
             Executor::new(&mut ctx.open_host_netlink()?, None, &ctx.interrupt)
                 .run_steps_best_effort(steps)
         }
+        // The link and its addresses went away with the namespace, so there is nothing to undo.
         _ => Vec::new(),
     };
 
     if removes_link && let Some(resolved_target) = resolved_target {
         // Restore the routes and sysctls that the link displaced in the target, because the link
         // stays missing until a repair recreates it.
-        failed.extend(displaced_config::restore_routes_and_sysctls(
+        failed_steps.extend(displaced_config::restore_routes_and_sysctls(
             ctx,
             resolved_target,
             record,
         )?);
     }
-    Ok(failed)
+    Ok(failed_steps)
 }
 
 /// Fails with the first of the `failed` steps that cannot be ignored.
@@ -390,8 +412,10 @@ fn fail_if_rollback_must_be_repeated(
 /// addresses of services without backends. Returns whether any address was freed.
 pub fn reclaim_abandoned_addresses(ctx: &Context, spaces: &[NetworkName]) -> Result<bool> {
     let registry = ctx.registry()?;
-    let mut freed = false;
+    let mut has_freed_any = false;
     for space in spaces {
+        // Try each used address of the network, as if it were in conflict. Records that cannot be
+        // read are skipped.
         for (network, ip, address_record) in registry
             .used_address_results(Some(space))?
             .into_iter()
@@ -400,23 +424,23 @@ pub fn reclaim_abandoned_addresses(ctx: &Context, spaces: &[NetworkName]) -> Res
             ctx.interrupt.fail_if_interrupted()?;
             let conflict = registry.build_address_conflict(address_record, &network, ip);
             match reclaim_address(ctx, &conflict) {
-                Ok(true) => freed = true,
+                Ok(true) => has_freed_any = true,
                 // Stop if the engine is unreachable: each further container would wait for the same
                 // timeout.
-                Err(error) if error.kind() == ErrorKind::Unreachable => return Ok(freed),
+                Err(error) if error.kind() == ErrorKind::Unreachable => return Ok(has_freed_any),
                 Ok(false) | Err(_) => {}
             }
         }
 
-        if !freed {
-            freed = netpipe_tenants::services::allocate::reclaim_unused_service_addresses(
+        if !has_freed_any {
+            has_freed_any = netpipe_tenants::services::allocate::reclaim_unused_service_addresses(
                 ctx,
                 space,
                 &[],
             )?;
         }
     }
-    Ok(freed)
+    Ok(has_freed_any)
 }
 
 /// Frees a conflicting address if its owner no longer exists, or if a netpipe process on this host
@@ -434,6 +458,7 @@ pub fn try_free_abandoned_address(ctx: &Context, conflict: &AddressConflict) -> 
 /// Does the work of `try_free_abandoned_address`, but returns all errors. The address becomes free
 /// when its whole attachment is removed or rolled back.
 fn reclaim_address(ctx: &Context, conflict: &AddressConflict) -> Result<bool> {
+    // The address is recorded for a link of the host itself. Free it if that record is out of date.
     if let Some(entry) = conflict.as_host_address() {
         let free_if_stale = true;
         return ctx
@@ -470,6 +495,8 @@ fn reclaim_address(ctx: &Context, conflict: &AddressConflict) -> Result<bool> {
         return registry.free_orphan_address(&conflict.network, conflict.ip, owner);
     };
 
+    // A veth pair also needs the lock of the target at its other end, held until this function
+    // returns.
     let mut _peer_lock = None;
     if let Some(peer) = &record.peer {
         let Some(lock) = ctx.try_lock_target(&peer.target)? else {
@@ -478,6 +505,7 @@ fn reclaim_address(ctx: &Context, conflict: &AddressConflict) -> Result<bool> {
         _peer_lock = Some(lock);
     }
 
+    // The owner's target is gone for good, so remove its attachment.
     if target_state::may_reclaim_addresses_and_ports(ctx, &record, &target_state)? {
         remove_orphaned_attachment(ctx, &record)?;
     // If this process held the target's lock already, an unfinished record may be its own work in
@@ -487,6 +515,8 @@ fn reclaim_address(ctx: &Context, conflict: &AddressConflict) -> Result<bool> {
     } else {
         return Ok(false);
     }
+    // A recovery may have completed the attachment instead of removing it, so check whether the
+    // address is really free.
     Ok(!registry.is_address_used(&conflict.network, conflict.ip)?)
 }
 

@@ -7,7 +7,14 @@
 //! host reaches the containers on a NIC. Along the way, netpipe *converges*, which brings the
 //! host's routers and firewall rules in line with the records.
 //!
-//! The container may be stopped, restarted or deleted by now, so the link has to be found first.
+//! The container, or *target*, may have changed by now, so the link has to be found first.
+//! `TargetPresence` says what is known:
+//!
+//! - `Here`: it is running. If it has restarted, the link may be in its previous namespace.
+//! - `Gone`: it is stopped or deleted. The link has usually vanished with the namespace.
+//! - `Unknown`: its engine does not respond. A veth pair can still be deleted from the host's end,
+//!   but a link inside the target cannot.
+//!
 //! The record is marked as `detaching` at the start and deleted at the end, so that a failed or
 //! killed detach can be repeated. Some leftovers cause just a warning, because `netpipe gc` can
 //! find them later by their *owner mark*, the text by which netpipe recognises its own kernel
@@ -68,10 +75,14 @@ pub fn remove_attachment(
 
     tear_down_kernel_state(ctx, presence, &record)?;
     publish::withdraw_ports_and_access_lists(ctx, &[&record])?;
+    // A link with an outbound access list may have blocked Docker's DNS server in the container.
+    // Release that block.
     if let TargetPresence::Here(resolved_target) = presence {
         bypass_guard::release_docker_dns_block_of_link(&record, &resolved_target.netns)?;
     }
 
+    // Before the record goes, hand what it has displaced over to the target's other attachments,
+    // where they need it.
     displaced_config::transfer_to_other_attachments(ctx, &record)?;
     registry.delete_attachment(&record)?;
     // Skip `resolv.conf` for a stopped or deleted container: the engine rewrites the file at the
@@ -89,7 +100,7 @@ pub fn tear_down_kernel_state(
     record: &AttachmentRecord,
 ) -> Result<()> {
     let registry = ctx.registry()?;
-    let mut host = ctx.open_host_netlink()?;
+    let mut host_netlink = ctx.open_host_netlink()?;
     let mut link_netns = find_link_netns(ctx, presence, record)?;
 
     // Withdraw the attachment from its router and firewall first. Ignore errors, so that they
@@ -101,12 +112,17 @@ pub fn tear_down_kernel_state(
     // Remove the port from Open vSwitch before the link, or Open vSwitch would keep looking for the
     // missing link.
     let delete_port = plan::delete_port_step(record);
-    let mut ovs_failures = run_ovs_removal(ctx, &mut host, delete_port.as_slice());
-    let mut failed = remove_link(ctx, &mut host, &mut link_netns, presence, record)?;
-    failed = physical_nic::filter_failures_to_retry(ctx, &mut host, record, failed)?;
+    let mut ovs_failures = run_ovs_removal(ctx, &mut host_netlink, delete_port.as_slice());
+    let mut link_failures = remove_link(ctx, &mut host_netlink, &mut link_netns, presence, record)?;
+    link_failures =
+        physical_nic::filter_failures_to_retry(ctx, &mut host_netlink, record, link_failures)?;
 
-    if !failed.is_empty() && link_exists_or_lookup_fails(&mut host, &mut link_netns, record) {
-        let last_failure = failed.pop();
+    // A step has failed. If the link is still there, give up and leave the attachment in place. If
+    // it is gone anyway, go on with the cleanup.
+    if !link_failures.is_empty()
+        && link_exists_or_lookup_fails(&mut host_netlink, &mut link_netns, record)
+    {
+        let last_failure = link_failures.pop();
         if let Some((_step, error)) = last_failure {
             // The link was not removed, so clear the `detaching` flag: there is no detach left to
             // finish.
@@ -119,8 +135,15 @@ pub fn tear_down_kernel_state(
         }
     }
 
-    failed.append(&mut ovs_failures);
-    clean_up_after_link(ctx, &mut host, presence, record, failed, lease_failures)
+    link_failures.append(&mut ovs_failures);
+    clean_up_after_link(
+        ctx,
+        &mut host_netlink,
+        presence,
+        record,
+        link_failures,
+        lease_failures,
+    )
 }
 
 /// Cleans up what a removed link leaves behind. Fails with all failures, including the earlier ones.
@@ -137,6 +160,7 @@ fn clean_up_after_link(
     failed.extend(lease_failures);
     failed.extend(veth::restore_peer_sysctls(ctx, record)?);
     failed.extend(restore_target_routes_and_sysctls(ctx, presence, record)?);
+    // Shared host objects are removed only if everything before has worked.
     if failed.is_empty() {
         failed = delete_unused_host_links_and_rules(ctx, host, record)?;
     }
@@ -191,6 +215,8 @@ fn find_link_netns(
         TargetPresence::Gone => {}
     }
 
+    // The target is gone or has a new namespace, but its old namespace may live on with the link
+    // inside.
     let old = old_netns::find_netns_with_stale_link(ctx, record)?;
     Ok(old.map_or(LinkNetns::Gone, LinkNetns::Old))
 }
@@ -204,6 +230,7 @@ fn remove_link(
     presence: TargetPresence<'_>,
     record: &AttachmentRecord,
 ) -> Result<FailedSteps> {
+    // Choose the namespace that the steps run in. `None` means that they run on the host alone.
     let target_netns = match (link_netns, presence) {
         (LinkNetns::Gone, _) if record.kind == LinkKind::Phys => {
             return physical_nic::restore_nic_on_host(ctx, host, record);
@@ -233,6 +260,8 @@ fn delete_engine_returned_links(
     record: &AttachmentRecord,
 ) -> Result<FailedSteps> {
     let missed_driver_call = record.engine_network.is_some() && ctx.origin.driver_call().is_none();
+    // Only a missed call leaves such a link. A veth pair with a host end was deleted already, and a
+    // real NIC must not be deleted.
     if !missed_driver_call || has_veth_end_on_host(record) || record.kind == LinkKind::Phys {
         return Ok(FailedSteps::new());
     }
@@ -335,6 +364,7 @@ fn delete_unused_host_links_and_rules(
         _ => {}
     }
 
+    // A macvlan or ipvlan may have had a host shim and VLAN links created for it.
     if failed.is_empty() && record.nic.is_some() {
         let steps = shim_and_vlan_deletion_steps(ctx, host, record)?;
         failed = run_on_host(ctx, host, &steps);
@@ -351,6 +381,7 @@ fn remove_port_filters(
 ) -> Result<FailedSteps> {
     let table_step = port_security::delete_nft_table_step(record);
     let mut failed = run_on_host(ctx, host, table_step.as_slice());
+    // A link that is about to be recreated will need VLAN filtering again.
     if !record.restoring {
         let steps = vlan_filtering::plan_disable_after_detach(
             ctx,
@@ -467,6 +498,7 @@ fn shim_and_vlan_deletion_steps(
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
 ) -> Result<Vec<Step>> {
+    // A parent other than the link that the user named is a VLAN link on that NIC.
     let may_have_created_links =
         *record.parent_link() != record.link || record.host_shim()?.is_some();
     let error_message = || "cannot list the host's links".to_owned();
@@ -490,6 +522,8 @@ fn run_ovs_removal(ctx: &Context, host: &mut NetlinkSocket, steps: &[Step]) -> F
     for (step, error) in unreachable {
         ctx.warn(format!(
             "not done: `{}`: {error}; `netpipe gc` does it once Open vSwitch answers",
+            // The `""` stands for the command that enters the target, which these steps do not
+            // need.
             step.to_shell_command("")
         ));
     }
@@ -562,6 +596,7 @@ pub fn roll_back_replacement(
     registry.update_attachment(record, before)?;
     publish::withdraw_ports_and_access_lists(ctx, &[record])?;
 
+    // Free the addresses that just the replacement had.
     let mut freed: Vec<_> = record.all_addresses().copied().collect();
     freed.retain(|ip| !before.has_address(record.network.as_ref(), ip.ip()));
     registry.free_addresses(record, &freed)
@@ -581,6 +616,8 @@ pub fn may_gone_target_hold_nic(request: &AttachRequest, host_link: Option<&Opti
             .is_some()
     };
     let may_move = matches!(request.link.kind, None | Some(LinkKind::Phys));
+    // The outer `Option` says whether there was a lookup, and the inner one whether it found the
+    // link.
     may_move && host_link.is_some_and(|host_link| host_link.as_ref().is_none_or(is_marked_as_moved))
 }
 
@@ -601,12 +638,12 @@ pub fn free_nic_if_gone_target_holds_it(
 
 /// Moves a requested NIC back to the host if it was attached to a target that no longer exists.
 ///
-/// Fails with a conflict if another target that still exists has the NIC. `target` is the
-/// requesting target, whose own attachments are skipped.
+/// Fails with a conflict if another target that still exists has the NIC. The attachments of
+/// `requesting_target` itself are skipped.
 pub fn free_nic_held_by_gone_target(
     ctx: &Context,
     request: &AttachRequest,
-    target: &Target,
+    requesting_target: &Target,
 ) -> Result<()> {
     let name = &request.link.name;
     let registry = ctx.registry()?;
@@ -614,10 +651,12 @@ pub fn free_nic_held_by_gone_target(
         let Some(record) = registry.attachment(&owner)? else {
             continue;
         };
-        if record.kind != LinkKind::Phys || owner.target == *target {
+        if record.kind != LinkKind::Phys || owner.target == *requesting_target {
             continue;
         }
 
+        // Ask for the owner's state before taking its lock, and skip an owner that another process
+        // is working on.
         let target_state = target_state::query_both_ends_before_locking(ctx, &record);
         let Some(_lock) = ctx.try_lock_target(&owner.target)? else {
             continue;

@@ -8,7 +8,11 @@
 //! engine's file on the host, and lists the gateway, say `10.0.0.1`, first.
 //!
 //! The line has to change if the gateway does, and has to go with the last link that reaches it, or
-//! each lookup would first wait for a timeout.
+//! each lookup would first wait for a timeout. Hence the three entry points:
+//!
+//! - `add_netpipe_nameserver`, after an attach.
+//! - `update_nameserver_to_new_gateway`, after the network's gateway has changed.
+//! - `remove_netpipe_dns_if_unreachable`, after a link was removed or replaced.
 //!
 //! Finding the file normally takes a request to the engine. That can be avoided if the link's
 //! record has the path already, or has `described_in`, the directory where the engine stores its
@@ -51,14 +55,18 @@ pub fn add_netpipe_nameserver(ctx: &Context, record: &mut AttachmentRecord) {
         return;
     }
 
+    // An *outbound access list* restricts where the container may connect. If that list depends on
+    // netpipe's DNS, the container gets it even on a host where it is switched off.
     let is_only_server = needs_netpipe_dns(ctx, record);
     if !is_only_server && !server::is_dns_enabled_on_host(ctx) {
         return;
     }
 
     let result = point_container_at_netpipe_dns(ctx, record, is_only_server);
+    // Tell the DNS server even after a failure, because part of the change may have been made.
     agent::make_dns_server_reload_container(&ctx.state_dir, record.netns_cookie);
     match result {
+        // `NotFound` is not worth a warning, as when the container has been removed meanwhile.
         Err(error) if error.kind() != ErrorKind::NotFound => {
             let target = &record.owner.target;
             ctx.warn(format!(
@@ -69,9 +77,17 @@ pub fn add_netpipe_nameserver(ctx: &Context, record: &mut AttachmentRecord) {
     }
 }
 
-/// Makes netpipe's DNS server answer the container's queries, by editing its `resolv.conf` or by
-/// replacing Docker's embedded server. `is_only_server` says that the container must use no other
-/// server.
+/// Makes netpipe's DNS server answer the container's queries. `is_only_server` says that the
+/// container must use no other server.
+///
+/// What is done depends on whether the container has custom DNS servers, as from
+/// `docker run --dns`:
+///
+/// - It has none. netpipe is listed in its `resolv.conf`.
+/// - It has some, behind Docker's embedded server. netpipe takes that server's place, and forwards
+///   to them.
+/// - It has some, listed in the file itself. The file is left alone, unless `is_only_server` is
+///   set.
 fn point_container_at_netpipe_dns(
     ctx: &Context,
     record: &mut AttachmentRecord,
@@ -89,8 +105,8 @@ fn point_container_at_netpipe_dns(
     };
 
     if !container.dns.is_empty() {
-        // With custom DNS servers, netpipe forwards to them. It takes the place of Docker's embedded
-        // server if the container uses that, and edits the file only if it must be the only server.
+        // The container has custom DNS servers. Wherever netpipe takes over, they are recorded, so
+        // that it can forward to them.
         let uses_docker_dns =
             ResolvConf::read(&file).is_ok_and(|conf| conf.has_only_docker_nameserver());
         if uses_docker_dns {
@@ -128,6 +144,7 @@ fn list_netpipe_in_file(
     *record = updated;
 
     edit_or_warn(ctx, file, |conf| {
+        // Keep a netpipe server that another link has already put into the file.
         conf.netpipe_server
             .get_or_insert(NetpipeNameserver { server, process });
         if is_only_server {
@@ -181,6 +198,7 @@ fn update_record_and_access_rules(
     change(&mut updated);
     if updated != stored {
         registry.update_attachment(&stored, &updated)?;
+        // `ConvergeScope::Renamed` brings the host's rules in line with the changed record.
         converge(ctx, ConvergeScope::Renamed(&stored, &updated))?;
     }
     Ok(Some(updated))
@@ -199,13 +217,19 @@ pub fn remove_netpipe_dns_if_unreachable(ctx: &Context, former: &AttachmentRecor
     };
 
     edit_or_warn(ctx, &file, |conf| {
-        if let Some(listed) = conf.netpipe_server
-            && let Some(remaining) = list_remaining_if_server_is_lost(ctx, former, listed.server)
+        // If the listed server is now out of reach, list the gateway of a remaining link instead.
+        // Without one, the line is removed.
+        if let Some(listed_server) = conf.netpipe_server
+            && let Some(remaining) =
+                list_remaining_if_server_is_lost(ctx, former, listed_server.server)
         {
             let next_gateway = remaining
                 .iter()
                 .find_map(|record| server::find_attachment_gateway(ctx, record));
-            conf.netpipe_server = next_gateway.map(|server| NetpipeNameserver { server, ..listed });
+            conf.netpipe_server = next_gateway.map(|server| NetpipeNameserver {
+                server,
+                ..listed_server
+            });
         }
     });
 
@@ -252,15 +276,18 @@ pub(super) fn update_nameserver_to_new_gateway(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
 ) {
-    let old = list_network_gateways(before);
-    let new = list_network_gateways(after);
+    let old_gateways = list_network_gateways(before);
+    let new_gateways = list_network_gateways(after);
     // The target is locked, so the container engine must not be queried for the file's path.
     let knows_file = before.described_in.is_some() || before.resolv_conf.is_some();
-    if old == new || !knows_file || server::find_managed_network(ctx, after).is_none() {
+    if old_gateways == new_gateways
+        || !knows_file
+        || server::find_managed_network(ctx, after).is_none()
+    {
         return;
     }
 
-    let reachable_gateways = new
+    let reachable_gateways = new_gateways
         .iter()
         .filter(|ip| after.addresses.iter().any(|address| address.contains(**ip)));
     // Prefer an IPv4 gateway.
@@ -268,8 +295,10 @@ pub(super) fn update_nameserver_to_new_gateway(
         && let Some(file) = find_resolv_conf_path(ctx, before)
     {
         edit_or_warn(ctx, &file, |conf| {
+            // Replace the line only if it names one of the old gateways, and not that of another
+            // link.
             if let Some(listed) = &mut conf.netpipe_server
-                && old.contains(&listed.server)
+                && old_gateways.contains(&listed.server)
             {
                 listed.server = *server;
             }
@@ -277,6 +306,8 @@ pub(super) fn update_nameserver_to_new_gateway(
     }
 }
 
+/// Applies `edit` to the `resolv.conf` at `file`. A missing file is ignored, and any other failure
+/// causes a warning.
 fn edit_or_warn(ctx: &Context, file: &Path, edit: impl FnOnce(&mut ResolvConf)) {
     if let Err(error) = ResolvConf::edit_file(file, edit)
         && error.kind() != io::ErrorKind::NotFound
@@ -288,6 +319,8 @@ fn edit_or_warn(ctx: &Context, file: &Path, edit: impl FnOnce(&mut ResolvConf)) 
 /// Returns the path of the container's `resolv.conf` on the host, or `None` if it is unknown or
 /// this module must not edit it for this attachment.
 fn find_resolv_conf_path(ctx: &Context, record: &AttachmentRecord) -> Option<PathBuf> {
+    // netpipe's DNS server can be reached through a bridge or through a tenant's router, but not
+    // through other kinds of link.
     let leads_to_agent = record.kind == LinkKind::Bridge || record.tenant.is_some();
     // On an engine's network, the engine or the agent chooses the replacement name server.
     if !leads_to_agent || record.engine_network.is_some() {
@@ -295,6 +328,7 @@ fn find_resolv_conf_path(ctx: &Context, record: &AttachmentRecord) -> Option<Pat
     }
 
     let id = record.container.as_ref()?;
+    // Try the ways that need no request to the engine first.
     match &record.described_in {
         Some(state_dir) => starting::find_resolv_conf(state_dir, id),
         None if record.resolv_conf.is_some() => record.resolv_conf.clone(),

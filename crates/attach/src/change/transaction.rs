@@ -1,11 +1,15 @@
 //! Carries out a planned attach so that it happens completely or not at all.
 //!
 //! An attach changes two things that share no transaction: netpipe's store and the kernel. For
-//! `netpipe attach web br0 10.0.0.5/24`, the order is this. First the record is *reserved*: it is
-//! written as `Pending`, together with `10.0.0.5`, so that no other process can take the address.
-//! Then the steps change the kernel, and an `OpenTransaction` remembers how to undo them. Then the
-//! record is *activated*, which marks it as complete. Only after that are the kernel's changes
-//! *committed*, meaning kept for good.
+//! `netpipe attach web br0 10.0.0.5/24`, the order is this:
+//!
+//! - The record is *reserved*: it is written as `Pending`, together with `10.0.0.5`, so that no
+//!   other process can take the address.
+//! - The *steps* change the kernel, and an `OpenTransaction` remembers how to undo them.
+//! - The record is *activated*, which marks it as complete.
+//! - The kernel's changes are *committed*, meaning kept for good.
+//!
+//! The container that gets the link, here `web`, is the *target*, and the link is an *attachment*.
 //!
 //! If a step fails, the steps before it and the reservation are undone. If the process is killed,
 //! the pending record tells the next command what to clean up. Several containers can share the two
@@ -108,7 +112,9 @@ pub fn reserve_apply_and_commit(
         return Ok(ReservationOutcome::AddressInUse(conflict));
     }
 
-    let mut transactions: Vec<Result<OpenTransaction<'_>>> = targets
+    // Run each target's steps. A target that fails is rolled back at once, and is left as an `Err`
+    // in the list.
+    let mut open_transactions: Vec<Result<OpenTransaction<'_>>> = targets
         .into_iter()
         .map(|target_plan| {
             OpenTransaction::begin_and_run_steps(ctx, target_plan, &mut bridge_locks)
@@ -116,14 +122,14 @@ pub fn reserve_apply_and_commit(
         .collect();
 
     // A failed activation rolls back only a batch with a single target.
-    if let Err(error) = activate_finished_records(ctx, &mut transactions)
-        && let [Ok(transaction)] = transactions.as_mut_slice()
+    if let Err(error) = activate_finished_records(ctx, &mut open_transactions)
+        && let [Ok(transaction)] = open_transactions.as_mut_slice()
     {
-        transactions = vec![Err(transaction.roll_back(ctx, error))];
+        open_transactions = vec![Err(transaction.roll_back(ctx, error))];
     }
 
     drop(bridge_locks);
-    let results = transactions
+    let results = open_transactions
         .into_iter()
         .map(|result| result.map(|transaction| transaction.commit_and_announce(ctx)));
     Ok(ReservationOutcome::Reserved(PerTargetResults {
@@ -186,6 +192,8 @@ fn reserve_pending_records_and_ips(
         .iter()
         .flat_map(|target_plan| &target_plan.reservations)
         .collect();
+    // A single attachment may publish ports or replace a record. The ports stay locked until the
+    // record is written.
     if let [reservation] = reservations.as_slice() {
         let _ports_lock =
             publish::lock_and_check_ports(ctx, reservation.pending, reservation.previous)?;
@@ -196,6 +204,7 @@ fn reserve_pending_records_and_ips(
         );
     }
 
+    // The attachments of a batch are written together, or not at all.
     let records: Vec<_> = reservations
         .iter()
         .map(|reservation| reservation.pending)
@@ -260,8 +269,11 @@ fn replace_finished_records(
 
 /// A target's steps, split into the three phases in which they run.
 struct StepPhases<'a> {
+    /// The steps that create and configure the links.
     links: &'a [Step],
+    /// The DHCP requests, which are slow.
     leases: &'a [Step],
+    /// The wait for a bridge port to forward, and what follows it.
     after_commit: &'a [Step],
 }
 
@@ -372,6 +384,9 @@ impl<'a> OpenTransaction<'a> {
     ) -> Result<()> {
         let pending = Vec::from_iter(self.pending_records());
         fault_injection::inject_if_due("the reservation")?;
+        // The addresses are reserved now. Make sure that what the plan relied on is still there:
+        // the network, the load-balanced services, and the ports that all hosts of a fabric
+        // publish.
         for record in &pending {
             let network = check_network_unchanged(ctx, record)?;
             services::allocate::recreate_services_if_removed(ctx, record)?;
@@ -399,9 +414,12 @@ impl<'a> OpenTransaction<'a> {
         record: &AttachmentRecord,
         network: Option<&NetworkSpec>,
     ) -> Result<()> {
-        let list = network.and_then(|spec| record.effective_outbound_list(spec));
+        // An *outbound list* restricts where the container may connect. An exit, or some of these
+        // lists, work only if the container uses netpipe's DNS server.
+        let outbound_list = network.and_then(|spec| record.effective_outbound_list(spec));
         let uses_exit = network.is_some_and(NetworkSpec::uses_exit);
-        let restricts_dns = uses_exit || list.is_some_and(|list| list.needs_netpipe_dns());
+        let restricts_dns = uses_exit
+            || outbound_list.is_some_and(|outbound_list| outbound_list.needs_netpipe_dns());
         if restricts_dns && !record.awaits_engine_move() {
             self.needs_netpipe_dns = true;
         }
@@ -432,6 +450,8 @@ impl<'a> OpenTransaction<'a> {
     fn roll_back(&mut self, ctx: &Context, error: Error) -> Error {
         let failed_undo_steps = self.executor.roll_back();
         for reservation in &self.reservations {
+            // Lift the block on Docker's DNS for a link that was new. A link with a previous record
+            // keeps it.
             if self.needs_netpipe_dns
                 && reservation.previous.is_none()
                 && let Err(error) =
@@ -441,6 +461,7 @@ impl<'a> OpenTransaction<'a> {
             }
         }
 
+        // Undo the reservations in the store, and stop at the first that fails.
         let mut reservations = self.reservations.iter();
         let store_rollback = reservations
             .try_for_each(|reservation| undo_record_and_ip_reservation(ctx, reservation));
@@ -474,6 +495,7 @@ impl<'a> OpenTransaction<'a> {
             agent::make_dns_server_reload_container(&ctx.state_dir, record.netns_cookie);
         }
 
+        // An interrupt during the wait for the port is the user's choice, and needs no warning.
         if let Err(error) = self.executor.run_steps(self.steps_after_commit)
             && !matches!(error.kind(), ErrorKind::Interrupted(_))
         {
@@ -554,6 +576,7 @@ pub fn activate_record(ctx: &Context, pending: &AttachmentRecord) -> Result<Atta
             before,
             std::slice::from_ref(before),
         )?;
+        // The `None` says that these steps run on the host, without a target.
         for (_, error) in
             Executor::new(&mut host, None, &ctx.interrupt).run_steps_best_effort(&steps)
         {
@@ -575,6 +598,7 @@ fn undo_record_and_ip_reservation(
     let Some(stored) = registry.attachment(&pending.owner)? else {
         return Ok(());
     };
+    // Without a previous record the attachment was new, so its record is deleted.
     let Some(previous) = reservation.previous else {
         return registry.delete_attachment(&stored);
     };

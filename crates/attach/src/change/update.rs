@@ -10,7 +10,14 @@
 //! A rollback needs no code of its own: it is the same change in the opposite direction, with the
 //! two records swapped. After a crash, recovery finishes whichever direction is recorded.
 //!
-//! Start at `update_attachment`.
+//! Start at `update_attachment`. The records in this file are:
+//!
+//! - `before`: the interface, called an *attachment*, as it was.
+//! - `after`: what it should become.
+//! - `pending`: `after` as it is stored during the change, with `before` in its `replaces`.
+//!
+//! The container is the *target*. If the link is not in it, as when the container is stopped, just
+//! the host's side is changed.
 
 use std::collections::BTreeSet;
 
@@ -48,6 +55,8 @@ pub fn lock_and_update_attachment(
     owner: &AttachmentId,
     edit: impl FnOnce(&mut AttachmentRecord) -> Result<()>,
 ) -> Result<Option<AttachmentRecord>> {
+    // Read the record to learn which target to lock. `locked` then has the record as it is under
+    // the lock.
     let Some(unlocked_record) = ctx.registry()?.attachment(owner)? else {
         return Ok(None);
     };
@@ -56,6 +65,8 @@ pub fn lock_and_update_attachment(
     };
 
     let resolved_target = locked.target_state.into_resolved();
+    // Start from a finished record. An interrupted update is finished here, but any other
+    // interrupted command needs a repair first.
     let before = match locked.record.phase() {
         LifecyclePhase::Active => locked.record,
         LifecyclePhase::Updating => {
@@ -89,6 +100,8 @@ pub fn update_attachment(
         return Ok(ReservationOutcome::Reserved(after));
     }
 
+    // `saved` lists the container's routes and sysctls that this link has overridden, for a detach
+    // to restore. Keep those that still apply, and add those that the plan overrides.
     after.saved = update::routes_and_sysctls_still_displaced(before, &after);
     let prepared = PreparedUpdate::new(ctx, resolved_target, before, &after)?;
     save_displaced_config(&mut after, &prepared.plan);
@@ -118,6 +131,7 @@ fn save_displaced_config(record: &mut AttachmentRecord, plan: &LinkUpdatePlan) {
         let is_also_added = steps.contains(&Step::AddRoute(route.clone()));
         route.dev != record.owner.ifname && !is_also_added
     });
+    // Save a sysctl only if the new record requires a value for it.
     displaced
         .sysctls
         .retain(|sysctl| record.required_sysctl_value(&sysctl.key).is_some());
@@ -132,6 +146,8 @@ fn reserve_and_apply_update(
     before: &AttachmentRecord,
     pending: &AttachmentRecord,
 ) -> Result<ReservationOutcome<AttachmentRecord>> {
+    // Write the record and reserve its new addresses in one go. The published ports stay locked
+    // until that is done.
     let new_ips = PendingRecordAndNewIps::new(pending, Some(before)).new_ips;
     let ports_lock = publish::lock_and_check_ports(ctx, pending, Some(before))?;
     if let ReservationOutcome::AddressInUse(conflict) =
@@ -142,14 +158,17 @@ fn reserve_and_apply_update(
     }
     drop(ports_lock);
 
-    let run = || {
+    let apply = || {
         fault_injection::inject_if_due("the reservation")?;
+        // New addresses were chosen from the network as it was, and another process may have
+        // changed it since.
         if !new_ips.is_empty() {
             transaction::check_network_unchanged(ctx, pending)?;
         }
         prepared.apply_and_activate(ctx, before, pending)
     };
-    run().map(ReservationOutcome::Reserved).map_err(|error| {
+    // The record is written now, so any failure must be undone.
+    apply().map(ReservationOutcome::Reserved).map_err(|error| {
         match undo_update(ctx, resolved_target, before, pending) {
             Ok(_) => error.with_hint("the attachment has not changed"),
             Err(rollback_error) => error.with_hint(format!(
@@ -173,6 +192,8 @@ pub(super) fn resume_interrupted_update(
 
     let resume = || {
         let mut prepared = PreparedUpdate::new(ctx, resolved_target, before, pending)?;
+        // The process may have been killed while it was changing addresses, with a sysctl still set
+        // for that purpose.
         if before.addresses != pending.addresses {
             prepared
                 .plan
@@ -210,7 +231,9 @@ fn undo_update(
     before: &AttachmentRecord,
     pending: &AttachmentRecord,
 ) -> Result<AttachmentRecord> {
+    // The failure may have been a Ctrl-C, which must not stop the rollback as well.
     let ctx = &ctx.to_uninterruptible();
+    // Swap the roles: the failed record becomes the old one, and `before` the new one.
     let failed = pending.to_active();
     let mut reverting = before.clone();
     reverting.replaces = Some(Box::new(failed.clone()));
@@ -228,6 +251,7 @@ struct PreparedUpdate<'p> {
 }
 
 impl<'p> PreparedUpdate<'p> {
+    /// Plans the update in the target if the link is there, and otherwise on the host alone.
     fn new(
         ctx: &Context,
         resolved_target: Option<&'p ResolvedTarget>,
@@ -252,6 +276,8 @@ impl<'p> PreparedUpdate<'p> {
         before: &AttachmentRecord,
         after: &AttachmentRecord,
     ) -> Result<Self> {
+        // The attach point, which is what the link connects to, is looked up just for a routed or
+        // Open vSwitch link.
         let attach_point = match after.kind {
             LinkKind::Routed | LinkKind::Ovs => {
                 nic::resolve_recorded_attach_point(ctx, &mut open_target.host_netlink, after)?
@@ -302,15 +328,16 @@ impl<'p> PreparedUpdate<'p> {
     fn promote_secondaries_reset_step(&self, record: &AttachmentRecord) -> Option<Step> {
         let sysctls = &self.open_target.as_ref()?.netns_state.sysctls;
         let key = update::promote_secondaries_sysctl_key(record.owner.ifname.as_str());
-        let default = sysctls.get(&update::promote_secondaries_sysctl_key("default"))?;
-        let current = sysctls.get(&key)?;
+        let default_value = sysctls.get(&update::promote_secondaries_sysctl_key("default"))?;
+        let current_value = sysctls.get(&key)?;
 
-        let was_left_enabled = current != default && record.required_sysctl_value(&key).is_none();
+        let was_left_enabled =
+            current_value != default_value && record.required_sysctl_value(&key).is_none();
         was_left_enabled.then(|| {
             Step::new_set_sysctl(
                 NetnsSide::Target,
-                Sysctl::new(key, default.clone()),
-                current,
+                Sysctl::new(key, default_value.clone()),
+                current_value,
             )
         })
     }
@@ -330,6 +357,8 @@ impl<'p> PreparedUpdate<'p> {
         services::allocate::recreate_services_if_removed(ctx, pending)?;
         fabric_port::update_port_claims(ctx, before, pending)?;
 
+        // For a link in its target, update the router and then the link. Otherwise `converge` just
+        // brings the host's routers and firewall rules in line with the record.
         if let Some(open_target) = &mut self.open_target {
             update_router_and_dns(ctx, before, pending)?;
             change_link_in_target(ctx, open_target, &self.plan, pending)?;
@@ -360,6 +389,7 @@ impl<'p> PreparedUpdate<'p> {
         }
         let active = registry.activate_attachment(pending)?;
 
+        // With its new addresses, the container may no longer reach netpipe's DNS server.
         if self.open_target.is_some() && before.addresses != active.addresses {
             resolv_conf::remove_netpipe_dns_if_unreachable(ctx, before);
         }
@@ -391,12 +421,15 @@ fn change_link_in_target(
 
 /// Returns whether the record has a veth end on the host, and that end no longer exists.
 fn has_lost_host_end(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    // A kind of link that has no host end cannot lose one.
     let Ok((name, mac)) = record.host_end() else {
         return Ok(false);
     };
     let Some(port) = links::find(&mut ctx.open_host_netlink()?, name)? else {
         return Ok(true);
     };
+    // A link with that name exists. It is another program's unless its MAC or netpipe's mark
+    // matches.
     Ok(!port.matches_mac_or_owner_mark(Some(mac), Some(&record.owner_mark())))
 }
 
@@ -416,6 +449,8 @@ pub(crate) fn is_link_in_target(
         return Ok(true);
     }
 
+    // The link is not there under its name. Search further only in a container that may have
+    // renamed it.
     if !inspect::self_managed::is_target_self_managed(ctx, open_target, record)? {
         return Ok(false);
     }

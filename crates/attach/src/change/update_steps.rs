@@ -7,11 +7,18 @@
 //! the sibling must no longer restore that route when it is detached.
 //!
 //! A *self-managed* container needs more care. It has `NET_ADMIN` and may change its own network
-//! configuration, as a VPN client does, so steps that could route its traffic around the VPN are
-//! left out.
+//! configuration, as a VPN client does. So the container's side is planned in one of three ways:
+//!
+//! - In an ordinary container, all steps run, and a failure fails the update.
+//! - In a self-managed one, for a change that the user asked for, steps that could route its
+//!   traffic around the VPN are left out.
+//! - In a self-managed one, for any other change, such as one of its network, the remaining steps
+//!   are also optional.
 //!
 //! The plan also covers the host's side: the bridge port or the tenant's router, and the routes
 //! over a *shim*, the host's own subinterface on a NIC. Start at `plan_in_place_link_update`.
+//! Throughout, `before` and `after` are the old and the new record, and `netns_state` is a snapshot
+//! of the container, or *target*.
 
 use ipnetwork::IpNetwork;
 
@@ -91,6 +98,7 @@ pub fn plan_in_place_link_update(
         add_self_managed_netns_changes(ctx, &mut plan, before, after, &open_target.netns_state)?;
     }
 
+    // Finally add the host's routes to the new addresses, if it reaches them through a shim.
     let host_routes =
         nic_side::plan_shim_routes(&mut open_target.host_netlink, after, &after.addresses)?;
     plan.steps.extend(host_routes);
@@ -157,6 +165,8 @@ fn add_self_managed_netns_changes(
     );
     let netns_plan = match plan_netns_changes(ctx, before, after, netns_state) {
         Ok(netns_plan) => netns_plan,
+        // A change that nobody asked for must not fail because of what the container has done, so
+        // that just causes a warning. An unreachable store or engine is an error in any case.
         Err(error) if is_requested || error.kind() == ErrorKind::Unreachable => return Err(error),
         Err(error) => {
             warn_settings_need_container_restart(ctx, after, &error);
@@ -192,6 +202,7 @@ fn step_would_bypass_vpn(
     }
 
     match step {
+        // Deleting another link's default route may take away the VPN's.
         Step::DelRoute(old) => old.route.is_default() && old.dev != *dev,
         Step::AddRoute(new) if new.route.is_default() => {
             // A container that has deleted this link's default route does not want its traffic to
@@ -243,6 +254,7 @@ pub fn netns_config_differs(before: &AttachmentRecord, after: &AttachmentRecord)
         || before.shape != after.shape
 }
 
+/// Warns that new settings could not be applied to a link that its container has changed.
 pub fn warn_settings_need_container_restart(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -268,11 +280,16 @@ fn plan_netns_changes(
 
     // This update may stop overriding some routes and sysctls in the target, so plan the steps that
     // restore their saved originals.
-    let released = copy_with_only_released_config(before, after);
-    let shared_sysctls = displaced_config::load_shared_sysctl_keys(ctx, &released)?;
-    let restore_steps =
-        teardown::restore_routes_and_sysctls_steps(&released, &shared_sysctls, netns_state);
+    let released_config_record = copy_with_only_released_config(before, after);
+    let shared_sysctls = displaced_config::load_shared_sysctl_keys(ctx, &released_config_record)?;
+    let restore_steps = teardown::restore_routes_and_sysctls_steps(
+        &released_config_record,
+        &shared_sysctls,
+        netns_state,
+    );
 
+    // Work out what each sibling should restore from now on. The updated siblings also feed into
+    // the plan of the routes below.
     let target_records = ctx
         .registry()?
         .attachment_list_of_target(&after.owner.target)?
@@ -282,7 +299,7 @@ fn plan_netns_changes(
         if sibling.owner == after.owner {
             continue;
         }
-        let updated = update_saved_config_of_sibling(&sibling, &released, after);
+        let updated = update_saved_config_of_sibling(&sibling, &released_config_record, after);
         if updated != sibling {
             plan.sibling_updates.push((sibling, updated.clone()));
         }
@@ -335,6 +352,8 @@ fn update_saved_config_of_sibling(
     for saved in &sibling.saved.routes {
         let is_among =
             |defaults: &[Route]| defaults.iter().any(|route| saved.route.is_same_as(route));
+        // The sibling has saved one of this link's default routes, which the link is now giving up.
+        // Save what takes its place instead.
         let is_removed_default =
             saved.dev == after.owner.ifname && is_among(&old_defaults) && !is_among(&new_defaults);
         if is_removed_default {
@@ -350,6 +369,8 @@ fn update_saved_config_of_sibling(
 
     let mut updated = sibling.clone();
     updated.saved.routes = routes;
+    // The sibling also takes over the original values of the sysctls that this link stops
+    // overriding.
     updated.saved.sysctls =
         displaced_config::compute_inherited_routes_and_sysctls(sibling, released).sysctls;
     updated
@@ -376,6 +397,8 @@ fn list_successors_of_default_route(
     successors
 }
 
+/// Plans the changes of the MTU and of the traffic shaping inside the target. Returns no steps if
+/// the link is not there.
 fn plan_mtu_and_shaping(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -387,6 +410,7 @@ fn plan_mtu_and_shaping(
         return Ok(steps);
     };
 
+    // Set the MTU if the record changes it, and the link does not have the new value yet.
     if before.mtu != after.mtu && link.mtu != after.target_side_mtu() {
         steps.push(Step::new_set_mtu(
             NetnsSide::Target,
@@ -448,27 +472,27 @@ fn plan_address_and_route_changes(
 
     // Delete the link's obsolete routes, and restore the routes and sysctls that it no longer
     // overrides. Plan the remaining steps against a simulation of the result.
-    let stale = update::find_routes_to_delete_first(before, after, netns_state);
-    early_removals.extend(stale.into_iter().map(Step::DelRoute));
+    let stale_routes = update::find_routes_to_delete_first(before, after, netns_state);
+    early_removals.extend(stale_routes.into_iter().map(Step::DelRoute));
     early_removals.extend(restore_steps);
     let mut simulated_state = netns_state.clone();
     steps::simulate_steps_on_snapshot(&mut simulated_state, &early_removals);
 
     let additions =
         plan_missing_sysctls_and_routes(after, others, &missing_addresses, &simulated_state)?;
-    let addresses =
+    let address_steps =
         update::address_update_steps(before, after, &missing_addresses, &simulated_state);
 
     // Temporary placeholder addresses and routes enclose all other changes. The addresses change
     // before the routes that depend on them.
     Ok([
-        addresses.add_placeholders,
+        address_steps.add_placeholders,
         early_removals,
         additions.sysctls,
-        addresses.changes,
+        address_steps.changes,
         additions.routing,
         late_removals,
-        addresses.delete_placeholders,
+        address_steps.delete_placeholders,
     ]
     .concat())
 }
@@ -520,15 +544,19 @@ fn plan_missing_sysctls_and_routes(
     netns_state: &NetnsSnapshot,
 ) -> Result<AdditionSteps> {
     let dev = &after.owner.ifname;
-    let mut defaults = default_routes::list_not_displaced_by_other_attachment(after, others);
-    defaults.retain(|default| {
-        let route = default.to_route(default_routes::metrics_for_attachment(after));
+    let mut missing_defaults =
+        default_routes::list_not_displaced_by_other_attachment(after, others);
+    // Skip the default routes that exist already, and all of them if Docker sets this link's
+    // routes.
+    missing_defaults.retain(|default_route| {
+        let route = default_route.to_route(default_routes::metrics_for_attachment(after));
         let already_exists = route.is_ok_and(|route| netns_state.has_route(dev, &route));
         !after.is_routed_by_docker() && !already_exists
     });
 
     let mut additions = AdditionSteps::default();
-    for step in steps::plan_addresses_and_routes(after, &defaults, missing_addresses, netns_state)?
+    for step in
+        steps::plan_addresses_and_routes(after, &missing_defaults, missing_addresses, netns_state)?
     {
         match &step {
             // The caller plans the addresses.
@@ -554,12 +582,20 @@ fn plan_disable_ipv6(
         record.addresses.iter().any(IpNetwork::is_ipv6) || record.leasing.requests_ipv6()
     });
     let key = format!("net/ipv6/conf/{}/disable_ipv6", after.owner.ifname);
-    let default = netns_state.sysctls.get(DEFAULT_DISABLE_IPV6_SYSCTL)?;
+    let default_value = netns_state.sysctls.get(DEFAULT_DISABLE_IPV6_SYSCTL)?;
 
     // The link has lost its last IPv6 address, in a namespace where IPv6 is off by default, and its
     // record asks for no particular value of the sysctl.
-    let should_disable =
-        had_ipv6 && !has_ipv6 && default != "0" && after.required_sysctl_value(&key).is_none();
-    should_disable
-        .then(|| Step::new_set_sysctl(NetnsSide::Target, Sysctl::new(key, default.clone()), "0"))
+    let should_disable = had_ipv6
+        && !has_ipv6
+        && default_value != "0"
+        && after.required_sysctl_value(&key).is_none();
+    // The `"0"` is the value that a rollback restores: IPv6 enabled.
+    should_disable.then(|| {
+        Step::new_set_sysctl(
+            NetnsSide::Target,
+            Sysctl::new(key, default_value.clone()),
+            "0",
+        )
+    })
 }

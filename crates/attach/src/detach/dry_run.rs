@@ -8,7 +8,13 @@
 //! `DetachSimulation` therefore keeps its own copy of the host's links, of the namespace of the
 //! *target* (the container, process or namespace that has the links) and of the stored records.
 //! Each step is planned against the state that the previous steps would leave, with the same checks
-//! and in the same order as in a real detach.
+//! and in the same order as in a real detach:
+//!
+//! - `simulate_link_removal` releases the leases and deletes the links of all selected interfaces,
+//!   the *attachments*.
+//! - `simulate_cleanup` then takes each attachment in turn. It restores the routes and sysctls that
+//!   the attachment had *displaced*, such as Docker's default route, and removes host links that
+//!   have become unused.
 
 use super::InterfaceSelector;
 use crate::change::remove;
@@ -43,6 +49,8 @@ pub fn plan_detach_commands(
         } else {
             Vec::new()
         };
+        // A veth pair between two targets is recorded under the one with its first end. So a pair
+        // that ends in this target is detached through the other.
         for owner in selection.incoming_veths {
             commands.extend(plan_commands_for_target(
                 ctx,
@@ -51,6 +59,7 @@ pub fn plan_detach_commands(
             )?);
         }
 
+        // Having nothing to do may mean that the user has misspelled a name.
         if commands.is_empty() {
             detach::reject_mistyped_names(ctx, target, selector)?;
         }
@@ -58,14 +67,19 @@ pub fn plan_detach_commands(
     })
 }
 
+/// Returns the commands that detach the selected attachments that are recorded under `target`
+/// itself.
 fn plan_commands_for_target(
     ctx: &Context,
     target: &Target,
     selector: &InterfaceSelector,
 ) -> Result<Vec<String>> {
+    // Look the target up without waiting for it. A failed lookup is kept, because a stopped or
+    // deleted target can still be detached.
     let lookup = ctx.resolve_target(target, None);
-    let name = detach::recorded_target_name(ctx, target, &lookup)?;
-    let (lookup, records) = detach::load_and_check_records_to_detach(ctx, lookup, &name, selector)?;
+    let recorded_target = detach::recorded_target_name(ctx, target, &lookup)?;
+    let (lookup, records) =
+        detach::load_and_check_records_to_detach(ctx, lookup, &recorded_target, selector)?;
     let Some(presence) = detach::target_lookup_to_presence(&lookup, &records) else {
         // The lookup has failed with a fatal error, so return that.
         return lookup.map(|_| Vec::new());
@@ -74,12 +88,14 @@ fn plan_commands_for_target(
         return Ok(Vec::new());
     }
 
-    let mut simulation = DetachSimulation::new(ctx, presence, &name, &records)?;
+    let mut simulation = DetachSimulation::new(ctx, presence, &recorded_target, &records)?;
     let mut steps = simulation.simulate_link_removal(ctx)?;
     for record in &records {
         steps.extend(simulation.simulate_cleanup(ctx, record)?);
     }
 
+    // Steps inside the target are printed with an `nsenter` command, which exists just for a
+    // running target.
     let nsenter = match presence {
         TargetPresence::Here(resolved_target) => resolved_target.nsenter_command(),
         TargetPresence::Gone | TargetPresence::Unknown => String::new(),
@@ -119,6 +135,8 @@ fn check_detachable_while_engine_down(records: &[AttachmentRecord]) -> Result<()
         .with_hint("repeat the command when the engine is up"));
     }
 
+    // A veth pair can be deleted from its end on the host. Any other link is reachable just inside
+    // the target.
     if records.iter().all(|record| record.host_end().is_ok()) {
         Ok(())
     } else {
@@ -127,6 +145,8 @@ fn check_detachable_while_engine_down(records: &[AttachmentRecord]) -> Result<()
 }
 
 impl<'a> DetachSimulation<'a> {
+    /// Reads the state that the simulation starts from. `name` is the target as its records name
+    /// it, and `records` are the attachments to detach.
     fn new(
         ctx: &Context,
         presence: TargetPresence<'_>,
@@ -224,6 +244,7 @@ impl<'a> DetachSimulation<'a> {
     /// the kernel returned to the host.
     fn orphaned_link_steps(&self, ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
         let boot_id = ctx.boot_id()?;
+        // The target still has the recorded namespace, so nothing has outlived it.
         if let Some(netns_state) = &self.netns_state
             && record.is_in_netns(boot_id, netns_state.cookie)
         {
@@ -343,6 +364,7 @@ impl<'a> DetachSimulation<'a> {
             return Ok(steps);
         }
 
+        // A bridge is cleaned up once the attachments detached so far are its only users.
         if ctx
             .registry()?
             .are_only_link_users(&detached_ids, &record.link)?
@@ -376,12 +398,15 @@ impl<'a> DetachSimulation<'a> {
 
     /// Returns the steps that restore the routes and sysctls that the attachment displaced.
     fn simulate_config_restore(&mut self, boot_id: &str, record: &AttachmentRecord) -> Vec<Step> {
+        // Prefer the simulated store's version of the record, which may have inherited saved
+        // settings from an attachment that was detached before it.
         let has_same_id = |current: &&AttachmentRecord| current.owner == record.owner;
         let record = self
             .stored_records
             .iter()
             .find(has_same_id)
             .unwrap_or(record);
+        // Nothing is restored unless the target still has the recorded namespace.
         let netns_state = self.netns_state.as_mut();
         let Some(netns_state) =
             netns_state.filter(|netns_state| record.is_in_netns(boot_id, netns_state.cookie))
@@ -389,8 +414,10 @@ impl<'a> DetachSimulation<'a> {
             return Vec::new();
         };
 
-        let shared = displaced_config::find_shared_sysctl_keys(&self.stored_records, record);
-        let steps = teardown::restore_routes_and_sysctls_steps(record, &shared, netns_state);
+        let shared_sysctl_keys =
+            displaced_config::find_shared_sysctl_keys(&self.stored_records, record);
+        let steps =
+            teardown::restore_routes_and_sysctls_steps(record, &shared_sysctl_keys, netns_state);
         steps::simulate_steps_on_snapshot(netns_state, &steps);
         steps
     }
@@ -419,6 +446,8 @@ impl<'a> DetachSimulation<'a> {
             self.removable_firewall_rules(record, bridge)?,
         );
 
+        // A real detach checks whether the bridge is unused when that step runs. Make the same
+        // check here, on the simulated links.
         let addresses = links::list_addresses(&mut ctx.open_host_netlink()?)?;
         steps.retain(|step| match step {
             Step::DelUnusedBridge { mac, mark, .. } => bridge.is_some_and(|bridge| {

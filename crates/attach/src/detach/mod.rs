@@ -5,12 +5,19 @@
 //! free the addresses and clean up the host. So it works from netpipe's records, and a failure to
 //! find the *target* (the container, process or namespace) need not be an error. The *lookup*, the
 //! `Result` of resolving the target, is passed around as a value until `target_lookup_to_presence`
-//! decides whether its error matters.
+//! turns it into one of these:
+//!
+//! - `Here`: the target is running, and its routes can be restored too.
+//! - `Gone`: the target is stopped or deleted, and the host is still cleaned up.
+//! - `Unknown`: its engine does not respond, so just what is reachable from the host can be
+//!   removed.
+//! - `None`: the error is fatal, as for an invalid name without any record.
 //!
 //! Names need care too. Records are stored under the target's *recorded name*, which may differ
 //! from what the user typed, such as a container's id. The name `web` may belong to a new container
 //! by now. And a veth pair between two targets is recorded under just one of them, but can be
-//! detached from either end.
+//! detached from either end. For the other target, it is an *incoming* veth, as opposed to its
+//! *own* links.
 //!
 //! Detaching something that is not attached succeeds, so that the command can be repeated, unless
 //! the name looks mistyped. Start at `detach_interfaces`.
@@ -91,6 +98,7 @@ fn detach_selected_links(
     if selection.includes_own_links {
         outcome.removed = lock_target_and_detach_links(ctx, target, selector)?;
     }
+    // An incoming veth is detached through the target under which it is recorded.
     for owner in selection.incoming_veths {
         let veth_selector = InterfaceSelector::Named(owner.ifname);
         outcome.removed.extend(lock_target_and_detach_links(
@@ -152,16 +160,17 @@ fn reject_target_as_ifname(
         return Ok(());
     };
 
-    let other = match target {
+    // Read the argument as a target of the same kind, and see whether that exists.
+    let ifname_as_target = match target {
         Target::Netns(_) => Target::Netns(ifname.to_string()),
         _ => Target::Container(ifname.to_string()),
     };
-    match ctx.resolve_target(&other, None) {
+    match ctx.resolve_target(&ifname_as_target, None) {
         Ok(_) => Err(Error::not_found(format!(
-            "it has no attached interface `{ifname}`, and `{other}` is a separate target"
+            "it has no attached interface `{ifname}`, and `{ifname_as_target}` is a separate target"
         ))
         .with_hint(format!(
-            "detach one after the other: netpipe detach {target}; netpipe detach {other}"
+            "detach one after the other: netpipe detach {target}; netpipe detach {ifname_as_target}"
         ))),
         Err(_) => Ok(()),
     }
@@ -183,8 +192,10 @@ pub(crate) fn select_own_links_and_incoming_veths(
 ) -> Result<SelectedLinks> {
     let registry = ctx.registry()?;
     let recorded_name = ctx.recorded_target_name(target)?;
-    let mut veths = registry.veth_peers_in_target(&recorded_name)?;
-    if veths.is_empty() {
+    let mut peer_ends = registry.veth_peers_in_target(&recorded_name)?;
+    // The usual case: no veth pair ends in this target, so the selector can mean just its own
+    // links.
+    if peer_ends.is_empty() {
         return Ok(SelectedLinks {
             includes_own_links: true,
             incoming_veths: Vec::new(),
@@ -200,12 +211,12 @@ pub(crate) fn select_own_links_and_incoming_veths(
     let includes_own_links = match selector {
         InterfaceSelector::All => true,
         InterfaceSelector::Named(ifname) => {
-            veths.retain(|(peer_ifname, _)| peer_ifname == ifname);
+            peer_ends.retain(|(peer_ifname, _)| peer_ifname == ifname);
             // The target's own links are skipped if the name belongs to an incoming veth alone.
-            own_ifnames.contains(ifname) || veths.is_empty()
+            own_ifnames.contains(ifname) || peer_ends.is_empty()
         }
-        InterfaceSelector::Only if own_ifnames.len() + veths.len() > 1 => {
-            let peer_ifnames = veths.iter().map(|(peer_ifname, _)| peer_ifname);
+        InterfaceSelector::Only if own_ifnames.len() + peer_ends.len() > 1 => {
+            let peer_ifnames = peer_ends.iter().map(|(peer_ifname, _)| peer_ifname);
             return Err(ambiguous_interface_error(
                 own_ifnames.iter().chain(peer_ifnames),
             ));
@@ -214,7 +225,7 @@ pub(crate) fn select_own_links_and_incoming_veths(
         InterfaceSelector::Only => false,
     };
 
-    let incoming_veths = veths.into_iter().map(|(_, owner)| owner).collect();
+    let incoming_veths = peer_ends.into_iter().map(|(_, owner)| owner).collect();
     Ok(SelectedLinks {
         includes_own_links,
         incoming_veths,
@@ -284,6 +295,8 @@ struct LockedLookup {
     recorded_name: Target,
 }
 
+/// Looks the target up without waiting for it, and locks it under its recorded name, even if the
+/// lookup has failed.
 fn resolve_and_lock(
     ctx: &Context,
     target: &Target,
@@ -310,6 +323,8 @@ pub fn load_and_check_records_to_detach(
     selector: &InterfaceSelector,
 ) -> Result<(Result<ResolvedTarget>, Vec<AttachmentRecord>)> {
     let records = load_selected_interface_records(ctx, recorded_name, selector)?;
+    // Refuse a record that was written from another host namespace, and a link that an engine
+    // manages, as in a Docker network.
     for record in &records {
         target_state::reject_other_host_netns(ctx, record)?;
         ctx.origin.reject_engine_managed_link(record)?;
@@ -323,6 +338,8 @@ pub fn load_and_check_records_to_detach(
     let corrected_lookup = match &lookup {
         // The name now belongs to another container.
         Ok(resolved_target) if resolved_target.container != record.container => {
+            // If the recorded container lives on under another name, fail. Otherwise treat it as
+            // gone, so that the new container is not touched.
             target_state::reject_if_container_exists(ctx, record)?;
             Err(Error::not_found("its container no longer exists"))
         }
@@ -388,6 +405,7 @@ pub fn recorded_target_name(
     }
 }
 
+/// Returns the records of the interfaces that `selector` picks from the target's own links.
 fn load_selected_interface_records(
     ctx: &Context,
     target: &Target,
@@ -420,10 +438,10 @@ pub fn plan_teardown(
     let mut steps =
         lease::release_and_delete_address_steps(record, &record.leasing.requested_kinds);
     steps.extend(teardown::detach_link_steps(record)?);
-    let shared = load_shared_sysctl_keys(ctx, record)?;
+    let shared_sysctl_keys = load_shared_sysctl_keys(ctx, record)?;
     steps.extend(teardown::restore_routes_and_sysctls_steps(
         record,
-        &shared,
+        &shared_sysctl_keys,
         netns_state,
     ));
     Ok(steps)
@@ -451,6 +469,7 @@ fn remove_attachments(
         records
     };
 
+    // Go on after a failure, so that one broken link does not keep the others attached.
     let mut removed = Vec::new();
     for record in records {
         match remove::remove_attachment(ctx, presence, &record) {
@@ -483,6 +502,8 @@ fn delete_links_in_batch(ctx: &Context, records: &[AttachmentRecord]) -> Result<
         let Ok((name, mac)) = record.host_end() else {
             continue;
         };
+        // Delete the host end only if its MAC or netpipe's mark matches, because another program
+        // may have a link of that name by now.
         let host_end = link::find(&mut netlink, name.as_str());
         let mark = record.owner_mark();
         let is_recorded_link = host_end
@@ -499,6 +520,7 @@ fn delete_links_in_batch(ctx: &Context, records: &[AttachmentRecord]) -> Result<
     }
     let steps = [Step::DelLinks { names }];
     first_failed_step_error(
+        // The `None` says that the step runs on the host, without a target.
         Executor::new(&mut netlink, None, &ctx.interrupt).run_steps_best_effort(&steps),
     )
 }

@@ -8,10 +8,15 @@
 //! and another one is requested.
 //!
 //! The same has to happen whenever a lease is renewed, since the server may send a different
-//! address. So the attach, `netpipe dhcp renew` and the *renewer*, the process or agent thread that
-//! renews leases in the background, all share `reserve_and_configure_leases`. It plans a
-//! `LeaseUpdate` from the old leases to the new ones, and applies it. If no server answers, an
-//! earlier lease may be *reused* for the rest of its lifetime.
+//! address. Three callers therefore share `reserve_and_configure_leases`, which plans a
+//! `LeaseUpdate` from the old leases to the new ones, and applies it:
+//!
+//! - An attach, which has sent the first requests as part of its own steps.
+//! - `netpipe dhcp renew`, which sends requests through `obtain_and_apply_leases`.
+//! - The *renewer*, the process or agent thread that renews leases in the background. It passes the
+//!   response that it has received to `obtain_and_apply_leases`.
+//!
+//! If no server answers, an earlier lease may be *reused* for the rest of its lifetime.
 //!
 //! The functions behind the `netpipe dhcp` commands come first in the file.
 
@@ -46,15 +51,17 @@ use validate::{LeaseValidator, response_to_valid_leases};
 
 /// Renews all of an attachment's leases, keeping the addresses if the servers agree.
 pub fn renew_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRecord> {
-    let context = format!("cannot renew the leases of `{}`", owner.target);
-    with_error_context(&context, || {
+    let error_prefix = format!("cannot renew the leases of `{}`", owner.target);
+    with_error_context(&error_prefix, || {
         let (resolved_target, record, _locks) = lock_and_load_leased_attachment(ctx, owner)?;
+        // The closure lists the sysctls to read, and a renewal needs none.
         let mut open_target = OpenTarget::open(ctx, &resolved_target, |_| Vec::new())?;
         let request_steps = plan::dhcp_or_slaac_request_steps(
             &record,
             &record.leasing.requested_kinds,
             &open_target.netns_state,
         );
+        // The `None` says that there is no response yet: the request steps obtain it.
         obtain_and_apply_leases(ctx, &mut open_target, &record, &request_steps, None)
     })
 }
@@ -67,13 +74,14 @@ pub fn renew_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRec
 /// request the leases again), or if the store fails. A step that fails in the kernel only causes a
 /// warning.
 pub fn release_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRecord> {
-    let context = format!("cannot release the leases of `{}`", owner.target);
-    with_error_context(&context, || {
+    let error_prefix = format!("cannot release the leases of `{}`", owner.target);
+    with_error_context(&error_prefix, || {
         if let Some(pid) = renewer_process::find_renewer_pid(ctx, owner) {
             return Err(Error::conflict(format!("process {pid} renews them"))
                 .with_hint(format!("`kill {pid}` stops it, and it then releases them")));
         }
         let (resolved_target, record, _locks) = lock_and_load_leased_attachment(ctx, owner)?;
+        // Clear `keep_renewed` first, so that no background renewer requests the leases again.
         release_leases_in_target(
             ctx,
             &resolved_target,
@@ -139,6 +147,7 @@ pub fn obtain_and_apply_leases(
     request_steps: &[Step],
     response: Option<DhcpOrSlaacResult>,
 ) -> Result<AttachmentRecord> {
+    // A *self-managed* container may have changed its own routes, which the plan must then respect.
     open_target.netns_state.is_self_managed = is_target_self_managed(ctx, open_target, record)?;
     let registry = ctx.registry()?;
     let target = Some((
@@ -148,6 +157,8 @@ pub fn obtain_and_apply_leases(
     let mut executor = Executor::new(&mut open_target.host_netlink, target, &ctx.interrupt);
     let mut new_ips = Vec::new();
 
+    // The executor runs the steps, collects the leases that they obtain, and remembers how to undo
+    // everything.
     let result = executor.run_steps(request_steps).and_then(|()| {
         if let Some(response) = response {
             executor.add_acquired_lease(response);
@@ -214,7 +225,7 @@ pub fn reserve_and_configure_leases(
         }
 
         // Reserve the addresses, and decline one that the store has for another owner.
-        let (change, host_route_steps) = plan_update_from_responses(
+        let (lease_update, host_route_steps) = plan_update_from_responses(
             ctx,
             executor,
             netns_state,
@@ -222,18 +233,21 @@ pub fn reserve_and_configure_leases(
             &responses,
             &reused_leases,
         )?;
-        let reservation =
-            ctx.registry()?
-                .reserve_attachment(&change.after, Some(record), &change.new_ips)?;
+        let reservation = ctx.registry()?.reserve_attachment(
+            &lease_update.after,
+            Some(record),
+            &lease_update.new_ips,
+        )?;
         if let ReservationOutcome::AddressInUse(conflict) = reservation {
             let reason = decline::reason_from_registry_conflict(ctx, *conflict)?;
             decline::decline_and_request_another(executor, record, reason, attempt)?;
             continue;
         }
 
-        new_ips.extend(&change.new_ips);
-        return change.apply(executor, &host_route_steps);
+        new_ips.extend(&lease_update.new_ips);
+        return lease_update.apply(executor, &host_route_steps);
     }
+    // No server has provided a lease, so nothing changes.
     Ok((record.clone(), Vec::new()))
 }
 
@@ -282,26 +296,28 @@ struct LeaseUpdate {
 }
 
 impl LeaseUpdate {
-    /// Plans the replacement of the record's leases of `kinds` by the leases `new`.
+    /// Plans the replacement of the record's leases of `kinds` by `new_leases`. Leases of other
+    /// kinds stay.
     fn plan(
         record: &AttachmentRecord,
         kinds: &[LeaseKind],
-        new: Vec<AddressLease>,
+        new_leases: Vec<AddressLease>,
         netns_state: &NetnsSnapshot,
     ) -> Result<Self> {
         let leases = record.leasing.leases.iter().cloned();
-        let (old, other_kinds): (Vec<AddressLease>, Vec<AddressLease>) =
+        let (old_leases, other_leases): (Vec<AddressLease>, Vec<AddressLease>) =
             leases.partition(|lease| kinds.contains(&lease.kind));
-        let is_lifetime_only = only_extends_lifetimes(record, &old, &new, netns_state);
+        let is_lifetime_only =
+            only_extends_lifetimes(record, &old_leases, &new_leases, netns_state);
 
         // Plan the steps only from the old leases whose address is on the link: a recreated link
         // has none of them yet.
-        let mut old_on_link = old.clone();
+        let mut old_on_link = old_leases.clone();
         old_on_link.retain(|lease| plan::is_leased_address_on_link(record, lease, netns_state));
         let old_and_new = plan::OldAndNewLeases {
             record,
             old: &old_on_link,
-            new: &new,
+            new: &new_leases,
             netns_state,
         };
         let target_steps = if is_lifetime_only {
@@ -311,15 +327,17 @@ impl LeaseUpdate {
         };
 
         let mut after = record.clone();
-        after.leasing.leases = other_kinds;
-        after.leasing.leases.extend(new);
+        after.leasing.leases = other_leases;
+        after.leasing.leases.extend(new_leases);
         after.leasing.leases.sort_by_key(|lease| lease.kind);
 
+        // The host's side, such as port security, depends on the link's addresses, so it is updated
+        // first.
         let mut steps = update::host_side_update_steps(Some(record), &after)?;
         steps.extend(target_steps);
         Ok(Self {
             new_ips: list_unreserved_ips(record, &after),
-            freed_addresses: list_dropped_addresses(&old, &after),
+            freed_addresses: list_dropped_addresses(&old_leases, &after),
             after,
             steps,
             is_lifetime_only,
@@ -341,6 +359,8 @@ impl LeaseUpdate {
         Ok((self.after, self.freed_addresses))
     }
 
+    /// Returns the step that announces the leased addresses to the neighbours, unless announcements
+    /// are off or just the lifetimes have changed.
     fn announce_step(&self) -> Option<Step> {
         let leased_ips: Vec<IpAddr> = self.after.leasing.addresses().map(|ip| ip.ip()).collect();
         let should_announce = self.after.should_announce_addresses()
@@ -410,13 +430,13 @@ fn has_new_router(
 ) -> bool {
     let [old_router, new_router] =
         [old, new].map(|leases| leases.iter().find_map(|lease| lease.default_via));
-    let link = netns_state
+    let link_index = netns_state
         .link(&record.owner.ifname)
         .map(|link| link.index);
     let mut defaults = netns_state
         .routes
         .iter()
-        .filter(|route| route.is_default() && Some(route.link) == link);
+        .filter(|route| route.is_default() && Some(route.link) == link_index);
     old_router != new_router && defaults.any(|route| route.gateway == old_router)
 }
 
@@ -442,9 +462,10 @@ fn plan_update_from_responses(
     reused_leases: &[AddressLease],
 ) -> Result<(LeaseUpdate, Vec<Step>)> {
     let kinds: Vec<LeaseKind> = responses.iter().map(response_to_lease_kind).collect();
-    let mut new = responses_to_validated_leases(ctx, record, netns_state, responses)?;
-    lease_fallback::backdate_reused_leases(ctx, record, &mut new, reused_leases);
-    for error in lease_dependent_routes::unreachable_gateway_errors(record, &new) {
+    let mut new_leases = responses_to_validated_leases(ctx, record, netns_state, responses)?;
+    // A reused lease must not count as fresh, so it keeps its original expiry.
+    lease_fallback::backdate_reused_leases(ctx, record, &mut new_leases, reused_leases);
+    for error in lease_dependent_routes::unreachable_gateway_errors(record, &new_leases) {
         // A route's gateway is unreachable with these leases. Fail for a new attachment, which must
         // be created completely or not at all. For an existing one only warn, so that it survives a
         // move to another subnet.
@@ -454,13 +475,19 @@ fn plan_update_from_responses(
         ctx.warn(format!("left out: {error}"));
     }
 
-    let mut change = LeaseUpdate::plan(record, &kinds, new, netns_state)?;
-    let leased_addresses: Vec<IpNetwork> = change.after.leasing.addresses().copied().collect();
-    let host_route_steps =
-        nic_side::plan_shim_routes(executor.host_netlink(), &change.after, &leased_addresses)?;
-    let displaced = displaced_config::collect_from_steps(record, &change.steps);
-    change.after.saved = displaced_config::merge_saved_routes_and_sysctls(&record.saved, displaced);
-    Ok((change, host_route_steps))
+    let mut lease_update = LeaseUpdate::plan(record, &kinds, new_leases, netns_state)?;
+    let leased_addresses: Vec<IpNetwork> =
+        lease_update.after.leasing.addresses().copied().collect();
+    let host_route_steps = nic_side::plan_shim_routes(
+        executor.host_netlink(),
+        &lease_update.after,
+        &leased_addresses,
+    )?;
+    // Save the routes and sysctls that the new leases override, so that a detach restores them.
+    let displaced = displaced_config::collect_from_steps(record, &lease_update.steps);
+    lease_update.after.saved =
+        displaced_config::merge_saved_routes_and_sysctls(&record.saved, displaced);
+    Ok((lease_update, host_route_steps))
 }
 
 fn response_to_lease_kind(response: &DhcpOrSlaacResult) -> LeaseKind {
@@ -524,7 +551,8 @@ fn remove_leases_from_link_and_record(
     notice: ServerNotice,
 ) -> Result<AttachmentRecord> {
     let netns_state = &open_target.netns_state;
-    let change = LeaseUpdate::plan(record, kinds, Vec::new(), netns_state)?;
+    // Removing leases is the same as replacing them with none.
+    let lease_update = LeaseUpdate::plan(record, kinds, Vec::new(), netns_state)?;
 
     let mut steps = Vec::new();
     if notice == ServerNotice::SendRelease {
@@ -533,7 +561,7 @@ fn remove_leases_from_link_and_record(
         let is_release = |step: &Step| matches!(step, Step::Dhcp(DhcpStep::Release(_)));
         steps.extend(release_steps.into_iter().filter(is_release));
     }
-    steps.extend(change.steps);
+    steps.extend(lease_update.steps);
 
     // Continue despite failures: the end of a lease cannot be undone.
     let failed = open_target.executor(ctx).run_steps_best_effort(&steps);
@@ -542,9 +570,10 @@ fn remove_leases_from_link_and_record(
         ctx.warn(format!("not done: `{command}`: {error}"));
     }
 
-    ctx.registry()?.update_attachment(record, &change.after)?;
-    free_previous_addresses_or_warn(ctx, record, &change.freed_addresses);
-    Ok(change.after)
+    ctx.registry()?
+        .update_attachment(record, &lease_update.after)?;
+    free_previous_addresses_or_warn(ctx, record, &lease_update.freed_addresses);
+    Ok(lease_update.after)
 }
 
 /// Returns the kinds of the replaced attachment's leases that the new attachment does not keep.
@@ -571,6 +600,7 @@ pub fn find_leases_to_release(
     kinds
 }
 
+/// Returns the record's kinds of lease, or fails if it has fixed addresses only.
 fn require_dhcp_or_slaac(record: &AttachmentRecord) -> Result<Vec<LeaseKind>> {
     if record.leasing.requested_kinds.is_empty() {
         Err(Error::usage(format!(

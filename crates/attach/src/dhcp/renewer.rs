@@ -11,7 +11,14 @@
 //! own Raft cluster, and so stop using its *embedded* store in a file. The store is therefore
 //! opened afresh for each change.
 //!
-//! Start at `LeaseRenewer::run_renewal_loop`.
+//! Start at `LeaseRenewer::run_renewal_loop`. Whether the leases are released at the end depends on
+//! why the loop ends:
+//!
+//! - The link was detached or deleted. The renewer releases nothing.
+//! - The *target*, which is what has the interface, has ended. A container keeps its leases for its
+//!   next start, whereas those of a process or namespace may be released.
+//! - The renewer was stopped, or has failed. A process releases the leases, and a thread keeps them
+//!   for the next agent.
 
 use std::io::{self, Read};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -90,6 +97,8 @@ pub struct LeaseRenewer {
 }
 
 impl LeaseRenewer {
+    /// Sets up the watches for the end of the target and for changes of its links, and starts the
+    /// DHCP client. `run_renewal_loop` then does the renewing.
     pub fn start(
         ctx: &Context,
         mode: RenewerMode,
@@ -100,13 +109,13 @@ impl LeaseRenewer {
         let exit_watch = resolved_target
             .watch_for_exit()
             .or_fail_with(error_message)?;
-        let dev = &record.owner.ifname;
+        let ifname = &record.owner.ifname;
         let link_monitor = resolved_target
             .netns
             .run_inside(LinkMonitor::subscribe)?
             .or_fail_with(error_message)?;
         let link_index = find_link_index(&resolved_target, &record)?
-            .ok_or_else(|| Error::failed(format!("the link `{dev}` does not exist")))?;
+            .ok_or_else(|| Error::failed(format!("the link `{ifname}` does not exist")))?;
 
         let dhcp_client = start_dhcp_client(ctx, &resolved_target, &record, link_index)?;
 
@@ -137,6 +146,8 @@ impl LeaseRenewer {
             match self.handle_next_event(ctx, log) {
                 Ok(NextStep::KeepRenewing) => {}
                 Ok(NextStep::Exit(reason)) => break Ok(reason),
+                // A signal is the normal way to stop a renewer process. Clear it, so that it does
+                // not interrupt the release below.
                 Err(error) if is_process && matches!(error.kind(), ErrorKind::Interrupted(_)) => {
                     ctx.interrupt.clear_received_signal();
                     break Ok(RenewerExitReason::Stopped);
@@ -183,16 +194,18 @@ impl LeaseRenewer {
 
     /// Waits for the next event and handles it.
     fn handle_next_event(&mut self, ctx: &Context, log: &dyn Fn(&str)) -> Result<NextStep> {
-        let mut watched: Vec<BorrowedFd<'_>> =
+        // The DHCP client wakes up when any of these is readable, and then reports `Woken`.
+        let mut watched_fds: Vec<BorrowedFd<'_>> =
             vec![self.exit_watch.as_fd(), self.link_monitor.as_fd()];
-        if let RenewerMode::Agent(stop) = &self.mode {
-            watched.push(stop.as_fd());
+        if let RenewerMode::Agent(stop_socket) = &self.mode {
+            watched_fds.push(stop_socket.as_fd());
         }
 
         let netns = &self.resolved_target.netns;
         let dhcp_client = &mut self.dhcp_client;
         let interrupt = &ctx.interrupt;
-        let event = netns.run_inside(|| dhcp_client.run_until_event(&watched, interrupt))??;
+        // The first `?` is for entering the namespace, and the second for the client.
+        let event = netns.run_inside(|| dhcp_client.run_until_event(&watched_fds, interrupt))??;
 
         match event {
             DhcpClientEvent::Woken => self.poll_exit_reason(ctx),
@@ -226,6 +239,8 @@ impl LeaseRenewer {
             .discard_pending_events()
             .or_fail_with(error_message)?;
 
+        // The process through which the namespace was reached has gone. Carry on if the namespace
+        // can be found another way.
         if !self.resolved_target.still_has_same_netns() {
             let Some(resolved_target) = self.find_target_again(ctx)? else {
                 return Ok(NextStep::Exit(RenewerExitReason::Gone));
@@ -283,7 +298,7 @@ impl LeaseRenewer {
         lease: Dhcp4Lease,
         log: &dyn Fn(&str),
     ) -> Result<NextStep> {
-        let address = lease.address;
+        let offered_address = lease.address;
         let next_step = match self.apply_lease(ctx, &DhcpOrSlaacResult::V4(lease), log) {
             // After an address conflict, start DHCP over: the address may be free by the time the
             // server offers it again.
@@ -298,6 +313,7 @@ impl LeaseRenewer {
             return Ok(next_step);
         }
 
+        // A *binding* is the DHCP client's view of the lease that it renews.
         let binding = self
             .record
             .leasing
@@ -305,7 +321,7 @@ impl LeaseRenewer {
             .find_map(lease_to_dhcp4_binding);
         // The offered address was declined, and the record has another one now. The DHCP client
         // must renew that one instead.
-        if binding.is_some_and(|binding| binding.address != address) {
+        if binding.is_some_and(|binding| binding.address != offered_address) {
             self.dhcp_client.set_v4_binding(binding)?;
         }
         Ok(NextStep::KeepRenewing)
@@ -325,18 +341,24 @@ impl LeaseRenewer {
                 return Ok(NextStep::Exit(RenewerExitReason::Detached));
             }
 
+            // The closure lists the sysctls to read, and none are needed.
             let mut open_target = OpenTarget::open(ctx, &self.resolved_target, |_| Vec::new())?;
             let old_addresses: Vec<_> = self.record.leasing.addresses().copied().collect();
             self.record = obtain_and_apply_leases(
                 ctx,
                 &mut open_target,
                 &self.record,
+                // No request steps are needed, because the response is at hand.
                 &[],
                 Some(response.clone()),
             )?;
 
-            let is_same = self.record.leasing.addresses().eq(&old_addresses);
-            let verb = if is_same { "renewed" } else { "changed" };
+            let has_same_addresses = self.record.leasing.addresses().eq(&old_addresses);
+            let verb = if has_same_addresses {
+                "renewed"
+            } else {
+                "changed"
+            };
             let dev = &self.record.owner.ifname;
             for lease in self
                 .record
@@ -389,6 +411,7 @@ impl LeaseRenewer {
             &mut open_target,
             &self.record,
             &[kind],
+            // A lease that has ended needs no release.
             ServerNotice::None,
         )?;
         Ok(())
@@ -434,6 +457,8 @@ pub fn find_link_index(
     resolved_target: &ResolvedTarget,
     record: &AttachmentRecord,
 ) -> Result<Option<u32>> {
+    // Try the recorded name first. If that fails, search all links for the one that matches the
+    // record.
     if let Ok(index) = link::require_index_by_name(
         &mut resolved_target.open_netlink()?,
         record.owner.ifname.as_str(),
@@ -463,6 +488,7 @@ fn start_dhcp_client(
 
     let interrupt = &ctx.interrupt;
     resolved_target.netns.run_inside(|| {
+        // DHCPv6 is sent from the link-local address, which a new link does not have at once.
         let mut v6 = None;
         if wants(LeaseKind::Dhcp6) {
             let deadline = Instant::now() + LINK_LOCAL_TIMEOUT;
@@ -520,6 +546,8 @@ fn with_reopened_store<T>(ctx: &Context, work: impl FnOnce(&Context) -> Result<T
         config.remote = remote.transpose()?;
     }
 
+    // Run the work on the reopened store, and then bring this host's copy on disk up to date with
+    // any change.
     let records = netpipe_context::records::RecordStore::open(config, ctx.records.purpose());
     let ctx = ctx.with_record_store(records, ctx.interrupt.clone());
     let result = work(&ctx);

@@ -7,6 +7,15 @@
 //! A lease is useless without a valid host address or, for DHCPv6, a valid server id, so those are
 //! errors. Any other unusable value is dropped, mostly with a warning, and the container gets the
 //! rest of the lease.
+//!
+//! `response_to_valid_leases` takes three kinds of answer:
+//!
+//! - DHCPv4 brings an address with a subnet mask, and may bring routers, routes, an MTU and DNS
+//!   settings.
+//! - DHCPv6 brings a single address without a subnet, and may bring DNS settings.
+//! - SLAAC, from a router's advertisements, brings addresses and the router itself.
+//!
+//! A router is *on-link* if the container can reach it without going through another router.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -76,138 +85,20 @@ pub fn response_to_valid_leases(
     Ok((leases, warnings))
 }
 
-fn unusable_lease_error(source: &str, reason: &str) -> Error {
-    Error::failed(format!("{source} sent an unusable lease: {reason}")).with_hint(
-        "check the server's configuration, and whether another server answers on that link",
-    )
-}
-
-/// Returns the leased address with its prefix length, or the reason why it is not a valid host
-/// address.
-fn validate_host_address(lease: &Dhcp4Lease) -> Result<IpNetwork, String> {
-    let mask = u32::from(lease.mask);
-    if mask == 0 {
-        return Err(format!("{} without a subnet mask", lease.address));
-    }
-    // A real mask is a run of ones followed by zeros. One such as `255.0.255.0` has no prefix
-    // length.
-    if mask.leading_ones() != mask.count_ones() {
-        return Err(format!(
-            "{} with the subnet mask {}",
-            lease.address, lease.mask
-        ));
-    }
-
-    let address = Ipv4Network::new(lease.address, mask.leading_ones() as u8);
-    let address = IpNetwork::V4(address.map_err(|error| error.to_string())?);
-    check_assignable_address(address).map_err(|error| error.to_string())?;
-    Ok(address)
-}
-
-/// Returns a route's destination subnet, or `None` if it is not a unicast subnet.
-fn parse_unicast_route_destination(destination: Ipv4Addr, length: u8) -> Option<IpNetwork> {
-    let is_unicast = !destination.is_multicast()
-        && !destination.is_loopback()
-        && !is_in_zero_network(destination);
-    if !is_unicast {
-        return None;
-    }
-
-    let network = Ipv4Network::new(destination, length).ok()?;
-    Ipv4Network::new(network.network(), length)
-        .map(IpNetwork::V4)
-        .ok()
-}
-
-/// Returns whether the address is in 0.0.0.0/8, which is never a valid destination (RFC 1122).
-fn is_in_zero_network(ip: Ipv4Addr) -> bool {
-    ip.octets()[0] == 0
-}
-
-/// A classless static route as a DHCP server offers it (RFC 3442).
-struct OfferedRoute {
-    destination: Ipv4Addr,
-    prefix_len: u8,
-    /// `None` for a route that is directly on the link.
-    router: Option<Ipv4Addr>,
-}
-
-impl OfferedRoute {
-    fn is_default(&self) -> bool {
-        self.prefix_len == 0
-    }
-}
-
-fn list_offered_routes(lease: &Dhcp4Lease) -> Vec<OfferedRoute> {
-    let mut routes = Vec::new();
-    for &(destination, prefix_len, router) in lease.routes.as_deref().unwrap_or_default() {
-        let router = (!router.is_unspecified()).then_some(router);
-        routes.push(OfferedRoute {
-            destination,
-            prefix_len,
-            router,
-        });
-    }
-    routes
-}
-
-/// Returns the routers that the server offers for the default route. Classless static routes override
-/// the router option (RFC 3442).
-fn list_offered_routers(lease: &Dhcp4Lease) -> Vec<Ipv4Addr> {
-    if lease.routes.is_none() {
-        return lease
-            .routers
-            .iter()
-            .copied()
-            .take(MAX_OPTION_ENTRIES)
-            .collect();
-    }
-
-    let offered = list_offered_routes(lease);
-    let gateway = offered
-        .iter()
-        .filter(|route| route.is_default())
-        .find_map(|route| route.router);
-    Vec::from_iter(gateway)
-}
-
-/// Returns the first of `routers` that is on-link. Warns if there are routers, but none is usable.
-fn choose_on_link_router(
-    routers: &[Ipv4Addr],
-    address: IpNetwork,
-    routes: &[RouteSpec],
-    warn: &mut dyn FnMut(String),
-) -> Option<Ipv4Addr> {
-    let first = routers.first()?;
-    let is_on_link = |router: &Ipv4Addr| is_router_on_link(address, routes, IpAddr::V4(*router));
-    let usable_router = routers.iter().copied().find(is_on_link);
-    if usable_router.is_none() {
-        warn(format!(
-            "its router {first} is not on the link of {address}, so there is no default route"
-        ));
-    }
-    usable_router
-}
-
-/// Returns whether a router is on-link: another valid host address in the subnet of `address`, or
-/// covered by one of the `routes` that have no gateway.
-fn is_router_on_link(address: IpNetwork, routes: &[RouteSpec], router: IpAddr) -> bool {
-    let mut direct = routes.iter().filter(|route| route.via.is_none());
-    check_gateway_in_subnet(address, router).is_ok()
-        || direct.any(|route| route.destination.contains(router))
-}
-
 impl LeaseValidator<'_> {
+    /// Converts a DHCPv4 answer. Fails if its address is unusable, and adds to `warnings` for each
+    /// other value that is dropped.
     fn lease_from_dhcp4(
         &self,
         lease: &Dhcp4Lease,
         warnings: &mut Vec<String>,
     ) -> Result<AddressLease> {
-        let source = format!("DHCP server {}", lease.server);
+        let server_description = format!("DHCP server {}", lease.server);
         let address = validate_host_address(lease)
-            .map_err(|reason| unusable_lease_error(&source, &reason))?;
-        let mut warn = |text: String| warnings.push(format!("{source}: {text}"));
+            .map_err(|reason| unusable_lease_error(&server_description, &reason))?;
+        let mut warn = |text: String| warnings.push(format!("{server_description}: {text}"));
 
+        // The routes come first, because one of them may be what makes a router reachable.
         let routes = self.usable_classless_routes(lease, address, &mut warn);
         let routers = list_offered_routers(lease);
         let usable_router = choose_on_link_router(&routers, address, &routes, &mut warn);
@@ -218,9 +109,10 @@ impl LeaseValidator<'_> {
             None
         };
 
-        let id = dhcp_client_identity(self.record).id;
-        let mut client_id = vec![id.type_byte()];
-        client_id.extend_from_slice(id.value());
+        // Record the client identifier as it is sent: a type byte, followed by the value.
+        let identity = dhcp_client_identity(self.record).id;
+        let mut client_id = vec![identity.type_byte()];
+        client_id.extend_from_slice(identity.value());
         Ok(AddressLease {
             kind: LeaseKind::Dhcp,
             address,
@@ -320,6 +212,7 @@ impl LeaseValidator<'_> {
         None
     }
 
+    /// Converts a DHCPv6 answer. Fails if its address or its server id is unusable.
     fn lease_from_dhcp6(
         &self,
         lease: &Dhcp6Lease,
@@ -370,6 +263,8 @@ impl LeaseValidator<'_> {
         })
     }
 
+    /// Converts an address from a router advertisement. It is due for renewal when its preferred
+    /// lifetime ends.
     fn lease_from_slaac(&self, address: &SlaacAddress) -> AddressLease {
         let router = address.router.map(IpAddr::V6);
         let (valid_secs, preferred_secs) = address.lifetimes;
@@ -397,6 +292,131 @@ impl LeaseValidator<'_> {
     }
 }
 
+fn unusable_lease_error(source: &str, reason: &str) -> Error {
+    Error::failed(format!("{source} sent an unusable lease: {reason}")).with_hint(
+        "check the server's configuration, and whether another server answers on that link",
+    )
+}
+
+/// Returns the leased address with its prefix length, or the reason why it is not a valid host
+/// address.
+fn validate_host_address(lease: &Dhcp4Lease) -> Result<IpNetwork, String> {
+    let mask = u32::from(lease.mask);
+    if mask == 0 {
+        return Err(format!("{} without a subnet mask", lease.address));
+    }
+    // A real mask is a run of ones followed by zeros. One such as `255.0.255.0` has no prefix
+    // length.
+    if mask.leading_ones() != mask.count_ones() {
+        return Err(format!(
+            "{} with the subnet mask {}",
+            lease.address, lease.mask
+        ));
+    }
+
+    let address = Ipv4Network::new(lease.address, mask.leading_ones() as u8);
+    let address = IpNetwork::V4(address.map_err(|error| error.to_string())?);
+    check_assignable_address(address).map_err(|error| error.to_string())?;
+    Ok(address)
+}
+
+/// Returns a route's destination subnet, or `None` if it is not a unicast subnet.
+fn parse_unicast_route_destination(destination: Ipv4Addr, length: u8) -> Option<IpNetwork> {
+    let is_unicast = !destination.is_multicast()
+        && !destination.is_loopback()
+        && !is_in_zero_network(destination);
+    if !is_unicast {
+        return None;
+    }
+
+    // Build the network twice: the first finds the subnet's base address, so that the second has no
+    // host bits set.
+    let network = Ipv4Network::new(destination, length).ok()?;
+    Ipv4Network::new(network.network(), length)
+        .map(IpNetwork::V4)
+        .ok()
+}
+
+/// Returns whether the address is in 0.0.0.0/8, which is never a valid destination (RFC 1122).
+fn is_in_zero_network(ip: Ipv4Addr) -> bool {
+    ip.octets()[0] == 0
+}
+
+/// A classless static route as a DHCP server offers it (RFC 3442).
+struct OfferedRoute {
+    destination: Ipv4Addr,
+    prefix_len: u8,
+    /// `None` for a route that is directly on the link.
+    router: Option<Ipv4Addr>,
+}
+
+impl OfferedRoute {
+    fn is_default(&self) -> bool {
+        self.prefix_len == 0
+    }
+}
+
+/// Returns the lease's classless static routes, unchecked. A router of `0.0.0.0` means that the
+/// destination is on the link.
+fn list_offered_routes(lease: &Dhcp4Lease) -> Vec<OfferedRoute> {
+    let mut routes = Vec::new();
+    for &(destination, prefix_len, router) in lease.routes.as_deref().unwrap_or_default() {
+        let router = (!router.is_unspecified()).then_some(router);
+        routes.push(OfferedRoute {
+            destination,
+            prefix_len,
+            router,
+        });
+    }
+    routes
+}
+
+/// Returns the routers that the server offers for the default route. Classless static routes override
+/// the router option (RFC 3442).
+fn list_offered_routers(lease: &Dhcp4Lease) -> Vec<Ipv4Addr> {
+    if lease.routes.is_none() {
+        return lease
+            .routers
+            .iter()
+            .copied()
+            .take(MAX_OPTION_ENTRIES)
+            .collect();
+    }
+
+    let offered = list_offered_routes(lease);
+    let gateway = offered
+        .iter()
+        .filter(|route| route.is_default())
+        .find_map(|route| route.router);
+    Vec::from_iter(gateway)
+}
+
+/// Returns the first of `routers` that is on-link. Warns if there are routers, but none is usable.
+fn choose_on_link_router(
+    routers: &[Ipv4Addr],
+    address: IpNetwork,
+    routes: &[RouteSpec],
+    warn: &mut dyn FnMut(String),
+) -> Option<Ipv4Addr> {
+    let first_router = routers.first()?;
+    let is_on_link = |router: &Ipv4Addr| is_router_on_link(address, routes, IpAddr::V4(*router));
+    let usable_router = routers.iter().copied().find(is_on_link);
+    if usable_router.is_none() {
+        warn(format!(
+            "its router {first_router} is not on the link of {address}, so there is no default route"
+        ));
+    }
+    usable_router
+}
+
+/// Returns whether a router is on-link: another valid host address in the subnet of `address`, or
+/// covered by one of the `routes` that have no gateway.
+fn is_router_on_link(address: IpNetwork, routes: &[RouteSpec], router: IpAddr) -> bool {
+    let mut direct_routes = routes.iter().filter(|route| route.via.is_none());
+    check_gateway_in_subnet(address, router).is_ok()
+        || direct_routes.any(|route| route.destination.contains(router))
+}
+
 /// Returns the valid name servers, at most `MAX_OPTION_ENTRIES`, and warns about the rest.
 fn filter_valid_nameservers(
     servers: impl Iterator<Item = IpAddr>,
@@ -408,6 +428,7 @@ fn filter_valid_nameservers(
         !ip.is_multicast() && !ip.is_unspecified() && !is_special_ipv4
     });
 
+    // Count both the invalid servers and the valid ones beyond the limit.
     let ignored_count = valid.len().saturating_sub(MAX_OPTION_ENTRIES) + invalid.len();
     if ignored_count > 0 {
         warn(format!("{ignored_count} of its name servers are ignored"));
@@ -416,6 +437,8 @@ fn filter_valid_nameservers(
     valid
 }
 
+/// Returns the valid domains, at most `MAX_OPTION_ENTRIES`, without trailing dots and NUL bytes.
+/// Warns about each invalid one.
 fn filter_valid_domains(domains: &[String], warn: &mut dyn FnMut(String)) -> Vec<String> {
     let mut valid = Vec::new();
     for text in domains {

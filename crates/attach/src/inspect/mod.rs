@@ -12,11 +12,15 @@
 //! may change its own network configuration, so only its host side, its leases and the existence of
 //! its link are compared.
 //!
-//! Such a container can even rename the link, which is why there are three ways to find it. In an
-//! ordinary container, it is looked up by name and confirmed with `is_attachment_link`.
-//! `find_attachment_link` copes with a changed name or MAC by using the *owner mark*, the text that
-//! netpipe puts in the link's alias. `find_link_ignoring_name` is for when the name means nothing,
-//! and may cost a query on the host.
+//! Such a container can even rename the link, which is why there are several ways to find it:
+//!
+//! - In an ordinary container, it is looked up by name and confirmed with `is_attachment_link`.
+//! - `find_attachment_link` copes with a changed name or MAC by using the *owner mark*, the text
+//!   that netpipe puts in the link's alias.
+//! - `find_link_ignoring_name` is for when the name means nothing, and may cost a query on the
+//!   host.
+//! - `find_link_by_mac_or_alias` just compares the MAC, or the mark if the link has no MAC of its
+//!   own.
 
 pub mod cni_chain;
 pub mod drift;
@@ -123,6 +127,8 @@ fn find_missing_router_port(ctx: &Context, record: &AttachmentRecord) -> Result<
 
 /// Returns the drift of a veth pair's peer end. Empty for other kinds of attachment.
 fn find_veth_peer_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Drift>> {
+    // `peer_view` is the record as seen from the other end, so that the peer can be compared like
+    // any link.
     let Some(peer_record) = record.peer_view() else {
         return Ok(Vec::new());
     };
@@ -142,6 +148,7 @@ fn find_veth_peer_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<
     let (mut netns_state, _) =
         NetnsSnapshot::read(&resolved_target.netns, |_| list_sysctl_keys(&peer_record))?;
     let processes = resolved_target.container_processes();
+    // The peer is compared without other attachments (`&[]`), and has no host side.
     self_managed::find_drift_unless_self_managed(
         ctx,
         processes.as_ref(),
@@ -160,7 +167,7 @@ pub fn find_attachment_drift(
     boot_id: &str,
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
-    host: &HostSideState,
+    host_side: &HostSideState,
     netns_state: &NetnsSnapshot,
 ) -> Vec<Drift> {
     // The container has restarted or the host has rebooted, so nothing that the record describes is
@@ -170,18 +177,19 @@ pub fn find_attachment_drift(
     }
 
     if netns_state.is_self_managed {
-        return find_drift_of_self_managed(record, host, netns_state);
+        return find_drift_of_self_managed(record, host_side, netns_state);
     }
 
     let ifname = &record.owner.ifname;
     let link = netns_state
         .link(ifname)
         .filter(|link| is_attachment_link(record, link));
-    let mut drifts = find_host_side_drift(record, host, link);
+    let mut drifts = find_host_side_drift(record, host_side, link);
     match link {
         None => drifts.push(Drift::NoLink(ifname.clone())),
         Some(link) => drifts.extend(find_target_side_drift(record, others, link, netns_state)),
     }
+    // Drop the differences that a later CNI plugin may have made on purpose.
     drifts.retain(|item| !cni_chain::may_be_plugin_change(record, netns_state, item));
     drifts
 }
@@ -190,11 +198,13 @@ pub fn find_attachment_drift(
 /// link, and the leases.
 fn find_drift_of_self_managed(
     record: &AttachmentRecord,
-    host: &HostSideState,
+    host_side: &HostSideState,
     netns_state: &NetnsSnapshot,
 ) -> Vec<Drift> {
     let link = find_attachment_link(record, netns_state);
-    let mut drifts = find_host_side_drift(record, host, link);
+    let mut drifts = find_host_side_drift(record, host_side, link);
+    // The mode of a macvlan or ipvlan is a setting of the link in the container, so the container
+    // may change it.
     drifts.retain(|item| !matches!(item, Drift::SubinterfaceMode(..)));
 
     // Do not report a veth end as missing: both ends of the pair exist together, whatever the
@@ -211,10 +221,10 @@ fn find_drift_of_self_managed(
 /// exists.
 fn find_host_side_drift(
     record: &AttachmentRecord,
-    host: &HostSideState,
+    host_side: &HostSideState,
     link: Option<&Link>,
 ) -> Vec<Drift> {
-    match host {
+    match host_side {
         HostSideState::Bridge(side) => find_bridge_port_and_rule_drift(record, side),
         HostSideState::OnNic(side) => find_macvlan_or_ipvlan_drift(record, side, link),
         HostSideState::Nic(parent) => find_parent_link_drift(record, parent.as_ref(), link),
@@ -276,6 +286,7 @@ pub fn find_attachment_link<'i>(
         .filter(|link| is_attachment_link(record, link))
 }
 
+/// Finds the link with the record's owner mark or, failing that, the link with its MAC.
 fn find_link_by_mark_then_mac<'i>(
     record: &AttachmentRecord,
     netns_state: &'i NetnsSnapshot,
@@ -320,6 +331,7 @@ fn find_parent_link_drift(
 ) -> Vec<Drift> {
     match (parent, link) {
         (None, _) => vec![Drift::NoParent(record.parent_link().clone())],
+        // For a stacked link, `peer` is the index of its parent.
         (Some(parent), Some(link)) if link.peer != Some(parent.index) => {
             vec![Drift::WrongParent(record.parent_link().clone())]
         }
@@ -327,6 +339,8 @@ fn find_parent_link_drift(
     }
 }
 
+/// Compares a macvlan or ipvlan with its record: its parent and VLAN links, its mode, and the
+/// host's shim.
 fn find_macvlan_or_ipvlan_drift(
     record: &AttachmentRecord,
     side: &NicSideState,
@@ -387,15 +401,16 @@ fn find_macvlan_or_ipvlan_drift(
     drifts
 }
 
+/// Compares the bridge, the host end, its VLANs and flags, and the firewall rules with the record.
 fn find_bridge_port_and_rule_drift(
     record: &AttachmentRecord,
-    host: &BridgeSideState,
+    bridge_side: &BridgeSideState,
 ) -> Vec<Drift> {
     let bridge_name = &record.link;
-    let host_end = host.link.as_ref();
+    let host_end = bridge_side.link.as_ref();
 
-    let mut drifts = Vec::from_iter(host.unsecured_port.clone().map(Drift::Unsecured));
-    match &host.bridge {
+    let mut drifts = Vec::from_iter(bridge_side.unsecured_port.clone().map(Drift::Unsecured));
+    match &bridge_side.bridge {
         None => drifts.push(Drift::NoBridge(bridge_name.clone())),
         Some(bridge) => {
             if !bridge.up {
@@ -406,14 +421,15 @@ fn find_bridge_port_and_rule_drift(
             }
         }
     }
-    drifts.extend(find_vlan_drift(record, host));
+    drifts.extend(find_vlan_drift(record, bridge_side));
     drifts.extend(find_host_end_drift(record, host_end));
 
+    // Flags and firewall rules are reported only while the host end exists.
     if let Some(port_name) = &record.host_ifname
         && host_end.is_some()
     {
-        drifts.extend(find_flag_drift(record, host, port_name));
-        let missing_rules = host.missing_rules.iter().cloned();
+        drifts.extend(find_flag_drift(record, bridge_side, port_name));
+        let missing_rules = bridge_side.missing_rules.iter().cloned();
         drifts.extend(missing_rules.map(|rule| Drift::NoRule(Box::new(rule))));
     }
     drifts
@@ -422,15 +438,15 @@ fn find_bridge_port_and_rule_drift(
 /// Returns the recorded flags that the bridge or its port, the host end, lacks.
 fn find_flag_drift(
     record: &AttachmentRecord,
-    host: &BridgeSideState,
+    bridge_side: &BridgeSideState,
     port_name: &IfName,
 ) -> Vec<Drift> {
     let mut drifts = Vec::new();
     for flag in &record.bridge_flags {
         let (name, link) = if flag.is_port_flag() {
-            (port_name, &host.link)
+            (port_name, &bridge_side.link)
         } else {
-            (&record.link, &host.bridge)
+            (&record.link, &bridge_side.bridge)
         };
         if !link.as_ref().is_some_and(|link| link.flags.contains(flag)) {
             drifts.push(Drift::NoFlag(name.clone(), *flag));
@@ -441,7 +457,7 @@ fn find_flag_drift(
 
 /// Returns how the port's VLANs differ from the requested VLANs. If no VLANs were requested, they
 /// are left to the bridge and its administrator.
-fn find_vlan_drift(record: &AttachmentRecord, host: &BridgeSideState) -> Vec<Drift> {
+fn find_vlan_drift(record: &AttachmentRecord, bridge_side: &BridgeSideState) -> Vec<Drift> {
     let mut drifts = Vec::new();
     let (Some(port), Some(expected)) = (
         &record.host_ifname,
@@ -450,11 +466,15 @@ fn find_vlan_drift(record: &AttachmentRecord, host: &BridgeSideState) -> Vec<Dri
         return drifts;
     };
 
-    let bridge = host.bridge.as_ref();
+    let bridge = bridge_side.bridge.as_ref();
     if bridge.is_some_and(|link| !link.vlan_filtering) {
         drifts.push(Drift::NoFiltering(record.link.clone()));
     }
-    if let Some(actual) = host.vlans.clone().filter(|actual| *actual != expected) {
+    if let Some(actual) = bridge_side
+        .vlans
+        .clone()
+        .filter(|actual| *actual != expected)
+    {
         drifts.push(Drift::Vlans(port.clone(), actual.into(), expected.into()));
     }
     drifts
@@ -519,6 +539,7 @@ pub fn find_missing_connected_routes(
         return Vec::new();
     }
 
+    // Take the recorded addresses for which the kernel creates a subnet route.
     let addresses = netns_state
         .addresses_on_link(link.index)
         .filter(|address| address.prefix_route)
@@ -537,6 +558,8 @@ pub fn find_missing_connected_routes(
     lost
 }
 
+/// Compares the link inside the target with its record: its attributes, addresses, leases, routes,
+/// traffic shaping and sysctls.
 fn find_target_side_drift(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
@@ -597,14 +620,15 @@ fn find_default_route_drift(
     }
 
     let mut drifts = Vec::new();
-    for default in default_routes::list_not_displaced_by_other_attachment(record, others) {
-        if !leases::is_default_route_satisfied(record, others, link, netns_state, default)
-            && let Ok(expected) = default.to_route(default_routes::metrics_for_attachment(record))
+    for default_route in default_routes::list_not_displaced_by_other_attachment(record, others) {
+        if !leases::is_default_route_satisfied(record, others, link, netns_state, default_route)
+            && let Ok(expected) =
+                default_route.to_route(default_routes::metrics_for_attachment(record))
         {
             drifts.push(Drift::NoRoute(expected.destination, expected.to_string()));
         }
         if let Some(overriding) =
-            default_routes::find_overriding_engine_route(record, others, default, netns_state)
+            default_routes::find_overriding_engine_route(record, others, default_route, netns_state)
         {
             drifts.push(Drift::DefaultRouteOverridden(overriding.to_string()));
         }
@@ -619,6 +643,8 @@ fn find_requested_route_drift(
     netns_state: &NetnsSnapshot,
 ) -> Vec<Drift> {
     let mut drifts = Vec::new();
+    // Each step that it would take to add the policy routing stands for something missing. The
+    // step's command, without an `nsenter` prefix, serves as the description.
     for step in policy_routing_step::plan_route_and_rule_additions(record, netns_state) {
         drifts.push(Drift::NoPolicy(step.to_shell_command("")));
     }
@@ -675,6 +701,7 @@ pub fn list_sysctl_keys(record: &AttachmentRecord) -> Vec<String> {
         .collect()
 }
 
+/// Reads the host end, the bridge and the firewall rules for one attachment.
 fn read_bridge_side(
     netlink: &mut NetlinkSocket,
     record: &AttachmentRecord,
@@ -683,6 +710,8 @@ fn read_bridge_side(
     let port = links::find(netlink, name)?;
     let bridge_link = links::find(netlink, &record.link)?;
     let bridge = bridge_link.as_ref().filter(|link| link.is_bridge());
+    // The rules that the bridge needs depend on its `nf_call` flags. They use its kernel name, of
+    // which the record may have an alternative name.
     let nf_call = bridge.map(|bridge| bridge.nf_call).unwrap_or_default();
     let kernel_name = bridge.map_or(record.link.as_str(), |bridge| &bridge.name);
     let rules = find_missing_bridge_accept_rules(record, kernel_name, nf_call)?;
@@ -718,6 +747,8 @@ impl BridgeSideState {
         let link = port.filter(|link| link.matches_mac_or_owner_mark(Some(mac), Some(&mark)));
         let bridge = bridge.filter(Link::is_bridge);
 
+        // If the host end is enslaved to something other than the recorded bridge, find out that
+        // master's name.
         let master = link.as_ref().and_then(|link| link.master);
         let bridge_index = bridge.as_ref().map(|bridge| bridge.index);
         let other_master = match master.filter(|index| Some(*index) != bridge_index) {

@@ -9,6 +9,13 @@
 //! not come back yet, and `np1` is left with a saved route on a link that is gone. So `np1`
 //! *inherits* Docker's route from `np0`. That way interfaces can be detached in any order, and the
 //! last detach restores the original state.
+//!
+//! The functions follow the life of an interface, or *attachment*, in its container, the *target*:
+//!
+//! - At the attach, `collect_from_steps` finds what the planned steps displace.
+//! - At a repair or an update, `merge_saved_routes_and_sysctls` adds what is displaced then.
+//! - At the detach, `restore_routes_and_sysctls` puts things back, and
+//!   `transfer_to_other_attachments` hands the rest to the siblings.
 
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -28,6 +35,7 @@ pub fn collect_from_steps(record: &AttachmentRecord, steps: &[Step]) -> SavedRou
     for step in steps {
         match step {
             Step::DelRoute(route) => saved.routes.push(route.clone()),
+            // A sysctl of the interface itself goes away with the link, and needs no saving.
             Step::SetSysctl {
                 side: NetnsSide::Target,
                 setting,
@@ -48,6 +56,7 @@ pub fn collect_from_steps(record: &AttachmentRecord, steps: &[Step]) -> SavedRou
 pub fn original_peer_sysctls_from_steps(peer: &VethPeerRecord, steps: &[Step]) -> Vec<Sysctl> {
     let mut originals = Vec::new();
     for step in steps {
+        // The steps for the other end of a veth pair are wrapped in `InPeer`.
         let Step::Veth(VethStep::InPeer {
             step: peer_step, ..
         }) = step
@@ -74,13 +83,14 @@ pub fn merge_saved_routes_and_sysctls(
     displaced: SavedRoutesAndSysctls,
 ) -> SavedRoutesAndSysctls {
     let mut merged = saved.clone();
-    for new in displaced.routes {
-        let has_same_key = |old: &&mut RouteWithIfName| {
-            old.route.destination == new.route.destination && old.route.metric == new.route.metric
+    for new_route in displaced.routes {
+        let has_same_key = |saved_route: &&mut RouteWithIfName| {
+            saved_route.route.destination == new_route.route.destination
+                && saved_route.route.metric == new_route.route.metric
         };
         match merged.routes.iter_mut().find(has_same_key) {
-            Some(old) => *old = new,
-            None => merged.routes.push(new),
+            Some(saved_route) => *saved_route = new_route,
+            None => merged.routes.push(new_route),
         }
     }
     merge_sysctls_keeping_oldest(&mut merged.sysctls, displaced.sysctls);
@@ -89,9 +99,12 @@ pub fn merge_saved_routes_and_sysctls(
 
 /// Adds newly displaced sysctls, keeping the oldest value of each.
 pub fn merge_sysctls_keeping_oldest(saved: &mut Vec<Sysctl>, displaced: Vec<Sysctl>) {
-    for new in displaced {
-        if !saved.iter().any(|old| old.key == new.key) {
-            saved.push(new);
+    for new_sysctl in displaced {
+        if !saved
+            .iter()
+            .any(|saved_sysctl| saved_sysctl.key == new_sysctl.key)
+        {
+            saved.push(new_sysctl);
         }
     }
 }
@@ -113,8 +126,12 @@ pub fn load_shared_sysctl_keys(ctx: &Context, record: &AttachmentRecord) -> Resu
         .attachment_list_of_target(&record.owner.target)?
         .records;
     // Include other targets' veth pairs whose peer end is in this target.
-    let veths = registry.attachments_with_peer_in(&record.owner.target)?;
-    records.extend(veths.iter().filter_map(AttachmentRecord::peer_view));
+    let incoming_veths = registry.attachments_with_peer_in(&record.owner.target)?;
+    records.extend(
+        incoming_veths
+            .iter()
+            .filter_map(AttachmentRecord::peer_view),
+    );
     Ok(find_shared_sysctl_keys(&records, record))
 }
 
@@ -172,10 +189,13 @@ fn run_restore_steps(
 
     let (netns_state, mut target_netlink) =
         NetnsSnapshot::read(&resolved_target.netns, |_| list_saved_sysctl_keys(record))?;
+    // A container that has restarted has a new namespace, in which nothing was displaced.
     if !record.is_in_netns(ctx.boot_id()?, netns_state.cookie) {
         return Ok(FailedSteps::new());
     }
 
+    // Sysctls that a sibling also needs are passed separately, so that they keep their current
+    // value.
     let steps = teardown::restore_routes_and_sysctls_steps(
         record,
         &load_shared_sysctl_keys(ctx, record)?,
@@ -193,6 +213,8 @@ fn run_restore_steps(
 /// state.
 pub fn transfer_to_other_attachments(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     transfer_to_records_of_same_target(ctx, record, &record.owner)?;
+    // A veth pair between two targets has displaced sysctls at its other end too. `peer_view` is
+    // its record as seen from there.
     match record.peer_view() {
         Some(peer_record) => transfer_to_records_of_same_target(ctx, &peer_record, &record.owner),
         None => Ok(()),
@@ -215,24 +237,26 @@ fn transfer_to_records_of_same_target(
     // detach.
     let mut updates = Vec::new();
     for sibling in registry.attachment_list_of_target(target)?.records {
-        let mut after = sibling.clone();
-        after.saved = compute_inherited_routes_and_sysctls(&sibling, detached);
-        updates.push((sibling, after));
+        let mut updated = sibling.clone();
+        updated.saved = compute_inherited_routes_and_sysctls(&sibling, detached);
+        updates.push((sibling, updated));
     }
 
     // Also update the veth pairs whose peer end is in this target. A peer end saves only sysctls,
     // no routes.
     for sibling in registry.attachments_with_peer_in(target)? {
-        let mut after = sibling.clone();
-        if let (Some(peer_record), Some(peer)) = (sibling.peer_view(), &mut after.peer) {
+        let mut updated = sibling.clone();
+        if let (Some(peer_record), Some(peer)) = (sibling.peer_view(), &mut updated.peer) {
             peer.saved = compute_inherited_routes_and_sysctls(&peer_record, detached).sysctls;
-            updates.push((sibling, after));
+            updates.push((sibling, updated));
         }
     }
 
-    for (sibling, after) in updates {
-        if sibling.owner != *stored_id && after != sibling {
-            registry.update_attachment(&sibling, &after)?;
+    // Write the records that have changed. The lists above include the detached attachment itself,
+    // which is skipped.
+    for (sibling, updated) in updates {
+        if sibling.owner != *stored_id && updated != sibling {
+            registry.update_attachment(&sibling, &updated)?;
         }
     }
     Ok(())

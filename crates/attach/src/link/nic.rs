@@ -9,9 +9,13 @@
 //! the link below it. The host may get a *host shim* there too, a macvlan or ipvlan of its own
 //! through which it reaches the containers.
 //!
-//! The kernel has many rules for such stacks. A NIC cannot have macvlans and ipvlans at once, for
-//! instance, and a bridge port can have neither. Its errors say little more than "device or
-//! resource busy", so the rules are checked here first, and the message names what is in the way.
+//! The kernel has many rules for such stacks. Its errors say little more than "device or resource
+//! busy", so the rules are checked here first, and the message names what is in the way:
+//!
+//! - The NIC must be Ethernet, must be up to carry a VLAN, and limits the MTU.
+//! - The parent must not be a macvlan or ipvlan itself, or a port of a bridge or bond.
+//! - A parent has either macvlans or ipvlans, and all its ipvlans have the same mode.
+//! - A macvlan in mode `passthru` needs the parent for itself.
 
 use super::ovs_side;
 use netpipe_base::{Error, Result, ResultExt as _};
@@ -38,10 +42,12 @@ pub fn resolve_request_attach_point(
     request: &AttachRequest,
     cached_link: Option<Option<Link>>,
 ) -> Result<AttachPoint> {
+    // A routed link leads to the router of its network's tenant. `link` is the name that stands for
+    // that router, and the request must agree with it.
     if request.link.kind == Some(LinkKind::Routed) {
-        let (link, router) =
+        let (router_link_name, router) =
             netpipe_tenants::lookup::require_router_attach_point(ctx, request.network.as_ref())?;
-        if link != request.link.name || request.port_vlan().is_some() {
+        if router_link_name != request.link.name || request.port_vlan().is_some() {
             return Err(
                 Error::usage("a routed link cannot have another network or a VLAN")
                     .with_hint("omit --network, --vlan and --trunk"),
@@ -52,6 +58,8 @@ pub fn resolve_request_attach_point(
 
     let name = &request.link.name;
     let vlan = request.port_vlan();
+    // Any other link is looked up on the host. For a NIC, also find the VLAN links that belong on
+    // top of it.
     attach_point::resolve_from_link_spec(
         netlink,
         &request.link,
@@ -90,6 +98,7 @@ pub fn resolve_recorded_attach_point(
     };
     let svlan = record.nic.as_ref().and_then(|nic| nic.svlan);
     let ovs_options = ovs_side::build_connect_options(ctx, record);
+    // The `None` says that the link has not been looked up yet.
     let attach_point = attach_point::resolve_from_link_spec(netlink, &spec, None, &ovs_options)?;
     load_vlan_links_into_attach_point(
         netlink,
@@ -150,8 +159,10 @@ fn reject_unsupported_vlan(
 /// Rejects an auto VLAN link as the parent if its name was shortened, because that name does not
 /// show its NIC. A name of the form `NIC.ID`, such as `eth0.10`, is accepted.
 fn reject_abbreviated_auto_vlan_as_parent(netlink: &mut NetlinkSocket, link: &Link) -> Result<()> {
+    // Only a VLAN link that netpipe has created is in question. With `None`, the mark is the prefix
+    // that all such links have.
     let is_auto = |alias: &str| alias.starts_with(&auto_vlan_owner_mark(None));
-    let (Some((id, _)), Some(lower_index)) = (link.vlan, link.peer) else {
+    let (Some((vlan_id, _)), Some(lower_index)) = (link.vlan, link.peer) else {
         return Ok(());
     };
     if !link.alias.as_deref().is_some_and(is_auto) {
@@ -161,16 +172,16 @@ fn reject_abbreviated_auto_vlan_as_parent(netlink: &mut NetlinkSocket, link: &Li
     let Some(lower_link) = find_link_by_index(netlink, lower_index)? else {
         return Ok(());
     };
-    if link.name == format!("{}.{id}", lower_link.name) {
+    if link.name == format!("{}.{vlan_id}", lower_link.name) {
         return Ok(());
     }
 
     Err(Error::usage(format!(
-        "`{}` is netpipe's own name for VLAN {id} of `{}`",
+        "`{}` is netpipe's own name for VLAN {vlan_id} of `{}`",
         link.name, lower_link.name
     ))
     .with_hint(format!(
-        "specify the network interface: {} --vlan {id}",
+        "specify the network interface: {} --vlan {vlan_id}",
         lower_link.name
     )))
 }
@@ -224,6 +235,7 @@ pub fn choose_requested_or_parent_mac(
         .with_hint("omit --mac, or attach as `macvlan:` in another mode"));
     }
 
+    // The VLAN link may not exist yet, so take the MAC of the highest link in the stack that does.
     let parent_mac = nic.topmost_existing_link().mac;
     parent_mac
         .map(Some)
@@ -242,6 +254,8 @@ pub fn validate_parent_and_load_shim(
     };
 
     check_nic_type_state_and_mtu(nic, record.mtu)?;
+    // A parent that does not exist yet, such as a new VLAN link, has nothing on it that could
+    // conflict.
     if let Some(parent) = nic.parent_link().cloned() {
         check_usable_as_parent(ctx, netlink, &parent)?;
         check_macvlan_ipvlan_coexistence(ctx, netlink, &parent, record)?;
@@ -293,10 +307,10 @@ fn check_usable_as_parent(ctx: &Context, netlink: &mut NetlinkSocket, parent: &L
         return Err(subinterface_as_parent_error(netlink, parent));
     }
 
-    let Some(master) = parent.master else {
+    let Some(master_index) = parent.master else {
         return Ok(());
     };
-    let master = find_link_by_index(netlink, master)?;
+    let master = find_link_by_index(netlink, master_index)?;
     // A VRF member is allowed, because a VRF handles only the host's own packets.
     let is_vrf = |master: &Link| master.kind.as_deref() == Some("vrf");
     if master.as_ref().is_some_and(is_vrf) {
@@ -327,6 +341,7 @@ fn check_usable_as_parent(ctx: &Context, netlink: &mut NetlinkSocket, parent: &L
 /// Returns the error for a parent that is itself a macvlan or ipvlan, or the error from looking up
 /// the NIC below it. The hint names that NIC, if the host has it.
 fn subinterface_as_parent_error(netlink: &mut NetlinkSocket, parent: &Link) -> Error {
+    // If the link below is in another namespace, its index means nothing here.
     let lookup = match parent.peer {
         Some(index) if !parent.peer_in_other_netns => find_link_by_index(netlink, index),
         _ => Ok(None),
@@ -383,34 +398,36 @@ fn check_macvlan_ipvlan_coexistence(
     };
 
     let name = &parent.name;
-    for other in find_other_links_on_parent(ctx, netlink, parent, record)? {
+    for sibling in find_other_links_on_parent(ctx, netlink, parent, record)? {
         let description = format!(
             "{} (`{}`)",
-            describe_macvlan_or_ipvlan(other.kind, other.mode),
-            other.description
+            describe_macvlan_or_ipvlan(sibling.kind, sibling.mode),
+            sibling.description
         );
-        let message = if other.kind != record.kind {
+        // Go through the kernel's rules. A link that breaks none of them may stay beside the new
+        // one.
+        let message = if sibling.kind != record.kind {
             format!(
                 "`{name}` has {description}, and a network interface can have either macvlans \
                  or ipvlans"
             )
-        } else if other.mode == NicSubinterfaceMode::Passthru {
+        } else if sibling.mode == NicSubinterfaceMode::Passthru {
             format!("`{name}` has {description}, which uses the network interface exclusively")
         } else if mode == NicSubinterfaceMode::Passthru {
             format!(
                 "`{name}` has {description}, and mode `passthru` requires exclusive use of the \
                  network interface"
             )
-        } else if record.kind == LinkKind::Ipvlan && other.mode != mode {
+        } else if record.kind == LinkKind::Ipvlan && sibling.mode != mode {
             format!(
                 "`{name}` has {description} in mode `{}`, and all ipvlans on a network \
                  interface have the same mode",
-                other.mode
+                sibling.mode
             )
         } else {
             continue;
         };
-        return Err(Error::conflict(message).with_hint(other.hint));
+        return Err(Error::conflict(message).with_hint(sibling.hint));
     }
     Ok(())
 }
@@ -479,6 +496,8 @@ fn find_host_sibling_links(
     let links = links::list(netlink)?;
     let shim = record.host_shim()?;
 
+    // Keep the links that sit on this parent. An index from another namespace could match by
+    // accident.
     for link in links.iter().filter(|link| is_macvlan_or_ipvlan(link)) {
         let is_on_parent = link.peer == Some(parent.index) && !link.peer_in_other_netns;
         let is_own_shim = shim

@@ -9,9 +9,13 @@
 //! unconfigured. netpipe finds it there by its *owner mark*, the text in its alias. A *virtual*
 //! NIC, which is one with a link `kind`, such as a VLAN, is destroyed with the namespace instead.
 //!
-//! Three functions restore the saved state. `restore_nic_on_host` serves a detach after the
-//! namespace was destroyed. `restore_nic_after_stop` serves a container that has stopped but keeps
-//! its attachment. `return_nic_to_host` serves a repair, which then moves the NIC in again.
+//! Three functions restore the saved state:
+//!
+//! - `restore_nic_on_host` serves a detach after the namespace was destroyed. It waits for the NIC.
+//! - `restore_nic_after_stop` serves a container that has stopped but keeps its *attachment*,
+//!   netpipe's record of the loan. It does not wait.
+//! - `return_nic_to_host` serves a repair, which then moves the NIC into the container, or
+//!   *target*, again.
 
 use std::time::{Duration, Instant};
 
@@ -60,7 +64,7 @@ pub fn validate_and_snapshot_nic(
     netlink: &mut NetlinkSocket,
     nic: &Link,
     owner: &AttachmentId,
-    default_route: HostDefaultRoutePolicy,
+    default_route_policy: HostDefaultRoutePolicy,
 ) -> Result<OriginalNicState> {
     let name: IfName = nic.name.parse()?;
     let Some(mac) = nic.mac else {
@@ -72,7 +76,7 @@ pub fn validate_and_snapshot_nic(
     let error_message = || format!("cannot read the addresses and routes of `{name}`");
     let all_routes =
         raw_ip_config::list_routes_of_all_links(netlink).or_fail_with(error_message)?;
-    if default_route == HostDefaultRoutePolicy::Protect {
+    if default_route_policy == HostDefaultRoutePolicy::Protect {
         check_no_default_route(nic, &all_routes)?;
     }
 
@@ -85,6 +89,7 @@ pub fn validate_and_snapshot_nic(
         .filter(|address| !address.is_ipv6_link_local() && !address.is_privacy_address)
         .collect();
     let routes = select_routes_to_restore(ctx, nic, &all_routes, &addresses);
+    // A wireless NIC moves together with its radio. A virtual NIC has none.
     let is_virtual = nic.kind.is_some();
     let radio = if is_virtual {
         None
@@ -110,26 +115,26 @@ pub fn validate_and_snapshot_nic(
 fn check_no_default_route(nic: &Link, routes: &[(u32, RawRoute)]) -> Result<()> {
     let name = &nic.name;
     let is_default = |route: &RawRoute| route.is_default() && route.is_unicast();
-    let default_route_of = |link: u32| {
-        let mut link_routes = routes.iter().filter(move |(index, _)| *index == link);
+    let default_route_of = |link_index: u32| {
+        let mut link_routes = routes.iter().filter(move |(index, _)| *index == link_index);
         link_routes.find(|(_, route)| is_default(route))
     };
 
-    if let Some((_, default)) = default_route_of(nic.index) {
-        return Err(
-            Error::conflict(format!("the host's default route uses `{name}`: {default}"))
-                .with_hint(
-                    "the host may lose its connection; pass --take-default-route to move it anyway",
-                ),
-        );
+    if let Some((_, default_route)) = default_route_of(nic.index) {
+        return Err(Error::conflict(format!(
+            "the host's default route uses `{name}`: {default_route}"
+        ))
+        .with_hint(
+            "the host may lose its connection; pass --take-default-route to move it anyway",
+        ));
     }
 
     // A route that uses a next-hop object has no link of its own, and is listed with the index 0.
-    let Some((_, default)) = default_route_of(0) else {
+    let Some((_, default_route)) = default_route_of(0) else {
         return Ok(());
     };
     Err(Error::conflict(format!(
-        "the host's default route has a next-hop object: {default}"
+        "the host's default route has a next-hop object: {default_route}"
     ))
     .with_hint(format!(
         "if it does not use `{name}`, pass --take-default-route; see `ip nexthop`"
@@ -170,6 +175,7 @@ fn select_routes_to_restore(
             continue;
         }
 
+        // The count includes the route itself, so 1 means that no other route ties with it.
         let with_same_key = all_routes
             .iter()
             .filter(|(_, other)| route_key(other) == route_key(route));
@@ -208,8 +214,8 @@ fn check_nic_unused_by_other_links(
 
     let links = links::list(netlink)?;
     if let Some(master) = nic.master {
-        let master = links.iter().find(|link| link.index == master);
-        let master_name = master.map_or("another link", |master| master.name.as_str());
+        let master_link = links.iter().find(|link| link.index == master);
+        let master_name = master_link.map_or("another link", |master| master.name.as_str());
         return Err(
             Error::conflict(format!("`{name}` is a port of `{master_name}`")).with_hint(format!(
                 "release it from its master first: {}",
@@ -263,10 +269,13 @@ fn find_movable_wiphy(
     nic: &Link,
 ) -> Result<Option<u32>> {
     let error_message = || "cannot list the wireless devices".to_owned();
-    let Some(mut radios) = Nl80211Socket::open().or_fail_with(error_message)? else {
+    // Without the kernel's wireless API, or if that API does not know the NIC, it is not wireless.
+    let Some(mut wireless_socket) = Nl80211Socket::open().or_fail_with(error_message)? else {
         return Ok(None);
     };
-    let interfaces = radios.list_interfaces().or_fail_with(error_message)?;
+    let interfaces = wireless_socket
+        .list_interfaces()
+        .or_fail_with(error_message)?;
     let Some(nic_interface) = interfaces
         .iter()
         .find(|interface| interface.index == nic.index)
@@ -352,6 +361,8 @@ fn find_nic_on_host(
         .as_ref()
         .map(|original_nic| original_nic.mac);
 
+    // A NIC that the kernel has returned still has the mark. One that has been restored already has
+    // its old name and MAC, and no mark of netpipe's.
     let is_marked = |link: &&Link| link.alias.as_ref() == Some(&mark);
     let has_original_identity = |link: &&Link| {
         link.name == record.link.as_str() && link.mac == mac && !links::has_owner_mark(link)
@@ -371,6 +382,7 @@ fn wait_for_nic_return(
 ) -> Result<bool> {
     let error_message = || format!("cannot wait for `{}`", record.link);
     let deadline = Instant::now() + NIC_RETURN_TIMEOUT;
+    // Subscribe before the first look, so that a NIC that arrives in between still wakes the wait.
     let events = LinkMonitor::subscribe().or_fail_with(error_message)?;
 
     loop {
@@ -439,6 +451,8 @@ pub fn restore_nic_on_host(
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
 ) -> Result<FailedSteps> {
+    // Run the steps even if the NIC has not come back. The `None` below says that they run on the
+    // host, without a target.
     wait_for_nic_return(ctx, host, record)?;
     let steps = teardown::detach_link_steps(record)?;
     Ok(Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(&steps))
@@ -458,6 +472,7 @@ pub fn filter_failures_to_retry(
         return Ok(failed);
     }
 
+    // The NIC counts as back once it is on the host under its original name.
     let is_on_host =
         find_nic_on_host(host, record)?.is_some_and(|link| link.name == record.link.as_str());
     // No failed step reports the missing NIC, so tell the user here.
@@ -467,6 +482,7 @@ pub fn filter_failures_to_retry(
 
     let mut to_retry = FailedSteps::new();
     for (step, error) in failed {
+        // A failure that a test has injected stays an error.
         if is_on_host
             && is_return_to_host_step(&step)
             && !fault_injection::is_injected_error(&error)
@@ -526,6 +542,7 @@ pub fn return_nic_to_host(
         wait_for_nic_return(ctx, &mut open_target.host_netlink, record)?;
     }
 
+    // The steps of a detach bring the NIC back, and restore its saved state.
     let steps = teardown::detach_link_steps(record)?;
     first_failed_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))?;
 
@@ -541,7 +558,7 @@ pub fn return_nic_to_host(
     };
 
     // Do not check the default route again: the original attach already allowed the move.
-    let original_nic = validate_and_snapshot_nic(
+    let current_nic_state = validate_and_snapshot_nic(
         ctx,
         &mut open_target.host_netlink,
         &nic,
@@ -550,14 +567,14 @@ pub fn return_nic_to_host(
     )?;
     // If the record's MAC or MTU was just the NIC's own value, update it to the NIC's current
     // value.
-    if let Some(previous) = &record.original_nic_state {
-        if previous.mac == record.mac {
-            pending.mac = original_nic.mac;
+    if let Some(previous_nic_state) = &record.original_nic_state {
+        if previous_nic_state.mac == record.mac {
+            pending.mac = current_nic_state.mac;
         }
-        if previous.mtu == record.mtu {
-            pending.mtu = original_nic.mtu;
+        if previous_nic_state.mtu == record.mtu {
+            pending.mtu = current_nic_state.mtu;
         }
     }
-    pending.original_nic_state = Some(Box::new(original_nic));
+    pending.original_nic_state = Some(Box::new(current_nic_state));
     Ok(())
 }

@@ -1,6 +1,9 @@
 //! Plans how to repair a container's interface that still exists but is no longer as recorded.
 //!
 //! The input is the *drift*, a list of differences between the interface's record and the kernel.
+//! The output is a list of *steps*, each one change to the kernel. A step's `before` field holds
+//! the value that a rollback restores.
+//!
 //! Many items map straight to a step: a wrong MTU is set again, and a port that was taken out of
 //! `br0` is put back.
 //!
@@ -8,10 +11,13 @@
 //! the routes are gone as well. So for those, the interface is planned as if it were new, and the
 //! steps that the drift does not call for are dropped.
 //!
-//! Some differences are intended. A *self-managed* container looks after its own addresses and
-//! routes, which are then left alone. So are the sysctls that a *chained* CNI plugin, one that runs
-//! after netpipe, may have set. On the host, a repair also covers the *shim*, the host's own
-//! subinterface on a NIC.
+//! Some differences are intended, and are left alone:
+//!
+//! - The addresses and routes of a *self-managed* container, which looks after them itself.
+//! - The sysctls that a *chained* CNI plugin, one that runs after netpipe, may have set.
+//! - A default route that another of the container's interfaces has replaced.
+//!
+//! On the host, a repair also covers the *shim*, the host's own subinterface on a NIC.
 
 use crate::inspect::drift::Drift;
 use crate::inspect::{HostSideState, cni_chain, find_missing_connected_routes};
@@ -34,7 +40,7 @@ pub(crate) fn plan_repair_steps(
     record: &AttachmentRecord,
     records: &[AttachmentRecord],
     drift: &[Drift],
-    host: &HostSideState,
+    host_side: &HostSideState,
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
     // Passing the record as its own predecessor says that the port's rules are as recorded. If port
@@ -47,10 +53,12 @@ pub(crate) fn plan_repair_steps(
     };
     let mut steps = update::host_side_update_steps(known_old_record, record)?;
     for item in drift {
-        steps.extend(drift_to_repair_steps(record, host, netns_state, item));
+        steps.extend(drift_to_repair_steps(record, host_side, netns_state, item));
     }
 
-    if let HostSideState::Ovs(side) = host
+    // Then come the repairs that are planned as a whole: the Open vSwitch port, the link's IP
+    // configuration, and the shim.
+    if let HostSideState::Ovs(side) = host_side
         && drift.iter().any(|item| matches!(item, Drift::Ovs(_)))
     {
         steps.extend(ovs_side::plan_port_repair(record, side)?);
@@ -58,7 +66,7 @@ pub(crate) fn plan_repair_steps(
     if !netns_state.is_self_managed {
         steps.extend(plan_ip_config_steps(record, records, drift, netns_state)?);
     }
-    if let HostSideState::OnNic(side) = host {
+    if let HostSideState::OnNic(side) = host_side {
         steps.extend(side.shim_repair_steps(record));
     }
     Ok(steps)
@@ -70,6 +78,8 @@ pub(crate) fn plan_peer_repair_steps(
     drift: &[Drift],
     open_target: &OpenTarget<'_>,
 ) -> Result<Vec<Step>> {
+    // `peer_view` is the record as seen from the other end of the pair, so that the peer can be
+    // repaired like any link.
     let (Some(peer_record), Some(peer_target)) = (record.peer_view(), &open_target.peer) else {
         return Ok(Vec::new());
     };
@@ -84,6 +94,8 @@ pub(crate) fn plan_peer_repair_steps(
         return Ok(Vec::new());
     }
 
+    // The peer is planned without other attachments (`&[]`), and without a host side. Each step is
+    // then redirected into the peer's namespace.
     let steps = plan_repair_steps(
         &peer_record,
         &[],
@@ -99,11 +111,11 @@ pub(crate) fn plan_peer_repair_steps(
 
 /// Returns the step that puts the host end back into its bridge. Undoing the step restores the
 /// previous master.
-fn build_set_master_step(record: &AttachmentRecord, host: &HostSideState) -> Option<Step> {
+fn build_set_master_step(record: &AttachmentRecord, host_side: &HostSideState) -> Option<Step> {
     record.host_ifname.clone().map(|name| Step::SetMaster {
         name,
         master: Some(record.link.clone()),
-        before: match host {
+        before: match host_side {
             HostSideState::Bridge(side) => side.other_master.clone(),
             _ => None,
         },
@@ -114,7 +126,7 @@ fn build_set_master_step(record: &AttachmentRecord, host: &HostSideState) -> Opt
 /// elsewhere, such as by `plan_ip_config_steps`, or that cannot be repaired in place.
 fn drift_to_repair_steps(
     record: &AttachmentRecord,
-    host: &HostSideState,
+    host_side: &HostSideState,
     netns_state: &NetnsSnapshot,
     drift: &Drift,
 ) -> Vec<Step> {
@@ -122,7 +134,7 @@ fn drift_to_repair_steps(
     match drift {
         // A name other than `ifname` is that of the host's end of the veth pair.
         Drift::Down(name) if name != ifname => vec![Step::new_link_up(NetnsSide::Host, name)],
-        Drift::NotInBridge(_) => Vec::from_iter(build_set_master_step(record, host)),
+        Drift::NotInBridge(_) => Vec::from_iter(build_set_master_step(record, host_side)),
         Drift::Mtu(name, actual, expected) => vec![Step::SetMtu {
             side: if name == ifname {
                 NetnsSide::Target
@@ -167,6 +179,7 @@ fn drift_to_repair_steps(
         })],
         Drift::NoFlag(name, flag) => vec![Step::new_enable_bridge_flag(name, *flag)],
         Drift::NoRule(rule) => vec![Step::AddRules(vec![(**rule).clone()])],
+        // The bridge itself is gone. Create it again, and put the host end back into it.
         Drift::NoBridge(name) => {
             let owner = record.owner.to_string();
             let mut steps = bridge::create_bridge_steps(
@@ -176,9 +189,10 @@ fn drift_to_repair_steps(
                 None,
                 read_default_accept_ra().as_deref(),
             );
-            steps.extend(build_set_master_step(record, host));
+            steps.extend(build_set_master_step(record, host_side));
             steps
         }
+        // The traffic shaping differs. `root` is the link's current root qdisc.
         Drift::Shape(name, mismatch) => {
             let (root, expected) = &**mismatch;
             vec![shaping::set_qdiscs_step(
@@ -226,7 +240,7 @@ fn plan_ip_config_steps(
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
     let ifname = &record.owner.ifname;
-    let addresses: Vec<_> = drift
+    let missing_addresses: Vec<_> = drift
         .iter()
         .filter_map(|item| match item {
             Drift::NoAddress(ip) => Some(*ip),
@@ -236,10 +250,14 @@ fn plan_ip_config_steps(
 
     // Plan the link as if it were new, with the changes that chained plugins have made to it.
     let adjusted_record = cni_chain::copy_record_with_plugin_changes(record, netns_state);
-    let defaults =
+    let default_routes_to_have =
         default_routes::list_not_displaced_by_other_attachment(&adjusted_record, records);
-    let all_steps =
-        steps::plan_addresses_and_routes(&adjusted_record, &defaults, &addresses, netns_state)?;
+    let steps_for_new_link = steps::plan_addresses_and_routes(
+        &adjusted_record,
+        &default_routes_to_have,
+        &missing_addresses,
+        netns_state,
+    )?;
 
     // Add the connected subnet routes first, because gateways are reached through them.
     let mut steps = Vec::new();
@@ -249,7 +267,9 @@ fn plan_ip_config_steps(
             route,
         }));
     }
-    for step in all_steps {
+    // Keep the steps that the drift calls for. Before a route is added, delete any altered version
+    // of it.
+    for step in steps_for_new_link {
         if !is_step_needed(&step, record, drift, netns_state) {
             continue;
         }
@@ -277,12 +297,14 @@ fn is_step_needed(
 
     match step {
         Step::AddRoute(new) => needs_routes && !netns_state.has_route(ifname, &new.route),
+        // A planned deletion removes another link's route that stands in the way of this link's.
         Step::DelRoute(displaced) => needs_routes && displaced.dev != *ifname,
         Step::SetSysctl { setting, .. } => is_sysctl_needed(setting, record, drift),
         _ => true,
     }
 }
 
+/// Returns whether a repair should set a sysctl that a new link would get.
 fn is_sysctl_needed(setting: &Sysctl, record: &AttachmentRecord, drift: &[Drift]) -> bool {
     // Leave sysctls alone if a chained CNI plugin may have set them. The exception is
     // `disable_ipv6`: no IPv6 address can be added while IPv6 is off.
@@ -298,6 +320,7 @@ fn is_sysctl_needed(setting: &Sysctl, record: &AttachmentRecord, drift: &[Drift]
             .iter()
             .any(|item| matches!(item, Drift::Sysctl(expected, _) if expected == setting));
     }
+    // The user did not request this sysctl: the link's configuration needs it, so it is set.
     true
 }
 

@@ -2,10 +2,15 @@
 //!
 //! This runs for `netpipe check --repair`, for a repeated `netpipe attach`, and when a container
 //! has restarted. It starts from the *drift*, the list of differences between the record and the
-//! kernel. If someone has deleted `10.0.0.5` from the interface, the address is added again in
-//! place. If the container has restarted, its new namespace has no interface at all, and
-//! `recreate_link` makes one with the same addresses. Either way, netpipe first checks that no
-//! neighbour has taken the address meanwhile.
+//! kernel. `try_repair_once` has three cases:
+//!
+//! - There is no drift, and the link is left alone.
+//! - The link exists, but someone has deleted `10.0.0.5` from it, say. The address is added again
+//!   in place.
+//! - The link is missing, as in the new namespace of a restarted container. `recreate_link` makes
+//!   one with the same addresses.
+//!
+//! Before an address is restored, netpipe checks that no neighbour has taken it meanwhile.
 //!
 //! Not each difference is damage. A *self-managed* container has `NET_ADMIN` and may change its own
 //! network configuration, as a VPN client does. `NetAdminRepairMode` says how much of that a repair
@@ -14,6 +19,10 @@
 //! A repair may *displace* routes and sysctls in the container, just as the first attach did. The
 //! record saves them, and a detach restores them. A repair also *converges*, which brings the
 //! host's routers and firewall rules in line with the records. Start at `repair_attachment`.
+//!
+//! Throughout this file, `record` is the attachment as stored, and `records` are all attachments of
+//! its container, the *target*. While a link is recreated, `pending` is the record that it will
+//! have.
 
 mod in_place;
 mod name_clash;
@@ -92,6 +101,9 @@ impl NetAdminRepairMode {
             return find_all_drift(&open_target.netns_state);
         }
 
+        // Find out whether the container manages itself. If it does, `limited_drift` leaves out its
+        // own configuration. That is the answer, unless this mode must add settings to such a
+        // container.
         let processes = open_target.resolved_target.container_processes();
         let netns_state = &mut open_target.netns_state;
         let limited_drift = self_managed::find_drift_unless_self_managed(
@@ -157,11 +169,13 @@ pub fn repair_attachment(
     records: &[AttachmentRecord],
     net_admin_mode: NetAdminRepairMode,
 ) -> Result<Option<AttachmentRecord>> {
+    // First bring the record and the shared objects up to date, because the link depends on them.
     let record = &refresh_lists_and_services(ctx, open_target, record)?;
     netpipe_tenants::converge(ctx, ConvergeScope::ForRecord(record))?;
     repair_docker_dns_block(ctx, open_target, record)?;
 
     let repaired = repair_link_with_probes(ctx, open_target, record, records, net_admin_mode)?;
+    // The link has changed, so update what refers to it on the host.
     if repaired.is_some() {
         netpipe_tenants::converge(ctx, ConvergeScope::Linked(&[record]))?;
         // Check for a conflicting route last, because the attachment is usable without that route.
@@ -219,6 +233,8 @@ fn repair_link_with_probes(
         // Reset `is_self_managed` for the caller: its next steps are a user's request, which
         // applies even in a container that manages its own network configuration.
         open_target.netns_state.is_self_managed = false;
+        // An attempt may have failed just because it needs the results of address probes. If any
+        // were queued, send them and try again.
         if outcome.is_ok() {
             return outcome;
         }
@@ -246,10 +262,13 @@ fn try_repair_once(
     }
 
     warn_if_firewall_blocks(ctx, &drift);
+    // For a veth pair between two targets, also open the target at the other end.
     if open_target.peer.is_none() {
         open_target.peer = OpenVethPeerTarget::open_for_record(ctx, record)?;
     }
     if needs_new_link(record, &drift) {
+        // Another link in the container may have taken the interface's name. The record is then
+        // given a free one.
         let renamed = name_clash::rename_if_ifname_taken(ctx, open_target, record, records)?;
         return recreate_link(
             ctx,
@@ -261,13 +280,13 @@ fn try_repair_once(
     }
 
     // Compare again while holding the bridge's lock, because the bridge may have to be created.
-    let lock = ctx.lock_bridge(&record.link)?;
+    let bridge_lock = ctx.lock_bridge(&record.link)?;
     let host_side = read_host_side(ctx, &mut open_target.host_netlink, record)?;
     let drift = net_admin_mode.find_drift(ctx, open_target, record, records, &host_side)?;
     if needs_new_link(record, &drift) {
         // The link was deleted while this process waited for the lock. A veth pair's ends are
         // deleted together, so recreate the whole link.
-        drop(lock);
+        drop(bridge_lock);
         return recreate_link(ctx, open_target, record, records).map(Some);
     }
 
@@ -284,7 +303,7 @@ fn try_repair_once(
     )?;
     steps.extend(plan_peer_repair_steps(record, &drift, open_target)?);
     let repaired = apply_repair_steps(ctx, open_target, record, &steps)?;
-    drop(lock);
+    drop(bridge_lock);
     reacquire_leases(ctx, open_target, repaired, &drift).map(Some)
 }
 
@@ -515,16 +534,19 @@ fn recreate_link(
     record: &AttachmentRecord,
     records: &[AttachmentRecord],
 ) -> Result<AttachmentRecord> {
-    let lock = ctx.lock_bridge(&record.link)?;
+    // Build the new record, and plan the removal of whatever is left of the old link.
+    let bridge_lock = ctx.lock_bridge(&record.link)?;
     let mut pending = build_record_for_current_netns(ctx, open_target, record)?;
     // The network may have changed while the container was stopped.
     inherited_settings::merge_network_for_link_rebuild(ctx, &mut pending)?;
     let mut steps = start_teardown(ctx, open_target, record, &mut pending)?;
     let attach_point = resolve_and_check_attach_point(ctx, open_target, record, &mut pending)?;
 
-    let same_netns = record.is_in_netns(ctx.boot_id()?, open_target.netns_state.cookie);
+    // In the same namespace, the old link may still be there with its addresses. Take it out of the
+    // snapshot, so that the new link does not conflict with it.
+    let is_same_netns = record.is_in_netns(ctx.boot_id()?, open_target.netns_state.cookie);
     let mut old_link_ips = Vec::new();
-    if same_netns {
+    if is_same_netns {
         old_link_ips = remove_link_from_snapshot(open_target, record)?;
     }
     check_addresses_of_new_link(
@@ -536,7 +558,7 @@ fn recreate_link(
         &old_link_ips,
     )?;
 
-    let rules = add_missing_accept_rules_to_pending(record, &attach_point, &mut pending)?;
+    let missing_rules = add_missing_accept_rules_to_pending(record, &attach_point, &mut pending)?;
     // Remove the remains of the veth peer first: one end of a broken pair is useless.
     steps.extend(start_peer_teardown(open_target, record)?);
     steps.extend(plan_new_link(
@@ -544,12 +566,21 @@ fn recreate_link(
         &pending,
         records,
         &attach_point,
-        &rules,
+        &missing_rules,
     )?);
+    // If the DHCP server does not answer, the new link may fall back on the recorded leases.
     dhcp::lease_fallback::allow_fallback_in_steps(ctx, record, &mut steps);
-    add_displaced_config_to_record(&mut pending, record, same_netns, &steps);
+    add_displaced_config_to_record(&mut pending, record, is_same_netns, &steps);
 
-    commit_new_link(ctx, open_target, record, &pending, &steps, lock, same_netns)
+    commit_new_link(
+        ctx,
+        open_target,
+        record,
+        &pending,
+        &steps,
+        bridge_lock,
+        is_same_netns,
+    )
 }
 
 /// Plans the steps that create the link of `pending`. `records` are all attachments of the target.
@@ -682,6 +713,7 @@ fn add_displaced_config_to_record(
             displaced_config::merge_saved_routes_and_sysctls(&record.saved, newly_displaced);
     }
 
+    // Do the same for the sysctls at the other end of a veth pair.
     if let (Some(peer), Some(previous_peer)) = (&mut pending.peer, &record.peer) {
         let displaced = displaced_config::original_peer_sysctls_from_steps(peer, steps);
         peer.saved = if peer.netns_cookie == previous_peer.netns_cookie {
@@ -703,6 +735,8 @@ fn build_record_for_current_netns(
     let mut pending = record.clone();
     derive_host_end_for_cookie(&mut pending, cookie)?;
 
+    // A pending record with `restoring` tells crash recovery that this is a repair, so that an
+    // interruption removes the partial link but keeps the attachment.
     pending.state = RecordState::Pending;
     pending.restoring = true;
     pending.detaching = false;
