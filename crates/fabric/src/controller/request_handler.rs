@@ -5,10 +5,15 @@
 //! request per connection. For example, `netpipe fabric join` on a new host asks to be admitted,
 //! and a host whose certificate is getting old asks for a new one.
 //!
-//! Most requests need a *manager*, a host that has the CA's key and admits other hosts. Any host
-//! can answer the rest, such as the question whether the caller was removed from the fabric.
-//! Callers are told apart by the public key in their certificate. The *membership* is this host's
-//! local file that describes its place in the fabric.
+//! Most requests need a *manager*, a host that has the CA's key and admits other hosts. Callers are
+//! told apart by the public key in their certificate. There are three groups of requests:
+//!
+//! - Any host asks, and any host answers, such as whether the caller was removed from the fabric.
+//! - A manager asks, and any host answers, as when a manager pushes the list of managers.
+//! - A host that was not removed asks, and a manager answers, as for a join or a new certificate.
+//!
+//! The *membership* is this host's local file that describes its place in the fabric. A *rotation*
+//! replaces the CA with a new one.
 //!
 //! Start reading at `ControlRequestHandler::handle_request`.
 
@@ -51,11 +56,13 @@ pub struct ControlRequestHandler {
 
 /// What a manager needs to serve one request: its own credentials, and the caller's public key.
 struct ManagerSession {
+    /// The CA with its private key, which signs certificates.
     authority: CaSigner,
     /// The earlier rotations of the CA.
     history: CaRotationHistory,
     /// The settings with which this manager connects to the store.
     remote: SharedStoreConfig,
+    /// The connection through which the manager changes the fabric's records in the store.
     admin: FabricAdminClient,
     caller: PublicKey,
 }
@@ -67,6 +74,7 @@ struct Admission {
 }
 
 impl ControlRequestHandler {
+    /// Answers the one request of a new connection. A failure is just logged.
     pub fn serve_connection(&self, tcp: TcpStream) {
         // Log only at debug level, so that unauthenticated clients cannot fill the log.
         if let Err(error) = self.handle_request(tcp) {
@@ -97,8 +105,8 @@ impl ControlRequestHandler {
             // Even a removed host may send these two. It may still run a member of the store, and
             // must learn that a newer store has replaced that one, so that it stops the member.
             ControlRequest::GetFabricRecord => respond(channel, Ok(&membership.fabric)),
-            ControlRequest::CheckRemovalAndCa { ca } => {
-                self.report_removal_or_new_ca(channel, membership, ca)
+            ControlRequest::CheckRemovalAndCa { ca: caller_ca } => {
+                self.report_removal_or_new_ca(channel, membership, caller_ca)
             }
 
             // Only a manager may push the list of managers, or ask which hosts this host knows.
@@ -129,13 +137,18 @@ impl ControlRequestHandler {
                 let manager = self.serve_as_manager(channel, membership)?;
                 respond(channel, manager.handle_leave(keeps_records))
             }
+            // The store was restored from a backup, and a host asks to be entered in it again, with
+            // its records.
             ControlRequest::Readmit(name, records) => {
                 let manager = self.serve_as_manager(channel, membership)?;
                 let chain = channel.peer_certificate_chain();
-                let ca = &manager.authority.certificate;
-                let outcome = manager
-                    .admin
-                    .readmit_host_after_restore(&chain, ca, &name, &records);
+                let ca_certificate = &manager.authority.certificate;
+                let outcome = manager.admin.readmit_host_after_restore(
+                    &chain,
+                    ca_certificate,
+                    &name,
+                    &records,
+                );
                 respond(channel, outcome)
             }
         }
@@ -154,9 +167,11 @@ impl ControlRequestHandler {
     fn require_caller_is_manager(&self, channel: &mut ControlChannel) -> Result<()> {
         self.require_caller_not_removed(channel)?;
 
+        // Being a manager is proved by the certificate chain, checked against the CA that this host
+        // trusts.
         let chain = channel.peer_certificate_chain();
-        let trusted = ca::read_trusted_digest(&self.state_dir)?;
-        tls::verify_manager_chain(&chain, trusted, unix_now_secs())
+        let trusted_ca_digest = ca::read_trusted_digest(&self.state_dir)?;
+        tls::verify_manager_chain(&chain, trusted_ca_digest, unix_now_secs())
             .or_else(|error| channel.refuse(error))
     }
 
@@ -225,6 +240,8 @@ impl ControlRequestHandler {
         let Some(authority) = ca.signer()? else {
             return Ok(RemovalOrCaChangeReply::Unchanged);
         };
+        // The caller's CA is not one that the current CA has replaced, so there is nothing to tell
+        // it.
         if !ca.is_successor_of(caller_ca) {
             return Ok(RemovalOrCaChangeReply::Unchanged);
         }
@@ -303,7 +320,9 @@ impl ManagerSession {
         Ok((name.into(), node.clone()))
     }
 
+    /// Issues a new certificate for the caller's key, and sends the fabric's record along.
     fn renew_caller_certificate(&self) -> Result<CertRenewalResponse> {
+        // The lookup is the check: it fails for a key that belongs to no host of the fabric.
         self.find_calling_host()?;
         Ok(CertRenewalResponse {
             certificate: self.authority.issue_host_certificate(&self.caller)?,
@@ -337,16 +356,16 @@ impl ManagerSession {
 
     /// Validates a joining host's first message, and tells it what it needs to prepare the join.
     fn build_join_offer(&self, hello: &JoinHello, observed_address: IpAddr) -> Result<JoinOffer> {
-        let key = self.caller.digest();
+        let key_digest = self.caller.digest();
         let FabricHosts(records_by_name) =
             self.admin
-                .validate_join_hello(hello, key, unix_now_secs())?;
+                .validate_join_hello(hello, key_digest, unix_now_secs())?;
         // The joining host measures the path MTU to these hosts. That leaves out hosts behind NAT,
         // and its own record from an earlier attempt to join.
         let peers = records_by_name
             .into_values()
-            .filter(|(node, vtep)| node.key != key && !vtep.behind_nat)
-            .map(|(_node, vtep)| (vtep.address, vtep.mtu))
+            .filter(|(node, tunnel_endpoint)| node.key != key_digest && !tunnel_endpoint.behind_nat)
+            .map(|(_node, tunnel_endpoint)| (tunnel_endpoint.address, tunnel_endpoint.mtu))
             .take(MAX_PROBED_PEERS)
             .collect();
 
@@ -364,9 +383,13 @@ impl ManagerSession {
     /// Runs the manager's side of a join: sends an offer, admits the host, and undoes that if the
     /// host asks for a rollback.
     fn handle_join(&self, channel: &mut ControlChannel, hello: &JoinHello) -> Result<()> {
+        // First round: check the host's join token, and send the offer. `reply` fails if the offer
+        // is an error, which ends the join.
         let offer = self.build_join_offer(hello, channel.remote.ip());
         channel.reply(offer)?;
 
+        // Second round: the host has proved itself, and sends its request. Admit it, and send it
+        // its certificate.
         channel.use_authenticated_limits();
         let join_request: JoinRequest = channel.receive()?;
         let joining_host = JoiningHost {
