@@ -7,7 +7,8 @@
 //! of revision 1200, the next server sends that whole revision again, and the first two are
 //! skipped.
 //!
-//! With `--interactive`, several watches are read from stdin and run side by side.
+//! `KvWatchArgs::run` picks one of three modes. A plain watch runs `watch_with_reconnect`. With
+//! `--interactive`, several watches are read from stdin and run side by side.
 //!
 //! With `--render proxy.conf`, as at the end of this file, single changes do not matter. The
 //! current values are written to the file, and the command that reads the file is started once and
@@ -123,6 +124,7 @@ impl WatchRequestArgs {
             .map(os_string_into_bytes)
             .unwrap_or_default();
         let end = self.range_end.clone().map(os_string_into_bytes);
+        // The `false` turns off `--from-key`, which a watch does not have.
         let (key, range_end) = build_key_range(key, end, self.prefix, false);
         pb::WatchCreateRequest {
             key,
@@ -165,6 +167,7 @@ impl KvWatchArgs {
     }
 }
 
+/// Reads stdin in a thread, because reading blocks. The channel closes at the end of the input.
 fn spawn_stdin_reader() -> mpsc::Receiver<std::io::Result<String>> {
     let (sender, lines) = mpsc::channel(16);
     std::thread::spawn(move || {
@@ -187,6 +190,8 @@ async fn run_interactive_watches(
     let mut watches = futures_util::stream::FuturesUnordered::new();
 
     loop {
+        // Wait for the next line while driving the running watches. A watch that fails ends them
+        // all.
         let line = tokio::select! {
             line = lines.recv() => line,
             Some(result) = watches.next(), if !watches.is_empty() => {
@@ -214,6 +219,7 @@ async fn run_interactive_watches(
         }
     }
 
+    // Stdin has ended, but the watches go on.
     while let Some(result) = watches.next().await {
         result?;
     }
@@ -245,6 +251,13 @@ fn parse_interactive_line(line: &str) -> Result<InteractiveCommand, String> {
 
 /// Runs a watch, and reconnects whenever the connection is lost. Each message on
 /// `progress_requests` asks the server for its current revision.
+///
+/// A stream can end in these ways:
+///
+/// - The very first connection fails. That is an error, as when the address is wrong.
+/// - A later connection fails or is lost, as when a server restarts. The watch tries again.
+/// - The auth token is refused. The watch gets a new one, up to `MAX_TOKEN_REFRESHES` times.
+/// - The server cancels the watch for another reason, such as compaction. That is an error.
 async fn watch_with_reconnect(
     remote: &KvServerConnection,
     args: &WatchRequestArgs,
@@ -320,6 +333,7 @@ impl WatchPosition {
     /// Advances the start revision past a response.
     fn advance_past(&mut self, response: &pb::WatchResponse) {
         let start_revision = &mut self.request.start_revision;
+        // `created` marks the server's confirmation of the watch, which is not about any change.
         if !response.created {
             *start_revision = (*start_revision).max(first_revision_to_come(response));
         } else if *start_revision <= 0 {
@@ -348,6 +362,7 @@ impl PrintedEventCount {
         }
     }
 
+    /// Counts `events` as printed. An event of a new revision starts the count afresh.
     fn record_events(&mut self, events: &[Event]) {
         for kv in events.iter().filter_map(|event| event.kv.as_ref()) {
             if kv.mod_revision != self.revision {
@@ -368,7 +383,7 @@ async fn open_watch_stream(
     request: &pb::WatchCreateRequest,
 ) -> Result<(mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>)> {
     let create = RequestUnion::CreateRequest(request.clone());
-    let (sender, requests) = new_channel_with_first_request(union_to_watch_request(create));
+    let (request_sender, requests) = new_channel_with_first_request(union_to_watch_request(create));
     let requests = request_requiring_leader(requests);
     let mut service = remote.watch();
     let opened = async {
@@ -376,7 +391,7 @@ async fn open_watch_stream(
         opened.map_err(|status| remote.status_to_error(&status))
     };
     let responses = remote.with_request_timeout(opened).await?;
-    Ok((sender, responses.into_inner()))
+    Ok((request_sender, responses.into_inner()))
 }
 
 /// Watches on one stream until it ends, and keeps `position` up to date for the next stream.
@@ -387,10 +402,11 @@ async fn watch_until_disconnected(
     progress_requests: &mut mpsc::Receiver<()>,
     printer: ResponsePrinter<'_>,
 ) -> Result<StreamEndReason> {
+    // If the new stream starts at a revision that was partly printed, its first events are repeats.
     let mut events_to_skip = position
         .printed
         .count_at_revision(position.request.start_revision);
-    let (sender, mut responses) = match open_watch_stream(remote, &position.request).await {
+    let (request_sender, mut responses) = match open_watch_stream(remote, &position.request).await {
         Ok(opened) => opened,
         Err(error) => return Ok(StreamEndReason::ConnectFailed(error)),
     };
@@ -400,7 +416,7 @@ async fn watch_until_disconnected(
             response = responses.next() => response,
             Some(()) = progress_requests.recv() => {
                 let progress = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-                let _ = sender.send(union_to_watch_request(progress)).await;
+                let _ = request_sender.send(union_to_watch_request(progress)).await;
                 continue;
             }
         };
@@ -421,12 +437,14 @@ async fn watch_until_disconnected(
         position.advance_past(&response);
 
         // Drop the events that the previous stream has already printed.
-        let duplicates = events_to_skip.min(response.events.len());
-        response.events.drain(..duplicates);
-        events_to_skip -= duplicates;
+        let duplicate_count = events_to_skip.min(response.events.len());
+        response.events.drain(..duplicate_count);
+        events_to_skip -= duplicate_count;
         position.printed.record_events(&response.events);
 
-        let had_only_duplicates = duplicates > 0 && response.events.is_empty();
+        // Print neither the confirmation of the watch, nor a response that was emptied above. A
+        // response that came without events is a progress report, and is printed.
+        let had_only_duplicates = duplicate_count > 0 && response.events.is_empty();
         if !response.created && !had_only_duplicates {
             print_events_and_run_command(args, &response, printer).await?;
         }
@@ -442,6 +460,8 @@ fn union_to_watch_request(union: RequestUnion) -> pb::WatchRequest {
 /// Returns the lowest revision that may still have events after this response.
 fn first_revision_to_come(response: &pb::WatchResponse) -> i64 {
     let kvs = response.events.iter().filter_map(|event| event.kv.as_ref());
+    // A response without events reports progress: nothing has changed up to the revision in its
+    // header.
     let Some(newest) = kvs.map(|kv| kv.mod_revision).max() else {
         return header_revision(response.header) + 1;
     };
@@ -455,10 +475,10 @@ fn first_revision_to_come(response: &pb::WatchResponse) -> i64 {
 
 /// Returns the error for a watch that the server has cancelled.
 fn cancellation_error(response: &pb::WatchResponse) -> Error {
-    let compacted = response.compact_revision;
+    let oldest_revision = response.compact_revision;
     // A watch that starts before the oldest revision that the server still has is cancelled with
     // that revision. Without one, the server had some other reason.
-    if compacted == 0 {
+    if oldest_revision == 0 {
         return Error::failed(format!(
             "the server ended the watch: {}",
             escape_and_truncate(&response.cancel_reason)
@@ -467,7 +487,7 @@ fn cancellation_error(response: &pb::WatchResponse) -> Error {
 
     let text = "etcdserver: mvcc: required revision has been compacted";
     Error::failed(text).with_hint(format!(
-        "the oldest revision that can be watched is {compacted}"
+        "the oldest revision that can be watched is {oldest_revision}"
     ))
 }
 
@@ -606,6 +626,8 @@ impl RenderToFileArgs {
         loop {
             tokio::select! {
                 snapshot = changes.next_snapshot() => {
+                    // Write the keys' current values to the file. A failure is fatal unless the
+                    // command that reads the file is running.
                     let result = match snapshot {
                         Ok(snapshot) => {
                             let kvs = &snapshot.kvs;
@@ -624,6 +646,7 @@ impl RenderToFileArgs {
                         tokio::time::sleep(RETRY_INTERVAL).await;
                     }
                 }
+                // Pass a termination signal on to COMMAND, and keep running until it exits.
                 signal = signals.wait_for_signal() => match &child {
                     Some(child) => child.forward_signal(signal),
                     None => return Err(Error::interrupted(signal as i32)),
@@ -650,9 +673,12 @@ impl RenderToFileArgs {
 
         let changed = replace_file_if_changed(file, &join_values_as_lines(kvs));
         let changed = changed.or_fail_with(|| format!("cannot write {}", file.display()))?;
+        // Start the command after the first write. Later, signal it if the file has changed.
         match (child.as_ref(), command.split_first()) {
             (None, Some(command)) => *child = Some(SignalableChild::start(command, &[])?),
-            (Some(program), _) if changed => program.send_signal_when_ready(self.signal).await,
+            (Some(running_child), _) if changed => {
+                running_child.send_signal_when_ready(self.signal).await
+            }
             _ => {}
         }
         Ok(())
@@ -693,6 +719,7 @@ fn replace_file_if_changed(path: &Path, text: &[u8]) -> io::Result<bool> {
             Some(old_metadata.gid()),
         )?;
     }
+    // A file that did not exist gets the mode `0644`.
     let mode = old_metadata.map_or(0o644, |old_metadata| old_metadata.mode() & 0o7777);
     atomic_file
         .file
