@@ -2,13 +2,19 @@
 //! module writes to stdout.
 //!
 //! Every command accepts `--json`, but most need not check for it. They hand both forms to a
-//! `ConsolePrinter`, which prints the one that applies. `print_line` and `print_field` are silent
-//! with `--json`, and `print_json` and `print_json_line` without it. Methods such as
-//! `print_json_or_line`, `print_event` and `print_change` take both forms at once. `print_notice`,
-//! `print_warning` and `print_error` write to stderr.
+//! `ConsolePrinter`, which prints the one that applies:
 //!
-//! `print_table` is the usual way to print a table. `print_table_to_fit` may drop columns,
-//! `print_truncated_table` also limits the width in a pipe, and `print_boxed_table` has borders.
+//! - Text, such as `print_line` and `print_field`, is silent with `--json`.
+//! - JSON, from `print_json` and `print_json_line`, is silent without `--json`.
+//! - `print_json_or_line`, `print_event` and `print_change` take both forms at once.
+//! - `print_notice`, `print_warning` and `print_error` write text to stderr in either case.
+//!
+//! There are four ways to print a table. They differ in what happens if the table is too wide:
+//!
+//! - `print_table`, the usual way, fits the table to a terminal and gives a pipe everything.
+//! - `print_table_to_fit` does the same, but also names columns that may be dropped.
+//! - `print_truncated_table` limits the width even in a pipe.
+//! - `print_boxed_table` has borders and ignores the width.
 //!
 //! Much of the text comes from outside, such as link names or an engine's messages, so control
 //! characters are escaped before they can reach a terminal. And printing does not fail, even in
@@ -49,6 +55,7 @@ const COLUMN_GAP: usize = 2;
 #[derive(Debug)]
 pub struct ConsolePrinter {
     json: bool,
+    /// Whether `colourize` adds colours, and escaping therefore lets coloured words through.
     colour: bool,
     /// The first error from writing to stdout.
     write_error: RefCell<Option<io::Error>>,
@@ -129,6 +136,7 @@ impl ConsolePrinter {
         }
     }
 
+    /// Prints `text` and a line break, with control characters escaped. Silent with `--json`.
     pub fn print_line(&self, text: &str) {
         if !self.json {
             let line = escape_control_chars(text, self.colour).into_owned();
@@ -152,6 +160,7 @@ impl ConsolePrinter {
         self.write_raw(prefix_journal_priority(io::stdout(), level, line + "\n").as_bytes());
     }
 
+    /// With `--json`, prints `value` as an indented JSON document.
     pub fn print_json<T: Serialize>(&self, value: &T) {
         if !self.json {
             return;
@@ -165,19 +174,24 @@ impl ConsolePrinter {
     /// With `--json`, prints one value of a stream as a single line.
     pub fn print_json_line<T: Serialize>(&self, value: &T) {
         if self.json {
+            // The text form is empty because `print_event` ignores it with `--json`.
             self.print_event("info", value, "");
         }
     }
 
     /// Prints a log entry as a JSON line, for a collector that reads everything from stdout.
     pub fn print_json_log_line(line: &serde_json::Value) {
+        // A log entry is JSON whatever the command's options, so print it through a temporary
+        // printer in JSON mode, which needs no text form.
         Self::new(true).print_event(line["event"].as_str().unwrap_or_default(), line, "");
     }
 
     /// Prints a message for Docker Compose, which reads one JSON object per line.
     pub fn print_compose_message(&self, kind: &str, text: &str) {
-        let [kind, text] = [kind, text].map(|text| serde_json::Value::from(text).to_string());
-        let line = format!("{{\"type\":{kind},\"message\":{text}}}\n");
+        // Turn both strings into JSON string literals, with quotes and escapes.
+        let [quoted_kind, text] =
+            [kind, text].map(|text| serde_json::Value::from(text).to_string());
+        let line = format!("{{\"type\":{quoted_kind},\"message\":{text}}}\n");
         self.write_raw(line.as_bytes());
     }
 
@@ -267,6 +281,7 @@ impl ConsolePrinter {
         self.print_line(&format!("  {name:<11} {value}"));
     }
 
+    /// Prints a table like `print_table_to_fit`, with no optional columns.
     pub fn print_table(&self, header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) {
         self.print_table_to_fit(header, &[], rows);
     }
@@ -285,17 +300,19 @@ impl ConsolePrinter {
         if self.json {
             return;
         }
+        // Without a width to fit, as in a pipe, print every column in full.
         let Some(max_width) = terminal_width() else {
             return self.print_built_table(&self.build_borderless_table(header, rows));
         };
 
-        let escaped = |row: Vec<String>| {
+        // Escaping makes a cell longer, so escape the cells before the layout measures them.
+        let escape_row = |row: Vec<String>| {
             let cells = row
                 .iter()
                 .map(|cell| escape_control_chars(cell, self.colour));
             cells.map(Cow::into_owned).collect()
         };
-        let mut layout = HeaderAndRowCells::new(header, rows.into_iter().map(escaped));
+        let mut layout = HeaderAndRowCells::new(header, rows.into_iter().map(escape_row));
         layout.drop_columns_to_fit(optional_columns, max_width);
         self.print_line(&layout.render_lines(max_width).join("\n"));
     }
@@ -324,10 +341,13 @@ impl ConsolePrinter {
     ) {
         let header = split_column_names(header);
         let optional_columns = split_column_names(optional_columns);
+        // With a terminal or `COLUMNS`, the ordinary table is already limited in width.
         if terminal_width().is_some() {
             return self.print_table_to_fit(&header, &optional_columns, rows);
         }
 
+        // The output goes to a pipe or file. Drop columns first, and then truncate what is still
+        // too wide.
         let mut layout = HeaderAndRowCells::new(&header, rows);
         layout.drop_columns_to_fit(&optional_columns, DEFAULT_TERMINAL_WIDTH);
         // The layout's first row has the names of the remaining columns.
@@ -337,10 +357,11 @@ impl ConsolePrinter {
         let mut table = self.build_borderless_table(&remaining_header, rows);
 
         // The last column's padding counts towards the width, but is not printed.
-        let cut = Width::truncate(DEFAULT_TERMINAL_WIDTH + COLUMN_GAP).suffix("…");
-        self.print_built_table(table.with(cut.priority(WidestColumnPicker)));
+        let truncation = Width::truncate(DEFAULT_TERMINAL_WIDTH + COLUMN_GAP).suffix("…");
+        self.print_built_table(table.with(truncation.priority(WidestColumnPicker)));
     }
 
+    /// Prints a table that is already laid out, without the padding at the end of each line.
     fn print_built_table(&self, table: &Table) {
         let text = table.to_string();
         let lines: Vec<_> = text.lines().map(str::trim_end).collect();
@@ -350,10 +371,13 @@ impl ConsolePrinter {
     /// Clears the screen if stdout is a terminal.
     pub fn clear_screen(&self) {
         if !self.json && Self::is_terminal() {
+            // The two escape sequences move the cursor to the top left and erase everything from
+            // there.
             self.write_raw(b"\x1b[H\x1b[J");
         }
     }
 
+    /// Prints a table with borders, centred column names and right-aligned cells.
     pub fn print_boxed_table(&self, header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) {
         if self.json {
             return;
@@ -469,12 +493,16 @@ fn escape_control_chars(text: &str, keep_colours: bool) -> Cow<'_, str> {
         return Cow::Borrowed(text);
     }
 
+    // Each round copies the plain text up to the next control character, and then handles that
+    // character.
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(index) = rest.find(needs_escape) {
         let (plain, from_control_char) = rest.split_at(index);
         out.push_str(plain);
 
+        // A coloured word starts with the control character ESC. Copy the whole word, including the
+        // code that resets the colour.
         if keep_colours && let Some(length) = leading_coloured_word_len(from_control_char) {
             let (word, after_word) = from_control_char.split_at(length);
             out.push_str(word);
@@ -482,6 +510,7 @@ fn escape_control_chars(text: &str, keep_colours: bool) -> Cow<'_, str> {
             continue;
         }
 
+        // Any other control character is spelt out, as in `\t` or `\u{1b}`.
         let mut chars = from_control_char.chars();
         out.extend(chars.next().unwrap_or_default().escape_debug());
         rest = chars.as_str();
@@ -502,6 +531,7 @@ fn escape_as_plain_text(text: &str) -> Cow<'_, str> {
 /// The stream's device and inode are compared, because a child process inherits `JOURNAL_STREAM`
 /// even if its output goes elsewhere.
 pub(crate) fn prefix_journal_priority(stream: impl AsFd, level: &str, text: String) -> String {
+    // systemd sets `JOURNAL_STREAM` to `<DEVICE>:<INODE>` of the stream that leads to the journal.
     let is_this_stream =
         |id| fstat(stream).is_ok_and(|stat| format!("{}:{}", stat.st_dev, stat.st_ino) == id);
     if !std::env::var("JOURNAL_STREAM").is_ok_and(is_this_stream) {
@@ -530,10 +560,12 @@ fn leading_coloured_word_len(text: &str) -> Option<usize> {
     StatusColour::ALL.into_iter().find_map(|colour| {
         let start_code = colour.ansi_style().to_string();
         let reset_code = format!("{:#}", colour.ansi_style());
-        let word = text.strip_prefix(&start_code)?;
-        let end = word.find(char::is_control)?;
-        let is_closed = word.get(end..)?.starts_with(&reset_code);
-        is_closed.then_some(start_code.len() + end + reset_code.len())
+        let after_start_code = text.strip_prefix(&start_code)?;
+        // The word ends at the next control character, which must start the reset code. Otherwise
+        // the colour could leak into the text that follows.
+        let word_len = after_start_code.find(char::is_control)?;
+        let is_closed = after_start_code.get(word_len..)?.starts_with(&reset_code);
+        is_closed.then_some(start_code.len() + word_len + reset_code.len())
     })
 }
 
