@@ -11,7 +11,11 @@
 //! and one unknown value would make the whole response unreadable. So a field that a model rejects
 //! is dropped, and the rest of the response is used.
 //!
-//! The file has three parts: `EngineApiClient`, lenient JSON parsing, and `HttpTransport`.
+//! The file has three parts, from the top layer down:
+//!
+//! - `EngineApiClient` negotiates the API version and has a method for each kind of request.
+//! - The lenient JSON parsing rescues a response that bollard has rejected.
+//! - `HttpTransport` carries one HTTP request over the socket, on bollard's behalf.
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
@@ -161,12 +165,16 @@ impl EngineApiClient {
     }
 
     async fn request_version(&self) -> EngineApiResult<SystemVersion> {
+        // Put no API version (`None`) in the URL, because the negotiation of that version may
+        // itself depend on this request.
         let transport = HttpTransport::new(&self.socket, None, MAX_RESPONSE_BYTES);
         let client = transport.bollard_client()?;
         let request = request_with_lenient_parsing(client.version());
         with_timeout(REQUEST_TIMEOUT, request).await
     }
 
+    /// Returns the major number of the engine's release, such as 27 for Docker 27.3.1. This is not
+    /// the API version.
     pub(super) async fn major_version(&mut self) -> EngineApiResult<Option<u32>> {
         let version = self.version().await?.version.as_deref();
         Ok(version.and_then(|text| text.split('.').next()?.parse().ok()))
@@ -176,27 +184,24 @@ impl EngineApiClient {
         Ok(self.negotiated_api().await?.is_podman)
     }
 
-    /// Sends a request whose response is a single JSON object.
+    /// Runs a bollard call whose response is a single JSON object, with a timeout and lenient
+    /// parsing.
     pub(super) async fn request_object<T: DeserializeOwned>(
         &mut self,
-        request: impl AsyncFnOnce(Docker) -> Result<T, Error>,
+        call: impl AsyncFnOnce(Docker) -> Result<T, Error>,
     ) -> EngineApiResult<T> {
         let client = self.bollard_client().await?;
-        with_timeout(
-            REQUEST_TIMEOUT,
-            request_with_lenient_parsing(request(client)),
-        )
-        .await
+        with_timeout(REQUEST_TIMEOUT, request_with_lenient_parsing(call(client))).await
     }
 
     pub(super) async fn inspect_container(
         &mut self,
         name: &str,
     ) -> EngineApiResult<ContainerInspectResponse> {
-        let request = async |client: Docker| client.inspect_container(name, None).await;
+        let inspect = async |client: Docker| client.inspect_container(name, None).await;
         // Lenient parsing turns any JSON object into a response, so check that the fields which
         // each container has are there.
-        match self.request_object(request).await? {
+        match self.request_object(inspect).await? {
             container @ ContainerInspectResponse {
                 id: Some(_),
                 name: Some(_),
@@ -232,26 +237,28 @@ impl EngineApiClient {
         };
 
         let client = self.bollard_client().await?;
-        let request = async {
+        let list = async {
             match client.list_containers(Some(options)).await {
                 Ok(summaries) => Ok(summaries
                     .into_iter()
                     .map(ContainerListEntry::from_summary)
                     .collect()),
+                // One entry with an unknown value makes bollard reject the whole list. Parse the
+                // list again, one entry at a time.
                 Err(error) => reparse_rejected_json::<Vec<_>>(error)?
                     .into_iter()
                     .map(ContainerListEntry::from_json)
                     .collect(),
             }
         };
-        with_timeout(REQUEST_TIMEOUT, request).await
+        with_timeout(REQUEST_TIMEOUT, list).await
     }
 
     pub(super) async fn list_images(&mut self) -> EngineApiResult<Vec<ImageSummary>> {
         let client = self.bollard_client().await?;
         // Fall back to parsing by hand: bollard's model requires fields that Podman 3 omits when
         // they are empty.
-        let from_json = |mut image: Value| ImageSummary {
+        let image_from_json = |mut image: Value| ImageSummary {
             id: image["Id"].as_str().unwrap_or_default().to_owned(),
             size: image["Size"].as_i64().unwrap_or_default(),
             repo_tags: (image.get_mut("RepoTags"))
@@ -260,16 +267,16 @@ impl EngineApiClient {
             ..ImageSummary::default()
         };
 
-        let request = async {
+        let list = async {
             let result = client.list_images(None::<ListImagesOptions>).await;
             result.or_else(|error| {
                 Ok(reparse_rejected_json::<Vec<_>>(error)?
                     .into_iter()
-                    .map(from_json)
+                    .map(image_from_json)
                     .collect())
             })
         };
-        with_timeout(REQUEST_TIMEOUT, request).await
+        with_timeout(REQUEST_TIMEOUT, list).await
     }
 
     /// Subscribes to the engine's events, and returns once the engine has accepted the request. The
@@ -304,11 +311,13 @@ impl EngineApiClient {
         }))
     }
 
+    /// Returns a bollard client for one request with the negotiated API version.
     async fn bollard_client(&mut self) -> EngineApiResult<Docker> {
         let version = self.negotiated_api().await?.version;
         Ok(HttpTransport::new(&self.socket, version, MAX_RESPONSE_BYTES).bollard_client()?)
     }
 
+    /// Returns the result of `negotiate_api_version`, which is cached once it has succeeded.
     async fn negotiated_api(&mut self) -> EngineApiResult<NegotiatedApi> {
         if let Some(negotiated) = self.negotiated {
             return Ok(negotiated);
@@ -344,8 +353,11 @@ impl EngineApiClient {
 
     /// Reads the response headers of `/_ping`. Fails only if the engine does not respond.
     async fn negotiate_by_ping(&self) -> EngineApiResult<NegotiatedApi> {
+        // The API version is not known yet, so the ping's URL has none.
         let transport = HttpTransport::new(&self.socket, None, MAX_RESPONSE_BYTES);
         let ping = async { Ok(transport.bollard_client()?.ping().await?) };
+        // Ignore any other failure, such as a proxy that refuses the ping. The headers are then
+        // read if there are any, and the caller has a fallback for a missing version.
         if let Err(EngineApiError::NoResponse) = with_timeout(REQUEST_TIMEOUT, ping).await {
             return Err(EngineApiError::NoResponse);
         }
@@ -361,8 +373,8 @@ impl EngineApiClient {
 
 /// Returns the newest API version that both netpipe and the engine support, given the engine's
 /// newest version.
-fn newest_common_api_version(text: &str) -> Option<ClientVersion> {
-    let (major, minor) = text.split_once('.')?;
+fn newest_common_api_version(engine_version: &str) -> Option<ClientVersion> {
+    let (major, minor) = engine_version.split_once('.')?;
     let version = ClientVersion {
         major_version: major.parse().ok()?,
         minor_version: minor.parse().ok()?,
@@ -374,6 +386,7 @@ fn newest_common_api_version(text: &str) -> Option<ClientVersion> {
     })
 }
 
+/// Converts `filters` to the map that bollard expects, or to `None` if there are no filters.
 pub(super) fn build_query_filter_map(
     filters: QueryFilters<'_>,
 ) -> Option<HashMap<String, Vec<String>>> {
@@ -392,6 +405,7 @@ pub(super) fn format_unix_timestamp(time: Duration) -> String {
     format!("{}.{:09}", time.as_secs(), time.subsec_nanos())
 }
 
+/// Awaits `request`, and fails with `NoResponse` once `timeout` has passed.
 pub(super) async fn with_timeout<T>(
     timeout: Duration,
     request: impl Future<Output = EngineApiResult<T>>,
@@ -400,6 +414,8 @@ pub(super) async fn with_timeout<T>(
     result.unwrap_or(Err(EngineApiError::NoResponse))
 }
 
+/// Awaits a bollard call. If its model rejects the response, parses the response again without the
+/// offending fields.
 async fn request_with_lenient_parsing<T: DeserializeOwned>(
     request: impl Future<Output = Result<T, Error>>,
 ) -> EngineApiResult<T> {
@@ -439,6 +455,9 @@ pub(super) fn parse_skipping_invalid_fields<T: DeserializeOwned>(
 /// object, and is given one with only a single field at a time.
 fn remove_invalid_fields(fields: &mut Map<String, Value>, is_valid: &dyn Fn(&Value) -> bool) {
     fields.retain(|name, value| {
+        // Test the field in an object of its own. In a recursive call, `is_valid` adds the
+        // enclosing objects, so the model sees a document such as
+        // `{"State": {"Status": "unknown"}}`.
         let is_valid_field = |value: &Value| is_valid(&json!({ name: value }));
         if is_valid_field(value) {
             return true;
@@ -459,6 +478,7 @@ struct HttpTransport {
     version: Option<ClientVersion>,
     /// How many more bytes of the response may be read.
     remaining_bytes: AtomicUsize,
+    /// The response's headers, once they have arrived.
     headers: OnceLock<HeaderMap>,
     /// Notified when the headers of a successful response arrive.
     accepted: Notify,
@@ -485,8 +505,11 @@ impl HttpTransport {
         self.remaining_bytes.store(bytes, Relaxed);
     }
 
+    /// Returns a bollard client that sends its requests through `send_request`.
     fn bollard_client(self: &Arc<Self>) -> Result<Docker, Error> {
         let transport = Arc::clone(self);
+        // The address and the default version are placeholders: `send_request` keeps just the path
+        // and query of the URL, and adds this transport's version.
         Docker::connect_with_custom_transport(
             move |request| Arc::clone(&transport).send_request(request),
             Some("http://docker"),
@@ -495,10 +518,14 @@ impl HttpTransport {
         )
     }
 
+    /// Connects to the engine's socket and sends `request`. Returns when the headers have arrived;
+    /// bollard reads the body.
     async fn send_request(
         self: Arc<Self>,
         mut request: BollardRequest,
     ) -> Result<Response<Incoming>, Error> {
+        // Rewrite the URL to a path with the API version in front, such as
+        // `/v1.41/containers/json`. HTTP/1.1 requires a `Host` header, even on a Unix socket.
         let path = request.uri().path_and_query();
         let path = path.map_or("/", |path| path.as_str());
         *request.uri_mut() = match self.version {
@@ -515,15 +542,21 @@ impl HttpTransport {
             }
             stream => stream?.into_split(),
         };
+
+        // Count the bytes that are read against the size limit.
         let reader = SizeLimitedReader {
             socket: reader,
             transport: Arc::clone(&self),
         };
+
+        // Speak HTTP on the socket. The spawned task does the connection's reading and writing.
         let stream = tokio::io::join(reader, writer);
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
         tokio::spawn(connection);
 
         let response = sender.send_request(request).await?;
+        // Record what bollard does not pass on: the headers for the ping, and the success for the
+        // event stream.
         self.headers.get_or_init(|| response.headers().clone());
         if response.status().is_success() {
             self.accepted.notify_one();

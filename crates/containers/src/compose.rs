@@ -89,32 +89,6 @@ pub enum SidecarHooksOutcome {
     Failed(String),
 }
 
-/// Finds the id of this process's container in its mount table. Engines mount /etc/hostname,
-/// /etc/hosts and /etc/resolv.conf from a directory named after that id.
-fn find_own_container_id() -> Option<String> {
-    let files = ["/etc/hostname", "/etc/hosts", "/etc/resolv.conf"].map(Path::new);
-    let mut mounts = host_mount_namespace::list_own_container_mounts().ok()?;
-    mounts.retain(|mount| files.contains(&mount.point.as_path()));
-
-    mounts
-        .iter()
-        .flat_map(|mount| mount.root.iter().rev())
-        .filter_map(|part| part.to_str())
-        .find(|part| is_full_container_id(part))
-        .map(Into::into)
-}
-
-/// Removes the `<OLD_ID>_` prefix from a container name. Compose creates a replacement container
-/// under such a name, and renames it before starting it.
-fn strip_old_id_name_prefix(name: &str) -> &str {
-    match name.split_once('_') {
-        Some((id, rest)) if id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
-            rest
-        }
-        _ => name,
-    }
-}
-
 impl EngineClient {
     /// Lists a project's containers, running or not. They are sorted by name length and then name,
     /// which puts a service's replicas in numeric order. One-off jobs come last.
@@ -175,6 +149,8 @@ impl EngineClient {
             self.run_request(&id, interrupt, async |api| api.inspect_container(&id).await)?;
         let config = inspected.config.unwrap_or_default();
         let labels = BTreeMap::from_iter(config.labels.unwrap_or_default());
+        // A container without Compose's labels for the project, the service and the hash was
+        // started some other way, such as with `docker run`.
         let Some((project, service)) = compose_project_and_service(&labels) else {
             return Ok(None);
         };
@@ -218,6 +194,35 @@ impl EngineClient {
     }
 }
 
+/// Finds the id of this process's container in its mount table. Engines mount /etc/hostname,
+/// /etc/hosts and /etc/resolv.conf from a directory named after that id.
+fn find_own_container_id() -> Option<String> {
+    let files = ["/etc/hostname", "/etc/hosts", "/etc/resolv.conf"].map(Path::new);
+    let mut mounts = host_mount_namespace::list_own_container_mounts().ok()?;
+    mounts.retain(|mount| files.contains(&mount.point.as_path()));
+
+    // A mount's `root` is the path of its source within that filesystem, such as
+    // `/var/lib/docker/containers/<ID>/hostname`. Search that path from its end.
+    mounts
+        .iter()
+        .flat_map(|mount| mount.root.iter().rev())
+        .filter_map(|part| part.to_str())
+        .find(|part| is_full_container_id(part))
+        .map(Into::into)
+}
+
+/// Removes the `<OLD_ID>_` prefix from a container name. Compose creates a replacement container
+/// under such a name, and renames it before starting it.
+fn strip_old_id_name_prefix(name: &str) -> &str {
+    match name.split_once('_') {
+        // The prefix is a short container id: 12 hexadecimal digits.
+        Some((id, rest)) if id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
+            rest
+        }
+        _ => name,
+    }
+}
+
 /// Returns when the container started, in nanoseconds since the Unix epoch.
 fn parse_start_nanos(state: ContainerState) -> Option<u64> {
     let time = OffsetDateTime::parse(&state.started_at?, &Rfc3339).ok()?;
@@ -232,6 +237,8 @@ fn label_entries<'a>(labels: &'a BTreeMap<String, String>, name: &str) -> Vec<&'
     }
 }
 
+/// Returns the services that a container depends on: the first field of each entry of
+/// `DEPENDS_ON_LABEL`.
 fn parse_dependencies(labels: &BTreeMap<String, String>) -> Vec<ComposeName> {
     label_entries(labels, DEPENDS_ON_LABEL)
         .into_iter()
@@ -247,12 +254,16 @@ fn parse_health_check_command(check: HealthConfig) -> Option<String> {
     (!command.is_empty()).then_some(command)
 }
 
+/// Does the work of `wait_for_compose_hooks`: feeds the sidecar's events to a `HookTracker` until a
+/// hook fails or the quiet period passes.
 async fn wait_for_hook_execs(
     api: &mut EngineApiClient,
     sidecar: &OwnSidecarContainer,
     quiet_period: Duration,
     on_hook: &dyn Fn(),
 ) -> EngineApiResult<SidecarHooksOutcome> {
+    // Ask for past events too, back to the sidecar's start, because a hook may have run before this
+    // subscription.
     let options = EventsOptions {
         since: Some(format_unix_timestamp(Duration::from_nanos(sidecar.started))),
         until: None,
@@ -287,6 +298,7 @@ async fn wait_for_hook_execs(
 
 /// What an event or an inspection shows about the sidecar's hooks.
 enum HookProgress {
+    /// The event is not about a hook, so the quiet period keeps running.
     Unrelated,
     /// A hook has started, is running or has succeeded, so the quiet period starts again.
     Active,
@@ -299,12 +311,20 @@ enum HookProgress {
 struct HookTracker {
     /// The commands of the hooks that are still running, by exec id.
     running: BTreeMap<String, String>,
+    /// Whether any hook has been seen, even one that has finished.
     has_hooks: bool,
     /// The number of execs created, including those that are not hooks.
     exec_count: usize,
 }
 
 impl HookTracker {
+    /// Updates the tracker from one event of the sidecar. The event's action decides:
+    ///
+    /// - `exec_create: <COMMAND>`: a command is about to run. If it is a hook, it is added to
+    ///   `running`.
+    /// - `exec_die`: a command has ended. If it was a hook, its exit code says whether it failed.
+    /// - `exec` or `exec_died`, from Podman: some command has started or ended.
+    /// - Any other action, such as the container's own `start`, is unrelated.
     async fn handle_event(
         &mut self,
         api: &mut EngineApiClient,
@@ -317,16 +337,16 @@ impl HookTracker {
             .actor
             .and_then(|actor| actor.attributes)
             .unwrap_or_default();
-        let id = attributes.remove("execID").unwrap_or_default();
+        let exec_id = attributes.remove("execID").unwrap_or_default();
 
         if let Some(command) = action.strip_prefix("exec_create: ").map(str::trim_end) {
             self.exec_count += 1;
-            if !is_hook_exec(api, sidecar, &id, command).await? {
+            if !is_hook_exec(api, sidecar, &exec_id, command).await? {
                 return Ok(HookProgress::Unrelated);
             }
 
             on_hook();
-            self.running.insert(id, command.to_owned());
+            self.running.insert(exec_id, command.to_owned());
             self.has_hooks = true;
             return Ok(HookProgress::Active);
         }
@@ -334,7 +354,7 @@ impl HookTracker {
         Ok(match action.as_str() {
             "exec_die" => {
                 let has_succeeded = attributes.get("exitCode").is_some_and(|code| code == "0");
-                self.handle_exit(&id, has_succeeded)
+                self.handle_exit(&exec_id, has_succeeded)
             }
             // These Podman events name no command, so they only extend the wait.
             "exec" | "exec_died" => HookProgress::Active,
@@ -357,10 +377,12 @@ impl HookTracker {
         &mut self,
         api: &mut EngineApiClient,
     ) -> EngineApiResult<HookProgress> {
-        for (id, command) in std::mem::take(&mut self.running) {
-            let exec = inspect_exec(api, &id).await?;
+        // Empty `running`, and put back the hooks that are still at work. A hook that has stopped
+        // without exit code 0 has failed, and so has one that the engine no longer knows.
+        for (exec_id, command) in std::mem::take(&mut self.running) {
+            let exec = inspect_exec(api, &exec_id).await?;
             if exec.running == Some(true) {
-                self.running.insert(id, command);
+                self.running.insert(exec_id, command);
             } else if exec.exit_code != Some(0) {
                 return Ok(HookProgress::Failed(command));
             }
@@ -368,6 +390,7 @@ impl HookTracker {
         Ok(HookProgress::Active)
     }
 
+    /// Returns the outcome once the quiet period has passed with no hook running or failed.
     fn final_outcome(&self) -> SidecarHooksOutcome {
         if self.has_hooks {
             SidecarHooksOutcome::Succeeded {
@@ -386,6 +409,8 @@ async fn is_hook_exec(
     id: &str,
     command: &str,
 ) -> EngineApiResult<bool> {
+    // Compare just the end of the command, because the engine puts a shell such as `/bin/sh -c` in
+    // front of a `CMD-SHELL` check.
     let is_health_check = sidecar
         .health_check
         .as_ref()
@@ -418,6 +443,8 @@ pub fn read_mac_from_compose_files(labels: &BTreeMap<String, String>) -> Option<
 
     let (_, service) = netpipe_spec::labels::compose_project_and_service(labels)?;
 
+    // The paths come from a container's label, so limit how much is read. Skip any path that is not
+    // an absolute path to a regular file.
     let paths = labels
         .get(CONFIG_FILES_LABEL)?
         .split(',')

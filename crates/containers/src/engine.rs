@@ -7,9 +7,14 @@
 //!
 //! Callers use `EngineClient`. When it first needs one, it creates a `BlockingApiClient`, which
 //! pairs the asynchronous `EngineApiClient` with a runtime, and lets Ctrl-C interrupt a request.
-//! There are two shortcuts for finding a container. A plain HTTP request avoids the cost of that
-//! runtime. And while the engine is starting a container and waits for netpipe, it would not answer
-//! about that container, so its files are read instead.
+//!
+//! `find_container` has three ways to find a container, and tries them in this order:
+//!
+//! - While the engine is starting a container and waits for netpipe, it would not answer about that
+//!   container, so its files are read instead.
+//! - Ordinarily, a plain HTTP request is enough, and avoids the cost of the runtime.
+//! - If that request yields no container, as with a mistyped name, the full client asks again and
+//!   explains the failure.
 
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -77,6 +82,8 @@ impl EngineClient {
             Instant::now() + SHORT_REQUEST_TIMEOUT,
             interrupt,
         );
+        // The outer `Result` is about the wait for a connection, and the inner one about `connect`
+        // itself.
         connection.is_ok_and(|stream| stream.is_ok())
     }
 
@@ -110,6 +117,7 @@ impl EngineClient {
         engine_socket::is_same_socket(&self.socket, socket)
     }
 
+    /// Returns the API client, and creates it with its runtime on first use.
     fn get_or_init_client(&mut self) -> Result<&mut BlockingApiClient> {
         let client = match self.client.take() {
             Some(client) => client,
@@ -159,6 +167,7 @@ impl EngineClient {
             Err(error) => Err(self.explain_lookup_failure(name, error, interrupt)?),
         };
 
+        // After Ctrl-C, the error in `result` is a placeholder, so report the signal instead.
         interrupt.fail_if_interrupted()?;
         result.map(Container::from)
     }
@@ -170,16 +179,21 @@ impl EngineClient {
         error: EngineApiError,
         interrupt: &Interrupt,
     ) -> Result<Error> {
+        // The name is an id prefix that several containers share. Check this first, because Podman
+        // reports that case with the same status as a missing container.
         if is_ambiguous_id_error(&error) {
             let candidates = self
                 .get_or_init_client()?
                 .describe_id_prefix_matches(name, interrupt);
             return Ok(ambiguous_id_error(name, &candidates));
         }
+        // The engine is down or has refused the request, so there is no name to suggest.
         if !error.is_not_found() {
             return Ok(self.explain_api_error(name, error));
         }
 
+        // No container has the name. If one has a similar name, suggest that in place of the
+        // general hint.
         let names = self.list_container_names(interrupt);
         let not_found = self.explain_api_error(name, error);
         Ok(
@@ -209,8 +223,8 @@ impl EngineClient {
         values: &[String],
         interrupt: &Interrupt,
     ) -> Option<Vec<ListedContainer>> {
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
-        if !values.iter().all(|value| value.chars().all(is_plain)) {
+        let is_name_char = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
+        if !values.iter().all(|value| value.chars().all(is_name_char)) {
             return None;
         }
 
@@ -302,6 +316,8 @@ impl EngineClient {
         result.map_err(|error| self.explain_api_error(container_name, error))
     }
 
+    /// Returns the engine's whole `/version` response, from which `version` takes the name and
+    /// number.
     fn system_version(&mut self, interrupt: &Interrupt) -> Result<SystemVersion> {
         self.run_request(NO_CONTAINER, interrupt, async |api| {
             api.version().await.cloned()
@@ -323,13 +339,15 @@ impl EngineClient {
         }
     }
 
+    /// Fails if the engine's `/version` response shows that it runs on another kernel than netpipe.
     fn require_same_kernel(&self, version: &SystemVersion) -> Result<()> {
-        let name = version
+        let platform_name = version
             .platform
             .as_ref()
             .map_or("", |platform| &platform.name);
         let is_same_kernel = match version.kernel_version.as_deref().unwrap_or_default() {
-            "" => !name.contains("Docker Desktop"),
+            // The engine reports no kernel release, so its name is the remaining clue.
+            "" => !platform_name.contains("Docker Desktop"),
             // If the engine reports a kernel release, compare that instead of looking for the name
             // "Docker Desktop". netpipe can work inside Docker Desktop's virtual machine, where the
             // engine has that name too.
@@ -340,10 +358,10 @@ impl EngineClient {
         }
 
         let socket = self.socket.display();
-        let engine = if name.is_empty() {
+        let engine = if platform_name.is_empty() {
             format!("the engine at {socket}")
         } else {
-            format!("`{}` at {socket}", escape_and_truncate(name))
+            format!("`{}` at {socket}", escape_and_truncate(platform_name))
         };
         Err(Error::usage(format!(
             "{engine} runs in a virtual machine, where its containers are too"
@@ -364,6 +382,8 @@ impl EngineClient {
     ) -> Result<Container> {
         let result = self.run_request(name, interrupt, async |api| {
             let wait_result = tokio::time::timeout(timeout, wait_until_running(api, name)).await;
+            // Turn a timeout into `Ok(None)`, so that it gets its own message below and is not
+            // blamed on the engine.
             wait_result.ok().transpose()
         });
         match result? {
@@ -376,6 +396,7 @@ impl EngineClient {
         }
     }
 
+    /// Turns the failure of a request about the container `name` into an error for the user.
     fn explain_api_error(&self, name: &str, error: EngineApiError) -> Error {
         let socket = self.socket.display();
         match error {
@@ -402,6 +423,7 @@ impl EngineClient {
     }
 }
 
+/// An `EngineApiClient` with the runtime on which its requests run.
 #[derive(Debug)]
 struct BlockingApiClient {
     runtime: Runtime,
@@ -485,6 +507,8 @@ fn is_ambiguous_id_error(error: &EngineApiError) -> bool {
     message.contains("multiple ids found") || message.contains("more than one result for container")
 }
 
+/// Builds the error for an id prefix that matches several containers. `candidates` describes them,
+/// and is empty if they could not be listed.
 fn ambiguous_id_error(prefix: &str, candidates: &[String]) -> Error {
     const MAX_SHOWN_MATCHES: usize = 8;
     let prefix = escape_and_truncate(prefix);
@@ -525,6 +549,8 @@ pub(super) fn engine_timeout_error(socket: &Path) -> Error {
 /// Returns whether an engine that reports this kernel release may be running on this host's kernel.
 fn matches_host_kernel_release(release: &str) -> bool {
     let host_release = boot::kernel_release();
+    // An unknown (empty) host release counts as a match. Docker may report the same release in its
+    // own format.
     host_release.is_empty()
         || release == host_release
         || release == kernel_release_to_docker_format(&host_release)

@@ -5,9 +5,14 @@
 //! `EngineEvent` to a callback, which returns whether to keep watching. The differences between
 //! Docker's and Podman's events are smoothed over here.
 //!
-//! The watch outlives the engine. When Docker stops, the callback gets `Disconnected`, and the
-//! watch sleeps until something changes in the socket's directory. After the next `Connected`, the
-//! caller has to look at the containers afresh, because events may have been missed.
+//! The watch outlives the engine. When Docker stops, the callback gets `Disconnected`. After the
+//! next `Connected`, the caller has to look at the containers afresh, because events may have been
+//! missed. Three nested loops achieve this:
+//!
+//! - `forward_event_stream`, the innermost, passes on the events of one connection.
+//! - `stream_while_engine_listens` reconnects at short intervals, as during a restart of Docker.
+//! - `watch_events` takes over when the engine is gone, and sleeps until something changes in the
+//!   socket's directory.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -52,6 +57,11 @@ const WATCHED_ACTIONS: [&str; 13] = [
     "connect",
     "disconnect",
 ];
+
+/// How many times to try a socket that does not respond, with `RECONNECT_INTERVAL` between
+/// attempts. After that, only a change in the socket's directory triggers another attempt.
+const MAX_CONNECT_ATTEMPTS: u32 = 50;
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An event about a container, a network, or the connection to the engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -138,6 +148,8 @@ pub fn watch_events(socket: &Path, on_event: &mut dyn FnMut(EngineEvent) -> bool
             return Ok(());
         }
 
+        // The engine is not running. Sleep until the directory changes, as it does when a starting
+        // engine creates its socket.
         let no_deadline = None;
         Interrupt::default()
             .wait_any_readable(&[watch.as_fd()], no_deadline)
@@ -174,13 +186,19 @@ fn stream_while_engine_listens(
 
 /// Why one attempt to stream events has ended.
 enum StreamEnd {
+    /// The callback has returned false.
     CallerIsDone,
+    /// The attempt failed before the subscription was accepted, which uses up one of the
+    /// `MAX_CONNECT_ATTEMPTS`.
     NeverConnected,
+    /// The subscription worked and then broke, so the callback has to get `Disconnected`.
     ConnectionLost,
 }
 
+/// Connects once, forwards events until that connection ends, and returns why it ended.
 fn stream_once(socket: &Path, on_event: &mut dyn FnMut(EngineEvent) -> bool) -> Result<StreamEnd> {
-    // The first event is always `Connected`.
+    // Note whether any event was forwarded. The first one is always `Connected`, so any event
+    // proves that the connection was made.
     let mut was_connected = false;
     let mut forward = |event| {
         was_connected = true;
@@ -191,22 +209,17 @@ fn stream_once(socket: &Path, on_event: &mut dyn FnMut(EngineEvent) -> bool) -> 
     // is dropped.
     let streamed =
         watch::new_current_thread_runtime()?.block_on(forward_event_stream(socket, &mut forward));
-    let Err(fault) = streamed else {
+    let Err(error) = streamed else {
         return Ok(StreamEnd::CallerIsDone);
     };
 
-    tracing::debug!(?fault, "no events");
+    tracing::debug!(fault = ?error, "no events");
     Ok(if was_connected {
         StreamEnd::ConnectionLost
     } else {
         StreamEnd::NeverConnected
     })
 }
-
-/// How many times to try a socket that does not respond, with `RECONNECT_INTERVAL` between
-/// attempts. After that, only a change in the socket's directory triggers another attempt.
-const MAX_CONNECT_ATTEMPTS: u32 = 50;
-const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the nearest existing ancestor directory of `socket`.
 fn nearest_existing_parent_dir(socket: &Path) -> PathBuf {
@@ -253,6 +266,8 @@ async fn forward_event_stream(
     }
 
     loop {
+        // Wait for the next message. The end of the stream, Docker beginning to stop, and a change
+        // of the clock under Podman each end this connection.
         let message = tokio::select! {
             message = messages.next() => message.ok_or(EngineApiError::NoResponse)??,
             () = &mut docker_stopping => return Err(EngineApiError::NoResponse),
@@ -284,6 +299,8 @@ pub(super) async fn wait_until_running(
     let mut messages = api.stream_events(options).await?;
     loop {
         let message = messages.next().await.ok_or(EngineApiError::NoResponse)??;
+        // An event is just a cue to look again. Skip those about other containers, to save the
+        // request.
         if may_concern_container(message, name)
             && let Some(container) = inspect_if_running(api, name).await?
         {
@@ -310,6 +327,8 @@ fn may_concern_container(message: EventMessage, name: &str) -> bool {
     let event_name = actor
         .attributes
         .and_then(|mut attributes| attributes.remove("name"));
+    // `name` may be an id prefix or a container's name. An event that has no name could be about
+    // any container.
     actor.id.is_some_and(|id| id.starts_with(name))
         || event_name.is_none_or(|event_name| strip_leading_slash(&event_name) == name)
 }
@@ -329,6 +348,8 @@ impl EngineEvent {
         }
     }
 
+    /// Converts an event about a network. Its attributes have the network's `name`, its driver as
+    /// `type`, and for `connect` and `disconnect` the id of the `container`.
     fn from_network_event(action: &str, mut attributes: HashMap<String, String>) -> Option<Self> {
         if action == "destroy" {
             let name = attributes.remove("name")?;
@@ -349,6 +370,8 @@ impl EngineEvent {
         }
     }
 
+    /// Converts an event about the container `id`. Its attributes mix the container's labels with
+    /// details such as `name` and `signal`.
     fn from_container_event(
         action: &str,
         id: String,
@@ -357,10 +380,10 @@ impl EngineEvent {
         let name = strip_leading_slash(attributes.get("name").map_or("", String::as_str));
         let project = attributes
             .get(COMPOSE_PROJECT_LABEL)
-            .and_then(|name| name.parse().ok());
+            .and_then(|label| label.parse().ok());
 
         // Docker appends a detail to some actions, as in `health_status: healthy`.
-        let (action, result) = action.split_once(": ").unwrap_or((action, ""));
+        let (action, detail) = action.split_once(": ").unwrap_or((action, ""));
         match action {
             "start" | "unpause" => Some(Self::Started {
                 id,
@@ -373,7 +396,7 @@ impl EngineEvent {
             "destroy" | "remove" => Some(Self::Removed { id, project }),
             "rename" => Some(Self::Changed { id }),
             _ => {
-                let event = ContainerHealthEvent::parse(action, result, &attributes)?;
+                let event = ContainerHealthEvent::parse(action, detail, &attributes)?;
                 Some(Self::Health { id, event })
             }
         }
@@ -385,6 +408,7 @@ impl EngineEvent {
         let wants_discovery = attributes.contains_key(DISCOVERY_LABEL);
         let labels = attributes.into_iter().collect();
         let gets_dns_alias = compose_dns_alias(&labels).is_some();
+        // A Compose service matters here only if its container gets a DNS alias.
         let compose = compose_project_and_service(&labels).filter(|_| gets_dns_alias);
         (wants_discovery || compose.is_some()).then_some(Self::Created {
             wants_discovery,
@@ -394,8 +418,8 @@ impl EngineEvent {
 }
 
 impl ContainerHealthEvent {
-    /// Returns `None` if `action` has no bearing on health. `result` is the text after the action.
-    fn parse(action: &str, result: &str, attributes: &HashMap<String, String>) -> Option<Self> {
+    /// Returns `None` if `action` has no bearing on health. `detail` is the text after the action.
+    fn parse(action: &str, detail: &str, attributes: &HashMap<String, String>) -> Option<Self> {
         match action {
             "pause" => Some(Self::Paused),
             "kill" => {
@@ -403,7 +427,7 @@ impl ContainerHealthEvent {
                 Some(signal.map_or(Self::Unclear, Self::Signal))
             }
             "health_status" => {
-                Some(parse_health_status(result).map_or(Self::Unclear, Self::Checked))
+                Some(parse_health_status(detail).map_or(Self::Unclear, Self::Checked))
             }
             _ => None,
         }

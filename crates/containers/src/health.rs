@@ -34,6 +34,7 @@ use netpipe_sys::signal::Interrupt;
 /// The signals that an engine has sent to a container since the container started.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SentSignals {
+    /// The signal numbers, each listed once.
     pub sent: Vec<i32>,
     /// Whether `sent` is known to cover the whole time since the container started, so that no
     /// signal is missing. Always set for Podman, whose signals are not queried.
@@ -41,6 +42,8 @@ pub struct SentSignals {
 }
 
 impl SentSignals {
+    /// Returns a history in which it is certain that no signal was sent. By contrast, `default()`
+    /// means that nothing is known.
     pub fn empty_since_start() -> Self {
         Self {
             sent: Vec::new(),
@@ -65,8 +68,8 @@ pub struct ContainerHealthAndSignals {
     pub stop_signals: Vec<i32>,
     /// The signals that the engine has actually sent.
     pub signals: SentSignals,
-    /// The cookie of the container's network namespace; `None` if it is not running, or the
-    /// namespace cannot be entered.
+    /// The kernel's unique number (cookie) for the container's network namespace; `None` if the
+    /// container is not running, or the namespace cannot be entered.
     pub cookie: Option<u64>,
     /// The PID of the container's first process; `None` if it is not running.
     pub pid: Option<u32>,
@@ -85,6 +88,8 @@ impl ContainerHealthAndSignals {
         is_podman: bool,
     ) -> Self {
         let state = inspected.state.clone().unwrap_or_default();
+        // The engine's state decides the health. For a running container, the health check does,
+        // and one without a check counts as healthy.
         let health = match state.status {
             Some(Status::STOPPING) => BackendHealth::Stopping,
             Some(Status::CREATED) => BackendHealth::Starting,
@@ -99,6 +104,7 @@ impl ContainerHealthAndSignals {
             let netns = Netns::open(format!("/proc/{pid}/ns/net").as_ref());
             netns.ok()?.cookie().ok()
         };
+        // The engine reports PID 0 for a container that is not running.
         let pid = state.pid.filter(|pid| *pid > 0);
 
         Self {
@@ -111,30 +117,6 @@ impl ContainerHealthAndSignals {
             description: Arc::new(discovery::inspect_to_discovery_description(inspected)),
         }
     }
-}
-
-/// The engine's responses about one container.
-struct EngineReport {
-    inspected: ContainerInspectResponse,
-    signals: SentSignals,
-    is_podman: bool,
-}
-
-async fn query_engine_report(api: &mut EngineApiClient, id: &str) -> EngineApiResult<EngineReport> {
-    let inspected = api.inspect_container(id).await?;
-    let is_podman = api.is_podman().await?;
-    let signals = if is_podman {
-        SentSignals::empty_since_start()
-    } else {
-        // Ignore failure: a proxy in front of the socket may reject this request.
-        let result = with_timeout(REQUEST_TIMEOUT, query_signals_since_start(api, id)).await;
-        result.unwrap_or_default()
-    };
-    Ok(EngineReport {
-        inspected,
-        signals,
-        is_podman,
-    })
 }
 
 impl EngineClient {
@@ -155,8 +137,9 @@ impl EngineClient {
         let mut status =
             ContainerHealthAndSignals::from_inspect_response(&inspected, signals, is_podman);
 
-        // Podman's inspect response may not show that the container is stopping, so check its list
-        // too.
+        // Podman's inspect response may not show that the container is stopping, so check Podman's
+        // container list too. That is unnecessary without a namespace, as after the container has
+        // exited.
         let has_namespace = status.cookie.is_some();
         if is_podman
             && has_namespace
@@ -190,18 +173,44 @@ impl EngineClient {
     }
 }
 
+/// The engine's responses about one container.
+struct EngineReport {
+    inspected: ContainerInspectResponse,
+    signals: SentSignals,
+    is_podman: bool,
+}
+
+/// Inspects a container and, unless the engine is Podman, asks for the signals that it was sent.
+async fn query_engine_report(api: &mut EngineApiClient, id: &str) -> EngineApiResult<EngineReport> {
+    let inspected = api.inspect_container(id).await?;
+    let is_podman = api.is_podman().await?;
+    let signals = if is_podman {
+        SentSignals::empty_since_start()
+    } else {
+        // Ignore failure: a proxy in front of the socket may reject this request. The default is an
+        // empty history that is marked as incomplete.
+        let result = with_timeout(REQUEST_TIMEOUT, query_signals_since_start(api, id)).await;
+        result.unwrap_or_default()
+    };
+    Ok(EngineReport {
+        inspected,
+        signals,
+        is_podman,
+    })
+}
+
 /// Finds the signals sent to a container among the last 256 events, which is all that Docker keeps
 /// (daemon/events/events.go).
 async fn query_signals_since_start(
     api: &mut EngineApiClient,
     id: &str,
 ) -> EngineApiResult<SentSignals> {
-    let events = ["start", "kill"];
+    let actions = ["start", "kill"];
     let options = EventsOptions {
         // One second after the epoch asks for all events that Docker still has.
         since: Some("1".into()),
         until: UNIX_EPOCH.elapsed().ok().map(format_unix_timestamp),
-        filters: build_query_filter_map(&[("container", &[id]), ("event", &events)]),
+        filters: build_query_filter_map(&[("container", &[id]), ("event", &actions)]),
     };
     let mut messages = api.stream_events(options).await?;
 
@@ -238,6 +247,8 @@ fn list_stop_signals(inspected: &ContainerInspectResponse) -> Vec<i32> {
     signals
 }
 
+/// Guesses whether a container runs Java: `JAVA_HOME` is set, or its program's path or one of its
+/// environment entries ends in `java`.
 fn looks_like_java(inspected: &ContainerInspectResponse) -> bool {
     let suggests_java = |text: &String| text.starts_with("JAVA_HOME=") || text.ends_with("java");
     let config = inspected.config.as_ref();
@@ -261,6 +272,8 @@ impl OnDiskHealthcheckConfig {
     }
 }
 
+/// Returns whether a health check's `test` runs anything. Its first word is the kind of check, such
+/// as `CMD`, or `NONE` to disable the check.
 fn is_healthcheck_enabled(test: Option<&[String]>) -> bool {
     let kind = test.and_then(<[String]>::first);
     kind.is_some_and(|kind| kind != "NONE")
@@ -278,8 +291,8 @@ pub(super) fn parse_health_status(status: &str) -> Option<BackendHealth> {
 
 /// Returns the result of the container's health check, or `None` if it has no check.
 pub(super) fn healthcheck_status(inspected: &ContainerInspectResponse) -> Option<BackendHealth> {
-    let status = || inspected.state.as_ref()?.health.as_ref()?.status.as_ref();
-    let test = || {
+    let reported_status = || inspected.state.as_ref()?.health.as_ref()?.status.as_ref();
+    let configured_test = || {
         inspected
             .config
             .as_ref()?
@@ -288,9 +301,10 @@ pub(super) fn healthcheck_status(inspected: &ContainerInspectResponse) -> Option
             .test
             .as_deref()
     };
-    let result = status().and_then(|status| parse_health_status(status.as_ref()));
+    let result =
+        reported_status().and_then(|reported_status| parse_health_status(reported_status.as_ref()));
     // A container whose check has no result yet counts as starting.
-    result.or_else(|| is_healthcheck_enabled(test()).then_some(BackendHealth::Starting))
+    result.or_else(|| is_healthcheck_enabled(configured_test()).then_some(BackendHealth::Starting))
 }
 
 /// Parses a signal in any form that Docker accepts, such as `SIGQUIT`, `quit`, `3` or `RTMIN+3`.
@@ -301,6 +315,7 @@ fn signal_name_to_number(text: &str) -> Option<i32> {
 
     let text = text.to_ascii_uppercase();
     let name = text.strip_prefix("SIG").unwrap_or(&text);
+    // A real-time signal is named by a base and an optional signed offset, as in `RTMAX-1`.
     for (base_name, number) in REALTIME_SIGNAL_NUMBERS {
         match name.strip_prefix(base_name) {
             Some("") => return Some(number),
@@ -309,6 +324,7 @@ fn signal_name_to_number(text: &str) -> Option<i32> {
         }
     }
 
+    // Anything else is an ordinary signal's name, or a plain number.
     let signal = format!("SIG{name}").parse::<Signal>().ok();
     signal
         .map(|signal| signal as i32)

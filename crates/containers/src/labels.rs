@@ -1,9 +1,12 @@
 //! A container's labels and annotations, some of which may be inherited from its image.
 //!
-//! Users configure netpipe with labels. `netpipe.publish=8080:80` opens a port,
-//! `netpipe.service=api` makes the container a *backend* of the load-balanced *service* `api`, and
-//! `netpipe.out=none` is an *access list*, which says what traffic the container may have. But an
-//! engine merges the labels of the image into those of the container, and an image from the
+//! Users configure netpipe with labels, such as these:
+//!
+//! - `netpipe.publish=8080:80` opens a port.
+//! - `netpipe.service=api` makes the container a *backend* of the load-balanced *service* `api`.
+//! - `netpipe.out=none` is an *access list*, which says what traffic the container may have.
+//!
+//! But an engine merges the labels of the image into those of the container, and an image from the
 //! internet must not be able to open ports. So the labels that grant access are *distrusted* if
 //! they come from an image. The engine does not say where a label came from, so one counts as
 //! inherited if the image has it with the same value.
@@ -53,6 +56,8 @@ impl Deref for EngineLabels {
 type ApiLabelMap = Option<HashMap<String, String>>;
 
 impl EngineLabels {
+    /// Builds the label set from an engine's response, in which `labels` still include those of
+    /// `image`.
     pub(super) fn from_api(
         labels: ApiLabelMap,
         annotations: ApiLabelMap,
@@ -72,12 +77,14 @@ impl EngineLabels {
         mut labels: BTreeMap<String, String>,
         mut annotations: BTreeMap<String, String>,
     ) -> Self {
+        // Keep the annotations that are meant for netpipe, and merge them into the labels. An
+        // annotation replaces a label of the same name.
         annotations.retain(|name, _| is_netpipe_label(name));
-        let names = annotations.keys().cloned().collect();
+        let annotation_names = annotations.keys().cloned().collect();
         labels.append(&mut annotations);
         Self {
             all: labels,
-            annotations: names,
+            annotations: annotation_names,
             image: None,
         }
     }
@@ -91,17 +98,20 @@ impl EngineLabels {
     /// `None` means that no check is needed or possible: none of the labels is a distrusted one,
     /// the image's labels have been removed already, or the container has no image.
     pub fn image_needing_label_check(&self) -> Option<&str> {
-        let is_distrusted =
+        let is_distrusted_label =
             |name: &String| is_distrusted_from_image(name) && !self.is_annotation(name);
-        if self.keys().any(is_distrusted) {
+        if self.keys().any(is_distrusted_label) {
             self.image.as_deref()
         } else {
             None
         }
     }
 
-    /// Applies `strip_image_labels` to the labels that may be inherited from the image: those that
-    /// have the same value in `image_labels`, and are not annotations.
+    /// Removes the distrusted labels that may be inherited from the image: those that have the same
+    /// value in `image_labels`, and are not annotations.
+    ///
+    /// An inherited access list may be kept under a name with the prefix `image:`, because the user
+    /// may have set the same list.
     pub(super) fn separate_image_labels(&mut self, image_labels: &BTreeMap<String, String>) {
         strip_image_labels(&mut self.all, |name, value| {
             let is_in_image = image_labels
@@ -134,6 +144,9 @@ impl EngineLabels {
             return Ok(Some(id));
         }
 
+        // There is no trace of a service's container. If Compose has labelled this container as a
+        // hook, fail, because it would escape the access lists. Otherwise treat it as an ordinary
+        // container.
         let is_labelled_as_hook = self
             .get(COMPOSE_HOOK_LABEL)
             .is_some_and(|hook| hook == "pre_start");
@@ -153,12 +166,15 @@ impl EngineLabels {
     }
 
     /// Copies the access list and service labels of a Compose service's container to these labels,
-    /// which belong to its `pre_start` hook container. Also marks the hook as a one-off job, as
-    /// `docker compose run` would. Image labels must already be removed from both. Does nothing if
-    /// `service` belongs to a different Compose service.
-    pub fn inherit_hook_service_labels(&mut self, service: &Self) {
-        // A Compose `pre_start` hook never has access list labels of its own. A container that has
-        // some was started with `docker run --volumes-from` instead, so it inherits nothing.
+    /// which belong to its `pre_start` hook container.
+    ///
+    /// Also marks the hook as a one-off job, as `docker compose run` would. Image labels must
+    /// already be removed from both. Does nothing if `service_labels` belong to a different Compose
+    /// service.
+    pub fn inherit_hook_service_labels(&mut self, service_labels: &Self) {
+        // A Compose `pre_start` hook never has access list labels of its own, apart from those of
+        // its image. A container that has some was started with `docker run --volumes-from`
+        // instead, so it inherits nothing.
         if self
             .keys()
             .any(|name| is_access_list_label(name) && !is_marked_as_image_label(name))
@@ -168,13 +184,13 @@ impl EngineLabels {
 
         // The container whose volumes are shared must be one that Compose has created for the same
         // project and service.
-        if !service.contains_key(COMPOSE_HASH_LABEL)
-            || compose_project_and_service(service) != compose_project_and_service(self)
+        if !service_labels.contains_key(COMPOSE_HASH_LABEL)
+            || compose_project_and_service(service_labels) != compose_project_and_service(self)
         {
             return;
         }
 
-        for (name, value) in service.iter() {
+        for (name, value) in service_labels.iter() {
             if is_access_list_label(name) || name == SERVICE_LABEL {
                 self.all.insert(name.clone(), value.clone());
             }
@@ -195,13 +211,16 @@ impl EngineLabels {
 
     /// Parses netpipe's labels.
     pub fn parse(&self) -> ContainerLabels {
-        // Leave the service label out unless it makes the container a service's backend. Otherwise
-        // a mistake in that label would make the container lose its published ports. netpipe's
-        // daemon reports such a mistake separately.
+        // Leave the service label out unless it makes the container a service's backend; an entry
+        // `<NAME>:<PORT>`, for example, just announces a port. Otherwise a mistake in that label
+        // would make the container lose its published ports. netpipe's daemon reports such a
+        // mistake separately.
         let mut labels = self.all.clone();
         labels.retain(|name, _| name != SERVICE_LABEL || declares_service_backend(self));
 
         let mut parsed = ContainerLabels::parse(&labels);
+        // A one-off job may carry its Compose service's labels for services and ports. Discard what
+        // was parsed from them, including any error.
         if !self.has_services_or_ports() {
             parsed.services_and_ports = Ok(ServicesAndPorts::default());
         }

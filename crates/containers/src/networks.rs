@@ -6,8 +6,12 @@
 //! network, the option may name a *tenant*, an isolated group of networks. This module creates and
 //! recognises such Docker networks, and answers questions about the containers in them.
 //!
-//! Several queries return `None` instead of an error, because their callers can do without the
-//! answer.
+//! The methods of `EngineClient` in this file treat a failure in one of three ways:
+//!
+//! - A query whose caller can do without the answer, such as `has_ipv6_network`, returns `None`.
+//! - Another query, such as `list_containers_in_network`, returns an error from `run_request`.
+//! - A change, such as `create_network`, goes through `run_change`, which reports a rejection in
+//!   the engine's own words.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -74,13 +78,18 @@ pub struct DockerNetworkGateways {
 }
 
 impl ListedNetwork {
+    /// Converts an entry of the engine's list. Returns `None` if it lacks a name or an id.
     fn from_api(network: Network) -> Option<Self> {
         let is_netpipe_driver = network.driver.as_deref() == Some(DRIVER_NAME);
+        // Another driver may have an option called `network` or `tenant` too, so ignore its
+        // options.
         let mut options = match network.options {
             Some(options) if is_netpipe_driver => options,
             _ => HashMap::new(),
         };
         let name = network.name?;
+        // With the `tenant` option, the registered network has the Docker network's own name. A
+        // `network` option takes precedence below.
         let tenant_network = options.contains_key(TENANT_OPTION).then(|| name.clone());
         let pools = network
             .ipam
@@ -111,11 +120,11 @@ impl EngineClient {
         });
         let mut networks = result.ok()?;
         networks.retain(|network| {
-            let ipam = network
+            let ipam_driver = network
                 .ipam
                 .as_ref()
                 .and_then(|ipam| ipam.driver.as_deref());
-            [network.driver.as_deref(), ipam].contains(&Some(plugin))
+            [network.driver.as_deref(), ipam_driver].contains(&Some(plugin))
         });
         Some(
             networks
@@ -143,6 +152,7 @@ impl EngineClient {
             .find(|network| network.id.as_deref() == Some(id))?;
         Some(DockerNetworkGateways {
             listed: user_specified_gateways(&network.ipam?.config?),
+            // A release that cannot be determined is treated as a new one.
             may_be_auto_assigned: major
                 .is_none_or(|major| major >= FIRST_DOCKER_LISTING_AUTO_GATEWAYS),
         })
@@ -169,12 +179,19 @@ impl EngineClient {
             with_timeout(OPTIONAL_LIST_TIMEOUT, api.list_all_containers(&[])).await
         });
 
+        // In each container that is in the network, the endpoint's `ipam_config` has the addresses
+        // given with `--ip` and `--ip6`.
         let ipam_configs = result.ok()?.into_iter().filter_map(|entry| {
             let mut networks = entry.summary.network_settings?.networks?;
             networks.remove(name.as_str())?.ipam_config
         });
-        let texts = ipam_configs.flat_map(|config| [config.ipv4_address, config.ipv6_address]);
-        Some(texts.filter_map(|text| text?.parse().ok()).collect())
+        let address_texts =
+            ipam_configs.flat_map(|config| [config.ipv4_address, config.ipv6_address]);
+        Some(
+            address_texts
+                .filter_map(|text| text?.parse().ok())
+                .collect(),
+        )
     }
 
     /// Lists Docker's networks, optionally only those with this `name`. Returns `None` if the
@@ -186,6 +203,7 @@ impl EngineClient {
     ) -> Result<Option<Vec<ListedNetwork>>> {
         // The name filter is a regular expression. Quoting with `\Q…\E` is safe, because names
         // contain no backslash.
+        // Without a name, the pattern is empty and matches every network.
         let name_pattern = name.map_or_else(String::new, |name| format!("^\\Q{name}\\E$"));
         self.run_request("networks", interrupt, async |api| {
             if api.is_podman().await? {
@@ -281,29 +299,31 @@ impl EngineClient {
         })
     }
 
-    /// Reconnects the stopped containers of the removed network `id` to the new network called
-    /// `name`. Otherwise Docker would look for the old id when it starts them. For a stopped
-    /// container, Docker's `connect` replaces the old endpoint settings (`ConnectToNetwork` in
-    /// moby).
+    /// Reconnects the stopped containers of the removed network `old_network_id` to the new network
+    /// called `network_name`.
+    ///
+    /// Otherwise Docker would look for the old id when it starts them. For a stopped container,
+    /// Docker's `connect` replaces the old endpoint settings (`ConnectToNetwork` in moby).
     pub fn reconnect_stopped_containers(
         &mut self,
-        name: &str,
-        id: &str,
+        network_name: &str,
+        old_network_id: &str,
         interrupt: &Interrupt,
     ) -> Result<()> {
-        let filters = [("network", &[id][..])];
+        let filters = [("network", &[old_network_id][..])];
         let entries = self.run_request(NO_SUBJECT, interrupt, async |api| {
             api.list_all_containers(&filters).await
         })?;
 
         // Try every container even if reconnecting one fails, and return the first error.
-        let mut outcome = Ok(());
+        let mut first_failure = Ok(());
         for container in entries.into_iter().filter_map(|entry| entry.summary.id) {
             let data_root = self.query_info(interrupt)?.data_root().unwrap_or_default();
-            let result = self.reconnect_keeping_mac(name, &container, &data_root, interrupt);
-            outcome = outcome.and(result);
+            let result =
+                self.reconnect_keeping_mac(network_name, &container, &data_root, interrupt);
+            first_failure = first_failure.and(result);
         }
-        outcome
+        first_failure
     }
 
     /// Reconnects one stopped container to `network`, and fails if it loses its requested MAC.
@@ -314,14 +334,15 @@ impl EngineClient {
         data_root: &Path,
         interrupt: &Interrupt,
     ) -> Result<()> {
-        let file = data_root.join(format!("containers/{container}/config.v2.json"));
-        let mac = read_requested_mac(&file, network);
+        let config_file = data_root.join(format!("containers/{container}/config.v2.json"));
+        let mac = read_requested_mac(&config_file, network);
         self.run_change(interrupt, async |api| {
             reconnect_container(api, network, container.to_owned(), mac.clone()).await
         })?;
 
-        // Docker 25 to 29.2 ignore the MAC when connecting a stopped container.
-        if read_requested_mac(&file, network) != mac {
+        // Read the MAC back, because Docker 25 to 29.2 ignore it when connecting a stopped
+        // container.
+        if read_requested_mac(&config_file, network) != mac {
             return Err(Error::failed(format!(
                 "Docker drops the MAC of {container:.12}, so recreate it"
             )));
@@ -341,17 +362,6 @@ impl EngineClient {
     }
 }
 
-async fn list_networks(
-    api: &mut EngineApiClient,
-    filters: &[(&str, &[&str])],
-) -> EngineApiResult<Vec<Network>> {
-    let options = ListNetworksOptions {
-        filters: build_query_filter_map(filters),
-    };
-    api.request_object(async |client| client.list_networks(Some(options)).await)
-        .await
-}
-
 /// The engine's answer to a requested change.
 enum ChangeOutcome {
     Done,
@@ -369,6 +379,8 @@ impl ChangeOutcome {
         }
     }
 
+    /// Turns a rejection into an error with the engine's message, shortened and without control
+    /// characters.
     fn into_result(self) -> Result<()> {
         const MAX_MESSAGE_CHARS: usize = 500;
 
@@ -380,6 +392,17 @@ impl ChangeOutcome {
             printable.take(MAX_MESSAGE_CHARS).collect::<String>(),
         ))
     }
+}
+
+async fn list_networks(
+    api: &mut EngineApiClient,
+    filters: &[(&str, &[&str])],
+) -> EngineApiResult<Vec<Network>> {
+    let options = ListNetworksOptions {
+        filters: build_query_filter_map(filters),
+    };
+    api.request_object(async |client| client.list_networks(Some(options)).await)
+        .await
 }
 
 /// Returns the container's name if it is in `network`.
@@ -402,6 +425,8 @@ fn build_create_network_request(
     labels: &[(&str, &str)],
 ) -> NetworkCreateRequest {
     let to_owned_pair = |&(key, value): &(&str, &str)| (key.to_owned(), value.to_owned());
+    // Docker passes separate options to the network driver and to the IPAM driver, which assigns
+    // the addresses. netpipe is both, so both get the network's name.
     let options = HashMap::from([(NETWORK_OPTION.to_owned(), name.to_string())]);
     let subnets = spec.subnets.iter().map(|subnet| IpamConfig {
         subnet: Some(subnet.to_string()),
@@ -440,6 +465,7 @@ async fn query_has_ipv6_network(
     container_id: Option<&str>,
 ) -> EngineApiResult<bool> {
     let mut networks = list_networks(api, &[]).await?;
+    // Keep the networks that have IPv6 and are not `--internal`.
     networks.retain(|network| network.enable_ipv6 == Some(true) && network.internal != Some(true));
     if networks.is_empty() {
         return Ok(false);
@@ -452,21 +478,24 @@ async fn query_has_ipv6_network(
 
 async fn is_container_in_any_network(
     api: &mut EngineApiClient,
-    id: &str,
+    container_id: &str,
     networks: &[Network],
 ) -> EngineApiResult<bool> {
     // If the user referred to a network by id, the container lists it under that id until it is
     // connected.
     let is_named = |network: &Network, name: &str| {
         network.name.as_deref() == Some(name)
-            || network.id.as_ref().is_some_and(|id| id.starts_with(name))
+            || network
+                .id
+                .as_ref()
+                .is_some_and(|network_id| network_id.starts_with(name))
     };
-    let entries = api.list_all_containers(&[("id", &[id])]).await?;
-    let mut names = entries
+    let entries = api.list_all_containers(&[("id", &[container_id])]).await?;
+    let mut joined_networks = entries
         .into_iter()
         .filter_map(|entry| entry.summary.network_settings?.networks)
         .flat_map(HashMap::into_keys);
-    Ok(names.any(|name| networks.iter().any(|network| is_named(network, &name))))
+    Ok(joined_networks.any(|name| networks.iter().any(|network| is_named(network, &name))))
 }
 
 /// Connects a stopped container to the network `name` again, with its old endpoint settings and
@@ -481,6 +510,7 @@ async fn reconnect_container(
     let Some(mut endpoint) = settings.and_then(|settings| settings.networks?.remove(name)) else {
         return Ok(ChangeOutcome::Done);
     };
+    // The old settings name the removed network's id, so clear that.
     endpoint.network_id = None;
     endpoint.mac_address = mac;
 

@@ -61,6 +61,7 @@ pub enum ContainerRunState {
 }
 
 impl EngineClient {
+    /// Inspects the container with this id, and decides which `ContainerRunState` it is in.
     pub fn query_run_state(
         &mut self,
         id: &str,
@@ -102,13 +103,16 @@ fn classify_run_state(
     let exit_code = state.exit_code.unwrap_or_default();
     let has_ports_or_services =
         !container.ports.is_empty() || container.labels.has_services_or_ports();
-    let started = OffsetDateTime::parse(&state.started_at.unwrap_or_default(), &Rfc3339);
+    let started_at = OffsetDateTime::parse(&state.started_at.unwrap_or_default(), &Rfc3339);
     // A container that has never started has the start time 0001-01-01.
-    let started = started.ok().filter(|time| time.year() > 1);
+    let started_at = started_at.ok().filter(|time| time.year() > 1);
 
+    // A job from `docker compose run` is never reported, however it ends.
     if is_one_off(&container.labels) {
         return ContainerRunState::Transient;
     }
+    // The container has exited, and the engine is about to restart it. This and the paused state
+    // come before the check for a process, because they are more specific.
     if state.restarting == Some(true) {
         // A container that exits with 0 and has no ports or services is probably a batch worker.
         // Its restarts are normal, and do not count as crashes.
@@ -124,11 +128,14 @@ fn classify_run_state(
     }
     if container.pid.is_some() {
         // The start is in the future if the clock has been set back since.
-        let uptime_secs = started.map_or(0, |time| (now - time).whole_seconds().abs());
+        let uptime_secs = started_at.map_or(0, |time| (now - time).whole_seconds().abs());
         let failed_checks = state.health.and_then(|health| health.failing_streak);
         return classify_running(container.health, failed_checks, restarts, uptime_secs);
     }
 
+    // The container has no process, so gather the facts about its end. Where Docker has no record
+    // of a manual stop, assume one if the exit code fits a stop and the cause was not a lack of
+    // memory.
     let host_config = inspected.host_config.as_ref();
     let policy = host_config.and_then(|config| config.restart_policy.as_ref()?.name);
     let always_restarts = matches!(policy, Some(Policy::ALWAYS | Policy::UNLESS_STOPPED));
@@ -136,7 +143,7 @@ fn classify_run_state(
     let stopped = StoppedContainer {
         exit_code,
         start_error: state.error.filter(|error| !error.is_empty()),
-        has_ever_started: started.is_some(),
+        has_ever_started: started_at.is_some(),
         was_stopped_by_user: manually_stopped.unwrap_or(looks_stopped),
         is_server: has_ports_or_services || always_restarts,
         has_health_check_or_restarts: container.health.is_some() || restarts > 0,
@@ -152,6 +159,8 @@ struct StoppedContainer {
     was_stopped_by_user: bool,
     /// Whether the container is expected to keep running.
     is_server: bool,
+    /// Whether the container has a health check or has been restarted, either of which shows that
+    /// something supervises it.
     has_health_check_or_restarts: bool,
 }
 
@@ -164,6 +173,14 @@ impl StoppedContainer {
         self.is_server || was_killed_by_signal || failed_despite_supervision
     }
 
+    /// Decides the state. The first case that applies wins:
+    ///
+    /// - The engine could not start a container that is worth reporting, as when its port is taken:
+    ///   `CannotStart`. This comes first, because such a container may never have started.
+    /// - The container has never started, as after `docker create`: `Transient`.
+    /// - A user ran `docker stop`: `Stopped`, even for a server.
+    /// - A container that is worth reporting has ended by itself: `Exited`.
+    /// - Any other container is a job: `Transient` after success, and `Stopped` after a failure.
     fn classify(self) -> ContainerRunState {
         let is_worth_reporting = self.is_worth_reporting();
         if is_worth_reporting && let Some(error) = self.start_error {
@@ -179,7 +196,6 @@ impl StoppedContainer {
             return ContainerRunState::Exited(self.exit_code);
         }
 
-        // This is a job that has finished, or has failed in front of its user.
         if self.exit_code == 0 {
             ContainerRunState::Transient
         } else {
@@ -207,6 +223,8 @@ fn classify_running(
         ContainerRunState::Crashing(restarts)
     } else if is_unhealthy {
         ContainerRunState::Unhealthy
+    // The container has stayed up long enough to count as started, but its repeated restarts are
+    // recent enough to mention.
     } else if restarts > 1 && uptime_secs < RECENT_RESTART_SECS {
         ContainerRunState::Running(Some(restarts))
     } else if is_starting {

@@ -7,9 +7,13 @@
 //! and BoltDB, store each container's configuration as one JSON document.
 //!
 //! That can fail, and what happens then depends on what might be lost. An *access list* is a label
-//! that restricts the container's traffic. If the container is not found but the database mentions
-//! such a label, the start fails, so that the container does not run unprotected. Otherwise it
-//! starts without labels.
+//! that restricts the container's traffic. A search has one of these outcomes:
+//!
+//! - The container is found, which is the normal case. Its labels apply.
+//! - It is a step of `podman build`, which is in no database. It starts without labels.
+//! - It is not found, but the database mentions an access list or service label. The start fails,
+//!   so that the container does not run unprotected.
+//! - It is not found, and no such label is mentioned. It starts without labels, after a warning.
 //!
 //! Podman mixes the image's labels with the user's. Labels that grant something are *distrusted* if
 //! they come from the image, so the image's metadata is read to tell the two apart.
@@ -90,6 +94,8 @@ pub fn find_container_if_podman_calls(id: &str, warn: &dyn Fn(&str)) -> Option<R
         .find(|pid| is_podman_executable(*pid))
     {
         Some(podman) => find_storage_roots(podman),
+        // No caller is named like Podman, but the executable may have been renamed. Let the
+        // database decide.
         None => find_roots_mentioning(id, &callers)?,
     };
     Some(read_container_labels_and_dns(roots, id, warn))
@@ -124,7 +130,7 @@ pub(super) fn read_container_labels_and_dns(
 ) -> Result<Container> {
     let search = ContainerSearch::search_with_retries(roots, id);
     // Also warn in syslog, because Podman shows a plugin's or hook's output only if it fails.
-    let warn = |message: &str| {
+    let warn_about_container = |message: &str| {
         let name = search.config.as_ref().map_or(id, |config| &config.name);
         let text = format!("container {}: {message}", escape_and_truncate(name));
         syslog::send_warning(&text);
@@ -132,12 +138,14 @@ pub(super) fn read_container_labels_and_dns(
     };
 
     if !search.has_found_database() {
-        warn(&format!(
+        warn_about_container(&format!(
             "cannot find Podman's database, so labels such as {IN_LABEL} have no effect; \
              {USE_NETWORK_OPTIONS_HINT}, or as annotations with a device"
         ));
     }
 
+    // The container was not found. Refuse its start if that could lose an access list or service
+    // label, and otherwise go on without labels.
     let Some(config) = &search.config else {
         if search.may_hide_labels() {
             let error = Error::failed("cannot read the container's labels in Podman's database");
@@ -148,10 +156,12 @@ pub(super) fn read_container_labels_and_dns(
         return Ok(Container::placeholder_for_unreadable(id));
     };
 
-    let labels = search.resolve_labels(config, &warn)?;
+    let labels = search.resolve_labels(config, &warn_about_container)?;
     Ok(config_to_container(config, labels))
 }
 
+/// Builds netpipe's view of a container from Podman's stored configuration and the labels that
+/// apply.
 fn config_to_container(config: &PodmanContainerConfig, labels: EngineLabels) -> Container {
     // The links that netpipe's OCI hook adds count as one network.
     let has_oci_hook = config.spec.annotations.contains_key(ATTACH_LABEL);
@@ -171,11 +181,13 @@ fn config_to_container(config: &PodmanContainerConfig, labels: EngineLabels) -> 
             .iter()
             .chain(&config.spec.mounts)
             .any(OciMount::is_writable_data_volume),
+        // The PID is 0 because the stored configuration has none.
         ..Container::new(config.id.clone(), &config.name, 0)
     }
 }
 
 impl ContainerSearch {
+    /// Searches the databases below `roots` for the container `id`, up to three times.
     fn search_with_retries(roots: Vec<PathBuf>, id: &str) -> Self {
         let mut search = Self {
             roots,
@@ -187,6 +199,7 @@ impl ContainerSearch {
         for delay_ms in [0, 20, 200] {
             std::thread::sleep(Duration::from_millis(delay_ms));
             search.search_all_databases(id);
+            // Stop once the container is found, or if missing it cannot lose an important label.
             if search.config.is_some() || !search.may_hide_labels() {
                 break;
             }
@@ -216,6 +229,7 @@ impl ContainerSearch {
         let own_labels = self.effective_labels(config, warn)?;
         self.reject_pod_member_access_lists(config, &own_labels)?;
 
+        // `own_labels` already include the annotations, so the second argument is empty.
         let mut labels = EngineLabels::from_container_labels(own_labels, PodmanLabels::new());
         if let Some(service_labels) = self.read_hook_service_labels(config)? {
             labels.inherit_hook_service_labels(&service_labels);
@@ -228,6 +242,8 @@ impl ContainerSearch {
         &self,
         config: &PodmanContainerConfig,
     ) -> Result<Option<EngineLabels>> {
+        // Recognise a hook by its labels as Podman has stored them, with the image's still
+        // included.
         let labels_with_image = EngineLabels::from_container_labels(
             config.labels.clone().unwrap_or_default(),
             PodmanLabels::new(),
@@ -236,17 +252,19 @@ impl ContainerSearch {
         let Some(service_id) = labels_with_image.find_hook_service_container(&volumes_from)? else {
             return Ok(None);
         };
-        let Some(service) = Self::search_with_retries(self.roots.clone(), service_id).config else {
+        let Some(service_config) = Self::search_with_retries(self.roots.clone(), service_id).config
+        else {
             return Ok(None);
         };
 
-        let labels = self.effective_labels(&service, &ignore_warning)?;
+        let labels = self.effective_labels(&service_config, &ignore_warning)?;
         Ok(Some(EngineLabels::from_container_labels(
             labels,
             PodmanLabels::new(),
         )))
     }
 
+    /// Searches each possible database file in turn, until one has the container's configuration.
     fn search_all_databases(&mut self, id: &str) {
         let files: Vec<_> = self
             .roots
@@ -260,6 +278,8 @@ impl ContainerSearch {
         }
     }
 
+    /// Searches one file for the container and for those that share its network namespace, and
+    /// records the findings in `self`. A missing or unreadable file is skipped.
     fn search_database_file(&mut self, file: &Path, id: &str) {
         let Ok(bytes) = file::read_first_bytes(file, MAX_DATABASE_BYTES) else {
             return;
@@ -267,7 +287,7 @@ impl ContainerSearch {
         self.has_read_a_file = true;
 
         // SQLite splits a long row across pages, so rows must be reassembled. BoltDB stores each
-        // value contiguously.
+        // value contiguously, so the whole file counts as one row.
         let is_sqlite = file.ends_with(SQLITE_FILE);
         let rows = match sqlite::SqliteReader::new(&bytes) {
             Some(database) if is_sqlite => database.rows().collect(),
@@ -297,23 +317,25 @@ impl ContainerSearch {
             .any(|label| text.contains(label));
     }
 
-    /// Fails if `config` is a pod's infra container, and a member of the pod has an access list
-    /// that differs from `labels`.
+    /// Fails if `config` is a pod's infra container, which holds the pod's network namespace, and a
+    /// member of the pod has an access list that differs from `pod_labels`.
     fn reject_pod_member_access_lists(
         &self,
         config: &PodmanContainerConfig,
-        labels: &PodmanLabels,
+        pod_labels: &PodmanLabels,
     ) -> Result<()> {
         let is_member =
             |sharer: &&PodmanContainerConfig| config.is_infra && sharer.pod == config.pod;
         for member in self.netns_sharers.iter().filter(is_member) {
             let member_labels = self.effective_labels(member, &ignore_warning)?;
-            let differs = |(name, list): &(&String, &String)| {
+            // An access list conflicts if the user gave it to the member, rather than the member's
+            // image, and the pod does not have the same list.
+            let is_conflicting_list = |(name, list): &(&String, &String)| {
                 is_access_list_label(name)
                     && !is_marked_as_image_label(name)
-                    && labels.get(*name) != Some(*list)
+                    && pod_labels.get(*name) != Some(*list)
             };
-            if let Some((label, _)) = member_labels.iter().find(differs) {
+            if let Some((label, _)) = member_labels.iter().find(is_conflicting_list) {
                 let label = escape_and_truncate(label);
                 let name = escape_and_truncate(&member.name);
                 return Err(Error::usage(format!(
@@ -326,8 +348,10 @@ impl ContainerSearch {
         Ok(())
     }
 
-    /// Returns the container's labels and annotations, without those inherited from its image. If
-    /// the image is needed but cannot be read, warns and returns no labels, or fails if one is
+    /// Returns the container's labels and annotations, without those inherited from its image.
+    /// Unlike `resolve_labels`, ignores pods and Compose hooks.
+    ///
+    /// If the image is needed but cannot be read, warns and returns no labels, or fails if one is
     /// essential.
     fn effective_labels(
         &self,
@@ -345,15 +369,18 @@ impl ContainerSearch {
             &ignore_warning,
         );
 
+        // The image has to be read only if some label would be distrusted when it comes from there.
         let names = || labels.keys().chain(annotations.keys());
-        let may_be_from_image = names().any(|name| is_distrusted_from_image(name));
+        let has_distrusted_label = names().any(|name| is_distrusted_from_image(name));
         let has_essential_label = names().any(|name| is_essential_label(name));
         // A `--rootfs` container has no image.
-        let must_check_image = may_be_from_image && !config.image.is_empty();
+        let must_check_image = has_distrusted_label && !config.image.is_empty();
 
         if must_check_image {
             let image_files = match self.read_image_metadata(&config.image) {
                 Ok(files) => files,
+                // Without the image, no label can be trusted. Fail if the container must not start
+                // without one of its labels, and otherwise drop them all.
                 Err(error) if has_essential_label => return Err(error),
                 Err(error) => {
                     warn(&error.to_string());
@@ -375,6 +402,8 @@ impl ContainerSearch {
             Vec::from_iter(children.map(|entry| entry.path()))
         };
 
+        // An image's directory is `<ROOT>/<DRIVER>-images/<IMAGE_ID>`, where the storage driver is
+        // for example `overlay`.
         let image_dir = self
             .roots
             .iter()
@@ -441,11 +470,15 @@ fn find_open_database_dir(podman: u32) -> Option<PathBuf> {
 /// Returns the directory that the process was given with `--root`.
 fn read_root_option(podman: u32) -> Option<PathBuf> {
     let cmdline = fs::read(format!("/proc/{podman}/cmdline")).ok()?;
+    // The arguments are separated by NUL bytes. Rewrite `--root=<DIR>` as `--root <DIR>`, so that
+    // one search handles both forms.
     let cmdline = String::from_utf8_lossy(&cmdline).replace("\0--root=", "\0--root\0");
     let path = cmdline
         .split('\0')
         .skip_while(|word| *word != "--root")
         .nth(1)?;
+    // A relative path starts at Podman's working directory. `join` leaves an absolute path as it
+    // is.
     Some(Path::new(&format!("/proc/{podman}/cwd")).join(path))
 }
 

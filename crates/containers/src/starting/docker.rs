@@ -11,7 +11,12 @@
 //! *distrusted* if they come from the image. `config.v2.json` does not say where a label came from,
 //! so the image's own labels are read too, and compared.
 //!
-//! Start at `read_starting_container`.
+//! Start at `read_starting_container`. Three other entry points read the same files:
+//!
+//! - `find_container_in_config_files` looks up a container by name or id, without its labels.
+//! - `has_netpipe_label` tells whether a container concerns netpipe at all.
+//! - `read_labels_of_starting_containers` guesses which containers Docker before 28 is connecting,
+//!   and leaves their images' labels in.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -43,41 +48,43 @@ pub(super) fn read_starting_container(
     oci_config: &OciConfig,
     directory: &Path,
 ) -> Result<StartingContainer> {
-    let file: ConfigV2File = read_json(&directory.join(CONFIG_V2_FILE))?;
+    let config_file: ConfigV2File = read_json(&directory.join(CONFIG_V2_FILE))?;
     let containers_dir = directory.parent().unwrap_or(directory);
-    let labels = labels_without_image(&file, containers_dir, &state.bundle)?;
+    let labels = labels_without_image(&config_file, containers_dir, &state.bundle)?;
     // Annotations can be trusted: they come only from `docker run --annotation`, never from the
     // image.
     let mut labels = EngineLabels::from_container_labels(labels, state.annotations.clone());
-    inherit_labels_for_pre_start_container(&mut labels, directory, |service| {
+    inherit_labels_for_pre_start_container(&mut labels, directory, |service_dir| {
         labels_without_image(
-            &read_json(&service.join(CONFIG_V2_FILE))?,
+            &read_json(&service_dir.join(CONFIG_V2_FILE))?,
             containers_dir,
             &state.bundle,
         )
     })?;
 
+    // Record the `resolv.conf` that Docker has generated only if the container really mounts that
+    // file. The user may have mounted another one in its place.
     let generated_resolv_conf = docker_resolv_conf_path(containers_dir, &state.id);
     Ok(StartingContainer {
         container: Container {
-            hostname: file.config.hostname,
+            hostname: config_file.config.hostname,
             labels,
-            health: file
+            health: config_file
                 .config
                 .healthcheck
                 .and_then(|healthcheck| healthcheck.initial_health()),
-            networks: file.network_settings.interface_count(),
+            networks: config_file.network_settings.interface_count(),
             dns: parse_dns_server_addresses(read_hostconfig_json(directory).dns),
             resolv_conf: (oci_config.resolv_conf_source() == Some(generated_resolv_conf.as_path()))
                 .then_some(generated_resolv_conf),
-            ..Container::new(file.id, &file.name, state.pid.into())
+            ..Container::new(config_file.id, &config_file.name, state.pid.into())
         },
         devices: Vec::new(),
-        is_new: !file.has_been_started_before,
-        uses_docker_dns: file.network_settings.has_user_defined_network(),
+        is_new: !config_file.has_been_started_before,
+        uses_docker_dns: config_file.network_settings.has_user_defined_network(),
         shares_network: oci_config.joins_existing_netns(),
         network_aliases: NetworkAliases {
-            networks: file.network_settings.networks.unwrap_or_default(),
+            networks: config_file.network_settings.networks.unwrap_or_default(),
         },
         containers_dir: EngineContainersDir::Docker(containers_dir.to_owned()),
     })
@@ -98,6 +105,8 @@ pub(super) fn find_container_in_config_files(
     containers_dir: &Path,
     name: &str,
 ) -> Result<Option<Container>> {
+    // A full id is the name of the container's directory. A container's name has to be searched for
+    // in every config file.
     if is_full_container_id(name) {
         let file = containers_dir.join(name).join(CONFIG_V2_FILE);
         if !file.exists() {
@@ -114,11 +123,15 @@ pub(super) fn find_container_in_config_files(
         .find(|container| container.name == name))
 }
 
+/// Reads a container's id, name, PID and requested MAC from its `config.v2.json`. The labels are
+/// left out.
 fn read_container_from_config_v2(file: &Path) -> Result<Container> {
     let summary: ConfigV2Summary = read_json(file)?;
     let ContainerProcessState { running, pid } = summary.state;
     let pid = if running { pid } else { 0 };
 
+    // Take the first valid MAC that the user has requested: for one of the networks, or else in the
+    // container-wide field of older releases.
     let mut macs = summary
         .network_settings
         .networks
@@ -136,18 +149,18 @@ fn read_container_from_config_v2(file: &Path) -> Result<Container> {
 /// be read, fails for a container with a netpipe label, and otherwise drops every label that an
 /// image must not set.
 fn labels_without_image(
-    file: &ConfigV2File,
+    config_file: &ConfigV2File,
     containers_dir: &Path,
     bundle: &Path,
 ) -> Result<BTreeMap<String, String>> {
-    let mut labels = file.config.labels.clone().unwrap_or_default();
+    let mut labels = config_file.config.labels.clone().unwrap_or_default();
     // No label is of a kind that an image must not set, so the image need not be read.
     if !labels.keys().any(|name| is_distrusted_from_image(name)) {
         return Ok(labels);
     }
 
     let has_netpipe_label = labels.keys().any(|name| is_netpipe_label(name));
-    match read_and_cache_image_labels(file, containers_dir, bundle) {
+    match read_and_cache_image_labels(config_file, containers_dir, bundle) {
         Ok(image_labels) => strip_image_labels(&mut labels, |name, value| {
             image_labels
                 .get(name)
@@ -162,11 +175,15 @@ fn labels_without_image(
                     "create the container again, or use `--annotation` instead of the labels",
                 ));
         }
+        // The image cannot be read, but no label is meant for netpipe. Dropping every distrusted
+        // label is then enough.
         Err(_) => labels.retain(|name, _| !is_distrusted_from_image(name)),
     }
     Ok(labels)
 }
 
+/// The fields of `config.v2.json` that are needed to start a container. Unlike `ConfigV2Summary`,
+/// it fails to parse if the labels are missing.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct ConfigV2File {
@@ -236,6 +253,8 @@ struct DockerHostConfig {
     annotations: Option<BTreeMap<String, String>>,
 }
 
+/// Reads the container's `hostconfig.json`. A missing or invalid file counts as one without
+/// options.
 fn read_hostconfig_json(directory: &Path) -> DockerHostConfig {
     read_json(&directory.join("hostconfig.json")).unwrap_or_default()
 }
@@ -260,22 +279,22 @@ fn inherit_labels_for_pre_start_container(
     directory: &Path,
     read_labels: impl FnOnce(&Path) -> Result<BTreeMap<String, String>>,
 ) -> Result<()> {
-    let sources = read_hostconfig_json(directory)
+    let volumes_from = read_hostconfig_json(directory)
         .volumes_from
         .unwrap_or_default();
-    let Some(id) = labels.find_hook_service_container(&sources)? else {
+    let Some(service_id) = labels.find_hook_service_container(&volumes_from)? else {
         return Ok(());
     };
 
-    let service = directory.with_file_name(id);
+    let service_dir = directory.with_file_name(service_id);
     // Inherit the labels only if the service's container still exists. A container started with
     // `--volumes-from` may outlive the container that it names.
-    if service.exists() {
-        let annotations = read_hostconfig_json(&service)
+    if service_dir.exists() {
+        let annotations = read_hostconfig_json(&service_dir)
             .annotations
             .unwrap_or_default();
         labels.inherit_hook_service_labels(&EngineLabels::from_container_labels(
-            read_labels(&service)?,
+            read_labels(&service_dir)?,
             annotations,
         ));
     }
@@ -313,7 +332,8 @@ fn may_be_connecting(directory: &Path) -> bool {
         return false;
     }
 
-    // Docker rewrites `config.v2.json` when a container has started or stopped.
+    // Docker rewrites `config.v2.json` when a container has started or stopped. If that file is
+    // newer than the hosts file, the start is therefore over.
     let is_config_older = modified_at(CONFIG_V2_FILE).is_some_and(|time| time <= hosts_time);
     if !is_config_older {
         return false;
@@ -331,6 +351,7 @@ fn read_merged_labels(directory: &Path) -> Result<EngineLabels> {
         Ok(file.config.labels.unwrap_or_default())
     };
 
+    // The empty map stands for the container's annotations, which are not read here.
     let mut labels = EngineLabels::from_container_labels(read_labels(directory)?, BTreeMap::new());
     inherit_labels_for_pre_start_container(&mut labels, directory, read_labels)?;
     Ok(labels)
@@ -366,18 +387,22 @@ struct ImageManifest {
 /// at the container's first start, because the image may be deleted later. With containerd's store,
 /// rebuilding an image deletes the old one.
 fn read_and_cache_image_labels(
-    file: &ConfigV2File,
+    config_file: &ConfigV2File,
     containers_dir: &Path,
     bundle: &Path,
 ) -> Result<BTreeMap<String, String>> {
-    let cache_file = containers_dir.join(&file.id).join(IMAGE_LABELS_CACHE_FILE);
+    let cache_file = containers_dir
+        .join(&config_file.id)
+        .join(IMAGE_LABELS_CACHE_FILE);
     if let Ok(labels) = read_json(&cache_file) {
         return Ok(labels);
     }
 
-    let image: ImageMetadata = match &file.image_manifest {
+    // Docker keeps images either in containerd's store, in which case the config file names a
+    // manifest, or in a store of its own.
+    let image: ImageMetadata = match &config_file.image_manifest {
         Some(manifest) => read_containerd_image_config(bundle, &manifest.digest)?,
-        None => read_json(&find_docker_image_file(containers_dir, &file.image)?)?,
+        None => read_json(&find_docker_image_file(containers_dir, &config_file.image)?)?,
     };
     let mut labels = image.config.labels.unwrap_or_default();
     labels.retain(|name, _| is_distrusted_from_image(name));
@@ -404,9 +429,11 @@ fn find_docker_image_file(containers_dir: &Path, image: &str) -> Result<PathBuf>
         .ok_or_else(|| Error::not_found("its image no longer exists"))
 }
 
+const CONTAINERD_BLOBS_DIR: &str = "io.containerd.content.v1.content/blobs/sha256";
+
 /// Reads an image's metadata from containerd's store, which is located by following the bundle's
 /// `work` link.
-fn read_containerd_image_config(bundle: &Path, manifest: &str) -> Result<ImageMetadata> {
+fn read_containerd_image_config(bundle: &Path, manifest_digest: &str) -> Result<ImageMetadata> {
     let error_context = || "cannot find containerd's images".to_owned();
     let work_dir = fs::read_link(bundle.join("work")).or_fail_with(error_context)?;
     let is_containerd_root = |path: &&Path| path.join(CONTAINERD_BLOBS_DIR).is_dir();
@@ -415,14 +442,16 @@ fn read_containerd_image_config(bundle: &Path, manifest: &str) -> Result<ImageMe
         .find(is_containerd_root)
         .ok_or_else(|| Error::not_found(error_context()))?;
 
+    // Two steps lead to the metadata: the manifest is one blob, and names the blob with the
+    // configuration.
     let blob_path =
         |digest: &str| Ok::<_, Error>(root.join(CONTAINERD_BLOBS_DIR).join(digest_to_hex(digest)?));
-    let manifest: ImageManifest = read_json(&blob_path(manifest)?)?;
+    let manifest: ImageManifest = read_json(&blob_path(manifest_digest)?)?;
     read_json(&blob_path(&manifest.config.digest)?)
 }
 
-const CONTAINERD_BLOBS_DIR: &str = "io.containerd.content.v1.content/blobs/sha256";
-
+/// Returns the hexadecimal part of `sha256:<HEX>`. Any other form is rejected, so the result is
+/// safe to use as a file name.
 fn digest_to_hex(digest: &str) -> Result<&str> {
     // A SHA-256 digest has the same form as a container id.
     let hex = digest

@@ -10,7 +10,11 @@
 //! the OCI `config.json`. The mounts in that file, which `OciConfig` holds, lead to the engine's
 //! data directory, and the rest is read from there.
 //!
-//! Start at `StartingContainer::from_oci_state_json`.
+//! There are two ways to get a `StartingContainer`, and both end in `from_engine_files`:
+//!
+//! - `from_oci_state_json`, the place to start reading, parses what the runtime passes to a hook.
+//! - `find_by_netns` has just a network namespace, and works back from a process in it to the
+//!   bundle.
 
 mod docker;
 mod network_aliases;
@@ -65,10 +69,12 @@ enum EngineContainersDir {
 impl StartingContainer {
     /// Parses the state from an OCI runtime, and reads the container's files from the engine's
     /// directory.
-    pub fn from_oci_state_json(state: &[u8]) -> Result<Self> {
-        let state: OciState = serde_json::from_slice(state)
+    pub fn from_oci_state_json(state_json: &[u8]) -> Result<Self> {
+        let state: OciState = serde_json::from_slice(state_json)
             .or_fail_with(|| "invalid container state".into())
             .map_err(|error| error.with_hint(CALLED_BY_ENGINES_HINT))?;
+        // A hook runs once the container's process exists. A state without a PID or a full id
+        // therefore suggests that someone has run the command by hand.
         if state.pid == 0 || !is_full_container_id(&state.id) {
             let id = escape_and_truncate(&state.id);
             return Err(Error::failed(format!("container `{id}` has no process"))
@@ -89,7 +95,7 @@ impl StartingContainer {
     /// no such container has a process in it.
     pub fn find_by_netns(netns: &Netns) -> Result<Option<Self>> {
         let pids = list_pids_descending()?;
-        let host = Netns::current()?;
+        let host_netns = Netns::current()?;
 
         // Try the highest PIDs first, because a starting container's process is among the newest.
         // Several processes may be in the namespace, such as a running container's children and
@@ -98,7 +104,9 @@ impl StartingContainer {
             if !netns.is_at_path(&proc_pid_path(pid, "ns/net")) {
                 continue;
             }
-            let Some((id, bundle)) = find_oci_bundle_of_pid(pid, &host) else {
+            // Skip a process that was not started by containerd's shim, such as a child of the
+            // container's program.
+            let Some((id, bundle)) = find_oci_bundle_of_pid(pid, &host_netns) else {
                 continue;
             };
             let config: OciConfig = read_json(&bundle.join("config.json"))?;
@@ -119,12 +127,16 @@ impl StartingContainer {
         Ok(None)
     }
 
+    /// Reads the container from Docker's files if Docker has a directory for it, and otherwise from
+    /// Podman's.
     fn from_engine_files(state: &OciState, config: OciConfig) -> Result<Self> {
         let mut starting = match docker::find_container_dir(&state.id, &config) {
             Some(directory) => docker::read_starting_container(state, &config, &directory)?,
             None => podman::read_starting_container(state, &config)?,
         };
 
+        // The rest comes from the OCI configuration, and is the same for both engines. Each of
+        // netpipe's CDI devices shows up there as a `createRuntime` hook.
         starting.container.has_volume = config.mounts.iter().any(OciMount::is_writable_data_volume);
         starting.devices = config
             .hooks
@@ -178,6 +190,7 @@ impl StartingContainer {
 
     /// Finds a container of the same engine by name or id, using only the engine's files.
     pub fn find_container(&self, name: &str) -> Result<Container> {
+        // The starting container itself has been read already, with its labels and its new PID.
         if name == self.container.name || name == self.container.id {
             return Ok(self.container.clone());
         }
@@ -222,6 +235,7 @@ struct OciProcess {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct OciCapabilities {
+    /// The bounding set: the capabilities that the container's processes can gain at most.
     bounding: Option<Vec<String>>,
 }
 
@@ -267,6 +281,7 @@ impl OciConfig {
 
     /// Returns the host file that is mounted as the container's /etc/resolv.conf.
     fn resolv_conf_source(&self) -> Option<&Path> {
+        // Search from the end, because a later mount at the same path covers an earlier one.
         self.mounts
             .iter()
             .rfind(|mount| mount.destination == Path::new("/etc/resolv.conf"))
@@ -289,6 +304,7 @@ impl OciMount {
     /// Returns whether the mount looks like a place where the container keeps data: it is writable,
     /// no `tmpfs`, and at a path that likely holds data.
     pub(super) fn is_writable_data_volume(&self) -> bool {
+        // The option `rro` means recursively read-only.
         let is_writable = !self
             .options
             .iter()
@@ -345,37 +361,38 @@ fn proc_pid_path(pid: u32, name: &str) -> PathBuf {
 /// Returns the id and bundle directory of the process's container, if the process's parent looks
 /// like containerd's shim. The shim's working directory is the bundle (containerd,
 /// core/runtime/v2/README.md).
-fn find_oci_bundle_of_pid(pid: u32, host: &Netns) -> Option<(String, PathBuf)> {
+fn find_oci_bundle_of_pid(pid: u32, host_netns: &Netns) -> Option<(String, PathBuf)> {
     let parent = read_parent_pid(pid)?;
     // Trust the parent only if it is on the host, because a process in the container can choose its
     // own working directory.
-    let parent_is_on_host = host.is_at_path(&proc_pid_path(parent, "ns/net"));
-    let path = std::fs::read_link(proc_pid_path(parent, "cwd")).ok()?;
-    let id = path.file_name()?.to_str()?.to_owned();
-    (parent_is_on_host && is_full_container_id(&id)).then_some((id, path))
+    let parent_is_on_host = host_netns.is_at_path(&proc_pid_path(parent, "ns/net"));
+    let bundle = std::fs::read_link(proc_pid_path(parent, "cwd")).ok()?;
+    let id = bundle.file_name()?.to_str()?.to_owned();
+    (parent_is_on_host && is_full_container_id(&id)).then_some((id, bundle))
 }
 
-/// Finds a container by name or id in the engine's container `directory`. Returns `None` if there
-/// is no such container.
-pub fn find_container_on_disk(directory: &Path, name: &str) -> Result<Option<Container>> {
-    if podman::is_storage_dir(directory) {
-        podman::find_container_in_storage(directory, name)
+/// Finds a container by name or id in an engine's `containers_dir`. Returns `None` if there is no
+/// such container.
+pub fn find_container_on_disk(containers_dir: &Path, name: &str) -> Result<Option<Container>> {
+    if podman::is_storage_dir(containers_dir) {
+        podman::find_container_in_storage(containers_dir, name)
     } else {
-        docker::find_container_in_config_files(directory, name)
+        docker::find_container_in_config_files(containers_dir, name)
     }
 }
 
 /// Returns the path of the resolv.conf that the engine generated for the container with this id.
 /// For Docker, the file may not exist.
-pub fn find_resolv_conf(directory: &Path, id: &str) -> Option<PathBuf> {
-    if podman::is_storage_dir(directory) {
-        podman::find_resolv_conf(id, &podman::read_oci_config(directory, id).ok()?)
+pub fn find_resolv_conf(containers_dir: &Path, id: &str) -> Option<PathBuf> {
+    if podman::is_storage_dir(containers_dir) {
+        podman::find_resolv_conf(id, &podman::read_oci_config(containers_dir, id).ok()?)
     } else {
-        Some(docker_resolv_conf_path(directory, id))
+        Some(docker_resolv_conf_path(containers_dir, id))
     }
 }
 
-/// Finds the resolv.conf of a running Podman container, in Podman's default `runroot`.
+/// Finds the resolv.conf of a running Podman container below `/run/containers/storage`, Podman's
+/// default `runroot`. Unlike `find_resolv_conf`, needs no directory from the caller.
 pub fn find_podman_resolv_conf(id: &str) -> Option<PathBuf> {
     if !is_full_container_id(id) {
         return None;
@@ -388,8 +405,8 @@ pub fn find_podman_resolv_conf(id: &str) -> Option<PathBuf> {
     files.find(|file| file.exists())
 }
 
-fn docker_resolv_conf_path(directory: &Path, id: &str) -> PathBuf {
-    directory.join(id).join("resolv.conf")
+fn docker_resolv_conf_path(containers_dir: &Path, id: &str) -> PathBuf {
+    containers_dir.join(id).join("resolv.conf")
 }
 
 /// Returns whether the bundle's container is known to have a netpipe label or annotation.
@@ -426,6 +443,7 @@ fn network_in_hook_args(hook: &OciHook) -> Option<String> {
     let [program, subcommand, network, ..] = hook.args.as_slice() else {
         return None;
     };
+    // If an option follows `hook` directly, the hook names no network.
     let is_netpipe_hook = program == "netpipe" && subcommand == "hook" && !network.starts_with('-');
     is_netpipe_hook.then(|| network.clone())
 }
@@ -439,6 +457,7 @@ fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T> {
         )
     };
 
+    // Read one byte more than the limit, to tell a file that is too long from one that just fits.
     let text =
         file::read_first_bytes(path, MAX_CONTAINER_JSON_BYTES + 1).or_fail_with(error_context)?;
     if text.len() as u64 > MAX_CONTAINER_JSON_BYTES {

@@ -39,11 +39,13 @@ use netpipe_spec::labels::{is_netpipe_label, strip_image_labels};
 /// survive a reboot.
 const CONTAINER_LIST_FILES: [&str; 2] = ["containers.json", "volatile-containers.json"];
 
+/// One container in one of the `CONTAINER_LIST_FILES`.
 #[derive(Deserialize)]
 struct ContainerStorageEntry {
     id: String,
     #[serde(default)]
     names: Vec<String>,
+    /// The id of the container's image; empty for a container started with `--rootfs`.
     #[serde(default)]
     image: String,
 }
@@ -55,10 +57,13 @@ struct ImageManifest {
     annotations: BTreeMap<String, String>,
 }
 
+/// Reads the container that `state` describes. Its name comes from Podman's container list, and its
+/// labels from Podman's database.
 pub(super) fn read_starting_container(
     state: &OciState,
     oci_config: &OciConfig,
 ) -> Result<StartingContainer> {
+    // The bundle is `<STORAGE>/<ID>/userdata`, so the storage directory is two levels up.
     let storage = state.bundle.ancestors().nth(2);
     let storage = storage.unwrap_or(&state.bundle).to_owned();
     let entry = require_storage_entry(&storage, &state.id)?;
@@ -83,9 +88,12 @@ pub(super) fn read_starting_container(
             labels_unknown: from_database.labels_unknown,
             health: from_database.health,
             hostname: oci_config.hostname.clone(),
+            // The empty list excludes no interface names, apart from the loopback.
             networks: count_interfaces_excluding(state.pid, &[]),
             ..Container::new(entry.id.clone(), container_name(&entry), state.pid.into())
         },
+        // The caller fills in `devices`. The next four fields describe things that netpipe knows
+        // only for Docker.
         devices: Vec::new(),
         is_new: false,
         uses_docker_dns: false,
@@ -95,6 +103,8 @@ pub(super) fn read_starting_container(
     })
 }
 
+/// Finds the container in Podman's lists, or fails. The error speaks of both engines, because
+/// Docker's files have been searched before.
 fn require_storage_entry(storage: &Path, id: &str) -> Result<ContainerStorageEntry> {
     find_container_storage_entry(storage, id)?.ok_or_else(|| {
         let id = escape_and_truncate(id);
@@ -160,6 +170,7 @@ fn annotations_without_image(
 /// above the container's root file system. They differ with `--transient-store`.
 fn candidate_roots(storage: &Path, oci_config: &OciConfig) -> Vec<PathBuf> {
     let above_storage = storage.parent();
+    // The root file system is `<ROOT>/overlay/<LAYER>/merged`, three levels below the root.
     let above_rootfs = oci_config.root.path.ancestors().nth(3);
     let mut roots = Vec::from_iter(
         [above_storage, above_rootfs]
@@ -185,6 +196,8 @@ fn is_hook_of_label_cdi_device(hook: &OciHook) -> bool {
 /// creates its networks' interfaces before it runs hooks.
 pub(super) fn count_interfaces_excluding(pid: u32, excluded: &[&str]) -> u32 {
     let text = netpipe_sys::procfile::read(format!("/proc/{pid}/net/dev")).unwrap_or_default();
+    // In `/proc/<PID>/net/dev`, each interface has a line `<NAME>: <COUNTERS>`. The header lines
+    // have no colon.
     let count = text
         .lines()
         .filter_map(|line| Some(line.split_once(':')?.0.trim()))
@@ -201,12 +214,16 @@ fn read_image_annotations(
     oci_config: &OciConfig,
     image: &str,
 ) -> Result<BTreeMap<String, String>> {
+    // Derive the manifest's path below a root, such as `overlay-images/<IMAGE>/manifest`, from the
+    // name `overlay-containers`.
     let storage_name = storage.file_name().and_then(|name| name.to_str());
     let images_dir_name = storage_name.map(|name| name.replace("-containers", "-images"));
     let manifest_below_root = Path::new(&images_dir_name.unwrap_or_default())
         .join(image)
         .join("manifest");
 
+    // Try the root above `storage` first, and then each directory above the container's root file
+    // system and mounts.
     let roots = storage
         .parent()
         .into_iter()
@@ -241,6 +258,7 @@ pub(super) fn read_oci_config(storage: &Path, id: &str) -> Result<OciConfig> {
     read_json(&storage.join(id).join("userdata/config.json"))
 }
 
+/// Returns whether `directory` is Podman's directory of containers rather than Docker's.
 pub(super) fn is_storage_dir(directory: &Path) -> bool {
     CONTAINER_LIST_FILES
         .iter()
@@ -255,6 +273,7 @@ pub(super) fn find_container_in_storage(
     let Some(entry) = find_container_storage_entry(storage, name_or_id)? else {
         return Ok(None);
     };
+    // A container that has never run has no OCI configuration, and so no PID.
     let oci_config = read_oci_config(storage, &entry.id).ok();
     let pid = oci_config.and_then(|oci_config| read_container_pid(&entry.id, &oci_config));
     let no_process = 0;
@@ -265,6 +284,7 @@ pub(super) fn find_container_in_storage(
     )))
 }
 
+/// Finds a container's entry in Podman's lists, by its full id or one of its names.
 fn find_container_storage_entry(
     storage: &Path,
     name_or_id: &str,
