@@ -8,8 +8,14 @@
 //! During an upgrade, the two ends can be different releases. So the serialised field names are
 //! stable, and the set of locks that an agent holds reveals how old it is.
 //!
-//! The file has five parts: the agent's status, its active warnings, its events, its socket and
-//! locks, and requests to the DNS server.
+//! The file has five parts, in this order:
+//!
+//! - `AgentStatus`, the first line on the socket.
+//! - The *active warnings*: conditions that hold right now. Each is logged when it appears, and is
+//!   listed in the status until it is cleared.
+//! - `AgentEvent`, each later line on the socket.
+//! - The client of the agent's socket, and the agent's locks.
+//! - `DnsControlRequest`, and the functions that send it.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -54,13 +60,15 @@ pub struct AgentStatus {
     pub dns_pid: Option<u32>,
     /// Whether the agent serves Docker's calls to the `netpipe` drivers.
     pub docker_plugin: bool,
+    /// The problems that the agent has found and cannot repair.
     pub problems: Vec<UnrepairedProblemReport>,
     /// The conditions that the agent or its DNS server has warned about, and that still hold.
     pub warnings: Vec<UnrepairedProblemReport>,
+    /// The pauses of the agent's work, each for one target, link or subnet, or for the whole host.
     pub paused: Vec<AgentPause>,
 }
 
-/// A problem that the agent cannot repair.
+/// A problem that the agent cannot repair, or an active warning.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct UnrepairedProblemReport {
     pub kind: String,
@@ -72,6 +80,7 @@ pub struct UnrepairedProblemReport {
 }
 
 impl UnrepairedProblemReport {
+    /// Creates a report that starts now. An empty `hint` is left out.
     pub fn new(kind: &str, name: impl Display, detail: String, hint: &str) -> Self {
         Self {
             kind: kind.into(),
@@ -121,10 +130,12 @@ pub fn raise_or_clear_failure_warning(
     error: Option<impl Display>,
     hint: &str,
 ) -> Option<String> {
-    let problem = |error| {
+    // Each operation has at most one such warning, so the kind and the name can both be just
+    // `agent`. Without an error, the list of warnings is empty, which clears the old one.
+    let failure_warning = |error| {
         UnrepairedProblemReport::new("agent", "agent", format!("{operation}: {error}"), hint)
     };
-    replace_active_warnings(operation, error.map(problem))
+    replace_active_warnings(operation, error.map(failure_warning))
 }
 
 /// The maximum number of warnings to list. One cause may affect every container.
@@ -220,6 +231,7 @@ pub fn socket_path(state_dir: &Path) -> PathBuf {
 /// time.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Asks the running agent for its status, and waits up to `STATUS_TIMEOUT` for it.
 pub fn query_status(state_dir: &Path) -> Result<AgentStatus> {
     query_status_with_timeout(state_dir, STATUS_TIMEOUT)
 }
@@ -244,6 +256,8 @@ pub fn follow_events(state_dir: &Path, on_event: &dyn Fn(&AgentEvent) -> Result<
     Err(Error::unreachable("the agent has exited"))
 }
 
+/// Connects to the agent's socket, and returns the lines that the agent sends. `timeout` limits
+/// each read.
 fn connect_and_read_lines(
     state_dir: &Path,
     timeout: Option<Duration>,
@@ -267,7 +281,11 @@ fn connect_and_read_lines(
 /// The lock class of the agent's locks, and also the name of its main lock.
 ///
 /// An agent holds up to three locks. Each of two releases has added one, so the locks that are held
-/// show how old the running agent is.
+/// show how old the running agent is:
+///
+/// - Up to version 0.2.0: just this lock.
+/// - Up to version 0.4.0: also `NEWER_THAN_0_2_LOCK`.
+/// - Later versions: also `NO_BUILTIN_DNS_LOCK`.
 const AGENT_LOCK: &str = "agent";
 
 /// The name of the agent's second lock. Agents of version 0.2.0 or earlier do not take it.
@@ -294,14 +312,14 @@ pub fn try_acquire_agent_locks(state_dir: &Path) -> Result<Option<[PidFileLock; 
 /// server.
 pub fn is_old_agent_serving_dns(state_dir: &Path) -> bool {
     let is_held = |name| lock::read_pid_lock_holder(state_dir, AGENT_LOCK, name).is_some();
-    let is_older = || is_held(AGENT_LOCK) && !is_held(NO_BUILTIN_DNS_LOCK);
-    if !is_older() {
+    let is_old_agent_running = || is_held(AGENT_LOCK) && !is_held(NO_BUILTIN_DNS_LOCK);
+    if !is_old_agent_running() {
         return false;
     }
 
     // Check twice, because the locks of a killed agent are released one by one.
     std::thread::sleep(Duration::from_millis(5));
-    is_older()
+    is_old_agent_running()
 }
 
 /// Returns whether an agent of version 0.2.0 or earlier is running, as happens during an upgrade.
@@ -313,6 +331,7 @@ pub fn is_agent_0_2_or_older_running(state_dir: &Path) -> bool {
 /// Returns the PID of the running agent. Reads the lock file instead of querying the agent, so it
 /// never waits.
 pub fn running_pid(state_dir: &Path) -> Option<u32> {
+    // `AGENT_LOCK` is both the lock's class and its name.
     lock::read_pid_lock_holder(state_dir, AGENT_LOCK, AGENT_LOCK)?
         .trim()
         .parse()
@@ -361,6 +380,7 @@ pub enum DnsControlRequest {
 pub const DNS_LOCK: &str = "dns";
 
 pub fn dns_server_pid(state_dir: &Path) -> Option<u32> {
+    // The DNS server's lock is identified by its class alone, so the name is empty.
     lock::read_pid_lock_holder(state_dir, DNS_LOCK, "")?
         .trim()
         .parse()
@@ -370,7 +390,8 @@ pub fn dns_server_pid(state_dir: &Path) -> Option<u32> {
 /// Returns the path of a directory in /run for state that lasts until a reboot and needs no disk
 /// space.
 pub fn per_boot_state_dir_path(state_dir: &Path, kind: &str) -> PathBuf {
-    // Reuse the journal's file name, which is unique to the state directory and the host's namespace.
+    // Reuse the file name of the store's journal, which is a digest of the state directory and the
+    // host's namespace. The empty argument leaves the host's name out of that digest.
     let journal = journal::committed_writes_file_path(
         state_dir,
         "",
@@ -387,8 +408,8 @@ pub fn dns_socket_path(state_dir: &Path) -> PathBuf {
 /// How long to wait for a reply from the DNS server, which may be suspended.
 const DNS_CONTROL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Sends a request to the DNS server, and returns the connection. Returns `None` if no server is
-/// running or sending fails.
+/// Sends a request to the DNS server, and returns the connection without waiting for the reply.
+/// Returns `None` if no server is running or sending fails.
 pub fn connect_and_write_dns_request(
     state_dir: &Path,
     request: &DnsControlRequest,
@@ -396,6 +417,7 @@ pub fn connect_and_write_dns_request(
     let mut stream = UnixStream::connect(dns_socket_path(state_dir)).ok()?;
     stream.set_read_timeout(Some(DNS_CONTROL_TIMEOUT)).ok()?;
     stream.write_all(&serde_json::to_vec(request).ok()?).ok()?;
+    // Close the sending half, which tells the server that the request is complete.
     stream.shutdown(Shutdown::Write).ok()?;
     Some(stream)
 }
@@ -418,6 +440,8 @@ pub fn call_dns_server_with_retries<T: DeserializeOwned>(
     let timer =
         Interrupt::default().retry_timer(2 * DNS_CONTROL_TIMEOUT, Duration::from_millis(10));
     loop {
+        // Retry both when no server answers and when the reply is not valid JSON, such as an empty
+        // one.
         let answer = call_dns_server(state_dir, request)
             .and_then(|bytes| serde_json::from_slice(&bytes).ok());
         if answer.is_some() || !timer.sleep_before_retry().ok()? {

@@ -68,13 +68,22 @@ pub type WarningPrinter<'a> = &'a dyn Fn(&str);
 type ContainerLookupCache = HashMap<(String, String), Option<Container>>;
 
 /// The host's settings, store and locks, as used by one request. Created by
-/// [`ResolvedHostOptions::build_context`]. A clone shares the open records, locks and warnings.
+/// [`ResolvedHostOptions::build_context`].
+///
+/// A context can be derived from another in several ways, which differ in what the two share:
+///
+/// - `clone` shares the open records, the locks and the warnings.
+/// - `for_origin` shares the same, but attributes the request to another origin.
+/// - `with_record_store` shares no state, and uses the store that the caller has opened.
+/// - `with_new_store_connection` shares no state, and opens the same store again.
+/// - `to_uninterruptible` does that too, and also ignores signals.
 #[derive(Clone)]
 pub struct Context {
     pub state_dir: PathBuf,
     /// The name under which the store records this host.
     pub host: String,
-    /// The cookie of netpipe's own network namespace, which is treated as the host's namespace.
+    /// The cookie (the kernel's unique number) of netpipe's own network namespace, which is treated
+    /// as the host's namespace. It is 0 on a kernel without cookies.
     pub host_cookie: u64,
     /// The configured address of the container engine. `None` to detect it.
     pub engine: Option<String>,
@@ -204,8 +213,10 @@ impl Context {
     }
 
     /// Runs `work`, and retries it after a short store outage. This is for work that a container
-    /// engine would not request again. Retries only in the `RESTORE` access mode, at most twice,
-    /// each time after waiting for the store to return.
+    /// engine would not request again.
+    ///
+    /// Retries only in the `RESTORE` access mode, at most twice, each time after waiting for the
+    /// store to return.
     pub fn retry_after_store_outage<T>(
         &self,
         mut work: impl FnMut(&Self) -> Result<T>,
@@ -219,6 +230,7 @@ impl Context {
 
         let mut attempt_ctx = self.clone();
         for _ in 0..MAX_RETRIES {
+            // Stop after a success, or after a failure that has nothing to do with the store.
             if !attempt_ctx.may_have_failed_from_outage(&outcome) {
                 break;
             }
@@ -229,9 +241,13 @@ impl Context {
                 break;
             }
 
-            let purpose = StoreAccessMode::restore_with_timeout(records::ELECTION_TIMEOUT);
-            attempt_ctx.records =
-                Rc::new(RecordStore::open(self.records.config().clone(), purpose));
+            // Retry on a new connection, because the previous one may have fallen back to the local
+            // copy. Give the store, which has just returned, time to elect a leader.
+            let access_mode = StoreAccessMode::restore_with_timeout(records::ELECTION_TIMEOUT);
+            attempt_ctx.records = Rc::new(RecordStore::open(
+                self.records.config().clone(),
+                access_mode,
+            ));
             outcome = work(&attempt_ctx);
             attempt_ctx.records.refresh_local_copy(&outcome);
         }
@@ -270,6 +286,7 @@ impl Context {
         self.records.registry()
     }
 
+    /// Returns the kernel's ID for the current boot.
     pub fn boot_id(&self) -> Result<&str> {
         self.records.boot_id()
     }
@@ -278,10 +295,11 @@ impl Context {
     /// namespace of the current boot, whose links are not visible here. A cookie of zero means
     /// unknown.
     pub fn is_other_host_netns(&self, boot_id: &str, host_cookie: u64) -> Result<bool> {
-        let are_known = host_cookie != 0 && self.host_cookie != 0;
-        Ok(boot_id == self.boot_id()? && are_known && host_cookie != self.host_cookie)
+        let are_both_cookies_known = host_cookie != 0 && self.host_cookie != 0;
+        Ok(boot_id == self.boot_id()? && are_both_cookies_known && host_cookie != self.host_cookie)
     }
 
+    /// Returns the store's ID, which netpipe writes into the alias of each link that it creates.
     pub fn store_id(&self) -> Result<StoreId> {
         self.records.store_id()
     }
@@ -305,6 +323,7 @@ impl Context {
             .map(FabricMembership::overlay_config)
     }
 
+    /// Returns what is needed to connect to Open vSwitch's database later, without connecting.
     pub fn ovs_connect_options(&self) -> ovs::OvsdbAddressAndInterrupt<'_> {
         ovs::OvsdbAddressAndInterrupt {
             configured_address: self.ovs_db.as_ref(),

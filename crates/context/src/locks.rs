@@ -7,8 +7,13 @@
 //! names may share a lock.
 //!
 //! A fixed order prevents deadlocks. Locks of one kind are taken in the order of their buckets. A
-//! change of a bridge or tunnel takes the kinds in this order: link changes, targets, the tunnel,
-//! bridges and NICs, routes.
+//! change of a bridge or tunnel takes the kinds in this order:
+//!
+//! - `lock_link_changes`, one lock for all such changes.
+//! - `lock_target`, for each container or namespace that is affected.
+//! - `lock_tunnel`, for the tunnel.
+//! - `lock_bridge` or `lock_links`, for bridges and NICs.
+//! - `lock_routes`, one lock for the host's routes.
 //!
 //! A NIC and its VLANs, such as `eth0`, `eth0.10` and `eth0.10.20`, share one lock, because using
 //! one of these links may create or delete another. The lock is named after the *base link*,
@@ -31,9 +36,13 @@ use netpipe_sys::signal::Interrupt;
 pub type HostLinksByName = BTreeMap<IfName, Option<Link>>;
 
 impl Context {
-    /// Locks a target. The lock is reentrant for this context and its clones. Locks must be taken
-    /// in the order of their buckets. A request out of order fails if the lock is busy, instead of
-    /// waiting, so that two processes cannot deadlock.
+    /// Locks a target. The lock is reentrant for this context and its clones.
+    ///
+    /// What happens depends on the target locks that are already held:
+    ///
+    /// - One is in the same bucket, as when a caller has locked this target: that lock is shared.
+    /// - One is in a later bucket, so waiting could deadlock: the call fails if the lock is busy.
+    /// - All are in earlier buckets, or none is held: the call waits for the lock.
     pub fn lock_target(&self, target: &Target) -> Result<TargetLock> {
         let name = target.to_string();
         let bucket = lock::hash_name_to_lock_bucket(&name);
@@ -125,6 +134,8 @@ impl Context {
         self.lock_base_links(netlink, names, &self.interrupt)
     }
 
+    /// Locks the base link of one name. A single name has a single base link, and so yields exactly
+    /// one lock.
     fn lock_base_link(&self, name: &IfName, interrupt: &Interrupt) -> Result<FileLock> {
         let names = BTreeSet::from([name]);
         let (mut locks, _) =
@@ -142,14 +153,16 @@ impl Context {
     ) -> Result<(Vec<FileLock>, HostLinksByName)> {
         // Guess each base link from the name, which is usually right, and lock before querying the
         // kernel.
-        let mut bases = BaseLinksByBucket::new();
+        let mut expected_bases = BaseLinksByBucket::new();
         for name in names {
-            insert_base_link(&mut bases, name.as_str());
+            insert_base_link(&mut expected_bases, name.as_str());
         }
 
         loop {
+            // The map is sorted by bucket, so this takes the locks in the required order, and each
+            // bucket once.
             let mut locks = Vec::new();
-            for base in bases.values() {
+            for base in expected_bases.values() {
                 locks.push(lock::acquire_exclusive(
                     &self.state_dir,
                     "bridge",
@@ -161,7 +174,7 @@ impl Context {
             // Verify the guess: a VLAN link may have any name, and may have been created or deleted
             // during the wait.
             let actual = LinksAndBases::read(netlink, names)?;
-            if actual.bases.keys().eq(bases.keys()) {
+            if actual.bases.keys().eq(expected_bases.keys()) {
                 return Ok((locks, actual.links));
             }
 
@@ -169,7 +182,7 @@ impl Context {
             // order.
             drop(locks);
             interrupt.fail_if_interrupted()?;
-            bases = actual.bases;
+            expected_bases = actual.bases;
         }
     }
 
@@ -221,6 +234,7 @@ struct LinksAndBases {
 }
 
 impl LinksAndBases {
+    /// Looks up each of `names` in the kernel, and determines its base link.
     fn read(netlink: &mut NetlinkSocket, names: &BTreeSet<&IfName>) -> Result<Self> {
         let mut found = Self::default();
         for &name in names {
@@ -248,6 +262,8 @@ fn find_lowest_link_name(netlink: &mut NetlinkSocket, name: &IfName, link: Link)
         // If the VLAN's parent is in another namespace, its index means nothing in this one.
         let is_local_vlan = current.vlan.is_some() && !current.peer_in_other_netns;
         lowest_name = current.name;
+        // For a VLAN, the field `peer` is the index of its parent link. Step down to that parent,
+        // and stop at a link that has none in this namespace.
         if is_local_vlan
             && let Some(parent_index) = current.peer
             && let Some(parent) = link::get_by_index(netlink, parent_index)
@@ -275,6 +291,9 @@ fn strip_vlan_suffix(name: &str) -> &str {
 
 /// The target locks that a context and its clones hold, by bucket. An operation on a veth pair
 /// holds the locks of both targets, taken in the global order.
+///
+/// The references are weak, so that this map keeps no lock alive. The entry of a released lock
+/// stays, with no strong references.
 #[derive(Debug, Default)]
 pub struct HeldTargetLocks(RefCell<BTreeMap<u8, Weak<FileLock>>>);
 
@@ -283,11 +302,13 @@ pub struct HeldTargetLocks(RefCell<BTreeMap<u8, Weak<FileLock>>>);
 pub struct TargetLock(#[allow(dead_code)] Rc<FileLock>);
 
 impl HeldTargetLocks {
+    /// Returns another handle to the lock of `bucket`, if that lock is still held.
     pub fn get(&self, bucket: u8) -> Option<TargetLock> {
         let locks = self.0.borrow();
         locks.get(&bucket)?.upgrade().map(TargetLock)
     }
 
+    /// Records a newly taken lock, and returns the first handle to it.
     pub fn add(&self, bucket: u8, lock: FileLock) -> TargetLock {
         let lock = Rc::new(lock);
         self.0.borrow_mut().insert(bucket, Rc::downgrade(&lock));

@@ -36,7 +36,9 @@ pub const EMBEDDED_STORE_KEYWORD: &str = "embedded";
 /// A value of `--kv`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KvOptionValue {
+    /// The keyword `embedded`: use the local store in the state directory.
     Embedded,
+    /// The URL of one server of a shared store.
     Member(MemberEndpointUrl),
 }
 
@@ -135,6 +137,8 @@ fn parse_host_name(text: &str) -> Result<String> {
     const MAX_HOST_NAME_LEN: usize = 253;
     const PUNCTUATION: &str = "._-";
 
+    // The same punctuation is passed twice, because it is allowed in the first character as well as
+    // in the others.
     if is_valid_name(text, MAX_HOST_NAME_LEN, PUNCTUATION, PUNCTUATION) {
         Ok(text.to_owned())
     } else {
@@ -165,18 +169,20 @@ impl HostGlobalOptions {
             .filter(|dir| *dir != Path::new(DEFAULT_STATE_DIR))
     }
 
-    /// Returns these options, with unset options taken from `defaults`. There are two exceptions.
-    /// The engine of `defaults` is ignored if the environment names an engine. The store options of
-    /// `defaults` are ignored if `self` names another store.
+    /// Returns these options, with unset options taken from `defaults`. There are two exceptions:
+    ///
+    /// - The engine of `defaults` is ignored if the environment names an engine, as `DOCKER_HOST`
+    ///   does.
+    /// - The store options of `defaults` are ignored if `self` names another store.
     pub fn with_defaults_from(&self, defaults: &Self) -> Self {
-        let engine = if engine_socket::is_set_in_environment() {
+        let default_engine = if engine_socket::is_set_in_environment() {
             None
         } else {
             defaults.engine.clone()
         };
         Self {
             state_dir: first_some_cloned(&self.state_dir, &defaults.state_dir),
-            engine: first_some_cloned(&self.engine, &engine),
+            engine: first_some_cloned(&self.engine, &default_engine),
             ovs_db: first_some_cloned(&self.ovs_db, &defaults.ovs_db),
             host_name: first_some_cloned(&self.host_name, &defaults.host_name),
             remote: self.remote.with_defaults_from(&defaults.remote),
@@ -217,6 +223,7 @@ impl HostGlobalOptions {
         };
         let kv: Vec<_> = remote.kv.iter().map(format_store).collect();
         let kv_list = (!kv.is_empty()).then(|| Value::from(kv));
+        // `--kv-user` may be `<NAME>:<PASSWORD>`. Keep just the name.
         let user_name = remote
             .kv_user
             .as_ref()
@@ -254,8 +261,12 @@ fn first_some_cloned<T: Clone>(first: &Option<T>, second: &Option<T>) -> Option<
 }
 
 impl SharedStoreOptions {
-    /// Fills unset options from `defaults`, unless `self` names another store: the default store's
-    /// certificates, user and prefix must never be sent to another store.
+    /// Fills unset options from `defaults`. What `--kv` says in `self` decides:
+    ///
+    /// - Nothing: the default store is meant, and all its options apply.
+    /// - The default store, or at least one of its members: its other options apply too.
+    /// - Another store: nothing is filled in, because the default store's certificates, user and
+    ///   prefix must never be sent there.
     fn with_defaults_from(&self, defaults: &Self) -> Self {
         if !self.kv.is_empty() && !self.is_same_store(defaults) {
             return self.clone();
@@ -263,23 +274,23 @@ impl SharedStoreOptions {
 
         // The default password file applies only to the default user, and must not override a
         // password in the environment.
-        let has_password = std::env::var_os(KV_PASSWORD_ENV_VAR).is_some();
+        let has_password_in_env = std::env::var_os(KV_PASSWORD_ENV_VAR).is_some();
         let is_same_user = self.kv_user.is_none() || self.kv_user == defaults.kv_user;
-        let password_file = if is_same_user && !has_password {
+        let default_password_file = if is_same_user && !has_password_in_env {
             defaults.kv_password_file.clone()
         } else {
             None
         };
 
-        let store = if self.kv.is_empty() { defaults } else { self };
+        let kv_source = if self.kv.is_empty() { defaults } else { self };
         Self {
-            kv: store.kv.clone(),
+            kv: kv_source.kv.clone(),
             kv_cacert: first_some_cloned(&self.kv_cacert, &defaults.kv_cacert),
             kv_cert: first_some_cloned(&self.kv_cert, &defaults.kv_cert),
             kv_key: first_some_cloned(&self.kv_key, &defaults.kv_key),
             kv_server_name: first_some_cloned(&self.kv_server_name, &defaults.kv_server_name),
             kv_user: first_some_cloned(&self.kv_user, &defaults.kv_user),
-            kv_password_file: first_some_cloned(&self.kv_password_file, &password_file),
+            kv_password_file: first_some_cloned(&self.kv_password_file, &default_password_file),
             kv_prefix: first_some_cloned(&self.kv_prefix, &defaults.kv_prefix),
             kv_timeout: self.kv_timeout.or(defaults.kv_timeout),
         }
@@ -287,6 +298,7 @@ impl SharedStoreOptions {
 
     /// Returns whether both options name the same store, judged by a shared member URL.
     pub fn is_same_store(&self, other: &Self) -> bool {
+        // The first comparison covers two empty lists, which have no member in common.
         self.kv == other.kv || self.kv.iter().any(|member| other.kv.contains(member))
     }
 
@@ -313,6 +325,8 @@ impl SharedStoreOptions {
     /// read it.
     pub fn require_password_in_file(&self) -> Result<()> {
         match &self.kv_user {
+            // The password is either part of `--kv-user`, after the colon, or would have to come
+            // from the environment.
             Some(user) if user.contains(':') || self.kv_password_file.is_none() => {
                 Err(Error::usage(
                     "engines and services cannot get the store's password from this command",
@@ -342,6 +356,7 @@ impl SharedStoreOptions {
             server_name: self.kv_server_name.clone(),
         };
         client_config.user = self.load_credentials()?;
+        // Connecting is part of a request, so its timeout must not exceed the request's.
         if let Some(seconds) = self.kv_timeout {
             client_config.request_timeout = Duration::from_secs(seconds);
             client_config.dial_timeout = client_config
@@ -379,12 +394,12 @@ impl SharedStoreOptions {
     /// Returns the user's name and password, or `None` without `--kv-user`. The password comes from
     /// that option, or else from the password file, or else from the environment.
     fn load_credentials(&self) -> Result<Option<UserCredentials>> {
-        let Some(text) = &self.kv_user else {
+        let Some(user_option) = &self.kv_user else {
             return Ok(None);
         };
-        let (name, inline_password) = match text.split_once(':') {
+        let (name, inline_password) = match user_option.split_once(':') {
             Some((name, password)) => (name, Some(password.to_owned())),
-            None => (text.as_str(), None),
+            None => (user_option.as_str(), None),
         };
 
         let file = self.kv_password_file.as_deref();
@@ -400,6 +415,7 @@ impl SharedStoreOptions {
     }
 }
 
+/// Returns the first line of a password file, without a byte order mark or line ending.
 fn read_password_file(path: &Path) -> Result<String> {
     let bytes =
         file::read_first_bytes(path, MAX_PASSWORD_FILE_BYTES).or_file_error("read", path)?;

@@ -7,6 +7,11 @@
 //!
 //! Administrators edit the file by hand, and an ignored typo could send a host to the wrong
 //! database. So unknown keys, and keys that would have no effect, are errors that name the line.
+//!
+//! Older releases had no settings file. They kept the options in the *CDI spec*, the file that
+//! tells container engines how to run netpipe's hook, and that file is still read as a fallback.
+//!
+//! Start at `SettingsFile::load_from_root`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -45,6 +50,7 @@ const MAX_FILE_BYTES: u64 = 64 << 10;
 /// Values of `netpipe kv serve` options, keyed by the option names shown in the help.
 pub type KvServeSettings = BTreeMap<&'static str, String>;
 
+/// The parsed settings of a host. All options are unset if the host has none.
 #[derive(Debug, Clone, Default)]
 pub struct SettingsFile {
     pub path: PathBuf,
@@ -109,25 +115,28 @@ impl SettingsFile {
         }
     }
 
-    /// Takes the options from the hook's arguments in the CDI spec, skipping invalid ones.
+    /// Takes the options from the hook's arguments in the CDI spec, skipping invalid ones. `path`
+    /// is where the missing settings file would be.
     fn from_cdi_spec(path: PathBuf, cdi_spec_path: &Path) -> Self {
         let mut file = Self {
             path,
             ..Self::default()
         };
-        let text = fs::read_to_string(cdi_spec_path).unwrap_or_default();
-        let hook_args = parse_hook_command_in_cdi_spec(&text)
+        let spec_text = fs::read_to_string(cdi_spec_path).unwrap_or_default();
+        let hook_args = parse_hook_command_in_cdi_spec(&spec_text)
             .map(|(_, hook_args)| hook_args)
             .unwrap_or_default();
 
+        // The arguments come in pairs, such as `--state-dir /srv/netpipe`. An engine at a default
+        // socket is no real choice, so that option stays unset.
         for pair in hook_args.chunks_exact(2) {
             let key = pair[0].trim_start_matches('-');
             let value = pair[1].as_str();
-            let is_default = key == "engine" && engine_socket::is_default_socket_url(value);
+            let is_default_engine = key == "engine" && engine_socket::is_default_socket_url(value);
             // Ignore a state directory that does not exist here: netpipe may run in a container
             // that has the host's state directory mounted at the default path.
             let is_missing_state_dir = key == "state-dir" && !Path::new(value).exists();
-            if is_default || is_missing_state_dir {
+            if is_default_engine || is_missing_state_dir {
                 continue;
             }
 
@@ -141,6 +150,7 @@ impl SettingsFile {
         file
     }
 
+    /// Parses the text of the settings file at `path`. An error names the file and the line.
     pub fn parse(path: PathBuf, text: String) -> Result<Self> {
         let mut file = Self {
             path,
@@ -150,11 +160,15 @@ impl SettingsFile {
             shown_path: file.path.display().to_string(),
             text: &text,
         };
+        // The TOML parser's message may have several lines. Join them, so that the error fits on
+        // one.
         let document = Document::parse(text.as_str()).map_err(|error| {
             let message = error.message().lines().collect::<Vec<_>>().join(", ");
             source.locate_error(&Error::usage(message), source.line_of(error.span()))
         })?;
 
+        // Every top-level key other than `[member]` is a global option. Remember each one's line,
+        // because the check for missing prerequisites comes after all are known.
         let mut line_by_option = BTreeMap::new();
         for (key, item) in document.iter() {
             if key == MEMBER_TOML_TABLE
@@ -173,6 +187,7 @@ impl SettingsFile {
         Ok(file)
     }
 
+    /// Parses the `[member]` table into the options of `netpipe kv serve`.
     fn parse_member_table(
         &self,
         table: &dyn TableLike,
@@ -206,9 +221,11 @@ impl SettingsFile {
         Ok(())
     }
 
-    /// Converts a TOML value to the JSON form that engine options use. A relative path is resolved
-    /// against the settings file's directory, because hooks and services run in other working
-    /// directories.
+    /// Converts a TOML value to JSON, the form in which `set_option` takes values. Accepts a
+    /// string, an integer, a boolean, or a list of those.
+    ///
+    /// A relative path is resolved against the settings file's directory, because hooks and
+    /// services run in other working directories.
     fn toml_item_to_json(&self, key: &str, item: &Item) -> Result<Value> {
         let directory = self.path.parent().unwrap_or(Path::new("/"));
         let scalar_to_json = |value: &toml_edit::Value| match value.as_str() {
@@ -232,6 +249,8 @@ impl SettingsFile {
         })
     }
 
+    /// Sets the global option that `key` names, using the same parser as the command line's
+    /// `--<KEY>`.
     fn set_option(&mut self, key: &str, value: &Value) -> Result<()> {
         let command = HostGlobalOptions::augment_args(Command::new("netpipe"));
         let mut args = command.get_arguments();
@@ -247,6 +266,8 @@ impl SettingsFile {
 
     /// Makes the further checks that some options need, after the option has been set.
     fn validate_option(&self, key: &str, value: &Value) -> Result<()> {
+        // The engine's URL and the list of store members are evaluated just for their errors, so
+        // that a mistake is reported with its line.
         match (key, value.as_str()) {
             ("engine", Some(url)) => engine_socket::find(Some(url)).map(drop),
             ("kv", _) => self.options.remote.member_urls().map(drop),
@@ -313,6 +334,7 @@ fn list_prerequisite_keys(key: &str) -> &'static [&'static str] {
     }
 }
 
+/// Builds the error for an unknown key, and suggests a similar one of `known_keys` if there is one.
 fn unknown_setting_error<'a>(key: &str, known_keys: impl Iterator<Item = &'a str>) -> Error {
     let error = Error::usage(format!("unknown setting `{}`", escape_and_truncate(key)));
     match find_similar_name(key, known_keys) {
@@ -326,6 +348,8 @@ fn unknown_setting_error<'a>(key: &str, known_keys: impl Iterator<Item = &'a str
 pub fn parse_kv_serve_option(key: &str, value: &Value) -> Result<(&'static str, String)> {
     let flag = find_flag_definition(key)
         .ok_or_else(|| unknown_setting_error(key, FLAGS.iter().map(|flag| flag.display_name())))?;
+    // Turn the value into the text that the command line would have: a string without its quotes,
+    // and a list with commas.
     let value_to_text =
         |value: &Value| value.as_str().map_or_else(|| value.to_string(), Into::into);
     let text = match value {
@@ -368,6 +392,8 @@ fn read_settings_text(path: &Path) -> Result<Option<String>> {
     };
 
     let metadata = file.metadata().or_fail_with(error_context)?;
+    // Refuse a regular file in which any user could change the settings. A device such as
+    // `/dev/null` is exempt.
     let is_world_writable = metadata.permissions().mode() & 0o002 != 0;
     if metadata.is_file() && is_world_writable {
         let message = format!("`{shown_path}` is refused, because it is world-writable");
@@ -375,6 +401,7 @@ fn read_settings_text(path: &Path) -> Result<Option<String>> {
             .with_hint(format!("review it, and then run: chmod go-w {shown_path}")));
     }
 
+    // Read one byte more than the limit, to tell a file that is too long from one that just fits.
     let bytes =
         file::read_stream_truncated(file, MAX_FILE_BYTES + 1).or_fail_with(error_context)?;
     if bytes.len() as u64 > MAX_FILE_BYTES {
@@ -397,6 +424,7 @@ fn decode_text_with_bom(bytes: &[u8]) -> Result<String, usize> {
         Ok(String::from_utf16_lossy(&units))
     };
 
+    // The byte-order marks are those of little-endian UTF-16, big-endian UTF-16 and UTF-8.
     let utf8 = match bytes {
         [0xff, 0xfe, rest @ ..] => return decode_utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => return decode_utf16(rest, u16::from_be_bytes),

@@ -9,11 +9,14 @@
 //! The file is in `/run`, so restoring a backup of the store or of the state directory does not
 //! roll it back. A reboot removes it together with the links that it describes. It is never synced.
 //!
-//! The first two lines are the *head*. The first is the position, with a fixed width so that it can
-//! be overwritten in place. The second has the `JournalStoreIdentity` (the *header*), and the size
-//! of the changes after the last rewrite. Each further line is one change, with the revision at
-//! which it was committed. When the file has grown too much, it is rewritten with only the latest
-//! change of each key.
+//! The file's lines are, in order:
+//!
+//! - The position, with a fixed width so that it can be overwritten in place.
+//! - The `JournalStoreIdentity` (the *header*), and the size that the changes had right after the
+//!   last rewrite. These first two lines are the *head*.
+//! - One line for each change, with the revision at which it was committed.
+//!
+//! When the file has grown too much, it is rewritten with only the latest change of each key.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -52,6 +55,7 @@ const MAX_KEPT_DELETIONS: usize = 1000;
 /// The store that a journal belongs to, and the losses of that store that the host has noticed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalStoreIdentity {
+    /// The ID of the boot in which the journal was started.
     pub boot: String,
     pub id: StoreId,
     /// The key prefix of a shared store, or `None` for the embedded store.
@@ -81,21 +85,27 @@ pub struct JournalRevisionAndStoreId {
     /// The store revision of the host's last change, or `CHANGES_LOST_POSITION`.
     pub position: Revision,
     pub header: JournalStoreIdentity,
-    /// The size of the changes after the last rewrite, in bytes.
+    /// The size in bytes that the changes had right after the last rewrite.
     rewritten_bytes: u64,
 }
 
 impl JournalRevisionAndStoreId {
     /// Returns whether the store lacks changes that this host's journal has.
     ///
-    /// A store with a later position than the journal usually just has a change that is not
-    /// journaled yet. But suppose that the host wrote up to revision 90 (`lost_at`), a backup at 50
-    /// was restored, and the journal is now at 55. A store at 70 may then be yet another backup, so
-    /// it counts as a loss.
+    /// There are three signs of a loss:
+    ///
+    /// - The store's position is behind the journal's, as after restoring a backup.
+    /// - The store is ahead, but within revisions that were lost before. Suppose that the host
+    ///   wrote up to revision 90 (`lost_at`), a backup at 50 was restored, and the journal is now
+    ///   at 55. A store at 70 may then be yet another backup.
+    /// - The store's time of the last restore differs from the one in the journal.
+    ///
+    /// Otherwise, a store that is ahead just has a change that is not journaled yet.
     pub fn store_lacks_changes(&self, store: &StoredHostRegistration) -> bool {
-        let position = store.position;
-        let is_behind = position < self.position;
-        let may_be_other_backup = position > self.position && position <= self.header.lost_at;
+        let store_position = store.position;
+        let is_behind = store_position < self.position;
+        let may_be_other_backup =
+            store_position > self.position && store_position <= self.header.lost_at;
         is_behind || may_be_other_backup || store.restored_at() != self.header.restored
     }
 
@@ -126,6 +136,7 @@ impl Drop for JournalLockGuard<'_> {
 /// Returns the journal's path. The file name is a digest of the arguments, because several state
 /// directories, host names and host namespaces may share one /run.
 pub fn committed_writes_file_path(state_dir: &Path, host: &str, host_cookie: u64) -> PathBuf {
+    // Normalise the path, so that a relative path or a trailing slash gives the same digest.
     let state_dir = std::path::absolute(state_dir).unwrap_or_default();
     let state_dir: PathBuf = state_dir.components().collect();
     let digest = Md5::new_with_prefix(format!("{host_cookie}/{host}/"));
@@ -134,6 +145,7 @@ pub fn committed_writes_file_path(state_dir: &Path, host: &str, host_cookie: u64
     Path::new(JOURNAL_DIR).join(format!("{name:032x}"))
 }
 
+/// Appends one change to `text`, as a line with the JSON array `[revision, key, value]`.
 fn serialize_committed_write(
     text: &mut Vec<u8>,
     revision: Revision,
@@ -152,6 +164,8 @@ impl CommittedWritesJournal {
         File::open(path).map(Self)
     }
 
+    /// Opens the journal for reading and writing. Creates a missing file, and its directory if
+    /// necessary.
     pub fn open_or_create(path: &Path) -> Result<Self> {
         let mut options = File::options();
         options.read(true).write(true).create(true).mode(0o600);
@@ -166,6 +180,7 @@ impl CommittedWritesJournal {
         }
     }
 
+    /// Waits for the exclusive lock on the file. A signal does not end the wait.
     pub fn lock(&self) -> Result<JournalLockGuard<'_>> {
         loop {
             match self.0.lock() {
@@ -193,6 +208,8 @@ impl CommittedWritesJournal {
     /// not hold the lock.
     pub fn read_head_blocking(&self) -> Option<JournalRevisionAndStoreId> {
         self.read_head()
+            // A rewrite holds the lock, so after a failed read, taking the lock waits for any
+            // rewrite to end.
             .or_else(|| self.lock().ok().and_then(|_lock| self.read_head()))
     }
 
@@ -200,6 +217,7 @@ impl CommittedWritesJournal {
         Ok(self.0.metadata()?.len())
     }
 
+    /// Overwrites the first line in place, and leaves the rest of the file alone.
     pub fn write_position(&self, position: Revision) -> Result<()> {
         let digits = format!("{position:0POSITION_DIGITS$}");
         self.0.write_all_at(digits.as_bytes(), 0)
@@ -250,6 +268,7 @@ impl CommittedWritesJournal {
         position: Revision,
         pairs: KeyValueMap,
     ) -> Result<()> {
+        // Give the records revision 0, so that any change that is appended later wins over them.
         let entries = pairs.into_iter().map(|(key, value)| (0, key, Some(value)));
         self.rewrite(header, position, entries.collect())
     }
@@ -262,6 +281,7 @@ impl CommittedWritesJournal {
         position: Revision,
         mut entries: Vec<JournalEntry<Vec<u8>>>,
     ) -> Result<()> {
+        // Sort the newest changes first, so that the limit on deletions drops the oldest ones.
         entries.sort_by_key(|(revision, ..)| Reverse(*revision));
 
         let mut changes = Vec::new();
@@ -276,8 +296,8 @@ impl CommittedWritesJournal {
             serialize_committed_write(&mut changes, revision, &key, value.as_deref())?;
         }
 
-        let header = serde_json::to_string(&(header, changes.len()))?;
-        let head = format!("{position:0POSITION_DIGITS$}\n{header}");
+        let header_line = serde_json::to_string(&(header, changes.len()))?;
+        let head = format!("{position:0POSITION_DIGITS$}\n{header_line}");
         self.0.set_len(0)?;
         let written = self
             .0
@@ -301,14 +321,19 @@ impl CommittedWritesJournal {
         position: Revision,
         ops: &[Op],
     ) -> Result<()> {
-        let mut text = Vec::new();
+        let mut new_lines = Vec::new();
         for op in ops {
             match op {
                 Op::Put(put) => {
-                    serialize_committed_write(&mut text, revision, &put.key, Some(&put.value))?;
+                    serialize_committed_write(
+                        &mut new_lines,
+                        revision,
+                        &put.key,
+                        Some(&put.value),
+                    )?;
                 }
                 Op::DeleteRange(delete) => {
-                    serialize_committed_write(&mut text, revision, &delete.key, None)?;
+                    serialize_committed_write(&mut new_lines, revision, &delete.key, None)?;
                 }
                 Op::Range(_) | Op::Txn(_) => {}
             }
@@ -322,11 +347,13 @@ impl CommittedWritesJournal {
             return Ok(());
         };
 
-        let end = self.file_size()?;
+        let old_file_size = self.file_size()?;
         // Two processes may append out of order, and the position must not move backwards.
         let position = position.max(head.position);
-        self.0.write_all_at(&text, end)?;
-        if end > 2 * head.rewritten_bytes + REWRITE_SLACK_BYTES {
+        self.0.write_all_at(&new_lines, old_file_size)?;
+        // Compact the file once it has doubled since the last rewrite, plus some slack. The rewrite
+        // writes the position too.
+        if old_file_size > 2 * head.rewritten_bytes + REWRITE_SLACK_BYTES {
             return self.rewrite(&head.header, position, self.read_latest_entry_per_key()?);
         }
         self.write_position(position)

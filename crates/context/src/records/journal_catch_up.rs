@@ -9,8 +9,12 @@
 //! the copy catches up from there.
 //!
 //! What is missing follows from revisions. The *position* is the store revision of the host's last
-//! change. The copy's *cursor* has the position that the copy knows of, the `revision` of its last
-//! refresh, and the last revision up to which it has all deletions (`last_complete_revision`).
+//! change. The copy's *cursor* has three revisions:
+//!
+//! - `position`: the latest position that the copy knows of.
+//! - `revision`: the store's revision at the copy's last refresh.
+//! - `last_complete_revision`: the revision up to which the copy also has all deletions, which a
+//!   partial refresh can miss.
 //!
 //! A key may also have an *offline change*, made to the copy during the outage. The copy keeps that
 //! key's pre-outage value until the change is replayed to the store, which allows the two changes
@@ -32,8 +36,8 @@ use netpipe_store::{Kv, KvResult, Op, RangeRequest, RangeResponse, Revision, Txn
 pub(super) struct OfflineStoreWithJournal {
     pub store: OfflineStore,
     pub journal: CommittedWritesJournal,
-    /// The journal's position and file length at the last sync. A late append changes only the
-    /// length.
+    /// The journal's position and file length at the last sync. A process that appends an older
+    /// revision after a newer one changes only the length.
     pub last_synced: Mutex<(Revision, u64)>,
 }
 
@@ -43,6 +47,7 @@ impl OfflineStoreWithJournal {
     /// containers still start on a full disk.
     fn sync_from_journal(&self) -> &OfflineStore {
         let mut last_synced = lock_ignoring_poison(&self.last_synced);
+        // Do the work only if the journal has changed since the last successful sync.
         if let Some(journal_state) = self.read_journal_state()
             && journal_state != *last_synced
         {
@@ -67,11 +72,14 @@ impl OfflineStoreWithJournal {
         Some((head.position, self.journal.file_size().ok()?))
     }
 
+    /// Writes the changes that the copy lacks, for a journal that is at `position`.
     fn apply_journal_changes(&self, position: Revision) -> netpipe_base::Result<()> {
         // Check first without the lock, which a replay holds while it waits for the store.
         if self.plan_missing_changes(position)?.is_empty() {
             return Ok(());
         }
+        // Plan again under the lock, because another process may have changed the copy in the
+        // meantime.
         let _lock = lock_local_copy(&self.store.state_dir)?;
         write_in_batches(&self.store.copy, &self.plan_missing_changes(position)?)
     }
@@ -79,9 +87,10 @@ impl OfflineStoreWithJournal {
     /// Plans the operations that add the journal's changes since the copy's last refresh. Earlier
     /// changes are skipped, because other hosts may have overwritten them.
     fn plan_missing_changes(&self, position: Revision) -> netpipe_base::Result<Vec<Op>> {
-        let kv = &self.store.copy;
+        let copy = &self.store.copy;
         let mut ops = Vec::new();
-        let Some(mut cursor) = read_mirrored_store_cursor(kv)? else {
+        // Without a cursor, there is no refresh from which to catch up.
+        let Some(mut cursor) = read_mirrored_store_cursor(copy)? else {
             return Ok(ops);
         };
         let is_up_to_date = cursor.last_complete_revision() >= position;
@@ -99,12 +108,16 @@ impl OfflineStoreWithJournal {
             let is_missed_deletion = value.is_none() && revision > cursor.last_complete_revision();
             let is_after_last_refresh = revision > cursor.revision;
             if is_after_last_refresh || is_missed_deletion {
+                // A record that does not belong in this host's copy, such as another host's, is
+                // treated as deleted.
                 let value = value
                     .filter(|value| host_records::belongs_in_local_copy(&cursor.host, &key, value));
-                ops.extend(plan_merging_store_value_into_copy(kv, key, value)?);
+                ops.extend(plan_merging_store_value_into_copy(copy, key, value)?);
             }
         }
 
+        // Record the new position in the cursor, which is stored in the copy under
+        // `COPY_SOURCE_KEY`.
         if !ops.is_empty() {
             cursor.position = cursor.position.max(position);
             ops.push(Op::put(COPY_SOURCE_KEY, encode(&cursor)?));
@@ -113,15 +126,24 @@ impl OfflineStoreWithJournal {
     }
 }
 
-/// Plans giving a key in the copy the value that it has in the store. An offline change to the key
-/// is merged with that value where possible. Otherwise the store's deletion wins, and any other
-/// conflict is left to the replay of offline changes.
+/// Plans giving a key in the copy the value that it has in the store (`stored`, or `None` if it is
+/// deleted there).
+///
+/// What happens depends on where the key has changed:
+///
+/// - Not offline: the copy takes the store's value.
+/// - Offline, but not in the store: the offline change stands.
+/// - Offline, and the store has deleted the key: the deletion wins.
+/// - Offline and in the store: the two changes are merged if possible, and are otherwise left to
+///   the replay of offline changes.
 fn plan_merging_store_value_into_copy(
     copy: &dyn Kv,
     key: Vec<u8>,
     stored: Option<Vec<u8>>,
 ) -> KvResult<Vec<Op>> {
     let copy_value = copy.get(&key)?.map(|pair| pair.value);
+    // Compute the key under which an offline change saves the old value, and the store's value in
+    // that saved form.
     let (pre_outage_key, new_pre_outage_value) =
         build_pre_outage_value_entry(&key, stored.as_deref());
 
@@ -150,6 +172,8 @@ fn plan_merging_store_value_into_copy(
     let Some(merged) = merge_offline_change(&change, stored) else {
         return Ok(Vec::new());
     };
+    // The store's value becomes the new pre-outage value, so that the replay sees just the offline
+    // part as a change.
     Ok(vec![
         Op::put(change.key, merged),
         Op::put(pre_outage_key, new_pre_outage_value),
@@ -169,6 +193,7 @@ fn merge_offline_change(change: &OfflineChange, stored: Vec<u8>) -> Option<Vec<u
     if let Some(merged) = three_way_merge(change, &stored) {
         return Some(merged);
     }
+    // If the offline changes have cancelled each other out, the store's value can simply be taken.
     let is_undone = change.before == change.now;
     is_undone.then_some(stored)
 }

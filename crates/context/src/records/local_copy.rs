@@ -12,10 +12,15 @@
 //! compared too, and if they differ, the missing keys are looked up. If that does not settle it, or
 //! the store has been restored from a backup, everything is read again.
 //!
-//! The copy's *cursor*, under the key `source`, says which store it mirrors and how far. A
-//! *revision* counts the changes of all hosts, and the *position* is the revision of this host's
-//! last change. The *journal* is this host's log of its own writes, and a *fabric* is a group of
-//! hosts that share a store. Start at `LocalStoreCopy::refresh`.
+//! The copy's *cursor*, under the key `source`, says which store it mirrors and how far. Other
+//! terms:
+//!
+//! - A *revision* counts the changes of all hosts.
+//! - The *position* is the revision of this host's last change.
+//! - The *journal* is this host's log of its own writes.
+//! - A *fabric* is a group of hosts that share a store.
+//!
+//! Start at `LocalStoreCopy::refresh`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -51,6 +56,7 @@ pub(super) const COPY_SOURCE_KEY: &[u8] = b"source";
 pub(super) struct MirroredStoreCursor {
     /// The addresses of the store's members, some of which may change.
     members: Vec<String>,
+    /// The prefix of netpipe's keys in the store, from `--kv-prefix`.
     prefix: String,
     pub host: String,
     /// The store's revision at the last refresh.
@@ -69,6 +75,7 @@ pub(super) struct MirroredStoreCursor {
 }
 
 impl MirroredStoreCursor {
+    /// Returns the revision up to which the copy has all changes, including deletions.
     pub(super) fn last_complete_revision(&self) -> Revision {
         self.complete_at.unwrap_or(self.revision)
     }
@@ -95,14 +102,16 @@ pub(super) fn put_or_delete_op(key: &[u8], value: Option<&[u8]>) -> Op {
     value.map_or_else(|| Op::delete(key), |value| Op::put(key, value))
 }
 
-pub(super) fn write_in_batches(kv: &LocalKv, ops: &[Op]) -> Result<()> {
+pub(super) fn write_in_batches(copy: &LocalKv, ops: &[Op]) -> Result<()> {
     for batch in netpipe_store::split_into_txn_batches(ops, MAX_TXN_OPS, Op::put_value_len) {
         // Skip the sync: the next command refreshes whatever a power failure loses.
-        kv.txn_unsynced(&Txn::unconditional(batch.to_vec()))?;
+        copy.txn_unsynced(&Txn::unconditional(batch.to_vec()))?;
     }
     Ok(())
 }
 
+/// The location of the local copy, and the identity of the store that it should mirror. Each method
+/// opens the copy anew.
 pub(super) struct LocalStoreCopy {
     pub state_dir: PathBuf,
     directory: PathBuf,
@@ -135,6 +144,7 @@ impl LocalStoreCopy {
     /// the next refresh.
     pub(super) fn with_journal_head(mut self, journal: Option<JournalRevisionAndStoreId>) -> Self {
         self.republished_restore_time = journal.as_ref().map(|head| head.header.restored);
+        // `CHANGES_LOST_POSITION` is a marker, not a revision. Use 0 then, as without a journal.
         self.source.position = journal
             .map(|head| head.position)
             .filter(|position| *position != CHANGES_LOST_POSITION)
@@ -148,39 +158,40 @@ impl LocalStoreCopy {
             return Ok(None);
         }
 
-        let kv = LocalKv::open_read_only(&self.directory);
+        let copy = LocalKv::open_read_only(&self.directory);
         let cursor =
-            read_mirrored_store_cursor(&kv)?.filter(|source| source.is_same_store(&self.source));
-        Ok(cursor.map(|source| (kv, source.revision)))
+            read_mirrored_store_cursor(&copy)?.filter(|cursor| cursor.is_same_store(&self.source));
+        Ok(cursor.map(|cursor| (copy, cursor.revision)))
     }
 
     /// Reads the whole copy. Returns `None` if there is no copy of this store, or it cannot be
     /// read.
     pub(super) fn read_all(&self) -> Option<LocalCopySnapshot> {
-        let (kv, revision) = self.open().ok()??;
-        let position = read_mirrored_store_cursor(&kv).ok()??.position;
-        let pairs = kv.get_prefix(b"/").ok()?.into_iter();
+        let (copy, revision) = self.open().ok()??;
+        let position = read_mirrored_store_cursor(&copy).ok()??.position;
+        let pairs = copy.get_prefix(b"/").ok()?.into_iter();
         Some(LocalCopySnapshot {
             pairs: pairs.map(|pair| (pair.key, pair.value)).collect(),
             revision,
             position,
-            has_offline_changes: has_offline_changes(&kv),
+            has_offline_changes: has_offline_changes(&copy),
         })
     }
 
     /// Returns the records in the copy. Deletes the copy if it is unreadable (such as one from
     /// another release), or if it belongs to another host or store, where its changes could never
     /// be replayed.
-    fn read_or_delete_if_invalid(&self, kv: &LocalKv) -> Result<Vec<KeyValue>> {
-        let is_valid = read_mirrored_store_cursor(kv)
-            .is_ok_and(|source| source.is_none_or(|source| source.is_same_store(&self.source)));
-        if is_valid && let Ok(records) = kv.get_prefix(b"/") {
+    fn read_or_delete_if_invalid(&self, copy: &LocalKv) -> Result<Vec<KeyValue>> {
+        // A copy that has no cursor yet is valid, because it belongs to no other store.
+        let is_valid = read_mirrored_store_cursor(copy)
+            .is_ok_and(|cursor| cursor.is_none_or(|cursor| cursor.is_same_store(&self.source)));
+        if is_valid && let Ok(records) = copy.get_prefix(b"/") {
             return Ok(records);
         }
 
         tracing::info!("rebuilding the local copy of the shared store");
-        let removed = fs::remove_file(kv.path());
-        removed.or_fail_with(|| format!("cannot remove `{}`", kv.path().display()))?;
+        let removed = fs::remove_file(copy.path());
+        removed.or_fail_with(|| format!("cannot remove `{}`", copy.path().display()))?;
         Ok(Vec::new())
     }
 
@@ -188,6 +199,8 @@ impl LocalStoreCopy {
     /// that this process has changed.
     pub(super) fn refresh(&self, shared: &dyn Kv, touched: &BTreeSet<Vec<u8>>) -> Result<()> {
         let mut touched = touched.clone();
+        // An incremental refresh reports the keys in which the copy still differs. The next attempt
+        // reads those keys explicitly, as if this process had changed them.
         for _ in 0..MAX_INCREMENTAL_REFRESHES {
             let Some(missed_keys) = self.refresh_incrementally(shared, &touched)? else {
                 break;
@@ -212,43 +225,51 @@ impl LocalStoreCopy {
         let needs_full_refresh = None;
         let is_done = Some(BTreeSet::new());
 
-        let Ok(Some((kv, since))) = self.open() else {
+        // Read the delta before taking the copy's lock, so that the lock is not held while waiting
+        // for the store. A missing or unreadable copy has to be built from scratch.
+        let Ok(Some((copy, since))) = self.open() else {
             return Ok(needs_full_refresh);
         };
-        let Some(delta) = self.read_delta(shared, &kv, since, touched)? else {
+        let Some(delta) = self.read_delta(shared, &copy, since, touched)? else {
             return Ok(needs_full_refresh);
         };
 
+        // Under the lock, check that the delta still fits the copy.
         let lock = lock_local_copy(&self.state_dir)?;
-        let cursor = match self.judge_delta(&kv, since, delta.revision) {
+        let cursor = match self.judge_delta(&copy, since, delta.revision) {
             DeltaVerdict::Apply(cursor) => cursor,
             DeltaVerdict::Unusable => return Ok(needs_full_refresh),
             DeltaVerdict::HasOfflineChanges => return Ok(is_done),
             DeltaVerdict::Overtaken => {
-                self.refresh_touched_addresses(&kv, shared, touched)?;
+                self.refresh_touched_addresses(&copy, shared, touched)?;
                 return Ok(is_done);
             }
         };
 
+        // Work out the writes, and the key ranges in which the copy would then have a different
+        // number of keys than the store.
         let DeltaWrites {
             ops,
             key_count_changes,
-        } = DeltaWrites::plan(&kv, &delta);
-        let Ok(mismatched_ranges) = delta.find_key_count_mismatches(&kv, &key_count_changes) else {
+        } = DeltaWrites::plan(&copy, &delta);
+        let Ok(mismatched_ranges) = delta.find_key_count_mismatches(&copy, &key_count_changes)
+        else {
             return Ok(needs_full_refresh);
         };
         // If the key counts differ, the copy has missed deletions, so mark it as incomplete. Should
         // the store become unreachable now, those deletions can then be taken from the journal.
         let complete_at = (!mismatched_ranges.is_empty()).then(|| cursor.last_complete_revision());
         if self
-            .write_changes(&kv, ops, delta.revision, complete_at)
+            .write_changes(&copy, ops, delta.revision, complete_at)
             .is_err()
         {
             return Ok(needs_full_refresh);
         }
         drop(lock);
 
-        Ok(host_records::find_unsynced_keys(shared, &kv, mismatched_ranges).ok())
+        // Ask the store which keys of those ranges differ. If that fails, `ok()` yields `None`,
+        // which requests a full refresh.
+        Ok(host_records::find_unsynced_keys(shared, &copy, mismatched_ranges).ok())
     }
 
     /// Reads the store's changes after the revision `since`. Returns `None` if they cannot bring the
@@ -256,24 +277,28 @@ impl LocalStoreCopy {
     fn read_delta(
         &self,
         shared: &dyn Kv,
-        kv: &LocalKv,
+        copy: &LocalKv,
         since: Revision,
         touched: &BTreeSet<Vec<u8>>,
     ) -> Result<Option<LocalCopyDelta>> {
-        let delta = LocalCopyDelta::read(shared, kv, &self.source.host, since, touched)?;
+        let delta = LocalCopyDelta::read(shared, copy, &self.source.host, since, touched)?;
+        // A change of the restore record means that the store has been restored since the last
+        // refresh.
         Ok(delta.filter(|delta| !delta.pairs.contains_key(&keys::last_restore_key())))
     }
 
     /// Decides whether the changes from the revision `since` up to `until` still fit the copy, which
     /// another process may have changed meanwhile. The caller must hold the copy's lock.
-    fn judge_delta(&self, kv: &LocalKv, since: Revision, until: Revision) -> DeltaVerdict {
-        let Ok(Some(cursor)) = read_mirrored_store_cursor(kv) else {
+    fn judge_delta(&self, copy: &LocalKv, since: Revision, until: Revision) -> DeltaVerdict {
+        let Ok(Some(cursor)) = read_mirrored_store_cursor(copy) else {
             return DeltaVerdict::Unusable;
         };
+        // The copy has been replaced by one of another store, or by one that is older than the
+        // delta's start.
         if !cursor.is_same_store(&self.source) || cursor.revision < since {
             return DeltaVerdict::Unusable;
         }
-        if has_offline_changes(kv) {
+        if has_offline_changes(copy) {
             return DeltaVerdict::HasOfflineChanges;
         }
 
@@ -290,9 +315,9 @@ impl LocalStoreCopy {
 
     /// Reads all of the host's records again, and makes the copy match them.
     pub(super) fn refresh_fully(&self, shared: &dyn Kv, touched: &BTreeSet<Vec<u8>>) -> Result<()> {
-        let kv = LocalKv::open(&self.directory)?;
-        let cursor_before = read_mirrored_store_cursor(&kv).unwrap_or_default();
-        let address_keys = list_address_keys_to_read(&kv, touched);
+        let copy = LocalKv::open(&self.directory)?;
+        let cursor_before = read_mirrored_store_cursor(&copy).unwrap_or_default();
+        let address_keys = list_address_keys_to_read(&copy, touched);
         let (revision, records) =
             host_records::read_records_for_local_copy(shared, &self.source.host, &address_keys)?;
         // After a restore, keep the copy: it has the records that the host must republish.
@@ -301,7 +326,9 @@ impl LocalStoreCopy {
         }
 
         let _lock = lock_local_copy(&self.state_dir)?;
-        let mut copied = self.read_or_delete_if_invalid(&kv)?;
+        // `copied` becomes the part of the copy that is compared with `records`. Whatever `records`
+        // lacks of it is deleted.
+        let mut copied = self.read_or_delete_if_invalid(&copy)?;
         // Ignore addresses that another process has copied meanwhile, so that they are not deleted.
         copied.retain(|KeyValue { key, .. }| {
             let is_address = keys::parse_network_and_ip(key).is_some();
@@ -310,18 +337,19 @@ impl LocalStoreCopy {
         });
 
         // Write nothing over offline changes, or over a newer refresh by another process.
-        let cursor_now = read_mirrored_store_cursor(&kv)?;
-        if has_offline_changes(&kv) {
+        let cursor_now = read_mirrored_store_cursor(&copy)?;
+        if has_offline_changes(&copy) {
             return Ok(());
         }
         if cursor_now != cursor_before
             && cursor_now.is_some_and(|cursor| cursor.supersedes(revision))
         {
-            return self.refresh_touched_addresses(&kv, shared, touched);
+            return self.refresh_touched_addresses(&copy, shared, touched);
         }
 
+        // A full refresh misses no deletion, so the cursor needs no separate revision for that.
         let complete_at = None;
-        self.write_changes(&kv, diff_to_ops(copied, records), revision, complete_at)
+        self.write_changes(&copy, diff_to_ops(copied, records), revision, complete_at)
     }
 
     /// Returns whether the store's `records` show a restore after which the host has not yet
@@ -338,23 +366,25 @@ impl LocalStoreCopy {
     /// hold the copy's lock.
     fn refresh_touched_addresses(
         &self,
-        kv: &LocalKv,
+        copy: &LocalKv,
         shared: &dyn Kv,
         touched: &BTreeSet<Vec<u8>>,
     ) -> Result<()> {
-        let mut current =
+        let mut held_addresses =
             host_records::read_address_records_held_on_host(shared, &self.source.host, touched)?;
+        // An address that this host no longer holds is missing from the store's answer, and is
+        // deleted from the copy.
         let addresses = touched
             .iter()
             .filter(|key| keys::parse_network_and_ip(key).is_some());
-        let ops = addresses.map(|key| put_or_delete_op(key, current.remove(key).as_deref()));
-        write_in_batches(kv, &Vec::from_iter(ops))
+        let ops = addresses.map(|key| put_or_delete_op(key, held_addresses.remove(key).as_deref()));
+        write_in_batches(copy, &Vec::from_iter(ops))
     }
 
     /// Writes `ops` to the copy, followed by a cursor with the given revisions.
     fn write_changes(
         &self,
-        kv: &LocalKv,
+        copy: &LocalKv,
         mut ops: Vec<Op>,
         revision: Revision,
         complete_at: Option<Revision>,
@@ -367,14 +397,14 @@ impl LocalStoreCopy {
             return Ok(());
         }
 
-        let source = MirroredStoreCursor {
+        let cursor = MirroredStoreCursor {
             revision,
             complete_at,
             ..self.source.clone()
         };
         // Write the cursor last, because the update may take several transactions.
-        ops.push(Op::put(COPY_SOURCE_KEY, encode(&source)?));
-        write_in_batches(kv, &ops)
+        ops.push(Op::put(COPY_SOURCE_KEY, encode(&cursor)?));
+        write_in_batches(copy, &ops)
     }
 }
 
@@ -398,11 +428,11 @@ struct DeltaWrites<'a> {
 }
 
 impl<'a> DeltaWrites<'a> {
-    fn plan(kv: &LocalKv, delta: &'a LocalCopyDelta) -> Self {
+    fn plan(copy: &LocalKv, delta: &'a LocalCopyDelta) -> Self {
         let mut ops = Vec::new();
         let mut key_count_changes = Vec::new();
         for (key, value) in &delta.pairs {
-            let copied = kv.get(key).ok().flatten().map(|pair| pair.value);
+            let copied = copy.get(key).ok().flatten().map(|pair| pair.value);
             if copied != *value {
                 ops.push(put_or_delete_op(key, value.as_deref()));
             }
@@ -417,8 +447,8 @@ impl<'a> DeltaWrites<'a> {
 }
 
 /// Returns the keys of the addresses in the copy, plus the keys that this process has changed.
-fn list_address_keys_to_read(kv: &LocalKv, touched: &BTreeSet<Vec<u8>>) -> BTreeSet<Vec<u8>> {
-    let copied_addresses = kv
+fn list_address_keys_to_read(copy: &LocalKv, touched: &BTreeSet<Vec<u8>>) -> BTreeSet<Vec<u8>> {
+    let copied_addresses = copy
         .get_prefix(&keys::all_addresses_prefix())
         .unwrap_or_default();
     let mut address_keys = touched.clone();
@@ -438,6 +468,7 @@ impl RecordStore {
     pub fn delete_fabric_membership(&self) -> Result<()> {
         let directory = self.config.state_dir.join(LOCAL_COPY_DIR);
         let _lock = lock_local_copy(&self.config.state_dir)?;
+        // `config.remote` is the shared store that the settings name, if any.
         if self.config.remote.is_none() {
             remove_dir_with_retries(&directory)?;
         }
@@ -455,9 +486,9 @@ pub(super) fn open_if_present(
         return None;
     }
 
-    let kv = LocalKv::open_read_only(&directory);
-    let source = read_mirrored_store_cursor(&kv).ok()??;
-    Some((kv, source.members, source.host))
+    let copy = LocalKv::open_read_only(&directory);
+    let cursor = read_mirrored_store_cursor(&copy).ok()??;
+    Some((copy, cursor.members, cursor.host))
 }
 
 /// The complete contents of a copy.
@@ -477,6 +508,9 @@ impl LocalCopySnapshot {
         mut journal: KeyValueMap,
         position: Revision,
     ) -> KeyValueMap {
+        // If the copy is at least as new as the journal, a record that the copy lacks may have been
+        // deleted by another host. Drop the kinds of record to which that can happen from the
+        // journal's side.
         let has_hosts_last_change = self.position >= position;
         if has_hosts_last_change {
             self.drop_freed_addresses(&mut journal);
@@ -503,6 +537,8 @@ impl LocalCopySnapshot {
             decode::<AddressRecord>(key, value)
                 .is_ok_and(|record| record.is_for_stopped_container())
         };
+        // Keep a record if the copy has it too, or if it is anything other than a stopped
+        // container's address.
         journal.retain(|key, value| self.pairs.contains_key(key) || !is_stopped(key, value));
     }
 
@@ -540,14 +576,15 @@ fn drop_services_and_unused_networks(journal: &mut KeyValueMap) {
     });
 }
 
-pub(super) fn read_mirrored_store_cursor(kv: &LocalKv) -> Result<Option<MirroredStoreCursor>> {
-    let pair = kv.get(COPY_SOURCE_KEY)?;
+/// Reads the copy's cursor. Returns `None` if it is missing or cannot be parsed.
+pub(super) fn read_mirrored_store_cursor(copy: &LocalKv) -> Result<Option<MirroredStoreCursor>> {
+    let pair = copy.get(COPY_SOURCE_KEY)?;
     Ok(pair.and_then(|pair| serde_json::from_slice(&pair.value).ok()))
 }
 
 /// Returns whether the copy has offline changes to replay. An unreadable copy has none.
-pub(super) fn has_offline_changes(kv: &LocalKv) -> bool {
-    kv.get_prefix(PRE_OUTAGE_VALUE_PREFIX)
+pub(super) fn has_offline_changes(copy: &LocalKv) -> bool {
+    copy.get_prefix(PRE_OUTAGE_VALUE_PREFIX)
         .is_ok_and(|saved_values| !saved_values.is_empty())
 }
 

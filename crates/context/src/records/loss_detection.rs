@@ -13,9 +13,16 @@
 //! position is below the journal's has lost something. The host then *republishes* its records,
 //! that is, it writes them back.
 //!
-//! The journal does not survive a reboot. The host's on-disk copy of its part of a shared store,
-//! the *local copy*, then takes its place. `netpipe fabric restore` also leaves a record of the
-//! restore in the store, so that a host republishes even the records that it had only read.
+//! Three sources can reveal a loss:
+//!
+//! - The journal, as above. It does not survive a reboot.
+//! - The *local copy*, the host's on-disk copy of its part of a shared store, which takes the
+//!   journal's place after a reboot.
+//! - The record that `netpipe fabric restore` leaves in the store, so that a host republishes even
+//!   the records that it had only read.
+//!
+//! The *head* of the journal is its position together with its *header*, which identifies the boot
+//! and the store.
 
 use std::io;
 use std::path::PathBuf;
@@ -84,6 +91,7 @@ pub(super) struct LossDetector {
     /// The identity of the current boot and store, which a valid journal must have.
     header: JournalStoreIdentity,
     host: String,
+    /// The local copy. `None` for the embedded store, which has none.
     copy: Option<LocalStoreCopy>,
     findings: Arc<LossWarningsAndFlags>,
     last_check: Mutex<Instant>,
@@ -114,12 +122,14 @@ struct LocalKnowledge {
 
 /// Returns the store's last restore, unless this host has republished its records since.
 fn find_unhandled_restore(
-    store: &StoredHostRegistration,
+    registration: &StoredHostRegistration,
     head: Option<&JournalRevisionAndStoreId>,
     local_copy: Option<&LocalCopySnapshot>,
 ) -> Option<UnhandledRestore> {
-    let restore = store.restored?;
+    let restore = registration.restored?;
     let copy_progress = local_copy.map(LocalCopySnapshot::restore_time_and_revision);
+    // Find the last restore that the host has dealt with. The journal knows it, and after a reboot
+    // the local copy does.
     let handled_restore_time = match head {
         Some(head) => Some(head.header.restored),
         None => copy_progress.map(|(restored_at, _revision)| restored_at),
@@ -129,8 +139,9 @@ fn find_unhandled_restore(
         return None;
     }
 
-    // Progress is a restore time and a revision. Revisions are comparable only within one restore,
-    // so the time counts first.
+    // Decide whether the backup is older than what this host has seen. The host's progress is a
+    // restore time and a revision. Revisions are comparable only within one restore, so the time
+    // counts first.
     let intact_head = head.filter(|head| head.position != CHANGES_LOST_POSITION);
     let journal_progress = intact_head.map(|head| (head.header.restored, head.position));
     let latest_progress = copy_progress.max(journal_progress);
@@ -143,6 +154,8 @@ fn find_unhandled_restore(
 }
 
 impl LossDetector {
+    /// Reads the journal's head. Returns `None` if the journal is empty, or belongs to another boot
+    /// or store.
     fn read_journal_head(&self) -> Option<JournalRevisionAndStoreId> {
         let head = self.journal.read_head();
         head.filter(|head| head.header.is_same_boot_and_store(&self.header))
@@ -153,6 +166,8 @@ impl LossDetector {
         self.header.prefix.is_some()
     }
 
+    /// Reads what the store knows of this host, including the host's position and the store's last
+    /// restore.
     fn read_store_position(&self, kv: &dyn Kv) -> Result<StoredHostRegistration> {
         if self.is_store_shared() {
             StoredHostRegistration::read(kv, &self.host)
@@ -162,14 +177,16 @@ impl LossDetector {
     }
 
     /// Returns whether the store has all changes in this host's journal. `head_before` is the
-    /// journal's header from before `store` was read. The header is read again, because another
-    /// process may have started to republish lost changes in between.
+    /// journal's head from before `registration` was read.
+    ///
+    /// The head is read again, because another process may have started to republish lost changes
+    /// in between.
     fn store_matches_journal(
         &self,
         head_before: Option<&JournalRevisionAndStoreId>,
-        store: &StoredHostRegistration,
+        registration: &StoredHostRegistration,
     ) -> bool {
-        head_before.is_some_and(|head| !head.store_lacks_changes(store))
+        head_before.is_some_and(|head| !head.store_lacks_changes(registration))
             && self
                 .read_journal_head()
                 .is_some_and(|head_after| head_after.position != CHANGES_LOST_POSITION)
@@ -186,22 +203,31 @@ impl LossDetector {
         self.recover_lost_changes(kv, claim_nothing)
     }
 
-    /// Republishes what the store has lost, and starts the journal if there is none. `claim_host`
-    /// may reject the host or write to the store, so the loss is recorded in the journal before
-    /// that callback runs.
+    /// Republishes what the store has lost, and starts the journal if there is none.
+    ///
+    /// Under the journal's lock, one of three cases applies:
+    ///
+    /// - The journal exists, and the store has all its changes: there is nothing to recover.
+    /// - The journal or the local copy has more than the store: the loss is noted, the records are
+    ///   written back, and a new journal is started.
+    /// - There is no journal and no sign of a loss, as usual after a boot: a new journal is
+    ///   started.
+    ///
+    /// `claim_host` runs in each case. It may reject the host or write to the store, so a loss is
+    /// recorded in the journal before that callback runs.
     fn recover_lost_changes(
         &self,
         kv: &dyn Kv,
         claim_host: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
         let _lock = add_journal_error_context(self.journal.lock())?;
-        let store = self.read_store_position(kv)?;
+        let registration = self.read_store_position(kv)?;
         let head = self.read_journal_head();
         // The store has everything after all, perhaps because another command has recovered the
         // loss while this one waited for the lock.
         if head
             .as_ref()
-            .is_some_and(|head| !head.store_lacks_changes(&store))
+            .is_some_and(|head| !head.store_lacks_changes(&registration))
         {
             return claim_host();
         }
@@ -212,18 +238,18 @@ impl LossDetector {
         let is_lost = head.is_some()
             || local_copy
                 .as_ref()
-                .is_some_and(|local_copy| local_copy.is_ahead_of_store(&store));
-        let restore = find_unhandled_restore(&store, head.as_ref(), local_copy.as_ref());
+                .is_some_and(|local_copy| local_copy.is_ahead_of_store(&registration));
+        let restore = find_unhandled_restore(&registration, head.as_ref(), local_copy.as_ref());
         let mut local = self.collect_local_records(head, local_copy)?;
 
         if is_lost {
             self.mark_loss_in_journal(&mut local, restore)?;
             claim_host()?;
-            self.republish(kv, &local, &store, restore)?;
+            self.republish(kv, &local, &registration, restore)?;
         } else {
             claim_host()?;
         }
-        self.start_new_journal(kv, local, &store)
+        self.start_new_journal(kv, local, &registration)
     }
 
     /// Combines what the journal and the local copy know.
@@ -232,6 +258,7 @@ impl LossDetector {
         head: Option<JournalRevisionAndStoreId>,
         local_copy: Option<LocalCopySnapshot>,
     ) -> Result<LocalKnowledge> {
+        // Without a journal, as after a reboot, the local copy is all that there is.
         let Some(head) = head else {
             let header = self.header.clone();
             return Ok(match local_copy {
@@ -248,6 +275,9 @@ impl LossDetector {
             });
         };
 
+        // With a journal, start from its records and add what the local copy knows better. If an
+        // interrupted recovery has left its marker in the journal, the real position is no longer
+        // known.
         let mut pairs = add_journal_error_context(self.journal.read_current_records())?;
         if let Some(local_copy) = local_copy {
             pairs = local_copy.merge_over_journal(pairs, head.position);
@@ -271,6 +301,8 @@ impl LossDetector {
         local: &mut LocalKnowledge,
         restore: Option<UnhandledRestore>,
     ) -> Result<()> {
+        // Add the address entries for the host's bridges, ports and tunnels, which an earlier
+        // release did not write.
         host_republish::insert_host_link_ips_into_map(&mut local.pairs)?;
         local.header.lost_when = unix_now_secs();
         // Remember the highest revision that the store has lost. Reset it after `fabric restore`,
@@ -292,7 +324,7 @@ impl LossDetector {
         &self,
         kv: &dyn Kv,
         local: &LocalKnowledge,
-        store: &StoredHostRegistration,
+        registration: &StoredHostRegistration,
         restore: Option<UnhandledRestore>,
     ) -> Result<()> {
         // A store at URLs that the journal does not know may be a different store, with records of its
@@ -306,7 +338,7 @@ impl LossDetector {
             host: &self.host,
             pairs: &local.pairs,
             is_complete: restore.is_some() || has_known_url,
-            position: restore.map_or(store.position, |restore| restore.revision),
+            position: restore.map_or(registration.position, |restore| restore.revision),
             restored: restore.map(|restore| restore.backup),
         };
 
@@ -319,13 +351,14 @@ impl LossDetector {
         &self,
         kv: &dyn Kv,
         local: LocalKnowledge,
-        store: &StoredHostRegistration,
+        registration: &StoredHostRegistration,
     ) -> Result<()> {
         let mut header = local.header;
         header.members.clone_from(&self.header.members);
-        header.restored = store.restored_at();
+        header.restored = registration.restored_at();
 
-        // Of a shared store, read only the addresses that the host knows. `None` reads all of them.
+        // Of a shared store, read only the addresses that the host knows. For the embedded store,
+        // which has no prefix, `None` reads all of them.
         let known_addresses = local
             .pairs
             .into_keys()
@@ -367,15 +400,19 @@ impl LossDetector {
             let StoredHostRegistration {
                 position, revision, ..
             } = self.read_store_position(kv)?;
+            // Stop when the host's position has caught up, or if the gap is too large to close.
             if position >= lost_at || lost_at - revision > MAX_SKIPPED_REVISIONS {
                 return Ok(());
             }
+            // Writing and deleting a key takes two revisions, and leaves nothing behind.
             for op in [Op::put(key.clone(), Vec::new()), Op::delete(key.clone())] {
                 kv.txn_unsynced(&Txn::unconditional([op]))?;
             }
         }
     }
 
+    /// Writes `snapshot` to the store, and collects warnings about the conflicts and the number of
+    /// restored keys.
     fn republish_and_warn(&self, kv: &dyn Kv, snapshot: &LocalRecordSnapshot<'_>) -> Result<()> {
         let result = republish_networks::republish_records_lost_by_store(kv, snapshot);
         let (count, conflicts) = result.map_err(|error| error.with_prefix(STORE_BEHIND_WARNING))?;
@@ -423,15 +460,17 @@ impl LossDetector {
         // Advance the journal's position only if the transaction also updated the host's last-write
         // key in a shared store. A transaction with the maximum number of operations has no room
         // for that update.
-        let is_marked = !self.is_store_shared() || txn.success.len() < MAX_TXN_OPS;
+        let updates_position = !self.is_store_shared() || txn.success.len() < MAX_TXN_OPS;
         let revision = response.revision;
-        let position = if is_marked {
+        let position = if updates_position {
             revision
         } else {
             UNKNOWN_POSITION
         };
         let journal = &self.journal;
         let header = &self.header;
+        // If the change cannot be logged, empty the journal, because a journal with a gap would
+        // later undo that change.
         if response.succeeded
             && let Err(error) = journal.append(header, revision, position, &txn.success)
         {
@@ -493,15 +532,24 @@ impl RecordStore {
         }))
     }
 
+    /// Builds a detector for inspecting the journal. Returns `None` if there is no journal, and
+    /// never creates one.
     fn read_only_loss_detector(&self) -> Option<LossDetector> {
         self.build_loss_detector(CommittedWritesJournal::open(&self.journal_path()))
             .ok()?
     }
 
     /// Checks that this host may use a newly opened store, and republishes any of its changes that
-    /// the store has lost. Returns the detector for further changes, or `None` if the request is
-    /// read-only or a dry run, or if the journal cannot be opened. `writes` is false for a
-    /// read-only request, which only warns of a loss.
+    /// the store has lost.
+    ///
+    /// The kind of request decides how much is done:
+    ///
+    /// - A read-only request (`writes` is false) just warns of a loss.
+    /// - A dry run warns too, and goes on to the claim on the host's name in a shared store.
+    /// - Any other request claims that name, and recovers the loss.
+    ///
+    /// Returns the detector for further changes. That is `None` in the first two cases, and if the
+    /// journal cannot be opened.
     pub(super) fn claim_host_and_recover_losses(
         &self,
         kv: &dyn Kv,
@@ -544,15 +592,20 @@ impl RecordStore {
         };
         let journal_head = detector.and_then(LossDetector::read_journal_head);
         let registration = StoredHostRegistration::read(kv, host)?;
-        let is_claimed_by_us = registration.is_claimed_by(&claimant)?;
+        let is_claimed_by_this_machine = registration.is_claimed_by(&claimant)?;
 
         let Some(detector) = detector else {
             return registration.claim_host_name(kv, &claimant);
         };
-        if is_claimed_by_us && detector.store_matches_journal(journal_head.as_ref(), &registration)
+        // The usual case: the name is already this machine's and nothing is lost, so there is
+        // nothing to write.
+        if is_claimed_by_this_machine
+            && detector.store_matches_journal(journal_head.as_ref(), &registration)
         {
             return Ok(());
         }
+        // Otherwise claim the name as part of the recovery. The registration is read again, because
+        // it may have changed during the wait for the journal's lock.
         detector.recover_lost_changes(kv, || {
             StoredHostRegistration::read(kv, host)?.claim_host_name(kv, &claimant)
         })
@@ -570,6 +623,8 @@ impl RecordStore {
             .is_ok_and(|registration| local_copy.is_ahead_of_store(&registration))
     }
 
+    /// Warns of a loss without repairing it. Compares the store with the journal, or with the local
+    /// copy if there is no valid journal.
     fn warn_if_store_behind(&self, kv: &dyn Kv) {
         let is_behind = match self.read_only_loss_detector() {
             Some(detector) if detector.read_journal_head().is_some() => {
@@ -588,6 +643,8 @@ impl RecordStore {
 
     /// Republishes what the embedded store has lost, if this host has a journal for it.
     pub fn recover_embedded_store(&self) -> Result<()> {
+        // Do nothing if the embedded store must not be opened, because the host's records are in a
+        // shared store.
         if !self.is_shared()
             && self.journal_store_id().is_some()
             && self.check_embedded_store_allowed().is_ok()
@@ -609,11 +666,11 @@ impl RecordStore {
     /// embedded store, and for a shared store that recently lost this host's changes and may still
     /// lack theirs.
     pub fn has_other_hosts_records(&self) -> bool {
-        let is_recent = |head: JournalRevisionAndStoreId| {
+        let has_recent_loss = |head: JournalRevisionAndStoreId| {
             unix_now_secs().saturating_sub(head.header.lost_when) < LOSS_RECOVERY_PERIOD_SECS
         };
         let head = || self.read_only_loss_detector()?.read_journal_head();
-        self.is_shared() && !head().is_some_and(is_recent)
+        self.is_shared() && !head().is_some_and(has_recent_loss)
     }
 
     /// Returns the records as this host last wrote them during this boot.
@@ -621,6 +678,7 @@ impl RecordStore {
         let read = || {
             let detector = self.read_only_loss_detector()?;
             let _lock = detector.journal.lock().ok()?;
+            // Give up unless the journal belongs to this boot and store.
             detector.read_journal_head()?;
             detector.journal.read_current_records().ok()
         };

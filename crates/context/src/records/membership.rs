@@ -5,10 +5,15 @@
 //! must know its own name, number and address while the store is down. It therefore keeps these
 //! facts in files, in the `fabric` subdirectory of its state directory.
 //!
-//! Some hosts are *managers*: they admit new hosts, and run the store unless it is an external
-//! etcd. Two similar words need telling apart here. A *membership* is this host's place in the
-//! fabric, whereas a *member* is the Raft server of the store that a manager runs. The *controller*
-//! is the process that keeps a host in its fabric.
+//! The file uses these terms, two of which sound alike:
+//!
+//! - A *membership* is this host's place in the fabric.
+//! - A *manager* is a host that admits new hosts, and runs the store unless that is an external
+//!   etcd.
+//! - A *member* is the Raft server of the store that a manager runs. A *voter* is a member that
+//!   takes part in Raft's elections.
+//! - An *epoch* is one life of the store. A recovery or a restore starts a new one.
+//! - The *controller* is the process that keeps a host in its fabric.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -45,10 +50,13 @@ pub const STORE_SWITCH_LOCK: (&str, &str) = ("switch", "the host's records");
 /// This host's place in its fabric, as saved in `membership.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FabricMembership {
+    /// The version of the file's format.
     pub version: u32,
+    /// This host's copy of the fabric's own record, which lists the managers.
     pub fabric: FabricRecord,
     /// The external etcd, or `None` if the fabric runs its own store.
     pub etcd: Option<ExternalEtcdConfig>,
+    /// The host's name in the fabric.
     pub name: String,
     /// The host's number in the fabric.
     pub number: u16,
@@ -66,6 +74,7 @@ pub struct FabricMembership {
     /// Whether the store member's data, if any, belongs to the store of an earlier epoch.
     #[serde(default)]
     pub is_member_superseded: bool,
+    /// The settings that the host keeps when its network changes.
     #[serde(default)]
     pub fixed: PinnedUnderlay,
 }
@@ -167,6 +176,8 @@ impl FabricMembership {
     }
 
     fn lock(state_dir: &Path) -> Result<lock::FileLock> {
+        // There is one such lock per state directory, so its name is empty. With the default
+        // `Interrupt`, no signal ends the wait.
         lock::acquire_exclusive(state_dir, "membership", "", &Interrupt::default())
     }
 
@@ -174,11 +185,15 @@ impl FabricMembership {
     /// the record has a later epoch, this host's store member is marked as superseded. Otherwise it
     /// could form a second store with the other former voters.
     pub fn adopt_newer_fabric_record(&mut self, fabric: FabricRecord) {
+        // A record's `generation` increases with each change of the managers. A record of another
+        // fabric is never adopted.
         let is_newer = fabric.id == self.fabric.id && fabric.generation > self.fabric.generation;
         if !is_newer {
             return;
         }
 
+        // A later epoch means that the store has been recovered or restored since this host last
+        // heard. With an external etcd, the host has no member to retire.
         if self.etcd.is_none() && fabric.epoch() > self.fabric.epoch() {
             self.votes = false;
             self.is_member_superseded = true;
@@ -186,6 +201,7 @@ impl FabricMembership {
         self.fabric = fabric;
     }
 
+    /// Returns this host's settings for the tunnels to the other hosts.
     pub fn overlay_config(&self) -> LocalOverlayConfig {
         LocalOverlayConfig {
             transport: self.fabric.transport,
@@ -198,6 +214,7 @@ impl FabricMembership {
         }
     }
 
+    /// Returns `127.0.0.1` or `::1`, whichever is in the family of this host's address.
     pub fn loopback_address(&self) -> IpAddr {
         match self.local {
             IpAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
@@ -267,6 +284,8 @@ impl FabricMembership {
         std::thread::scope(|scope| {
             let spawn_probe =
                 |&ip| scope.spawn(move || self.probe_store_member(state_dir, certificate, ip));
+            // Start all threads before joining the first. A probe that panics counts as no
+            // response.
             let threads: Vec<_> = addresses.iter().map(spawn_probe).collect();
             Vec::from_iter(
                 threads
@@ -276,8 +295,11 @@ impl FabricMembership {
         })
     }
 
-    /// Returns the store's connection settings, using the host certificate in the file
-    /// `certificate`.
+    /// Returns the connection settings for the fabric's store, whether that is an external etcd or
+    /// the managers' own.
+    ///
+    /// `certificate` selects the file with which the host identifies itself to the managers' store.
+    /// An external etcd has its own files.
     pub fn shared_store_config(
         &self,
         state_dir: &Path,
@@ -296,8 +318,13 @@ impl FabricMembership {
         state_dir: &Path,
         certificate: FabricFileName,
     ) -> Result<SharedStoreConfig> {
-        let url = |ip| format!("https://{}", SocketAddr::new(ip, self.fabric.client_port()));
-        let urls: Vec<_> = self.manager_addresses().into_iter().map(url).collect();
+        let manager_url =
+            |ip| format!("https://{}", SocketAddr::new(ip, self.fabric.client_port()));
+        let urls: Vec<_> = self
+            .manager_addresses()
+            .into_iter()
+            .map(manager_url)
+            .collect();
         let mut access = KvClientConfig::parse_endpoints(&urls.join(","))?;
         access.tls = ClientTlsFiles {
             ca: Some(FabricFileName::Ca.path(state_dir)),
@@ -343,6 +370,7 @@ pub enum FabricFileName {
     Membership,
     /// The membership of a host that has begun to leave, kept until the fabric has removed it.
     Leaving,
+    /// The certificate of the fabric's certificate authority (CA).
     Ca,
     /// The CA's private key. Only managers have it.
     CaKey,
@@ -354,6 +382,7 @@ pub enum FabricFileName {
     Removed,
     /// The host's private key.
     Key,
+    /// The host's certificate for `Key`.
     Certificate,
     /// A manager's second certificate for the host key, which grants all permissions in the store.
     ManagerCertificate,
@@ -384,6 +413,8 @@ pub enum FabricFileName {
     Destinations,
     /// The controller's log.
     Log,
+    /// The CA certificates of an external etcd. The next three files are the credentials for that
+    /// etcd.
     EtcdCa,
     EtcdCertificate,
     EtcdKey,
@@ -463,6 +494,7 @@ impl FabricFileName {
         file::write_atomically(&path, bytes.as_ref(), FileMode::Private, Durability::Synced)
     }
 
+    /// Removes the file, or the whole directory for a member's data. A missing one is not an error.
     pub fn remove(self, state_dir: &Path) -> Result<()> {
         let path = self.path(state_dir);
         let removed = match self {
@@ -486,7 +518,7 @@ pub fn backup_dir_path(state_dir: &Path) -> PathBuf {
 }
 
 /// Formats the hint that suggests `fabric restore`, naming this host's latest daily backup if it
-/// has one.
+/// has one. `condition` starts the hint, and says when to follow it.
 pub fn format_restore_hint(state_dir: &Path, condition: &str) -> String {
     let latest = list_daily_backups(state_dir).pop();
     let file = latest.map_or("FILE".into(), |path| path.display().to_string());

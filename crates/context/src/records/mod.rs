@@ -1,15 +1,19 @@
 //! Gives a request access to netpipe's records, wherever they are kept.
 //!
-//! On a single host, the records are in the *embedded store*, a database in the state directory.
-//! Several hosts can use a *shared store* instead, which may be unreachable, as at boot. What
-//! should happen then depends on the request, so `RecordStore::open` takes a `StoreAccessMode`. A
-//! restarted container should get its old address back even during an outage, and that request
-//! works on the *local copy*, the host's saved part of the shared store. But `netpipe attach` must
-//! fail, because it *claims* an address, and only the shared store knows whether that is free.
+//! A request can end up reading one of four things, which `RecordStore::kv` chooses between:
 //!
-//! A long-running process can also read from its *cache*, an in-memory copy that may lag. So a
-//! `Registry`, the typed view of the records, may be stale. Code that must not act on stale records
-//! uses `FreshReadRegistry`.
+//! - The *embedded store*, a database in the state directory, on a single host.
+//! - A *shared store*, which several hosts use instead. It may be unreachable, as at boot.
+//! - The *local copy*, the host's saved part of the shared store, during an outage.
+//! - The *cache* of a long-running process, an in-memory copy that may lag.
+//!
+//! What should happen during an outage depends on the request, so `RecordStore::open` takes a
+//! `StoreAccessMode`. A restarted container should get its old address back even then, and that
+//! request works on the local copy. But `netpipe attach` must fail, because it *claims* an address,
+//! and only the shared store knows whether that is free.
+//!
+//! So a `Registry`, the typed view of the records, may be stale. Code that must not act on stale
+//! records uses `FreshReadRegistry`.
 //!
 //! The store can be wrong too, for example after a backup has been restored. The host notices that
 //! from its *journal*, a log of its own writes, and then writes its records back.
@@ -119,6 +123,7 @@ impl StoreAccessMode {
 pub struct StoreConfig {
     pub state_dir: PathBuf,
     pub host: String,
+    /// The kernel's unique number for the host's network namespace.
     pub host_cookie: u64,
     /// The shared store, if one is configured. It replaces the embedded one.
     pub remote: Option<SharedStoreConfig>,
@@ -129,6 +134,7 @@ pub struct StoreConfig {
     /// Whether the host name is saved with the embedded store, which happens if it was not given
     /// explicitly.
     pub saves_host_name: bool,
+    /// The in-memory copy of the records, if this process keeps one.
     pub cache: Option<RecordCache>,
 }
 
@@ -147,10 +153,14 @@ impl<'a> Deref for FreshReadRegistry<'a> {
 pub struct RecordStore {
     config: StoreConfig,
     access_mode: StoreAccessMode,
+    /// The store that this request reads and writes, opened on first use.
     kv: OnceCell<Box<dyn Kv>>,
     /// The shared store's member URLs, set once the store is found unreachable.
     unreachable_members: OnceCell<String>,
+    /// Whether the shared store was found to be full.
     is_full: Cell<bool>,
+    /// The keys that this request has deleted and the addresses that it has written, which the next
+    /// refresh of the local copy must read.
     changed_keys: tracked_store::ChangedKeysToRefresh,
     /// The warnings and flags from checking whether the store has lost writes.
     findings: Arc<loss_detection::LossWarningsAndFlags>,
@@ -200,8 +210,8 @@ impl RecordStore {
     pub fn registry(&self) -> Result<Registry<'_>> {
         let registry =
             Registry::new(self.kv()?, &self.config.host).with_link_names(&self.link_names);
-        // Do not track freed addresses during an outage: they are recorded when the changes are
-        // replayed.
+        // In a fabric, freeing a tenant's address leaves a record of its last owner. Do not track
+        // freed addresses during an outage: they are recorded when the changes are replayed.
         let registry = registry
             .with_freed_address_tracking(self.config.fabric.is_some() && !self.is_offline());
 
@@ -227,11 +237,14 @@ impl RecordStore {
             return Ok(&**kv);
         }
 
+        // This is the first access, so choose the source. A read-only request prefers the cache.
+        // Otherwise the shared store is used if one is configured, and the embedded store if not.
         let mut kv = match (self.cache_if_read_only(), self.shared_store_config()) {
             (Some(cache), _) => self.open_cache_or_local_copy(cache)?,
             (None, Some(remote)) => self.open_shared_or_local_copy(remote)?,
             (None, None) => self.open_embedded()?,
         };
+        // In a dry run, wrap the store so that no write reaches it.
         if dry_run::is_enabled() {
             kv = Box::new(dry_run_store::DryRunStore(kv));
         }
@@ -242,6 +255,8 @@ impl RecordStore {
     /// Passes the used addresses of all networks to `read`, from the cache's index if possible.
     pub fn with_allocated_addresses<T>(&self, read: impl Fn(&UsedIpsByNetwork) -> T) -> Result<T> {
         let kv = self.kv()?;
+        // Fall back to building the index from the records if there is no usable cache, or it
+        // cannot supply the index.
         if let Some(cache) = self.cache_for_reading_addresses(kv)?
             && let Some(result) = cache.with_address_index(&self.config.host, &read)
         {
@@ -270,6 +285,8 @@ impl RecordStore {
     /// Returns the error for new claims, if an earlier read found the shared store unreachable.
     pub fn outage_error(&self) -> Option<Error> {
         let members = self.unreachable_members.get()?;
+        // A host that was removed from its fabric, and a full store, both look like an outage. Each
+        // gets an error of its own.
         Some(if self.is_host_removed() {
             Error::unreachable(removed_hosts::HOST_REMOVED_MESSAGE)
                 .with_hint(removed_hosts::REJOIN_HINT)
@@ -338,13 +355,13 @@ impl RecordStore {
 
     /// Reads the saved store ID. If there is none, saves the journal's ID, or else a random one.
     fn read_or_create_store_id(&self) -> Result<StoreId> {
-        let dir = &self.config.state_dir;
-        let result = match store_id::read(dir) {
+        let state_dir = &self.config.state_dir;
+        let result = match store_id::read(state_dir) {
             Ok(Some(id)) => return Ok(id),
             Ok(None) => {
-                ensure_state_dir(dir)?;
+                ensure_state_dir(state_dir)?;
                 let id = self.journal_store_id().unwrap_or_else(StoreId::random);
-                store_id::write_if_absent(dir, id)
+                store_id::write_if_absent(state_dir, id)
             }
             Err(error) => Err(error),
         };
@@ -353,7 +370,7 @@ impl RecordStore {
             .or_fail_with(|| {
                 format!(
                     "cannot read `{}`",
-                    dir.join(store_id::SYMLINK_NAME).display()
+                    state_dir.join(store_id::SYMLINK_NAME).display()
                 )
             })
             .map_err(|error| error.with_hint("remove it if it is not netpipe's symbolic link"))

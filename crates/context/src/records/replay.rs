@@ -2,14 +2,18 @@
 //! `replay_offline_changes`.
 //!
 //! While the store is unreachable, a host changes its on-disk copy of its records, the *local
-//! copy*, and saves each changed key's value from before the outage. Once the store is back, a
-//! change is written as it is if the store's record still has that value.
+//! copy*, and saves each changed key's value from before the outage. Once the store is back, what
+//! happens to a change depends on what the store has:
 //!
-//! Otherwise somebody else has changed the record too, and the two versions are merged field by
-//! field. If this host has changed the boot ID while another writer has changed the MTU, the merged
-//! record has both changes. If both have changed the MTU, the other writer's value stays. A change
-//! that cannot be merged is dropped. Only the deletions that `is_unconditional_deletion` describes
-//! are written regardless.
+//! - The value from before the outage, which is the usual case: the change is written as it is.
+//! - The new value already, because an earlier replay was cut short: nothing is written.
+//! - Another value, because somebody else has changed the record too: the two versions are merged
+//!   field by field.
+//!
+//! If this host has changed the boot ID while another writer has changed the MTU, the merged record
+//! has both changes. If both have changed the MTU, the other writer's value stays. A change that
+//! cannot be merged is dropped. Only the deletions that `is_unconditional_deletion` describes are
+//! written regardless.
 
 use std::collections::BTreeMap;
 
@@ -45,6 +49,7 @@ impl OfflineChange {
         [PRE_OUTAGE_VALUE_PREFIX, &self.key].concat()
     }
 
+    /// Returns the condition that the store still has the key as it was before the outage.
     fn unchanged_precondition(&self) -> Compare {
         match &self.before {
             Some(value) => Compare::value_equals(self.key.clone(), value.clone()),
@@ -57,15 +62,19 @@ impl LocalStoreCopy {
     /// Replays the offline changes to the shared store. Returns the number of transactions that met
     /// a conflict, or `None` if there was nothing to replay.
     pub(super) fn replay_offline_changes(&self, shared: &dyn Kv) -> Result<Option<usize>> {
-        let Some((kv, _)) = self.open()?.filter(|(kv, _)| has_offline_changes(kv)) else {
+        let Some((copy, _)) = self.open()?.filter(|(copy, _)| has_offline_changes(copy)) else {
             return Ok(None);
         };
 
         let _lock = lock_local_copy(&self.state_dir)?;
         let mut conflicts = 0;
+        // The registry serves just to build the records of freed addresses, so its host name is
+        // left empty.
         let registry =
             Registry::new(shared, "").with_freed_address_tracking(self.source.fabric.is_some());
-        for changes in read_offline_changes(&kv)?
+        // Replay the changes of one attachment or link together, so that a record and its addresses
+        // change in one transaction.
+        for changes in read_offline_changes(&copy)?
             .values()
             .flat_map(|record_changes| record_changes.chunks(MAX_CHANGES_PER_TXN))
         {
@@ -75,27 +84,32 @@ impl LocalStoreCopy {
                 conflicts += 1;
             }
 
+            // Forget the saved values even after a conflict, so that each change is replayed once.
             let clear_pre_outage_values = changes
                 .iter()
                 .map(|change| Op::delete(change.pre_outage_key()));
-            kv.txn_unsynced(&Txn::unconditional(clear_pre_outage_values))?;
+            copy.txn_unsynced(&Txn::unconditional(clear_pre_outage_values))?;
         }
         Ok(Some(conflicts))
     }
 }
 
 /// Reads the offline changes, grouped by the attachment or link record that they belong to.
-fn read_offline_changes(kv: &LocalKv) -> Result<BTreeMap<Vec<u8>, Vec<OfflineChange>>> {
+fn read_offline_changes(copy: &LocalKv) -> Result<BTreeMap<Vec<u8>, Vec<OfflineChange>>> {
     let mut by_record: BTreeMap<_, Vec<OfflineChange>> = BTreeMap::new();
-    for pair in kv.get_prefix(PRE_OUTAGE_VALUE_PREFIX)? {
+    for pair in copy.get_prefix(PRE_OUTAGE_VALUE_PREFIX)? {
         let key = pair.key[PRE_OUTAGE_VALUE_PREFIX.len()..].to_vec();
         // A saved value starts with `=` if the key existed before the outage.
         let before = pair.value.strip_prefix(b"=").map(<[u8]>::to_vec);
-        let now = kv.get(&key)?.map(|pair| pair.value);
+        let now = copy.get(&key)?.map(|pair| pair.value);
 
-        let value = before.as_ref().or(now.as_ref());
-        let record_key =
-            host_records::owning_attachment_or_link_key(&key, value.map_or(&[], Vec::as_slice));
+        // Finding the record that a key belongs to may need the key's value, such as the owner
+        // named in an address record.
+        let last_known_value = before.as_ref().or(now.as_ref());
+        let record_key = host_records::owning_attachment_or_link_key(
+            &key,
+            last_known_value.map_or(&[], Vec::as_slice),
+        );
         let change = OfflineChange { key, before, now };
         by_record.entry(record_key).or_default().push(change);
     }
@@ -108,6 +122,8 @@ fn build_freed_address_record_ops(
     registry: &Registry<'_>,
     changes: &[OfflineChange],
 ) -> Result<Vec<Op>> {
+    // Find the attachment's own record among the changes, as it was before the outage. Without one,
+    // as for a bridge or a new attachment, there is nothing to record.
     let previous_record = changes
         .iter()
         .filter(|change| keys::parse_attachment_id(&change.key).is_some())
@@ -136,6 +152,7 @@ fn replay_batch(
         .iter()
         .filter(|change| change.is_effective())
         .collect();
+    // There is nothing to write if each key is back at its value from before the outage.
     if effective.is_empty() || try_replay_atomically(shared, &effective, &freed_address_ops)? {
         return Ok(true);
     }
@@ -177,6 +194,7 @@ fn try_replay_atomically(
 /// Returns whether a change deletes an attachment that must go even if its record has changed in
 /// the store.
 fn is_unconditional_deletion(shared: &dyn Kv, change: &OfflineChange) -> bool {
+    // A deletion has a value before the outage and none now.
     let (Some(before), None) = (&change.before, &change.now) else {
         return false;
     };
@@ -227,6 +245,8 @@ fn confirm_replayed_or_merge(shared: &dyn Kv, change: &OfflineChange) -> Result<
     if let Some(stored) = stored
         && let Some(merged) = three_way_merge(change, &stored.value)
     {
+        // Write the merged record only if the store's record has not changed again since it was
+        // read.
         let unchanged = Compare::mod_revision_equals(stored.key.clone(), stored.mod_revision);
         shared.txn(&Txn::when([unchanged]).then([Op::put(stored.key, merged)]))?;
     }
@@ -246,15 +266,15 @@ pub(super) fn three_way_merge(change: &OfflineChange, stored: &[u8]) -> Option<V
     let now = parse(change.now.as_ref()?)?;
     let mut merged = parse(stored)?;
 
-    for name in before.keys().chain(now.keys()) {
-        let old = before.get(name);
-        let new = now.get(name);
+    for field in before.keys().chain(now.keys()) {
+        let old_value = before.get(field);
+        let new_value = now.get(field);
         // This host has changed the field and the other writer has not, so this host's value is
         // taken.
-        if old != new && merged.get(name) == old {
-            match new {
-                Some(new) => merged.insert(name.clone(), new.clone()),
-                None => merged.remove(name),
+        if old_value != new_value && merged.get(field) == old_value {
+            match new_value {
+                Some(new_value) => merged.insert(field.clone(), new_value.clone()),
+                None => merged.remove(field),
             };
         }
     }

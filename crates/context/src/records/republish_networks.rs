@@ -2,8 +2,15 @@
 //! after a backup is restored.
 //!
 //! A host's own records can simply be written again. Networks are harder, because they belong to
-//! all hosts, and each host remembers its own version. The store's record normally wins, unless
-//! this host has seen a newer one.
+//! all hosts, and each host remembers its own version. `RepublishPlan::new` sorts them into these
+//! groups:
+//!
+//! - *Republished*: the store lacks the network or has an older version, so this host's is written.
+//! - *Current*: the store's record wins, which is the normal case.
+//! - *Removed*: the backup has the network, but this host knows that it was removed later. It
+//!   stays, unless it conflicts with another network.
+//! - *Foreign*: the store has a network of the same name for another tenant. This host's addresses
+//!   in it are not written back.
 //!
 //! Numbers can collide too. Each *tenant*, an isolated group of networks, has a number, which is
 //! `router` in its networks' records. Suppose that `acme` got number 3 after the backup, and that
@@ -11,9 +18,12 @@
 //! back with a free number, and this host's records are adjusted to match. Every tenant ends up
 //! with exactly one number, which no other tenant has.
 //!
-//! Throughout this file, `local` is this host's snapshot of its records. Its `restored` is set if
-//! `netpipe fabric restore` created the store, its `position` is the last revision that the store
-//! shares with this host, and `is_complete` says whether the host has seen all of its own records.
+//! Throughout this file, `local` is this host's snapshot of its records, with these fields:
+//!
+//! - `pairs`: the records, by key.
+//! - `restored`: set if `netpipe fabric restore` created the store.
+//! - `position`: the last revision that the store shares with this host.
+//! - `is_complete`: whether the host has seen all of its own records.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,18 +46,20 @@ pub(super) fn republish_records_lost_by_store(
     kv: &dyn Kv,
     local: &LocalRecordSnapshot<'_>,
 ) -> Result<(usize, Vec<String>)> {
-    let mut count = 0;
+    let mut changed_key_count = 0;
+    // Other hosts may be republishing at the same time. Plan against the networks as they are now,
+    // and start again if one changes before the plan is written.
     for _ in 0..MAX_CAS_ATTEMPTS {
         let stored = kv.range(&RangeRequest::for_prefix(keys::networks_prefix()))?;
         let plan = RepublishPlan::new(local, &stored.kvs)?;
         // Write the addresses first, so that no other host allocates them in a network that has
         // just been restored.
         let pairs = &plan.renumbered_host_records(local.pairs)?;
-        count +=
+        changed_key_count +=
             host_republish::republish_host_records(kv, &LocalRecordSnapshot { pairs, ..*local })?;
         if write_if_networks_unchanged(kv, &plan.changes, stored.revision)? {
-            count += Registry::new(kv, local.host).republish_services(local)?;
-            return Ok((count + plan.changes.len(), plan.conflicts));
+            changed_key_count += Registry::new(kv, local.host).republish_services(local)?;
+            return Ok((changed_key_count + plan.changes.len(), plan.conflicts));
         }
     }
     Err(Error::failed("other hosts keep changing the networks").with_hint("try again"))
@@ -62,6 +74,8 @@ fn write_if_networks_unchanged(kv: &dyn Kv, changes: &[Op], mut since: Revision)
         if !response.succeeded {
             return Ok(false);
         }
+        // The chunk just written has changed the networks itself, so the next chunk is checked from
+        // that revision on.
         since = response.revision;
     }
     Ok(true)
@@ -99,6 +113,9 @@ impl RepublishPlan {
         } = StoredNetworks::classify(local, stored, &to_republish);
         let numbers = TenantNumbers::collect(local, stored);
 
+        // `networks` starts with the store's current networks, and grows to the final list. This
+        // host's networks are planned before the removed ones, so they get the first choice of
+        // numbers.
         let mut plan = Self::default();
         let republish_ops =
             plan.plan_own_networks(local, to_republish, &mut networks, &numbers.used)?;
@@ -154,12 +171,16 @@ impl RepublishPlan {
             };
             let is_same_tenant = stored_record.spec.tenant == local_record.spec.tenant;
             if is_same_tenant {
+                // `router` is the tenant's number. Note which number in the store corresponds to
+                // this host's.
                 self.renumbering
                     .extend(local_record.router.zip(stored_record.router));
             } else {
                 self.foreign_networks.insert(name.clone());
             }
 
+            // Report a difference only if this host has addresses in the network. After a restore,
+            // any difference in the settings counts, and otherwise just a different tenant.
             let is_used = is_used_locally(local, name);
             let differs_after_restore =
                 local.restored.is_some() && stored_record.spec != local_record.spec;
@@ -188,6 +209,7 @@ impl RepublishPlan {
     }
 }
 
+/// Fails if the subnets or the VLAN of `record` conflict with one of `networks`.
 fn check_network_conflict(record: &NetworkRecord, networks: &[NamedNetwork]) -> Result<()> {
     let others = networks.iter().map(|(name, other)| (name, &other.spec));
     allocation::reject_subnet_or_vlan_conflict(&record.spec, others)
@@ -232,6 +254,8 @@ struct StoredNetworks {
 }
 
 impl StoredNetworks {
+    /// Splits the `stored` networks into current and removed ones, and leaves out those in
+    /// `to_republish`.
     fn classify(
         local: &LocalRecordSnapshot<'_>,
         stored: &[KeyValue],
@@ -270,6 +294,7 @@ struct TenantNumbers {
 }
 
 impl TenantNumbers {
+    /// Gathers every tenant number that is known, from the store and from this host.
     fn collect(local: &LocalRecordSnapshot<'_>, stored: &[KeyValue]) -> Self {
         let key = keys::tenant_numbers_key();
         let decode_numbers = |value: &[u8]| decode::<UsedOrRetiredTenantNumbers>(&key, value).ok();
@@ -280,6 +305,8 @@ impl TenantNumbers {
             .get(&key)
             .and_then(|value| decode_numbers(value));
 
+        // Combine both lists of numbers, and add the number of each network that either side has,
+        // in case a list lacks it.
         let mut used = stored_numbers.clone().unwrap_or_default();
         if let Some(local_numbers) = &local_numbers {
             used.merge(local_numbers);
@@ -338,6 +365,7 @@ fn should_republish_network(
     stored: &[KeyValue],
 ) -> bool {
     let key = keys::network_key(name);
+    // The store lacks the network. Always write it back if this host has an address in it.
     let Some(stored_pair) = stored.iter().find(|pair| pair.key == key) else {
         return is_used_locally(local, name)
             || should_restore_unused_network(local, record, stored);
@@ -347,11 +375,14 @@ fn should_republish_network(
     if local.pairs.get(&key) == Some(&stored_pair.value) {
         return false;
     }
+    // The versions differ. After `fabric restore`, the host's version wins only if the host has
+    // seen a later state than the backup's.
     if local.restored.is_some() {
         return local.is_newer_than_stored(stored_pair);
     }
-    // Nobody has written the network since the last revision that the store shares with this host,
-    // so the host's differing version is the later one.
+    // If nobody has written the network since the last revision that the store shares with this
+    // host, the host's differing version is the later one. It also wins if the store's version
+    // would leave one of this host's addresses without a subnet.
     let is_stored_version_older = stored_pair.mod_revision <= local.position;
     is_stored_version_older || stored_version_lacks_used_subnet(local, name, record, stored_pair)
 }
@@ -366,12 +397,13 @@ fn should_restore_unused_network(
     if let Some(backup) = local.restored {
         return backup.is_outdated;
     }
+    // The store may be a different one, which never had this network.
     if !local.is_complete {
         return false;
     }
 
-    // Do not restore it if a network unknown to this host now has a subnet within it. It may have
-    // been deleted to free that subnet.
+    // Do not restore the network if another one, unknown to this host, now has a subnet within it.
+    // The network may have been deleted to free that subnet.
     let unknown_pairs = stored
         .iter()
         .filter(|pair| !local.pairs.contains_key(&pair.key));

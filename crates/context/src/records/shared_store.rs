@@ -11,9 +11,11 @@
 //! see the lock make just a short attempt. Without an outage, checking that lock costs one failed
 //! `open`.
 //!
-//! The last-contact file tells how long an outage has lasted. It holds the ID of the boot in which
-//! the store last responded. An outage empties it, so that its modification time is the outage's
-//! start.
+//! The *last-contact file* tells how long an outage has lasted. Its contents are one of these:
+//!
+//! - The current boot's ID: the store responded last time, so no outage is known.
+//! - Nothing: there is an outage, which began at the file's modification time.
+//! - An earlier boot's ID: the store has not responded since the host booted.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -63,6 +65,7 @@ fn choose_connect_timeout(
     access_mode: StoreAccessMode,
     is_known_outage: impl FnOnce() -> bool,
 ) -> Option<Duration> {
+    // The caller has chosen a timeout. Use it, but always allow a short attempt.
     if let StoreAccessMode::Restore {
         timeout: Some(timeout),
     } = access_mode
@@ -70,6 +73,8 @@ fn choose_connect_timeout(
         return Some(timeout.max(OUTAGE_CONNECT_TIMEOUT));
     }
     let is_outage = is_known_outage();
+    // Work that can fall back to the local copy gives up soon. Other work has no alternative, so
+    // its wait is shortened only during a known outage.
     if access_mode.allows_local_copy() {
         return Some(if is_outage {
             OUTAGE_CONNECT_TIMEOUT
@@ -91,6 +96,8 @@ pub fn add_fabric_status_hint(error: Error) -> Error {
 }
 
 impl LocalCopyReader for RecordStore {
+    /// Returns this host's attachment records from the local copy, with the revision of its last
+    /// refresh. Returns `None` if there is no copy, or it has offline changes.
     fn attachments(&self) -> Option<(Revision, Vec<KeyValue>)> {
         let copy = LocalStoreCopy::new(&self.config, self.shared_store_config()?)
             .open()
@@ -133,6 +140,8 @@ impl RecordStore {
             return Err(error);
         }
 
+        // The caller does not want to wait for the store at all. If there is no usable copy, the
+        // store is tried after all.
         if self.access_mode.skips_shared_store()
             && let Ok(offline) =
                 self.open_offline_store(remote, outage_error(&remote.format_member_urls()))
@@ -140,6 +149,7 @@ impl RecordStore {
             return Ok(offline);
         }
 
+        // The ordinary way: connect, and fall back to the copy if the store does not respond.
         let shared = match self.connect_shared_store(remote) {
             Err(error)
                 if self.access_mode.allows_local_copy()
@@ -184,10 +194,10 @@ impl RecordStore {
     /// was never filled or lacks offline changes.
     pub(super) fn open_cache_or_local_copy(&self, cache: &RecordCache) -> Result<Box<dyn Kv>> {
         let is_unavailable = cache.is_store_unavailable() || self.is_offline();
-        let is_behind = || !cache.has_initial_list() || self.local_copy_has_offline_changes();
+        let is_cache_behind = || !cache.has_initial_list() || self.local_copy_has_offline_changes();
 
         match self.shared_store_config() {
-            Some(remote) if is_unavailable && is_behind() => {
+            Some(remote) if is_unavailable && is_cache_behind() => {
                 self.open_offline_store(remote, outage_error(&remote.format_member_urls()))
             }
             _ => Ok(Box::new((**cache).clone())),
@@ -197,24 +207,30 @@ impl RecordStore {
     /// Connects to the shared store itself, not its copy, waiting no longer than the access mode
     /// allows.
     pub fn connect_shared_store(&self, remote: &SharedStoreConfig) -> Result<Box<dyn Kv>> {
-        let dir = &self.config.state_dir;
+        let state_dir = &self.config.state_dir;
+        // A fabric's store that has only just stopped responding may be restarting. Restoring work
+        // then waits for it, and ignores the agent's report of an outage.
         let waits_for_restart =
             self.access_mode == StoreAccessMode::RESTORE && self.store_may_be_restarting();
-        let limit = choose_connect_timeout(self.access_mode, || {
-            !waits_for_restart && remote.has_known_outage(dir)
+        let timeout = choose_connect_timeout(self.access_mode, || {
+            !waits_for_restart && remote.has_known_outage(state_dir)
         });
 
-        let mut kv = self.connect_and_save_result(remote, limit);
+        let mut kv = self.connect_and_save_result(remote, timeout);
+        // The first attempt has failed. If the store's machine is up, give the store time to
+        // return, and try once more.
         if waits_for_restart && kv.is_err() && self.is_store_host_up(remote) {
             let has_restarted = self.wait_for_store(RESTART_GRACE_PERIOD, &Interrupt::default());
             if has_restarted {
-                kv = self.connect_and_save_result(remote, limit);
+                kv = self.connect_and_save_result(remote, timeout);
             }
         }
 
         let kv = kv.map_err(|error| self.explain_connect_error(error))?;
         // `kv` already adds netpipe's prefix to each key.
         let key_prefix = "";
+        // The wrapper is the *removal fence*, which keeps a host that was removed from its fabric
+        // from writing to the store.
         Ok(RemovalFence::wrap_store(
             self.removal_fence(),
             kv,
@@ -254,6 +270,8 @@ impl RecordStore {
         }
     }
 
+    /// Returns the path of the last-contact file, which is named like a lock file of the class
+    /// `answered`. Returns `None` without a shared store.
     fn last_contact_file_path(&self) -> Option<PathBuf> {
         let name = outage_lock_name_from_store_urls(self.shared_store_config()?);
         Some(lock::pid_lock_path(
@@ -277,6 +295,8 @@ impl RecordStore {
         };
 
         let had_answered = || self.outage_duration().is_none();
+        // Write only when the state changes, so that the modification time stays at the outage's
+        // start.
         if !file.exists() || has_answered != had_answered() {
             let _ = fs::write(file, if has_answered { boot } else { "" });
         }
@@ -288,6 +308,7 @@ impl RecordStore {
         let file = self.last_contact_file_path()?;
         let text = fs::read_to_string(&file).ok()?;
         let age = file.metadata().ok()?.modified().ok()?.elapsed();
+        // An empty file means an outage, which began when the file was emptied.
         if text.is_empty() {
             return Some(age.unwrap_or(Duration::MAX));
         }
@@ -312,11 +333,12 @@ impl RecordStore {
         while let Some(remote) = self.shared_store_config()
             && !self.is_host_removed()
         {
-            let outage = self
+            // The outage counts from its recorded start, but at least from the start of this wait.
+            let outage_age = self
                 .outage_duration()
                 .unwrap_or_default()
                 .max(started.elapsed());
-            if outage > limit || interrupt.sleep_for(OUTAGE_CONNECT_TIMEOUT).is_err() {
+            if outage_age > limit || interrupt.sleep_for(OUTAGE_CONNECT_TIMEOUT).is_err() {
                 break;
             }
             if remote
@@ -344,6 +366,8 @@ impl RecordStore {
             return;
         };
 
+        // Wait in another thread, so that this one can give up after a timeout. A timeout or
+        // failure marks the store as unreachable for this request.
         let (sender, synced) = mpsc::channel();
         let sync = move || {
             sender.send(!cache.is_store_unavailable() && cache.wait_until_current().is_ok())
@@ -400,6 +424,8 @@ impl RecordStore {
             .into_iter()
             .map(|pair| (pair.key, pair.value))
             .collect();
+        // The candidates are this host's reserved addresses according to the cache, and every
+        // address in the copy. Keep those whose two values differ.
         let mut stale_keys: BTreeSet<_> = reservation_keys
             .into_iter()
             .chain(copied.keys().cloned())
@@ -424,6 +450,8 @@ impl RecordStore {
             }
         };
 
+        // Refuse a copy in which the host's name is claimed by another machine, as after cloning a
+        // disk. If either machine ID is unknown, the copy is accepted.
         let recorded =
             Registry::new(&kv, &self.config.host).machine_id_of_host(&self.config.host)?;
         if let Some(recorded_id) = recorded
@@ -445,6 +473,8 @@ impl RecordStore {
             is_store_full: self.is_full(),
         };
 
+        // A request that writes must not act on outdated records, so its copy catches up with the
+        // journal, the host's log of its own writes.
         let writes = !self.access_mode.is_read_only() && !dry_run::is_enabled();
         if writes && let Some(journal) = self.open_journal() {
             return Ok(Box::new(OfflineStoreWithJournal {
@@ -486,6 +516,8 @@ impl RecordStore {
     /// Refreshes the local copy after an operation with this outcome. A failure is only logged,
     /// because an older copy still works.
     pub fn refresh_local_copy<T>(&self, outcome: &Result<T>) {
+        // Skip the refresh if the request cannot have changed anything, or has just failed to reach
+        // the store.
         let is_outage = |error: &Error| error.kind() == ErrorKind::Unreachable;
         if self.access_mode.is_read_only()
             || dry_run::is_enabled()
@@ -493,6 +525,8 @@ impl RecordStore {
         {
             return;
         }
+        // There is nothing to refresh from without a shared store, if the request never opened the
+        // store, or if it has worked on the copy.
         let (Some(remote), Some(shared)) = (&self.config.remote, self.kv.get()) else {
             return;
         };
@@ -502,6 +536,8 @@ impl RecordStore {
 
         let copy = LocalStoreCopy::new(&self.config, remote).with_journal_head(self.journal_head());
         let mut touched = self.changed_keys.take();
+        // After lost records were written back, the copy's revision means nothing. Read everything
+        // again, including each key in the journal.
         let refreshed = if self.findings.has_restored.swap(false, Ordering::SeqCst) {
             touched.extend(self.journal_records().into_keys());
             copy.refresh_fully(&**shared, &touched)

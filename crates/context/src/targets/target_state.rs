@@ -1,12 +1,17 @@
 //! Determines whether the container, process or namespace that a record describes, its *target*,
 //! still exists. Start at `query_for_record`.
 //!
-//! A record says that the container `web` has `10.0.0.5`. Since then, `web` may have been stopped,
-//! renamed, removed, or replaced by a new container of the same name. `netpipe gc` and
-//! `netpipe check --repair` must know which. A wrong "gone" is the costly mistake, because the
-//! address of a running container could then be handed out again. So whenever the evidence is
-//! doubtful, as when the container's engine has started without its data, the query fails and the
-//! record is left alone.
+//! A record says that the container `web` has `10.0.0.5`. `netpipe gc` and `netpipe check --repair`
+//! must know what has become of `web` since then:
+//!
+//! - It runs, perhaps after a restart or under a new name: `Here`.
+//! - It exists, but `docker stop` has ended it: `Stopped`.
+//! - It was removed, and a new container runs under its name: `Recreated`.
+//! - It was removed for good: `Gone`.
+//!
+//! A wrong "gone" is the costly mistake, because the address of a running container could then be
+//! handed out again. So whenever the evidence is doubtful, as when the container's engine has
+//! started without its data, the query fails and the record is left alone.
 //!
 //! Names prove little. A container is identified by its ID, and a namespace by its *cookie*, the
 //! kernel's ID for it within one boot. Some records have a *sandbox*, the namespace path or PID
@@ -120,6 +125,8 @@ pub fn query_for_record(ctx: &Context, record: &AttachmentRecord) -> Result<Targ
             TargetState::Gone("its engine has not connected it".into())
         });
     }
+    // If an engine has supplied the namespace, as it does when it calls netpipe as a plugin, check
+    // that namespace instead of asking the engine.
     if let Some(sandbox) = &record.sandbox {
         return query_by_sandbox_netns(ctx, record, sandbox);
     }
@@ -159,6 +166,8 @@ fn query_by_sandbox_netns(
     let wait = ContainerWaitOptions::default();
     let resolved_target = match ResolvedTarget::from_sandbox(&record.owner.target, sandbox, &wait) {
         Ok(resolved_target) => resolved_target,
+        // The sandbox no longer leads to a usable namespace. That means "gone" unless the namespace
+        // turns up under another path.
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Usage) => {
             reject_if_netns_exists_elsewhere(ctx, record, sandbox)?;
             return Ok(TargetState::Gone(error.to_string()));
@@ -202,16 +211,19 @@ fn query_container_state(
     // Ignore it if it is not visible, as when netpipe runs in a container.
     let metadata_dir = record.described_in.as_deref().filter(|path| path.is_dir());
 
+    // First look for the very container that was recorded.
     let recorded = find_recorded_container(ctx, record, &mut engine, metadata_dir, name)?;
     if let Some(container) = recorded {
         return classify_running_or_stopped(ctx, record, &mut engine, container);
     }
 
+    // That container has been removed, but a new one may have taken its name.
     let replacement = find_replacement_by_name(ctx, record, &mut engine, metadata_dir, name)?;
     if let Some(container) = replacement {
         return classify_replacement(ctx, record, &mut engine, container);
     }
 
+    // Neither exists. Believe that only if the engine's data seems intact.
     reject_if_engine_lost_data(ctx, record, &mut engine)?;
     Ok(TargetState::Gone(format!("no such container: {name}")))
 }
@@ -225,6 +237,7 @@ fn find_recorded_container(
     metadata_dir: Option<&Path>,
     name: &str,
 ) -> Result<Option<Container>> {
+    // `record.container` is the container's ID.
     let name_or_id = record.container.as_deref().unwrap_or(name);
     let container = inspect_container_cached(ctx, &record.owner.target, engine, name_or_id)?;
     if container.is_none()
@@ -314,7 +327,13 @@ fn classify_running_or_stopped(
 }
 
 /// Determines the state of a record whose container was removed, given the `replacement` that was
-/// found under its name.
+/// found under its name. The cases are:
+///
+/// - The replacement runs: `Recreated`, so that it gets the link.
+/// - It runs, but the link was one that the old container had requested for itself: `Gone`, except
+///   in a hook.
+/// - It does not run, and is an update of a Compose service: `Stopped`, which keeps the record.
+/// - It does not run otherwise, or just its ID matches the name: `Gone`.
 fn classify_replacement(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -347,6 +366,7 @@ fn classify_replacement(
         return Ok(TargetState::Gone(reason.into()));
     }
 
+    // Carry over the directory in which the engine keeps its containers' metadata.
     resolved_target
         .described_in
         .clone_from(&record.described_in);
@@ -418,6 +438,9 @@ fn reject_if_engine_lost_data(
     record: &AttachmentRecord,
     engine: &mut EngineClient,
 ) -> Result<()> {
+    // There are two signs of lost data: the container evidently still runs, or the engine knows
+    // nothing at all. The second needs a request, which is skipped while the engine is waiting for
+    // netpipe.
     let reason = if is_container_evidently_running(ctx, record)? {
         "its processes still run"
     } else if !ctx.origin.blocks_engine_api()
@@ -446,6 +469,7 @@ fn is_container_evidently_running(ctx: &Context, record: &AttachmentRecord) -> R
     let Some(container_id) = record.container.as_deref() else {
         return Ok(false);
     };
+    // Some kinds of link have no host end, and then its absence proves nothing.
     let should_have_host_end = record.host_end().is_ok();
     if should_have_host_end && !host_end_exists(ctx, record)? {
         return Ok(false);
@@ -479,6 +503,8 @@ fn host_end_exists(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     };
 
     let link = links::find(&mut ctx.open_host_netlink()?, name)?;
+    // A link of that name counts only if its MAC or netpipe's owner mark shows that it is the
+    // recorded one.
     Ok(link
         .is_some_and(|link| link.matches_mac_or_owner_mark(Some(mac), Some(&record.owner_mark()))))
 }
@@ -564,6 +590,8 @@ pub fn query_both_ends_before_locking(
     ctx: &Context,
     record: &AttachmentRecord,
 ) -> Result<TargetState> {
+    // `peer_view` describes the same veth pair from the peer's side. Its state is not needed, just
+    // the cached answer.
     if let Some(peer) = record.peer_view() {
         query_for_record(ctx, &peer)?;
     }
@@ -580,17 +608,21 @@ pub fn query_and_lock_attachment(
     loop {
         let target_state = query_both_ends_before_locking(ctx, &expected)?;
         let locks = ctx.lock_target_and_peer(&expected)?;
+        // Read the record again under the locks, because another process may have changed it during
+        // the wait.
         let Some(record) = ctx.registry()?.attachment(&expected.owner)? else {
             return Ok(None);
         };
 
-        let is_current = match &target_state {
+        // The state was queried before locking. It is outdated if the target has changed its
+        // namespace since, as a restarting container does.
+        let is_state_current = match &target_state {
             TargetState::Here(resolved_target)
             | TargetState::Renewed(resolved_target)
             | TargetState::Recreated(resolved_target) => resolved_target.still_has_same_netns(),
             TargetState::Stopped | TargetState::Gone(_) => true,
         };
-        if is_current && has_same_ends(&record, &expected) {
+        if is_state_current && has_same_ends(&record, &expected) {
             return Ok(Some(LockedAttachment {
                 record,
                 target_state,
@@ -649,6 +681,12 @@ enum ReclaimRequester {
 
 /// Returns whether a target in the state `Gone` has certainly lost its namespace. See
 /// `may_reclaim_addresses_and_ports`.
+///
+/// Within one boot, the proof depends on the target:
+///
+/// - A container: `is_removed_containers_netns_gone` decides.
+/// - Another target that is not found by a PID, in an engine's call: its host end has disappeared.
+/// - Anything else: no path leads to a namespace with the recorded cookie.
 fn is_target_provably_gone(
     ctx: &Context,
     record: &AttachmentRecord,
