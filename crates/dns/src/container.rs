@@ -2,14 +2,16 @@
 //!
 //! The right answer depends on who asks. Suppose that `web` is in netpipe's network `shop`, and
 //! also in an ordinary Docker network. It should resolve the names of `shop`, and still those that
-//! only Docker's own DNS server knows. So the server keeps each container's *attachments*, its
-//! interfaces in netpipe's networks, which are also called links here. It also keeps the
-//! container's *upstreams*: Docker's server, or those from `--dns`, which have to be queried from
-//! inside the container's network namespace. The subnets of the networks that are not netpipe's are
-//! called *foreign*.
+//! only Docker's own DNS server knows. So the server keeps three things about each container:
 //!
-//! A container is identified by the cookie of its network namespace, so containers that share a
-//! namespace count as one. Its attachments may belong to several tenants and engines. Start at
+//! - Its *attachments*, the interfaces in netpipe's networks, which are also called links here.
+//! - Its *upstreams*: Docker's server, or those from `--dns`, which have to be queried from inside
+//!   the container's network namespace.
+//! - Its *foreign* subnets, those of the networks that are not netpipe's.
+//!
+//! A container is identified by the cookie of its network namespace, the kernel's unique number for
+//! it, so containers that share a namespace count as one. Its attachments may belong to several
+//! engines, and to several *tenants*, which are isolated groups of networks. Start at
 //! `ContainerDnsAttachments`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,6 +42,7 @@ pub struct DnsAttachment {
     pub(super) engine_network_name: Option<String>,
     /// The host's link that the attachment is on, which need not be a bridge.
     pub(super) bridge: IfName,
+    /// The layer 2 segment that the attachment is in.
     pub(super) segment: Option<SegmentId>,
     pub(super) addresses: Vec<IpNetwork>,
     gateways: Vec<IpAddr>,
@@ -58,6 +61,8 @@ pub struct DnsAttachment {
     is_container: bool,
     /// The attachment's own outbound access list. `None` means that the network's default applies.
     pub(super) outbound: Option<OutboundList>,
+    /// The container's foreign subnets. `cached_foreign_subnets` uses the cache of the first
+    /// attachment.
     foreign_subnets: ForeignSubnetCache,
     /// Where to forward the container's queries for names that netpipe does not serve. `None` if
     /// the record names no DNS server of the container or its engine.
@@ -100,7 +105,9 @@ impl DnsAttachment {
     pub(super) fn from_record(record: &AttachmentRecord) -> Self {
         let engine_network = record.engine_network.as_ref();
         let dns = record.dns.as_ref();
-        let name = engine_network.and_then(|network| network.engine_and_name());
+        let engine_and_name = engine_network.and_then(|network| network.engine_and_name());
+        // Prefer the servers that the record names. Otherwise the engine's server has to be looked
+        // up in the container's `resolv.conf`.
         let from_resolv_conf =
             || EngineDnsServerLocator::from_record(record).map(ForwardingTarget::ResolvConf);
         let forward = ServersQueriedInsideNetns::from_record(record)
@@ -114,7 +121,7 @@ impl DnsAttachment {
             project: record
                 .compose_project_and_service()
                 .map(|(project, _)| project.to_owned()),
-            engine_network_name: name.map(|(_, name)| name.to_owned()),
+            engine_network_name: engine_and_name.map(|(_, name)| name.to_owned()),
             bridge: record.link.clone(),
             segment: SegmentId::from_record(record),
             addresses: record.static_and_leased_addresses(),
@@ -176,6 +183,8 @@ impl DnsAttachment {
         self.tenant.is_none() && (self.has_leases || has_other_router)
     }
 
+    /// Returns this attachment's upstream servers. If the record names none, looks the engine's
+    /// server up in `resolv.conf`.
     fn netns_upstreams(&self) -> Option<ServersQueriedInsideNetns> {
         match self.forward.as_ref()? {
             ForwardingTarget::Servers(upstreams) => Some(upstreams.clone()),
@@ -204,6 +213,7 @@ fn list_ipv4_addresses_with_ifname() -> Vec<(IpNetwork, String)> {
 pub struct AttachmentsByNetns(MultiMap<u64, Arc<DnsAttachment>>);
 
 impl AttachmentsByNetns {
+    /// Adds or removes, as `edit` says, the attachment that `record` describes.
     pub fn add_or_remove_record(&mut self, edit: MapEditKind, record: &AttachmentRecord) {
         self.add_or_remove_attachment(
             edit,
@@ -237,6 +247,8 @@ impl AttachmentsByNetns {
         &multimap.0
     }
 
+    /// Returns the attachments in the namespace with this cookie. An unknown cookie yields a
+    /// container without attachments.
     pub fn get_container(&self, cookie: u64) -> ContainerDnsAttachments {
         let links = self.by_cookie().get(&cookie).cloned().unwrap_or_default();
         ContainerDnsAttachments {
@@ -276,14 +288,14 @@ impl ContainerDnsAttachments {
     /// `None`.
     #[must_use]
     pub fn restricted_to_tenant(mut self, tenant: Option<&TenantName>) -> Self {
-        let mut others = self
+        let mut other_links = self
             .links
             .iter()
             .filter(|link| link.tenant.as_ref() != tenant);
         // If an engine has connected the container to another tenant too, the engine's DNS server
         // knows names of that tenant, and would reveal them.
         self.hides_engine =
-            others.any(|link| link.tenant.is_some() && link.engine_network_name.is_some());
+            other_links.any(|link| link.tenant.is_some() && link.engine_network_name.is_some());
         self.links.retain(|link| link.tenant.as_ref() == tenant);
         self
     }
@@ -299,7 +311,7 @@ impl ContainerDnsAttachments {
     }
 
     /// Returns the container's own DNS servers, or its engine's, with the namespace from which to
-    /// query them.
+    /// query them. `custom_dns_upstreams` returns just the former.
     ///
     /// Returns `None` if there are none, or if they are the engine's and would reveal another
     /// tenant's names.
@@ -346,7 +358,9 @@ impl ContainerDnsAttachments {
             .and_then(|upstreams| upstreams.run_in_netns(list_ipv4_addresses_with_ifname))
             .unwrap_or_default();
 
-        let is_known = |ip: IpAddr| {
+        // An interface counts as known if one of its addresses is a loopback address or belongs to
+        // an attachment. All addresses of such an interface are left out, not just that one.
+        let is_known_ip = |ip: IpAddr| {
             ip.is_loopback()
                 || self
                     .links
@@ -356,7 +370,7 @@ impl ContainerDnsAttachments {
         };
         let known_interfaces: BTreeSet<_> = addresses
             .iter()
-            .filter(|(address, _)| is_known(address.ip()))
+            .filter(|(address, _)| is_known_ip(address.ip()))
             .map(|(_, name)| name)
             .collect();
         addresses
@@ -373,6 +387,7 @@ impl ContainerDnsAttachments {
         };
 
         let mut cache = lock_ignoring_poison(&link.foreign_subnets.0);
+        // Drop an expired entry, so that the subnets are read again.
         cache.take_if(|(time, _)| time.elapsed() > FOREIGN_SUBNET_CACHE_TTL);
         let (_, subnets) =
             cache.get_or_insert_with(|| (Instant::now(), self.read_foreign_docker_subnets()));
@@ -388,6 +403,8 @@ impl ContainerDnsAttachments {
     /// Returns the container's `--dns` servers, to be queried from its namespace without going
     /// through Docker's DNS server.
     pub fn custom_dns_upstreams(&self) -> Option<ServersQueriedInsideNetns> {
+        // Take the first attachment with recorded upstreams, and keep its namespace but substitute
+        // the `--dns` servers.
         let (upstreams, servers) = self.links.iter().find_map(|link| match &link.forward {
             Some(ForwardingTarget::Servers(upstreams)) => Some((upstreams, &link.servers)),
             _ => None,

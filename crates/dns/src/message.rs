@@ -5,6 +5,17 @@
 //! asked, and cut the response to the size that the client accepts. So a `DnsMessage` merely notes
 //! where each record begins and ends in the original bytes. Record data is never changed, so
 //! unknown record types pass through like any other.
+//!
+//! A message has these parts, in order:
+//!
+//! - A header, with the ID, the flags and the size of each section.
+//! - The question: a name (`qname`), a type (`qtype`) and a class (`qclass`).
+//! - The answer, authority and additional sections, each a list of records. With EDNS, the
+//!   additional section has an *OPT record*, which says how large a UDP message may be.
+//!
+//! A name in *wire format* is a series of labels, each after its length, and ends with a zero byte.
+//! Instead of that byte, a *compression pointer* may refer to the rest of the name elsewhere in the
+//! message.
 
 use std::ops::Range;
 
@@ -209,14 +220,16 @@ fn decompress_name(bytes: &[u8], start: usize) -> Option<Vec<u8>> {
 /// dot, because the text would then denote a different name.
 fn wire_name_to_text(mut rest: &[u8]) -> Option<String> {
     let mut labels = Vec::new();
+    // Each round takes one length byte and the label after it. The final zero byte does not match,
+    // and ends the loop.
     while let [length @ 1..=u8::MAX, tail @ ..] = rest {
-        let (label, next) = tail.split_at_checked(usize::from(*length))?;
+        let (label, after_label) = tail.split_at_checked(usize::from(*length))?;
         labels.push(
             str::from_utf8(label)
                 .ok()
                 .filter(|label| !label.contains('.'))?,
         );
-        rest = next;
+        rest = after_label;
     }
     Some(labels.join("."))
 }
@@ -246,8 +259,11 @@ fn encode_header(id: u16, flags: u16, counts: [usize; 4]) -> Vec<u8> {
 
 /// Returns the header flags of a response with `code` to a query with `query_flags`.
 fn response_flags(query_flags: u16, code: u16) -> u16 {
-    let kept = flag::OPCODE_MASK | flag::RECURSION_DESIRED | flag::CHECKING_DISABLED;
-    flag::RESPONSE | flag::RECURSION_AVAILABLE | (query_flags & kept) | (code & flag::RCODE_MASK)
+    let copied_from_query = flag::OPCODE_MASK | flag::RECURSION_DESIRED | flag::CHECKING_DISABLED;
+    flag::RESPONSE
+        | flag::RECURSION_AVAILABLE
+        | (query_flags & copied_from_query)
+        | (code & flag::RCODE_MASK)
 }
 
 /// Builds the OPT record of a response with `code` to a query that has the OPT record `query_opt`.
@@ -297,15 +313,18 @@ impl<'m> DnsMessage<'m> {
         for (section, count_offset) in SECTIONS.into_iter().zip(RECORD_COUNT_OFFSETS) {
             for _ in 0..read_u16(self.bytes, count_offset)? {
                 let start = self.end_offset();
-                let fixed_fields = find_name_end(self.bytes, start, Compression::Allowed)?;
-                let data_length = read_u16(self.bytes, fixed_fields + RECORD_DATA_LENGTH_OFFSET)?;
-                let end = fixed_fields + RECORD_FIXED_BYTES + usize::from(data_length);
+                // A record is its name, then the fixed fields (type, class, TTL and data length),
+                // then the data.
+                let fixed_fields_start = find_name_end(self.bytes, start, Compression::Allowed)?;
+                let data_length =
+                    read_u16(self.bytes, fixed_fields_start + RECORD_DATA_LENGTH_OFFSET)?;
+                let end = fixed_fields_start + RECORD_FIXED_BYTES + usize::from(data_length);
                 if end > self.bytes.len() {
                     return None;
                 }
                 self.records.push(ResourceRecordSpan {
                     section,
-                    kind: read_u16(self.bytes, fixed_fields)?,
+                    kind: read_u16(self.bytes, fixed_fields_start)?,
                     span: start..end,
                 });
             }
@@ -313,6 +332,8 @@ impl<'m> DnsMessage<'m> {
         Some(())
     }
 
+    /// Returns the offset just after the last parsed record, or after the question if there is
+    /// none.
     fn end_offset(&self) -> usize {
         self.records
             .last()
@@ -381,12 +402,14 @@ impl<'m> DnsMessage<'m> {
         let answers = self.decode_records_in(Section::Answer);
         let additional = self.decode_records_in(Section::Additional);
 
+        // Follow the aliases to the final name, and find the hosts that its records point to.
         let qname = self.qname_bytes().to_ascii_lowercase();
         let cname_chain = self.follow_cnames(&qname, &answers);
         let final_name = cname_chain.last().unwrap_or(&qname);
         let final_records = || answers.iter().filter(|record| record.owner == *final_name);
         let targets = Vec::from_iter(final_records().filter_map(|record| self.target_name(record)));
 
+        // A server puts the addresses of those hosts in the additional section.
         let target_records = additional
             .iter()
             .filter(|record| targets.contains(&record.owner));
@@ -394,6 +417,7 @@ impl<'m> DnsMessage<'m> {
             .chain(target_records)
             .filter(|record| record.kind == kind)
             .filter_map(|record| self.bytes.get(record.data.clone()));
+        // Convert the names to text. An empty one is the root name, which denotes no host.
         let names = cname_chain
             .iter()
             .chain(&targets)
@@ -405,14 +429,15 @@ impl<'m> DnsMessage<'m> {
     /// Decodes the records in `section` that have the question's class. Skips malformed records.
     fn decode_records_in(&self, section: Section) -> Vec<DecodedRecord> {
         let decode = |record: &ResourceRecordSpan| {
-            let fixed_fields = find_name_end(self.bytes, record.span.start, Compression::Allowed)?;
-            if self.u16_at(fixed_fields + RECORD_CLASS_OFFSET) != self.qclass() {
+            let fixed_fields_start =
+                find_name_end(self.bytes, record.span.start, Compression::Allowed)?;
+            if self.u16_at(fixed_fields_start + RECORD_CLASS_OFFSET) != self.qclass() {
                 return None;
             }
             Some(DecodedRecord {
                 owner: decompress_name(self.bytes, record.span.start)?,
                 kind: record.kind,
-                data: fixed_fields + RECORD_FIXED_BYTES..record.span.end,
+                data: fixed_fields_start + RECORD_FIXED_BYTES..record.span.end,
             })
         };
         self.records
@@ -473,6 +498,7 @@ impl<'m> DnsMessage<'m> {
         // A valid OPT record belongs to the root name, which is a single zero byte.
         let mut bare: [u8; EMPTY_OPT_RECORD_BYTES] =
             *self.opt_records().find(|opt| opt[0] == 0)?.first_chunk()?;
+        // Set the data length to zero, to match the missing options.
         bare[OPT_DATA_LENGTH_OFFSET..].fill(0);
         Some(bare)
     }
@@ -508,6 +534,7 @@ impl<'m> DnsMessage<'m> {
     /// `None` if the query has no EDNS.
     pub fn copy_without_edns(&self) -> Option<Vec<u8>> {
         self.opt_record_without_options()?;
+        // The counts say: one question and no records, which leaves the OPT record out.
         let head = encode_header(self.id(), self.flags(), [1, 0, 0, 0]);
         Some([&head, self.question_bytes()].concat())
     }
@@ -520,12 +547,12 @@ impl<'m> DnsMessage<'m> {
         key
     }
 
-    /// Builds the response to this query, with the given records, and with `flags` added to the
-    /// usual flags.
+    /// Builds the response to this query, with the given records, and with `extra_flags` added to
+    /// the usual flags. The response has an OPT record if the query has one.
     pub(super) fn build_response(
         &self,
         code: u16,
-        flags: u16,
+        extra_flags: u16,
         answers: &[Vec<u8>],
         authority: &[Vec<u8>],
     ) -> Vec<u8> {
@@ -536,7 +563,7 @@ impl<'m> DnsMessage<'m> {
         let counts = [1, answers.len(), authority.len(), opt.iter().len()];
         let mut bytes = encode_header(
             self.id(),
-            response_flags(self.flags(), code) | flags,
+            response_flags(self.flags(), code) | extra_flags,
             counts,
         );
         bytes.extend(self.question_bytes());
@@ -549,23 +576,26 @@ impl<'m> DnsMessage<'m> {
     /// with its quality.
     pub fn validate_response(&self, received: &[u8]) -> Option<(UpstreamResponseQuality, Vec<u8>)> {
         let flags = read_header_flags(received)?;
+        // A response to a standard query has the response flag and opcode 0.
         let is_query_response = flags & flag::RESPONSE != 0 && flags & flag::OPCODE_MASK == 0;
         if !is_query_response || read_u16(received, ID_OFFSET)? != self.id() {
             return None;
         }
 
         let code = flags & flag::RCODE_MASK;
-        let truncated = flags & flag::TRUNCATED;
+        let truncation_flag = flags & flag::TRUNCATED;
         // Servers may leave the question out of an error or truncated response, so rebuild such a
         // response with the question.
-        let is_inconclusive = truncated != 0 || !matches!(code, rcode::NOERROR | rcode::NXDOMAIN);
+        let is_inconclusive =
+            truncation_flag != 0 || !matches!(code, rcode::NOERROR | rcode::NXDOMAIN);
         let bytes = match read_u16(received, QUESTION_COUNT_OFFSET)? {
-            0 if is_inconclusive => self.build_response(code, truncated, &[], &[]),
+            0 if is_inconclusive => self.build_response(code, truncation_flag, &[], &[]),
             _ => received.to_vec(),
         };
 
-        let answer = DnsMessage::parse(&bytes).filter(|answer| answer.has_same_question(self))?;
-        Some((answer.classify_response(), bytes))
+        let response =
+            DnsMessage::parse(&bytes).filter(|response| response.has_same_question(self))?;
+        Some((response.classify_response(), bytes))
     }
 
     fn has_same_question(&self, other: &DnsMessage<'_>) -> bool {
@@ -573,6 +603,8 @@ impl<'m> DnsMessage<'m> {
             && (self.qtype(), self.qclass()) == (other.qtype(), other.qclass())
     }
 
+    /// Judges this message as an upstream server's response, from its response code, flags and
+    /// answer section.
     pub fn classify_response(&self) -> UpstreamResponseQuality {
         let has_records_in = |section| self.records.iter().any(|record| record.section == section);
         match self.flags() & flag::RCODE_MASK {
@@ -593,13 +625,16 @@ impl<'m> DnsMessage<'m> {
         }
     }
 
-    /// Adapts a response to this query's client. Returns `None` if `answer` is not for the same
+    /// Adapts a response to this query's client. Returns `None` if `response` is not for the same
     /// question.
     ///
     /// Sets the query's ID and its spelling of the name, and truncates to the size that the client
     /// accepts.
-    pub fn adapt_response_to_query(&self, answer: &[u8], by_tcp: bool) -> Option<Vec<u8>> {
-        let answer = DnsMessage::parse(answer).filter(|answer| answer.has_same_question(self))?;
+    pub fn adapt_response_to_query(&self, response: &[u8], by_tcp: bool) -> Option<Vec<u8>> {
+        let response =
+            DnsMessage::parse(response).filter(|response| response.has_same_question(self))?;
+        // Over TCP, the limit is that of the 16-bit length field. Over UDP, it is the size in the
+        // query's OPT record, or 512 bytes without EDNS.
         let max_size = match (by_tcp, self.opt_record_without_options()) {
             (true, _) => u16::MAX.into(),
             (false, Some(opt)) => usize::from(read_u16(&opt, OPT_UDP_SIZE_OFFSET)?)
@@ -607,12 +642,14 @@ impl<'m> DnsMessage<'m> {
             (false, None) => MAX_PLAIN_UDP_BYTES,
         };
 
-        let mut bytes = if answer.is_complete && answer.end_offset() <= max_size {
-            answer.bytes().to_vec()
+        let mut bytes = if response.is_complete && response.end_offset() <= max_size {
+            response.bytes().to_vec()
         } else {
-            answer.truncated_copy(max_size)
+            response.truncated_copy(max_size)
         };
 
+        // The response may have been obtained with another ID, and the name in another case. Both
+        // questions have the same length, so this one can be copied over it.
         bytes[ID_OFFSET..FLAGS_OFFSET].copy_from_slice(&self.id().to_be_bytes());
         bytes[HEADER_BYTES..self.question_end].copy_from_slice(self.question_bytes());
         Some(bytes)
@@ -627,12 +664,14 @@ impl<'m> DnsMessage<'m> {
         let opt = self.opt_record_without_options();
         let room = max_size - opt.map_or(0, |opt| opt.len());
 
+        // Keep whole records from the start, up to the first that does not fit. A compression
+        // pointer refers to earlier bytes, so cutting off the end breaks none.
         let mut answer_count = 0;
         let mut authority_count = 0;
-        let mut end = self.question_end;
+        let mut kept_end = self.question_end;
         let mut is_truncated = !self.is_complete;
         for record in &self.records {
-            let count = match record.section {
+            let section_count = match record.section {
                 Section::Answer => &mut answer_count,
                 Section::Authority => &mut authority_count,
                 Section::Additional => break,
@@ -641,8 +680,8 @@ impl<'m> DnsMessage<'m> {
                 is_truncated = true;
                 break;
             }
-            *count += 1;
-            end = record.span.end;
+            *section_count += 1;
+            kept_end = record.span.end;
         }
 
         let flags = if is_truncated {
@@ -652,7 +691,7 @@ impl<'m> DnsMessage<'m> {
         };
         let counts = [1, answer_count, authority_count, opt.iter().len()];
         let mut bytes = encode_header(self.id(), flags, counts);
-        bytes.extend(&self.bytes[HEADER_BYTES..end]);
+        bytes.extend(&self.bytes[HEADER_BYTES..kept_end]);
         bytes.extend(opt.iter().flatten());
         bytes
     }

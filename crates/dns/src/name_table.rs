@@ -2,11 +2,15 @@
 //!
 //! A lookup is more than a map access, because a name can have several addresses and not all of
 //! them are of use to the client. Suppose that `web` is in the networks `front` and `back` of a
-//! *tenant*, an isolated group of networks. A client in `back` gets only the address in `back`. A
-//! client in a third network gets the address of the interface that has the default route of `web`,
-//! because the tenant's router would drop a reply that leaves through the other one. `web.front`
-//! selects a network explicitly. And a *service*, a load-balanced address for several containers,
-//! takes precedence over containers of the same name. Start at `NameTable::find`.
+//! *tenant*, an isolated group of networks. `NameTable::find`, the place to start reading, then
+//! answers like this:
+//!
+//! - A client in `back` gets only the address in `back`.
+//! - A client in a third network gets the address of the interface that has the default route of
+//!   `web`, because the tenant's router would drop a reply that leaves through the other one.
+//! - A query for `web.front` selects a network explicitly.
+//! - If `web` is also a *service*, a load-balanced address for several containers, the service
+//!   takes precedence.
 //!
 //! The table also knows this host's attachments as DNS clients, so that a query's source address
 //! leads to its container. Outside tenants, that takes care: two layer 2 *segments*, such as two
@@ -109,8 +113,10 @@ struct LocalClient {
 /// more.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct InterfaceRank<'r> {
+    /// Ranks the interface in the client's own network first, because `false` sorts before `true`.
     is_outside_client_network: bool,
     lacks_default_route: bool,
+    /// The metric of the interface's default route.
     metric: Option<u32>,
     /// Breaks ties, because Docker gives the default route to the first network by name.
     network: Option<&'r str>,
@@ -198,6 +204,7 @@ impl NameTable {
         let engine_network = record.engine_network.as_ref();
         let client = LocalClient {
             link: record.link.clone(),
+            // A segment with a VLAN ID means that the attachment's frames are tagged on its link.
             is_tagged: segment.is_some_and(|id| id.segment.vlan.is_some()),
             quota_key: ClientQuotaKey::Container(hash_to_u64((&self.tenant, &record.owner.target))),
             is_internal: engine_network.is_some_and(|network| network.internal),
@@ -223,6 +230,8 @@ impl NameTable {
         attachment: &AttachmentRecord,
         host: &str,
     ) {
+        // `original_name` is the target's own name as it is spelt. `names` has all the names that
+        // it answers to, including aliases.
         let mut original_name = attachment.target_dns_name();
         let mut names = attachment.dns_names();
         // `netpipe attach host` has connected this host itself. Its own containers find it under
@@ -231,14 +240,16 @@ impl NameTable {
             original_name = Some(DOCKER_HOST_DNS_NAME);
             names.extend([DOCKER_HOST_DNS_NAME, PODMAN_HOST_DNS_NAME].map(String::from));
         }
-        let own_name = original_name.map(str::to_ascii_lowercase);
+        let own_name_lowercase = original_name.map(str::to_ascii_lowercase);
 
-        let has_default = attachment.default_route || !attachment.gateways.is_empty();
+        // Describe the interface, so that a lookup can later choose among a container's interfaces.
+        // Only an interface with a default route has a metric.
+        let has_default_route = attachment.default_route || !attachment.gateways.is_empty();
         let interface = InterfaceHashesAndMetric {
             container: hash_to_u64((&attachment.owner.host, &attachment.owner.target)),
             owner: hash_to_u64(project_or_container_name(attachment)),
             name: hash_to_u64(&attachment.owner.ifname),
-            metric: has_default.then(|| attachment.metric.unwrap_or_default()),
+            metric: has_default_route.then(|| attachment.metric.unwrap_or_default()),
         };
         let network = attachment.network.as_ref();
         let segment = SegmentId::from_record(attachment)
@@ -246,7 +257,7 @@ impl NameTable {
 
         for address in attachment.static_and_leased_addresses() {
             for name in &names {
-                let is_alias = Some(name) != own_name.as_ref();
+                let is_alias = Some(name) != own_name_lowercase.as_ref();
                 let record = NameRecord {
                     name: name.clone(),
                     network: network.map(|network| network.as_str().to_ascii_lowercase()),
@@ -257,6 +268,8 @@ impl NameTable {
                     is_service: false,
                     interface,
                     segment: segment.clone(),
+                    // Keep the original spelling only for the container's own name, and only if it
+                    // differs from the lower-case one.
                     original_case: original_name
                         .filter(|original| !is_alias && original != name)
                         .map(Into::into),
@@ -265,7 +278,8 @@ impl NameTable {
             }
         }
 
-        // The saved routes are the default routes that this attachment has replaced.
+        // Note the interfaces that have lost their default route to this attachment. The saved
+        // routes are the default routes that it has replaced.
         if self.tenant.is_some() {
             for route in &attachment.saved.routes {
                 self.displaced
@@ -274,6 +288,7 @@ impl NameTable {
         }
     }
 
+    /// Adds one record to each index, or removes it.
     pub(super) fn add_or_remove_record(&mut self, edit: MapEditKind, record: NameRecord) {
         let record = Arc::new(record);
         if self.tenant.is_some() {
@@ -322,6 +337,7 @@ impl NameTable {
         record: &NameRecord,
         client: Option<&DnsAttachment>,
     ) -> bool {
+        // If the client or either segment is unknown, assume that the address is reachable.
         let Some(client) = client else {
             return false;
         };
@@ -383,6 +399,8 @@ impl NameTable {
         candidates.max_by_key(|client| (!client.is_tagged, client.endpoint.is_some()))
     }
 
+    /// Returns the quota to which a query from `address` counts. See `ClientQuotaKey` for the
+    /// cases.
     pub fn quota_key_for(&self, address: IpAddr) -> ClientQuotaKey {
         if self
             .servers
@@ -411,7 +429,8 @@ impl NameTable {
         self.local_client_by_address(address)?.attachment.as_deref()
     }
 
-    /// Returns the netns cookie of the local container that has `address`.
+    /// Returns the netns cookie of the local container that has `address`. If its record has none
+    /// yet, asks `joined`, the endpoints that Docker has just connected.
     pub fn netns_cookie_by_address(
         &self,
         address: IpAddr,
@@ -483,6 +502,7 @@ impl NameTable {
             return Some(service);
         }
 
+        // A container whose whole name matches wins over reading the name as `<NAME>.<NETWORK>`.
         let Some(records) = self.by_name.0.get(&name) else {
             return self.find_with_network_suffix(&name);
         };
@@ -491,6 +511,8 @@ impl NameTable {
             return Some(every_record());
         };
 
+        // Prefer the addresses in the client's own network. Failing that, a tenant's client gets
+        // those that work through the router, and any other client gets all of them.
         let in_network = self.find_in_client_network(&name, client_subnet);
         Some(if !in_network.is_empty() {
             in_network
@@ -542,12 +564,19 @@ impl NameTable {
             .map(Arc::as_ref)
             .collect();
 
+        // Choose the best interface by `InterfaceRank`. An interface whose default route a later
+        // attachment has replaced counts as having none.
         let displaced = self.displaced.0.get(&container);
-        let best = records.iter().min_by_key(|record| {
+        let best_record = records.iter().min_by_key(|record| {
             let is_in_client_network =
                 client_network.is_some_and(|network| network_contains_ip(network, record.address));
-            let InterfaceHashesAndMetric { name, metric, .. } = record.interface;
-            let is_displaced = displaced.is_some_and(|interfaces| interfaces.contains(&name));
+            let InterfaceHashesAndMetric {
+                name: ifname_hash,
+                metric,
+                ..
+            } = record.interface;
+            let is_displaced =
+                displaced.is_some_and(|interfaces| interfaces.contains(&ifname_hash));
             let metric = if is_displaced { None } else { metric };
             InterfaceRank {
                 is_outside_client_network: !is_in_client_network,
@@ -556,10 +585,10 @@ impl NameTable {
                 network: record.network.as_deref(),
             }
         });
-        let best = best.map(|record| record.interface);
+        let best_interface = best_record.map(|record| record.interface);
 
         // An interface has a record for each of its names, so keep one record per address.
-        records.retain(|record| Some(record.interface) == best);
+        records.retain(|record| Some(record.interface) == best_interface);
         records.sort_by_key(|record| record.address);
         records.dedup_by_key(|record| record.address);
         records
@@ -568,13 +597,17 @@ impl NameTable {
     /// Returns the records of `name` in `network`, which is an engine's name for a network or else
     /// netpipe's name.
     fn find_in_network(&self, name: &str, network: &str) -> Option<Vec<&NameRecord>> {
-        let engine_networks = self.networks_by_engine_name.0.get(network);
-        let is_engine_network =
-            |candidate: &String| engine_networks.is_some_and(|names| names.contains(candidate));
-        self.find_in_matching_networks(name, &is_engine_network)
+        // First take `network` as an engine's name, and translate it to the netpipe networks behind
+        // it.
+        let netpipe_names = self.networks_by_engine_name.0.get(network);
+        let is_named_by_engine =
+            |candidate: &String| netpipe_names.is_some_and(|names| names.contains(candidate));
+        self.find_in_matching_networks(name, &is_named_by_engine)
             .or_else(|| self.find_in_matching_networks(name, &|candidate| candidate == network))
     }
 
+    /// Returns the records of `name` in the networks whose netpipe name `network_matches` accepts.
+    /// A service in such a network takes precedence over containers.
     fn find_in_matching_networks(
         &self,
         name: &str,

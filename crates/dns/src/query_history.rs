@@ -6,9 +6,12 @@
 //!
 //! Resolvers make that noisy. With the search domain `corp.lan`, a lookup of `a.test` may also
 //! produce a query for `a.test.corp.lan`, an *expansion* that nobody wants in a list. Such pairs
-//! arrive close together, so each query is compared with the recent ones, and only the short name
-//! is kept. The exception is a refused name without a dot, such as `nas`. There the list needs the
-//! expansion, `nas.corp.lan`.
+//! arrive close together, so each query is compared with the recent ones:
+//!
+//! - `a.test`, then `a.test.corp.lan`: the expansion is not recorded.
+//! - `a.test.corp.lan`, then `a.test`: the expansion was recorded, and is removed again.
+//! - A refused name without a dot, such as `nas`, in either order: the list needs the expansion,
+//!   `nas.corp.lan`, so that is kept instead of the short name.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -28,6 +31,8 @@ const MAX_RECENT_QUERIES: usize = 16;
 /// How long a query counts as recent.
 const SEARCH_LIST_DETECTION_WINDOW: Duration = Duration::from_secs(2);
 
+/// The history of one interface. Each map has a size limit, so that a container cannot fill the
+/// server's memory.
 #[derive(Debug, Default)]
 pub struct DnsQueryHistory {
     /// The names that an outbound list has refused, or logged in watch mode, each with its number
@@ -41,6 +46,7 @@ pub struct DnsQueryHistory {
     /// The targets of CNAME, SRV and MX records, each with the name that the client originally
     /// queried.
     origins: BoundedMap<String, DnsAlias>,
+    /// The latest queries, newest first, for recognising expansions.
     recent: VecDeque<RecentQuery>,
 }
 
@@ -55,10 +61,13 @@ struct RecentQuery {
 /// Parses `name` as a domain that an outbound access list could contain. The client chooses the
 /// name, so it may be anything.
 fn parse_as_access_list_domain(name: &str) -> Option<DnsAlias> {
+    // The name must parse as a list whose entry is that very domain. Text such as `192.0.2.7` or
+    // `a.test,any` would mean something else in a list. Reverse lookups, in `.arpa`, are left out
+    // too.
     let alias: DnsAlias = name.parse().ok()?;
     let list: OutboundList = name.parse().ok()?;
-    let is_name = list.domains().any(|domain| domain.name == alias);
-    (is_name && !name.ends_with(".arpa")).then_some(alias)
+    let is_plain_domain = list.domains().any(|domain| domain.name == alias);
+    (is_plain_domain && !name.ends_with(".arpa")).then_some(alias)
 }
 
 /// Returns whether `long` is `short` with a search domain appended.
@@ -93,6 +102,7 @@ impl DnsQueryHistory {
         is_refused: bool,
         host_search_domains: &dyn Fn() -> Vec<String>,
     ) {
+        // A query for `_http._tcp.a.test` counts as one for `a.test`.
         let name = strip_srv_prefix(name);
         self.recent
             .retain(|query| query.time.elapsed() < SEARCH_LIST_DETECTION_WINDOW);
@@ -103,6 +113,8 @@ impl DnsQueryHistory {
             is_refused_bare_name: is_refused && !name.contains('.'),
         };
         let is_needless_expansion = self.match_with_recent_queries(&query, host_search_domains);
+        // Count a refusal unless the name is a needless expansion. A name without a dot is not
+        // counted either, because its expansion is what a list needs.
         if is_refused && !is_needless_expansion && !query.is_refused_bare_name {
             self.count_refusal(name);
         }
@@ -117,7 +129,7 @@ impl DnsQueryHistory {
     /// Finds the recent queries that are expansions of `query`, or of which it is one.
     ///
     /// Normally only the short name stays recorded. But if a refused name has no dot, such as
-    /// `nas`, the expansion is kept, because the access list needs `nas.example.com`.
+    /// `nas`, the expansion is kept and noted in `searched`.
     ///
     /// Returns whether `query` is itself an expansion that must not be recorded.
     fn match_with_recent_queries(
@@ -127,6 +139,8 @@ impl DnsQueryHistory {
     ) -> bool {
         let mut is_needless_expansion = false;
         for earlier in &self.recent {
+            // The two names may have arrived in either order. Work out which is the expansion, and
+            // skip unrelated queries.
             let query_is_expansion =
                 is_search_domain_expansion(&query.name, &earlier.name, host_search_domains);
             let (expansion, short) = if query_is_expansion {
@@ -169,6 +183,8 @@ impl DnsQueryHistory {
             return;
         };
 
+        // If `name` was itself the target of an earlier response, such as a mail server from an MX
+        // record, its origin is the name that the client started with.
         let origin = self
             .origins
             .get(&name.to_owned())
@@ -179,9 +195,12 @@ impl DnsQueryHistory {
                 .insert(target.clone(), origin.clone(), MAX_RESOLVED_ADDRESSES);
         }
         for address in addresses {
-            for name in [&domain, &origin] {
-                self.resolved
-                    .insert((*address, name.clone()), (), MAX_RESOLVED_ADDRESSES);
+            for credited_name in [&domain, &origin] {
+                self.resolved.insert(
+                    (*address, credited_name.clone()),
+                    (),
+                    MAX_RESOLVED_ADDRESSES,
+                );
             }
         }
     }

@@ -5,9 +5,15 @@
 //! top-level domain. When the container stops, its clients keep asking. If those queries were
 //! forwarded, whoever owns the public `db.shop` would get the clients' connections.
 //!
-//! So a name that netpipe has answered once is *reserved*, and is remembered in a file. In a
-//! tenant, names such as `tasks.app`, which lists the containers behind the service `app`, are
-//! reserved even before their first answer.
+//! So some names are *reserved*, and are not forwarded:
+//!
+//! - A name that netpipe has answered once. It is remembered in a file.
+//! - In a *tenant*, an isolated group of networks, a name such as `tasks.app`, which lists the
+//!   containers behind the service `app`. It is reserved even before its first answer.
+//! - Either of those with a search domain appended, such as `db.shop.corp.example`.
+//!
+//! Start at `NeverForwardedNames::is_reserved_for_client`. A *view* is the set of name tables that
+//! one client may see, and `search_domains` returns the DNS search domains.
 
 use std::path::PathBuf;
 
@@ -21,18 +27,21 @@ use netpipe_exec::dns::resolv_conf::INTERNAL_DOMAIN;
 const PUBLIC_TLDS: &str = "com net org";
 const PRIVATE_TLDS: &str = "lan local localdomain home corp internal intranet private test";
 
-fn is_word_in_tld_list(domains: &str, domain: &str) -> bool {
-    domains.split(' ').any(|listed| listed == domain)
+fn is_word_in_tld_list(tld_list: &str, domain: &str) -> bool {
+    tld_list.split(' ').any(|listed| listed == domain)
 }
 
-fn is_search_domain(domain: &str, search: &dyn Fn() -> Vec<String>) -> bool {
-    search().iter().any(|search_domain| search_domain == domain)
+fn is_search_domain(domain: &str, search_domains: &dyn Fn() -> Vec<String>) -> bool {
+    search_domains()
+        .iter()
+        .any(|search_domain| search_domain == domain)
 }
 
-/// Returns whether all but the first label of `name` is a private TLD or a `search` domain.
-fn is_in_local_domain(name: &str, search: &dyn Fn() -> Vec<String>) -> bool {
+/// Returns whether all but the first label of `name` is a private TLD or one of the
+/// `search_domains`.
+fn is_in_local_domain(name: &str, search_domains: &dyn Fn() -> Vec<String>) -> bool {
     let domain = name.split_once('.').map_or("", |(_, domain)| domain);
-    is_word_in_tld_list(PRIVATE_TLDS, domain) || is_search_domain(domain, search)
+    is_word_in_tld_list(PRIVATE_TLDS, domain) || is_search_domain(domain, search_domains)
 }
 
 /// Returns whether `name` is a single label other than a well-known TLD, or is `LABEL.NETWORK` for
@@ -53,6 +62,7 @@ pub struct NeverForwardedNames {
     answered: PersistentLineSet,
 }
 
+/// Formats a name's line in the file. Outside tenants, the part before the slash is empty.
 fn format_tenant_and_name_line(names: &NameTable, name: &str) -> String {
     format!(
         "{}/{name}\n",
@@ -72,6 +82,8 @@ impl NeverForwardedNames {
     /// An alias with a dot, such as `example.com`, is not recorded, so that it is public again once
     /// its container is removed.
     pub fn record_answered_name(&mut self, view: &NamesVisibleToClient<'_>, name: &str) {
+        // Reduce `db.netpipe.internal` and `tasks.db` to `db`, so that all three forms share one
+        // entry.
         let name = strip_netpipe_domain(name).unwrap_or(name);
         let name = name.strip_prefix("tasks.").unwrap_or(name);
         for names in view.name_tables() {
@@ -79,6 +91,8 @@ impl NeverForwardedNames {
                 continue;
             }
 
+            // Without a client's subnet (`None`), the lookup returns the name's records in all
+            // networks.
             for record in names.find(name, None).unwrap_or_default() {
                 self.answered.add(format_tenant_and_name_line(names, name));
                 if let Some(network) = &record.network {
@@ -86,6 +100,8 @@ impl NeverForwardedNames {
                     self.answered
                         .add(format_tenant_and_name_line(names, &qualified));
                 }
+                // Keep the file within its size limit. No line is protected as in use, so the
+                // oldest ones go.
                 let is_in_use = |_: &str| false;
                 self.answered.evict_oldest_unused(is_in_use);
             }
@@ -98,15 +114,17 @@ impl NeverForwardedNames {
     }
 
     /// Returns whether `name` must not be forwarded for this client. That includes a reserved name
-    /// with a `search` domain appended, which the client tries after an empty answer.
+    /// with one of the `search_domains` appended, which the client tries after an empty answer.
     pub fn is_reserved_for_client(
         &self,
         view: &NamesVisibleToClient<'_>,
         name: &str,
-        search: impl Fn() -> Vec<String>,
+        search_domains: impl Fn() -> Vec<String>,
     ) -> bool {
+        // A name in netpipe's own domain with something appended is the result of a search list,
+        // and must not leave the host.
         let extends_internal_name = name.contains(&format!(".{INTERNAL_DOMAIN}."));
-        if extends_internal_name || self.is_reserved_in_view(view, name, &search) {
+        if extends_internal_name || self.is_reserved_in_view(view, name, &search_domains) {
             return true;
         }
 
@@ -115,7 +133,9 @@ impl NeverForwardedNames {
         for (index, _) in name.match_indices('.').skip(1).take(2) {
             let base = &name[..index];
             let domain = &name[index + 1..];
-            if self.is_reserved_in_view(view, base, &search) && is_search_domain(domain, &search) {
+            if self.is_reserved_in_view(view, base, &search_domains)
+                && is_search_domain(domain, &search_domains)
+            {
                 return true;
             }
         }
@@ -127,13 +147,13 @@ impl NeverForwardedNames {
         &self,
         view: &NamesVisibleToClient<'_>,
         name: &str,
-        search: &dyn Fn() -> Vec<String>,
+        search_domains: &dyn Fn() -> Vec<String>,
     ) -> bool {
         // Outside tenants, forward names in a local domain: the LAN's server may know `nas.lan`,
         // even if a container `nas` was once in the network `lan`.
         view.name_tables_excluding_lans().any(|names| {
             self.is_reserved_in_table(names, name)
-                && (names.tenant().is_some() || !is_in_local_domain(name, search))
+                && (names.tenant().is_some() || !is_in_local_domain(name, search_domains))
         })
     }
 

@@ -1,10 +1,16 @@
 //! Answers a DNS query from netpipe's own names, or decides that it has to be forwarded.
 //!
-//! Suppose that a container asks for `db`. If netpipe knows no such name, the query is forwarded.
-//! If it does, that is not always the end, because the container may also be in an ordinary Docker
-//! network with a `db` of its own. So the result, an `AnswerOrForwardDecision`, can also be an
-//! answer that is sent only if Docker's DNS server has no better one. Which names a client sees at
-//! all depends on its *tenant*, an isolated group of networks.
+//! Suppose that a container asks for `db`. It may also be in an ordinary Docker network with a `db`
+//! of its own, so knowing the name is not always the end. The result is an
+//! `AnswerOrForwardDecision`:
+//!
+//! - `Forward`: netpipe knows no `db`.
+//! - `Answer`: netpipe knows `db`, and Docker has nothing better.
+//! - `AfterDocker`: netpipe's `db` is in another network than the client, so any answer from
+//!   Docker's DNS server wins.
+//! - `UnlessDocker`: Docker's answer wins only if it is in a network that Docker searches first.
+//!
+//! Which names a client sees at all depends on its *tenant*, an isolated group of networks.
 //!
 //! Each name is served both *bare* (`db`) and in *netpipe's domain* (`db.netpipe.internal`), from
 //! which nothing is forwarded. `tasks.api` resolves to the containers behind the load-balanced
@@ -107,6 +113,7 @@ pub fn answer_from_local_names(
         return AnswerOrForwardDecision::Answer(build_error_response(&query, code));
     }
 
+    // A name that cannot be written as text becomes the empty name, which no container has.
     let name = query.qname().unwrap_or_default();
     match strip_netpipe_domain(&name) {
         Some(bare_name) => answer_name_in_netpipe_domain(view, &query, bare_name, client),
@@ -175,8 +182,9 @@ fn answer_or_forward_name(
     name: &str,
     client: QueryAddressesAndTransport,
 ) -> AnswerOrForwardDecision {
-    // Forward even from an internal network if the client has an engine or custom DNS server, which
-    // may know more names.
+    // An internal network has no access to the outside, so its queries are normally not forwarded.
+    // Forward even from there if the client has an engine or custom DNS server, which may know more
+    // names.
     let may_forward = !view.has_only_internal_networks() || view.has_engine_or_custom_dns();
 
     // As in Docker, a container named `example.com` shadows only that domain's address and MX
@@ -218,7 +226,8 @@ fn answer_known_name(
     }
 }
 
-/// Answers a query for an unknown name that must not be forwarded.
+/// Answers a query for an unknown name from a client that has only internal networks, and whose
+/// query must therefore not be forwarded.
 fn reject_unknown_name(
     view: &NamesVisibleToClient<'_>,
     query: &DnsMessage<'_>,
@@ -310,10 +319,11 @@ fn find_shuffled_address_records(
     };
 
     // Most clients take the first address, so a random order spreads them over the replicas.
-    let order = RandomState::new();
+    // Sorting by a randomly seeded hash gives that order.
+    let random_hasher = RandomState::new();
     matches
         .records
-        .sort_by_cached_key(|record| order.hash_one(record.address));
+        .sort_by_cached_key(|record| random_hasher.hash_one(record.address));
 
     let addresses = matches.records.iter().map(|record| record.address);
     Some(FoundRecords {
@@ -416,6 +426,9 @@ fn build_authoritative_response(
 ) -> Option<Vec<u8>> {
     let mut answers = encode_records_of_type(records, query.qtype(), ttl);
     let mut authority = Vec::new();
+    // Each name counts as a zone of its own, so a query for its SOA record is answered with one. If
+    // the name has no record of the requested type, the SOA record goes into the authority section,
+    // to tell caches how long that holds.
     if query.qtype() == TYPE_SOA {
         answers = vec![encode_soa_record(QNAME_POINTER, ttl)];
     } else if answers.is_empty() {
@@ -472,12 +485,14 @@ fn encode_soa_record(zone: &[u8], ttl: u32) -> Vec<u8> {
     let server = message::encode_name(PROBE_QUERY_NAME).unwrap_or_default();
     let mailbox = ROOT_NAME;
     let serial = 1;
+    // The four times are the refresh, retry, expiry and minimum fields.
     let serial_and_times = [serial, ttl, ttl, ttl, ttl].map(u32::to_be_bytes).concat();
 
     let data = [server.as_slice(), mailbox, serial_and_times.as_slice()].concat();
     encode_resource_record(zone, TYPE_SOA, &data, ttl)
 }
 
+/// Encodes a record of class IN. `owner` is its name in wire format, or a compression pointer.
 fn encode_resource_record(owner: &[u8], record_type: u16, data: &[u8], ttl: u32) -> Vec<u8> {
     let record_type = record_type.to_be_bytes();
     let class = CLASS_IN.to_be_bytes();
@@ -547,22 +562,24 @@ fn parse_reverse_dns_name(name: &str) -> Option<IpAddr> {
     const IPV6_HEX_DIGITS: usize = 32;
 
     let name = name.trim_end_matches('.').to_ascii_lowercase();
+    // A reverse name lists the address backwards: `5.0.0.10.in-addr.arpa` stands for `10.0.0.5`.
     if let Some(numbers) = name.strip_suffix(".in-addr.arpa") {
         let [d, c, b, a] = numbers.parse::<Ipv4Addr>().ok()?.octets();
         return Some(Ipv4Addr::new(a, b, c, d).into());
     }
 
+    // For IPv6, each label is one hexadecimal digit, again from last to first.
     let digits = name.strip_suffix(".ip6.arpa")?.split('.').rev();
     let mut value: u128 = 0;
-    let mut count = 0;
+    let mut digit_count = 0;
     for digit in digits {
         if digit.len() != 1 {
             return None;
         }
         value = value << 4 | u128::from_str_radix(digit, 16).ok()?;
-        count += 1;
+        digit_count += 1;
     }
-    (count == IPV6_HEX_DIGITS).then(|| Ipv6Addr::from(value).into())
+    (digit_count == IPV6_HEX_DIGITS).then(|| Ipv6Addr::from(value).into())
 }
 
 /// Returns the names to which a response's CNAME, SRV, MX, SVCB and HTTPS records lead the client.
@@ -570,6 +587,7 @@ pub fn extract_cname_srv_mx_targets(response: &[u8]) -> Vec<String> {
     let Some(response) = DnsMessage::parse(response) else {
         return Vec::new();
     };
+    // The record type only selects the data, which is not needed here.
     let (targets, _rdata) = response.answer_targets_and_rdata(TYPE_A);
     targets
 }
@@ -589,6 +607,7 @@ pub fn extract_answer_addresses(response: &[u8]) -> Vec<IpAddr> {
     let ipv6 = aaaa_data
         .into_iter()
         .filter_map(|data| <[u8; 16]>::try_from(data).ok().map(IpAddr::from));
+    // An IPv4-mapped address in an AAAA record counts as the IPv4 address.
     ipv4.chain(ipv6.map(|ip| ip.to_canonical())).collect()
 }
 

@@ -1,12 +1,16 @@
 //! Resolves names from the point of view of one client, because the same name can mean different
 //! containers to different clients.
 //!
-//! Suppose that `web` is in the networks `front` and `back`, and asks for `db`. Its own networks
-//! are searched first, in the order that Docker would use, and the first that has a `db` wins.
-//! Failing that, the networks to which it can be routed are searched, such as the other networks of
-//! its *tenant*, an isolated group of networks. There, a name that its own network or Compose
-//! project has had before does not lead to another owner's container, so a stopped `db` is not
-//! replaced by a stranger's. Other tenants' names stay invisible.
+//! Suppose that `web` is in the networks `front` and `back`, and asks for `db`. The search has two
+//! rounds:
+//!
+//! - Its own networks, in the order that Docker would use. The first that has a `db` wins.
+//! - The networks to which it can be routed, such as the other networks of its *tenant*, an
+//!   isolated group of networks. There, a name that its own network or Compose project has had
+//!   before does not lead to another owner's container, so a stopped `db` is not replaced by a
+//!   stranger's.
+//!
+//! Other tenants' names stay invisible. A *view* has one *scope* for each of the client's networks.
 //!
 //! The *engine* that runs the container may have a DNS server of its own, as Docker does, which
 //! knows the *foreign* networks, those that are not netpipe's. So a match also says whether that
@@ -32,8 +36,12 @@ pub struct NamesVisibleToClient<'v> {
     scopes: Vec<NetworkScope<'v>>,
     /// The client's container. `None` if the client is known only by its address.
     container: Option<&'v ContainerDnsAttachments>,
+    /// Which hosts seem dead. With `None`, no record is left out for that reason.
     liveness: Option<&'v HostLiveness>,
+    /// The hosts whose containers are left out of `tasks.SERVICE`. With `None`, such names are not
+    /// resolved.
     excluded_hosts: Option<&'v ExcludedBackendHosts>,
+    /// Who has owned each name before. With `None`, former owners play no part.
     owners: Option<&'v NameOwnerHistory>,
 }
 
@@ -56,6 +64,7 @@ struct NetworkScope<'v> {
 /// libnetwork/sandbox.go). Earlier fields take precedence, and `false` comes first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct SearchOrder<'v> {
+    /// The endpoint's `gw_priority`. The highest comes first.
     priority: Reverse<Option<i64>>,
     is_internal: bool,
     lacks_dual_stack: bool,
@@ -102,13 +111,13 @@ impl<'v> NamesVisibleToClient<'v> {
 
     /// Returns the names visible to a container on this host.
     pub fn for_container(
-        directory: &'v NameTablesByTenant,
+        tables: &'v NameTablesByTenant,
         container: &'v ContainerDnsAttachments,
     ) -> Self {
         let mut scopes: Vec<_> = container
             .links
             .iter()
-            .filter_map(|attachment| NetworkScope::for_attachment(directory, attachment))
+            .filter_map(|attachment| NetworkScope::for_attachment(tables, attachment))
             .collect();
 
         scopes.sort_by_key(NetworkScope::search_order);
@@ -147,6 +156,8 @@ impl<'v> NamesVisibleToClient<'v> {
     pub(super) fn find(&self, name: &str) -> Option<MatchingNameRecords<'v>> {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
 
+        // First round: the client's own networks. The second round, below, runs only if none of
+        // them has the name.
         let in_own_networks = self
             .scopes
             .iter()
@@ -171,6 +182,7 @@ impl<'v> NamesVisibleToClient<'v> {
     ) -> Option<MatchingNameRecords<'v>> {
         let mut records = scope.names.find(name, Some(scope.address_in_network))?;
         let owners = self.owner_hashes_for_name(name);
+        // If the name has no known owner, any container may answer to it.
         records.retain(|record| owners.is_empty() || owners.contains(&record.interface.owner));
         let records = scope.filter_visible_records(records)?;
 
@@ -186,6 +198,7 @@ impl<'v> NamesVisibleToClient<'v> {
     /// A tenant's networks all reach each other, so in a tenant that is only possible if the client
     /// is also in a foreign network.
     fn engine_may_know_closer_container(&self, scope: &NetworkScope<'v>, name: &str) -> bool {
+        // The name is not a container's bare name. It may have a network suffix, for example.
         if !scope.names.has_container_name(name) {
             return false;
         }
@@ -372,10 +385,13 @@ impl<'v> NetworkScope<'v> {
     /// Returns the scope of an attachment's network. `None` if the attachment has no address, or
     /// its tenant is unknown.
     fn for_attachment(
-        directory: &'v NameTablesByTenant,
+        tables: &'v NameTablesByTenant,
         attachment: &'v DnsAttachment,
     ) -> Option<Self> {
-        let names = directory.names_for_tenant(attachment.tenant.as_ref())?;
+        let names = tables.names_for_tenant(attachment.tenant.as_ref())?;
+        // Outside tenants, the host routes for a network only if it has an address there, which is
+        // the one on which the DNS server listens. Without one, the client's own address identifies
+        // the network.
         let listen_address = find_listen_address(names, attachment);
         let address_in_network = listen_address.or(attachment.addresses.first().copied())?;
 
@@ -401,18 +417,20 @@ impl<'v> NetworkScope<'v> {
 
     /// Returns the owners that `name` has had in this network, or in the client's Compose project.
     fn find_owners_of_name(&self, history: &NameOwnerHistory, name: &str) -> Vec<String> {
+        // Find the client's network: that of its attachment, or else the one whose subnet contains
+        // its address.
         let client_ip = self.address_in_network.ip();
         let attachment = self
             .attachment
             .or_else(|| self.names.local_attachment_by_address(client_ip));
-        let containing = self
+        let network_by_subnet = self
             .names
             .networks
             .iter()
             .find(|(_, spec)| spec.subnets.iter().any(|subnet| subnet.contains(client_ip)));
         let network = attachment
             .and_then(|attachment| attachment.network.as_ref())
-            .or(containing.map(|(name, _)| name));
+            .or(network_by_subnet.map(|(name, _)| name));
         let Some(network) = network else {
             return Vec::new();
         };
@@ -445,6 +463,8 @@ impl<'v> NetworkScope<'v> {
         })
     }
 
+    /// Returns whether `record` is in the network of this scope's attachment. Always false for a
+    /// client that is known only by its address.
     fn is_in_client_network(&self, record: &NameRecord) -> bool {
         let client_network = self
             .attachment
@@ -464,6 +484,7 @@ impl<'v> NetworkScope<'v> {
                 attachment: self.attachment,
             });
         }
+        // A record in another network is visible only if the client can be routed there.
         self.is_routed.then_some(ReverseMatch {
             record,
             attachment: None,
@@ -475,6 +496,8 @@ impl<'v> NetworkScope<'v> {
         &self,
         mut records: Vec<&'v NameRecord>,
     ) -> Option<Vec<&'v NameRecord>> {
+        // A client in an unrouted network sees only that network. No client sees an address that is
+        // in its own subnet but on another segment, such as another VLAN.
         records.retain(|record| self.is_routed || self.is_in_client_network(record));
         records.retain(|record| {
             !self

@@ -1,10 +1,14 @@
 //! Takes one DNS query from its arrival to its answer. Start at `DnsServer::answer_query`.
 //!
 //! The first question is who asks, because a client sees only the names of its own *tenant*, an
-//! isolated group of networks. Then the name is looked up. `db` may be one of netpipe's own names,
-//! and is answered, though Docker's server sometimes gets a say. `db.shop` may be *reserved*: its
-//! container has stopped, and a public server must not answer in its place. `example.com` is looked
-//! up in the host's `/etc/hosts`, or forwarded to upstream servers.
+//! isolated group of networks. Then the name is looked up, and is one of three kinds:
+//!
+//! - One of netpipe's own names, such as `db`. It is answered, though Docker's server sometimes
+//!   gets a say.
+//! - A *reserved* name, such as `db.shop` after its container has stopped. A public server must not
+//!   answer in its place.
+//! - Any other name, such as `example.com`. It is looked up in the host's `/etc/hosts`, or
+//!   forwarded to upstream servers.
 //!
 //! Forwarding depends on the client too. An *outbound list*, such as
 //! `netpipe.out: api.example.com:443`, limits the names that a container may resolve. If the tenant
@@ -12,8 +16,9 @@
 //! And an upstream server may be netpipe itself, or pass queries to it, so that a forwarded query
 //! comes in again, *looped back*.
 //!
-//! All these decisions are made under the lock of the names, and result in a `QueryAction`. The
-//! action, which may wait for other servers, is carried out without that lock.
+//! All these decisions are made under the lock of the names, in two steps. The name yields an
+//! `AnswerOrForwardDecision`, and the client's outbound lists and exit turn that into a
+//! `QueryAction`. The action, which may wait for other servers, is carried out without that lock.
 
 use std::net::IpAddr;
 
@@ -38,6 +43,7 @@ use netpipe_spec::TenantName;
 /// derived, an action takes the client's outbound lists into account, and has the route to the
 /// client's upstream servers.
 enum QueryAction {
+    /// Send this answer, without asking any other server.
     Send(Vec<u8>),
     /// Forward the query.
     Forward {
@@ -58,7 +64,9 @@ enum QueryAction {
 /// A query, and what the server knows about its client while it holds the lock of the names.
 struct LocalLookup<'a> {
     query_bytes: &'a [u8],
+    /// Where the query came from and arrived, as the socket reports it.
     client_info: QueryAddressesAndTransport,
+    /// Who is behind that address, as far as netpipe's records tell.
     client: &'a IdentifiedClient,
     state: &'a CachedNamesAndAttachments,
     /// The tenant in which the query was received, if any.
@@ -97,6 +105,7 @@ impl DnsServer {
         let answer = self
             .run_query_action(action, query_bytes, client_info)
             .await;
+        // If no server has answered, say so, which spares the client a timeout.
         answer.or_else(|| crate::build_servfail_response(query_bytes))
     }
 
@@ -217,12 +226,14 @@ impl DnsServer {
         };
         let local_answer = hosts_file_answer
             .unwrap_or_else(|| response::build_short_lived_nxdomain_response(query));
+        // A client that is no local container has no engine to ask.
         let Some(container) = &lookup.client.container else {
             return AnswerOrForwardDecision::Answer(local_answer);
         };
 
-        // Docker knows a starting container's names before netpipe's record has them. While a
-        // container is starting, therefore, accept Docker's answers in netpipe's subnets too.
+        // Let Docker answer with an address in one of the container's other networks. Docker also
+        // knows a starting container's names before netpipe's record has them. While a container is
+        // starting, therefore, accept Docker's answers in netpipe's subnets too.
         let is_any_container_starting = lookup.state.starting > 0;
         let include_netpipe_subnets = is_any_container_starting && !name.starts_with("tasks.");
         let subnets = container.read_connected_subnets(include_netpipe_subnets);
@@ -322,16 +333,21 @@ impl DnsServer {
         let has_custom_servers = container
             .is_some_and(ContainerDnsAttachments::has_custom_dns_servers)
             && !self.forwarder.is_looped_back_query(lookup.query_bytes);
-        let is_internal =
+        let is_internal_non_container =
             container.is_none() && lookup.names.is_client_on_internal_network(address);
 
+        // The route lists the places that may be asked: `netns_upstreams` from inside the
+        // container's namespace, and the host's own servers if `uses_host_servers` is set. The
+        // host's servers are ruled out for an internal network, and by `--dns` servers.
         let route = ClientUpstreamRoute {
             address,
             quota_key: lookup.client.quota_key,
             netns_upstreams: container.and_then(ContainerDnsAttachments::netns_upstreams),
             server: view.bridge_listen_address(),
             is_in_tenant: view.has_tenant_network(),
-            uses_host_servers: view.may_use_host_resolvers() && !is_internal && !has_custom_servers,
+            uses_host_servers: view.may_use_host_resolvers()
+                && !is_internal_non_container
+                && !has_custom_servers,
             router: None,
         };
         match &policy.exit_tenant {
@@ -351,6 +367,8 @@ impl DnsServer {
         container: Option<&ContainerDnsAttachments>,
     ) -> ClientUpstreamRoute {
         let router = lock_ignoring_poison(&self.routers).get(tenant).cloned();
+        // Keep the container's own `--dns` servers. The host's servers stay usable only if they can
+        // be queried from the tenant's router.
         ClientUpstreamRoute {
             netns_upstreams: container.and_then(ContainerDnsAttachments::custom_dns_upstreams),
             server: None,
@@ -406,12 +424,16 @@ impl DnsServer {
         route: &ClientUpstreamRoute,
         local_answer: Option<Vec<u8>>,
     ) -> Option<Vec<u8>> {
+        // Find an answer that needs no public server: netpipe's own, or else one from the host's
+        // `/etc/hosts`.
         let fallback_answer = if local_answer.is_none() && route.uses_host_servers {
             self.answer_from_hosts_file(query, client_info)
         } else {
             local_answer
         };
 
+        // With such an answer in hand, ask just Docker's server, which may override it. Without
+        // one, forward the query to all upstream servers.
         let upstream_answer = if fallback_answer.is_some() {
             self.forwarder.query_docker_dns(query, route).await
         } else {
@@ -512,12 +534,14 @@ fn find_container_by_address(
 ) -> Option<ContainerDnsAttachments> {
     let cookie = names.netns_cookie_by_address(address, &state.joined)?;
     let container = state.container_by_netns_cookie(cookie);
+    // The namespace counts as the client only if it really has this address in this tenant.
     if !container.has_address(tenant, address) {
         return None;
     }
 
-    // Outside routed networks, a neighbour can spoof the address of a container that is in other
-    // tenants too, so show only this tenant's names.
+    // In a VLAN or a layer 2 network, a neighbour can spoof the address of a container that is in
+    // other tenants too, so show only this tenant's names. In a routed network, the source address
+    // can be trusted.
     let is_address_verified = names
         .network_containing(address)
         .is_some_and(|network| network.vlan.is_none() && !network.layer2);
@@ -547,6 +571,8 @@ fn limit_docker_to_client_subnets(
     }
 }
 
+/// Returns whether an outbound list applies to the client. The policy lists just the attachments
+/// that have one.
 fn has_outbound_list(policy: &OutboundDnsPolicy) -> bool {
     !policy.attachments.is_empty()
 }

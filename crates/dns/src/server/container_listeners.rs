@@ -7,10 +7,15 @@
 //! *cookie*, the kernel's ID for its namespace. A socket also keeps the namespace alive, so it is
 //! closed as soon as the container's process exits or its last link is removed.
 //!
-//! While netpipe's server is down, a container would turn to its *fallbacks*: Docker's server, and
-//! the other servers in its `resolv.conf`. Their "no such name" would be final, whereas a client
-//! retries after a timeout. So netpipe *blocks* the former with a firewall rule and *hides* the
-//! latter, and `server.fallbacks` tracks both across restarts. Start at `maintain_listeners`.
+//! While netpipe's server is down, a container would turn to its *fallbacks*. Their "no such name"
+//! would be final, whereas a client retries after a timeout. So netpipe disables both kinds, and
+//! `server.fallbacks` tracks that across restarts:
+//!
+//! - Docker's server is *blocked* with a firewall rule.
+//! - The other servers in the container's `resolv.conf` are *hidden*.
+//!
+//! A *change notice* names a container whose links have changed, and asks for its listener to be
+//! brought up to date. Start at `maintain_listeners`.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -48,6 +53,7 @@ const MAX_RETRIES: u32 = 11;
 /// The address at which netpipe listens inside a container.
 const LISTEN_ADDRESS: SocketAddr = SocketAddr::new(DOCKER_DNS_IP, NETPIPE_DNS_PORT);
 
+/// Everything that serves DNS inside one container: the diverting table, and the tasks that answer.
 struct ContainerListener {
     divert_table: DivertTable,
     handle: ListenerHandle,
@@ -123,6 +129,8 @@ pub(super) async fn maintain_listeners(
         requeue_postponed_if_networks_loaded(server, &mut postponed);
         remove_pending_nat_rules(server, listeners, &notices).await;
 
+        // Take the next new notice, or the next retry whose delay has passed. End when the channel
+        // is closed and no retry is left.
         let attempt = tokio::select! {
             Some(notice) = notices.recv() => Attempt { notice, retry_count: 0 },
             Some(Ok(retry)) = retries.join_next() => retry,
@@ -152,7 +160,8 @@ fn requeue_postponed_if_networks_loaded(server: &DnsServer, postponed: &mut Vec<
     }
 }
 
-/// Removes Docker's NAT rules from the pending containers, as long as no notice is waiting.
+/// Removes Docker's NAT rules from the pending containers, as long as no notice is waiting. The
+/// removal just makes queries faster, so notices come first.
 async fn remove_pending_nat_rules(
     server: &DnsServer,
     listeners: &mut ContainerListeners,
@@ -186,31 +195,34 @@ async fn handle_notice(
     attempt: Attempt,
 ) -> FollowUp {
     let ContainerChangeNotice { cookie, reply } = attempt.notice;
-    let find_upstream = || server.names.read_lock().docker_upstream_to_replace(cookie);
-    // The Docker driver may have written the container's record just now, so wait for the latest
-    // records.
-    if reply.is_some() && find_upstream().is_none() {
+    // The upstream is Docker's DNS server in the container, and exists only if netpipe is to take
+    // its place. It is looked up afresh each time, because the records may change during a wait.
+    let find_docker_upstream = || server.names.read_lock().docker_upstream_to_replace(cookie);
+    // If the sender waits for a reply, the Docker driver may have written the container's record
+    // just now, so wait for the latest records.
+    if reply.is_some() && find_docker_upstream().is_none() {
         server.names.wait_for_latest_records().await;
     }
     // Before the networks are loaded, it is too early to conclude that the container needs no
     // listener.
-    if !server.names.read_lock().has_networks && find_upstream().is_none() {
+    if !server.names.read_lock().has_networks && find_docker_upstream().is_none() {
         return FollowUp::Postpone;
     }
 
     let container = server.names.read_lock().container_by_netns_cookie(cookie);
-    let result = start_or_stop_listener(server, listeners, cookie, find_upstream()).await;
+    let result = start_or_stop_listener(server, listeners, cookie, find_docker_upstream()).await;
     let is_listening = matches!(result, Ok(ListenerState::Listening));
 
-    // Hide the other name servers only if netpipe does not listen inside the container.
-    let file = if is_listening {
+    // Hide the other name servers only if netpipe does not listen inside the container. `None`
+    // restores any that were hidden before.
+    let resolv_conf_to_restrict = if is_listening {
         None
     } else {
         find_resolv_conf_to_restrict(server, &container)
     };
     server
         .fallbacks
-        .set_other_nameservers_hidden(cookie, file.as_deref());
+        .set_other_nameservers_hidden(cookie, resolv_conf_to_restrict.as_deref());
     if let Some(reply) = reply {
         let _ = reply.send(is_listening);
     }
@@ -255,6 +267,8 @@ fn report_final_outcome(
     container: &ContainerDnsAttachments,
     error: Option<Error>,
 ) {
+    // netpipe has given up on this container, which would have no DNS at all if Docker's server
+    // stayed blocked.
     if error.is_some() {
         let _ = server.fallbacks.unblock_docker_dns(cookie);
     }
@@ -296,13 +310,13 @@ async fn start_or_stop_listener(
 
     // Open the pidfd before checking the namespace, so that it cannot refer to a later process with
     // the same PID. A failure to open it matters only if the namespace exists.
-    let open_result = upstream.pid().map(watch::open_pidfd);
+    let pidfd_result = upstream.pid().map(watch::open_pidfd);
     if !netns_exists(&upstream) {
         stop_listener(server, listeners, cookie).await?;
         return Ok(ListenerState::NotListening);
     }
 
-    let pidfd = match open_result {
+    let pidfd = match pidfd_result {
         Some(opened) => {
             let registered = opened.and_then(watch::register_async_fd);
             Some(registered.or_fail_with(monitor_error_context)?)
@@ -314,6 +328,7 @@ async fn start_or_stop_listener(
 
 /// Returns whether the container's namespace can still be entered at its path.
 fn netns_exists(upstream: &ServersQueriedInsideNetns) -> bool {
+    // Enter the namespace and do nothing there, just to see whether entering works.
     let do_nothing = || ();
     upstream.run_in_netns(do_nothing).is_some()
 }
@@ -338,6 +353,8 @@ async fn ensure_listener(
         }
     };
 
+    // Watch the container's process, unless an earlier notice has already set up a watch for the
+    // same PID.
     let pid = upstream.pid();
     if let Some(pidfd) = pidfd
         && listener.watched_pid != pid
@@ -381,10 +398,12 @@ async fn listen_and_divert_docker_dns(
 ) -> Result<Option<ContainerListener>> {
     // Use a blocking thread: the container's own nftables changes may make this wait.
     let fallbacks = server.fallbacks.clone();
-    let task = spawn_blocking(move || {
+    let open_task = spawn_blocking(move || {
         upstream.run_in_netns(|| open_descriptors(&fallbacks, cookie, &upstream.path))
     });
-    let Some(open_result) = task.await.or_fail_with(listen_error_context)? else {
+    // The outer error is a failure of the thread, `None` a namespace that has gone, and the inner
+    // error a failure to open the descriptors.
+    let Some(open_result) = open_task.await.or_fail_with(listen_error_context)? else {
         return Ok(None);
     };
     let ListenerDescriptors {
@@ -419,10 +438,12 @@ fn open_descriptors(
     cookie: u64,
     netns_path: &Path,
 ) -> Result<ListenerDescriptors> {
-    let name = stored_fd_prefix(cookie);
-    let sockets = UdpAndTcpSockets::inherit_or_bind(&name, LISTEN_ADDRESS)
+    let fd_name = stored_fd_prefix(cookie);
+    let sockets = UdpAndTcpSockets::inherit_or_bind(&fd_name, LISTEN_ADDRESS)
         .or_fail_with(listen_error_context)?;
 
+    // This closure runs only if no table was inherited. The namespace is tracked before Docker's
+    // server is blocked, so that the block can always be found and undone.
     let create_table_and_block_docker_dns = || -> Result<OwnedFd> {
         let socket = divert::create_dns_divert_table()?;
         fallbacks.track_netns(cookie, netns_path);
@@ -430,7 +451,7 @@ fn open_descriptors(
         Ok(socket)
     };
     let (socket, store_guard) =
-        fd_store::claim_or_create_fd(&name, create_table_and_block_docker_dns)?;
+        fd_store::claim_or_create_fd(&fd_name, create_table_and_block_docker_dns)?;
     Ok(ListenerDescriptors {
         sockets,
         divert_table: DivertTable {
@@ -448,11 +469,13 @@ async fn stop_listener(
 ) -> Result<()> {
     listeners.pending_nat_removal.remove(&cookie);
     let fallbacks = server.fallbacks.clone();
-    let is_running = spawn_blocking(move || fallbacks.unblock_docker_dns(cookie))
+    let netns_still_exists = spawn_blocking(move || fallbacks.unblock_docker_dns(cookie))
         .await
         .or_fail_with(monitor_error_context)?;
 
-    let delay = if is_running {
+    // If the namespace is gone, close the table's socket only after systemd has had time to close
+    // its own copy.
+    let delay = if netns_still_exists {
         Duration::ZERO
     } else {
         SYSTEMD_FD_CLOSE_DELAY

@@ -77,6 +77,12 @@ pub struct ClientUpstreamRoute {
     pub router: Option<ServersQueriedInsideNetns>,
 }
 
+/// Sends queries to upstream servers. It has three entry points:
+///
+/// - `forward` asks all servers that the client may use, for a name that netpipe does not know.
+/// - `query_docker_dns` asks just the netns servers, whose answer beats netpipe's own.
+/// - `query_docker_dns_within_subnets` does the same, but accepts only an address in certain
+///   subnets.
 pub struct DnsForwarder {
     /// Limits the sockets that each client's queries have open to upstream servers.
     sockets: PerClientQuota<ClientQuotaKey>,
@@ -156,23 +162,23 @@ impl DnsForwarder {
     }
 
     /// Returns whether a received query is one that netpipe itself has forwarded for a tenant.
-    pub fn is_looped_back_tenant_query(&self, question: &[u8]) -> bool {
-        self.matches_in_flight_query(question, |pending| pending.is_from_tenant)
+    pub fn is_looped_back_tenant_query(&self, query_bytes: &[u8]) -> bool {
+        self.matches_in_flight_query(query_bytes, |pending| pending.is_from_tenant)
     }
 
     /// Returns whether a received query is one that netpipe itself has forwarded.
-    pub fn is_looped_back_query(&self, question: &[u8]) -> bool {
-        self.matches_in_flight_query(question, |_| true)
+    pub fn is_looped_back_query(&self, query_bytes: &[u8]) -> bool {
+        self.matches_in_flight_query(query_bytes, |_| true)
     }
 
     /// Returns whether an in-flight query that satisfies `predicate` has the same question and
     /// message ID as the received query.
     fn matches_in_flight_query(
         &self,
-        question: &[u8],
+        query_bytes: &[u8],
         predicate: impl Fn(&InFlightQuery) -> bool,
     ) -> bool {
-        let Some(query) = DnsMessage::parse(question) else {
+        let Some(query) = DnsMessage::parse(query_bytes) else {
             return false;
         };
         let in_flight = lock_ignoring_poison(&self.in_flight);
@@ -203,9 +209,14 @@ impl DnsForwarder {
         selection: ServerSelection,
     ) -> Option<UpstreamResponse> {
         let waiter = self.join_or_add_in_flight_query(query, route, selection)?;
-        let pending = &waiter.query;
-        let send_query = || self.query_upstreams(query, route, pending);
-        pending.response.get_or_init(send_query).await.clone()
+        let in_flight_query = &waiter.query;
+        let send_query = || self.query_upstreams(query, route, in_flight_query);
+        // The first waiter sends the query. Any other waiter gets a copy of the same response.
+        in_flight_query
+            .response
+            .get_or_init(send_query)
+            .await
+            .clone()
     }
 
     /// Joins the in-flight query with the same question, client and servers, or adds a new one.
@@ -228,11 +239,13 @@ impl DnsForwarder {
             return None;
         }
 
+        // Share a query only with the same client and for the same servers, because other clients
+        // may be entitled to other answers.
         let client = ClientIdentity::from_route(route);
         let identical = same_question
             .iter()
             .find(|other| other.client == client && other.selection == selection);
-        let pending = if let Some(identical) = identical {
+        let in_flight_query = if let Some(identical) = identical {
             Arc::clone(identical)
         } else {
             let added = Arc::new(InFlightQuery::new(route, selection));
@@ -245,35 +258,37 @@ impl DnsForwarder {
         Some(InFlightWaiter {
             in_flight: &self.in_flight,
             key,
-            query: pending,
+            query: in_flight_query,
         })
     }
 
-    /// Sends `query` to the upstream servers that `pending` selects, and returns the best response.
+    /// Sends `query` to the upstream servers that `in_flight_query` selects, and returns the best
+    /// response.
     async fn query_upstreams(
         &self,
         query: &DnsMessage<'_>,
         route: &ClientUpstreamRoute,
-        pending: &InFlightQuery,
+        in_flight_query: &InFlightQuery,
     ) -> Option<UpstreamResponse> {
-        let selection = pending.selection;
-        let outgoing_bytes = query.copy_with_id(pending.id);
+        let selection = in_flight_query.selection;
+        let outgoing_bytes = query.copy_with_id(in_flight_query.id);
+        // Through a tenant's exit, a server on the host itself cannot be used.
         let has_exit = route.router.is_some();
-        let options = if has_exit {
+        let resolver_config = if has_exit {
             UpstreamDnsConfig::read_non_local_servers()
         } else {
             UpstreamDnsConfig::read()
         };
-        let servers = selection.list_servers(route, &options);
+        let servers = selection.list_servers(route, &resolver_config);
 
         let attempt = ForwardingAttempt {
             forwarder: self,
             quota_key: route.quota_key,
             query: DnsMessage::parse(&outgoing_bytes)?,
-            deadline: deadline_before_client_timeout(&options),
-            is_docker_cut_off: pending.is_docker_cut_off(&options),
+            deadline: deadline_before_client_timeout(&resolver_config),
+            is_docker_cut_off: in_flight_query.is_docker_cut_off(&resolver_config),
             uses_exit: has_exit && selection.has_host_servers,
-            options,
+            options: resolver_config,
         };
         let response = attempt.query_servers_staggered(&servers).await;
 
@@ -554,6 +569,8 @@ impl ForwardingAttempt<'_> {
             // This future sends nothing until it is polled.
             let mut later_query = self.query_servers_staggered(later_servers);
 
+            // Give the first server its head start alone. After that, let it race against all later
+            // servers. `biased` makes the first server win a tie.
             let winner = match timeout(waits.head_start, &mut first_query).await {
                 Ok(response) => RaceWinner::FirstServer(response),
                 Err(_elapsed) => tokio::select! {
@@ -563,6 +580,9 @@ impl ForwardingAttempt<'_> {
                 },
             };
 
+            // A definitive response from the first server ends the lookup. After a failure, the
+            // later servers are awaited. If those have finished first, the first server may still
+            // be worth waiting for.
             match winner {
                 RaceWinner::FirstServer(response) if is_definitive_response(response.as_ref()) => {
                     response
@@ -581,6 +601,8 @@ impl ForwardingAttempt<'_> {
     /// Chooses how long to wait for `server`. A server that probably will not answer gets only a
     /// short head start, and is not waited for once a later server has responded.
     fn choose_waits(&self, server: UpstreamServer<'_>) -> ServerWaits {
+        // A server is cut off if queries to it are probably dropped: any server behind a tenant's
+        // exit, or a netns server while Docker cannot reach its own upstream.
         let is_cut_off = self.uses_exit || (self.is_docker_cut_off && server.netns.is_some());
         if is_cut_off || self.forwarder.unresponsive.expire_and_check(server) {
             let already_expired = Instant::now();
@@ -606,6 +628,8 @@ impl ForwardingAttempt<'_> {
         deadline: Instant,
         later_response: Option<UpstreamResponse>,
     ) -> Option<UpstreamResponse> {
+        // A found name needs no second opinion. If no later server has responded at all, the
+        // running query is the last hope.
         if has_found_name(later_response.as_ref()) {
             return later_response;
         }
@@ -650,6 +674,8 @@ impl ForwardingAttempt<'_> {
             address: SocketAddr::new(bridge_address, DNS_PORT),
             netns: None,
         };
+        // Wait just briefly if there is already a definitive "no such name" to send, and longer if
+        // there is nothing usable.
         let wait = if is_definitive_response(response.as_ref()) {
             UNRESPONSIVE_SERVER_WAIT
         } else {
@@ -660,6 +686,8 @@ impl ForwardingAttempt<'_> {
             .ok()
             .flatten();
 
+        // A found name wins even over a definitive "no such name", which `choose_better_response`
+        // would keep.
         if has_found_name(colocated_response.as_ref()) {
             return colocated_response;
         }

@@ -4,11 +4,14 @@
 //! names keep resolving while that daemon or the store is down. For the same reason, a server that
 //! restarts hands its sockets to its successor, and queries wait in the kernel meanwhile.
 //!
-//! It has to listen wherever containers expect a DNS server. For a container on a bridge, that is
-//! the bridge's address on the host (`host_listeners`). For a *tenant*, an isolated group of
-//! networks, it is the gateway inside the tenant's router namespace (`router_listeners`). And
-//! Docker's containers ask `127.0.0.11`, inside their own namespace (`container_listeners`). The
-//! other modules are:
+//! It has to listen wherever containers expect a DNS server:
+//!
+//! - For a container on a bridge, at the bridge's address on the host (`host_listeners`).
+//! - For a *tenant*, an isolated group of networks, at the gateway inside the tenant's router
+//!   namespace (`router_listeners`).
+//! - For Docker's containers, at `127.0.0.11` inside their own namespace (`container_listeners`).
+//!
+//! The other modules are:
 //!
 //! - `sockets`, `serve` and `limits` receive queries, and `answer` decides how to answer each.
 //! - `name_cache` has netpipe's own names, from the *store*, netpipe's key-value database.
@@ -85,7 +88,9 @@ const MAX_BLOCKING_THREADS: usize = 4;
 struct DnsServer {
     settings: ResolvedHostOptions,
     names: NameCache,
+    /// Limits how many queries each client has in progress.
     query_quota: PerClientQuota<crate::ClientQuotaKey>,
+    /// Limits how many TCP connections each client has open.
     connection_quota: PerClientQuota<crate::ClientQuotaKey>,
     /// The host's /etc/hosts.
     hosts: std::sync::Mutex<crate::HostsFileCache>,
@@ -105,7 +110,10 @@ struct DnsServer {
     /// Set to true at shutdown. The channel also serves as a wait group: each unanswered query or
     /// connection holds a receiver, and the shutdown waits until all receivers are dropped.
     is_shutting_down: watch::Sender<bool>,
+    /// Writes the addresses that allowed names have resolved to into nftables, so that the firewall
+    /// lets them through.
     resolved_ips_writer: ResolvedIpsNftWriter,
+    /// The names that containers with an outbound access list have looked up.
     histories: DnsQueryHistories,
 }
 
@@ -151,11 +159,11 @@ pub fn run_dns_server(
     // Load the names, and keep them up to date with the store and the host's links.
     let endpoints = load_docker_endpoints(&state_dir);
     let (shutdown_sender, mut shutdown_requests) = mpsc::channel(1);
-    let (bridges_changed, bridge_changes) = mpsc::channel(1);
+    let (bridge_change_sender, bridge_changes) = mpsc::channel(1);
     let ctx = settings.build_context(StoreAccessMode::Claim, Interrupt::default())?;
     let container_changes = endpoints.subscribe();
-    let names = start_name_cache(&mut settings, &ctx, endpoints, bridges_changed.clone())?;
-    spawn_link_change_forwarder(link_monitor, bridges_changed);
+    let names = start_name_cache(&mut settings, &ctx, endpoints, bridge_change_sender.clone())?;
+    spawn_link_change_forwarder(link_monitor, bridge_change_sender);
 
     // Build the server, and run it until it is asked to stop or is no longer needed.
     let server = Arc::new(DnsServer::new(
@@ -167,13 +175,14 @@ pub fn run_dns_server(
     ));
     let shutdown = server.wait_for_shutdown(&mut shutdown_requests, clone_signal_fd(interrupt));
     drop(runtime_guard);
-    let serve = server.serve_until_shutdown(
+    let serving = server.serve_until_shutdown(
         shutdown,
         bridge_changes,
         container_changes,
         control_listener,
     );
-    let result = lifecycle::run_on_thread_with_heartbeats(runtime, serve);
+    // The result is `None` if the thread did not finish normally.
+    let result = lifecycle::run_on_thread_with_heartbeats(runtime, serving);
     drop(pid_lock);
 
     die_if_signal_received(interrupt);
@@ -186,6 +195,7 @@ fn failure_message() -> String {
 
 /// Takes the lock that allows only one DNS server on this host.
 fn acquire_server_lock(state_dir: &Path) -> Result<lock::PidFileLock> {
+    // The lock is identified by its class alone, so the name is empty.
     let pid_lock = lock::try_acquire_pid_lock(state_dir, agent::DNS_LOCK, "")?;
     pid_lock.ok_or_else(|| {
         Error::conflict("another netpipe DNS server is already running on this host")
@@ -263,6 +273,7 @@ fn die_if_signal_received(interrupt: &Interrupt) {
 fn spawn_link_change_forwarder(link_monitor: LinkMonitor, bridges_changed: mpsc::Sender<()>) {
     std::thread::spawn(move || {
         let no_interrupt = Interrupt::default();
+        // `None` means that the wait has no time limit.
         while link_monitor.wait_for_change(&no_interrupt, None).is_ok() {
             if bridges_changed.is_closed() {
                 break;
@@ -309,12 +320,12 @@ impl DnsServer {
         container_changes: mpsc::UnboundedReceiver<crate::ContainerChangeNotice>,
         control_listener: UnixListener,
     ) -> Result<()> {
-        let listeners = Mutex::new(HostListeners::default());
-        let mut in_containers = ContainerListeners::default();
+        let host_listeners = Mutex::new(HostListeners::default());
+        let mut listeners_in_containers = ContainerListeners::default();
 
         // Start listening only once the names are loaded. Until then, queries wait.
         self.names.wait_for_initial_load().await;
-        let outcome = self.listen_on_bridges(&listeners).await;
+        let first_listen_outcome = self.listen_on_bridges(&host_listeners).await;
 
         let local_attachments_changed =
             Arc::clone(&self.names.read_lock().local_attachments_changed);
@@ -322,17 +333,20 @@ impl DnsServer {
         let update_redirects = async {
             loop {
                 local_attachments_changed.notified().await;
-                listeners.lock().await.update_redirect_table(self);
+                host_listeners.lock().await.update_redirect_table(self);
             }
         };
 
+        // Run all tasks side by side. The others keep running while the first branch shuts down, so
+        // that queries already read are still answered. If any of them ends instead, the server
+        // cannot go on.
         tokio::select! {
-            result = async { self.shut_down(shutdown.await, &listeners).await } => return result,
-            () = self.relisten_on_bridge_changes(&listeners, bridge_changes, outcome) => {}
+            result = async { self.shut_down(shutdown.await, &host_listeners).await } => return result,
+            () = self.relisten_on_bridge_changes(&host_listeners, bridge_changes, first_listen_outcome) => {}
             () = update_redirects => {}
             () = container_listeners::maintain_listeners(
                 self,
-                &mut in_containers,
+                &mut listeners_in_containers,
                 container_changes,
             ) => {}
             () = router_listeners::maintain_listeners(self) => {}
@@ -360,7 +374,13 @@ impl DnsServer {
         }
     }
 
-    /// Shuts the server down. A successful restart does not return.
+    /// Shuts the server down. The reason decides what is left for the containers:
+    ///
+    /// - `Stop`: the sockets stay open for the next server.
+    /// - `Restart`: the same, and the program is executed again. If that works, this does not
+    ///   return.
+    /// - `Signal`: like `Stop`, but Docker's NAT rules are restored first.
+    /// - `Retire`: no server follows, so the containers go back to their engines' DNS servers.
     async fn shut_down(
         &self,
         reason: ShutdownReason,
@@ -384,6 +404,8 @@ impl DnsServer {
 
     /// Finishes the queries that have been read, and keeps the sockets open for the next server.
     async fn prepare_handover(&self) {
+        // Each unanswered query holds a receiver of this channel, so the channel closes when the
+        // last one is answered.
         self.is_shutting_down.send_replace(true);
         let all_queries_answered = self.is_shutting_down.closed();
         let _ = tokio::time::timeout(SHUTDOWN_GRACE_PERIOD, all_queries_answered).await;
@@ -406,6 +428,8 @@ impl DnsServer {
     /// Restores Docker's NAT rules for DNS in the containers. Docker's DNS server stays blocked.
     async fn restore_docker_nat_rules(&self) {
         for cookie in self.fallbacks.tracked_netns_cookies() {
+            // Removing the NAT rules is what had blocked Docker's server, so add the blocking rule
+            // before they return.
             self.fallbacks.run_in_netns(cookie, || {
                 docker::make_embedded_dns_fail_fast()
                     .and_then(|()| docker::restore_docker_nat_rules())
@@ -424,6 +448,7 @@ impl DnsServer {
     ) {
         loop {
             let needs_retry = last_outcome == ListenOutcome::NeedsRetry;
+            // Wait for a change or, after a failure, for the time to retry.
             tokio::select! {
                 change = bridge_changes.recv() => if change.is_none() { return },
                 () = tokio::time::sleep(LISTEN_RETRY_INTERVAL), if needs_retry => {}
@@ -456,11 +481,14 @@ impl DnsServer {
             .iter()
             .map(|(_bridge, address)| *address)
             .collect();
+        // Tell the name tables the new addresses, and then open and close the sockets to match.
         self.names.set_listen_addresses(bridge_addresses.clone());
         self.names.reload_local_copy_if_offline().await;
         let mut listeners = listeners.lock().await;
         listeners.set_listen_addresses(self, &addresses).await;
 
+        // Containers' `resolv.conf` files name the listen addresses, so rewrite them in the
+        // background if those have changed.
         let has_changed = lock_ignoring_poison(&self.resolv_conf_updater)
             .have_listen_addresses_changed(&bridge_addresses);
         if has_changed {
@@ -478,7 +506,8 @@ impl DnsServer {
     /// Returns the addresses on which the server should listen on the host, each with its bridge.
     async fn read_bridge_addresses(&self) -> Result<Vec<(IfName, IpNetwork)>> {
         // While the cache has no records yet, the store may be unreachable, so the addresses are
-        // read without waiting for it.
+        // read without waiting for it. A timeout of zero selects the host's local copy of the
+        // records.
         let access_mode = if self.names.cache.has_initial_list() {
             StoreAccessMode::Read
         } else {
@@ -500,6 +529,7 @@ impl DnsServer {
     fn update_resolv_confs(&self) {
         let mut updater = lock_ignoring_poison(&self.resolv_conf_updater);
 
+        // Copy what is needed, so that the lock of the names is not held while files are written.
         let state = self.names.read_lock();
         let mut containers = Vec::new();
         for cookie in state.containers.netns_cookies() {

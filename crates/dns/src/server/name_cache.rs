@@ -14,8 +14,11 @@
 //! - The *local copy* is on this host's disk. While a shared store is unreachable, this host's
 //!   containers are recorded there, so its attachments are *reloaded* from that copy.
 //!
-//! From cheapest to freshest, callers can use `reload_local_copy_if_offline` (for every query),
-//! `refresh` (a brief, rate-limited sync) or `wait_for_latest_records` (a forced sync).
+//! Callers have three ways to get fresher names, from the cheapest to the freshest:
+//!
+//! - `reload_local_copy_if_offline`, for every query, does not wait for the store.
+//! - `refresh`, for an unknown client or a refused name, is a brief, rate-limited sync.
+//! - `wait_for_latest_records`, for a record that has just been written, forces a sync.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -100,6 +103,7 @@ pub struct CachedNamesAndAttachments {
     pub containers: AttachmentsByNetns,
     /// The endpoints that Docker has connected, which may not have a record yet.
     pub joined: JoinedDockerEndpoints,
+    /// Who has had which name, which is remembered beyond the owner's attachments.
     pub owners: NameOwnerHistory,
     /// The last owner of each freed tenant address on this host. Kept because a short-lived
     /// container has often exited before `netpipe denied` is run.
@@ -150,6 +154,8 @@ impl CachedNamesAndAttachments {
         }
     }
 
+    /// Returns a container's attachments: those that have a record, and those that Docker has only
+    /// just connected.
     pub fn container_by_netns_cookie(&self, cookie: u64) -> ContainerDnsAttachments {
         self.joined.merged_container_view(&self.containers, cookie)
     }
@@ -170,6 +176,7 @@ impl CachedNamesAndAttachments {
         self.apply_record_change(key, &change);
     }
 
+    /// Updates the names for one changed record. Records that do not affect DNS are ignored.
     fn apply_record_change(&mut self, key: &[u8], change: &RecordChange<'_>) {
         match change {
             RecordChange::OwnAttachment(record) => self.apply_local_attachment_change(key, record),
@@ -182,6 +189,8 @@ impl CachedNamesAndAttachments {
                     self.names.add_or_remove_service(edit, id, record);
                 }
             }
+            // A drain record takes a host's backends out of the services, for as long as the record
+            // exists.
             RecordChange::Drain(host, drain) => {
                 let drained = &mut self.names.excluded_hosts.drained;
                 drained.remove(host);
@@ -227,6 +236,8 @@ impl CachedNamesAndAttachments {
         }
     }
 
+    /// Updates every index for a changed attachment of any host. `apply_local_attachment_change`
+    /// prepares the changes of this host's own.
     fn apply_attachment_change(&mut self, change: &RecordBeforeAndAfter<'_, AttachmentRecord>) {
         for (edit, record) in remove_old_then_add_new_edits(change) {
             self.names
@@ -250,6 +261,8 @@ impl CachedNamesAndAttachments {
             matches!(edit, MapEditKind::Remove) && self.is_from_this_host_and_boot(record);
         for (tenant, ip) in record.tenant_addresses() {
             let key = (tenant.clone(), ip);
+            // After a removal on this host, an address in a routed network counts as freed unless
+            // another local attachment has it by now.
             let is_freed =
                 is_local_removal && self.names.is_client_record_missing(Some(tenant), ip);
             if is_freed {
@@ -261,8 +274,8 @@ impl CachedNamesAndAttachments {
         }
     }
 
-    /// Adds a local attachment to its container, or removes it. The attachment is only counted if
-    /// Docker has not yet reported the container.
+    /// Adds a local attachment to its container, or removes it. If Docker has not yet reported the
+    /// container, the attachment is merely counted in `starting`.
     fn track_local_container(&mut self, edit: MapEditKind, record: &AttachmentRecord) {
         if record.awaits_engine_move() {
             match edit {
@@ -316,15 +329,17 @@ impl CachedNamesAndAttachments {
 
     /// Replaces all records with the cache's `contents`. The new state is built before the write
     /// lock is taken, so that queries do not wait.
-    fn replace_all_records(shared: &RwLock<Self>, contents: &CacheContents) {
-        let mut new_state = Self::new_with_owner_history(shared);
+    fn replace_all_records(locked_state: &RwLock<Self>, contents: &CacheContents) {
+        // The slow part, indexing every record, comes first and holds no write lock.
+        let mut new_state = Self::new_with_owner_history(locked_state);
         new_state.add_listed_records(contents);
         let agents_prefix = keys::running_agents_prefix();
         let agent_hosts = contents
             .iter_prefix(&agents_prefix)
             .filter_map(|(key, _)| keys::parse_agent_key_host(key));
 
-        let mut state = write_lock(shared);
+        // Under the lock, take over what the records do not hold, and swap the states.
+        let mut state = write_lock(locked_state);
         new_state.carry_over_from(&mut state);
         new_state
             .liveness
@@ -337,9 +352,9 @@ impl CachedNamesAndAttachments {
     ///
     /// They are copied first, so that adding a record removes the last owner of an address that is
     /// in use again.
-    fn new_with_owner_history(shared: &RwLock<Self>) -> Self {
+    fn new_with_owner_history(locked_state: &RwLock<Self>) -> Self {
         let mut new_state = {
-            let state = read_lock(shared);
+            let state = read_lock(locked_state);
             Self::new(
                 state.host.clone(),
                 state.boot.clone(),
@@ -347,11 +362,12 @@ impl CachedNamesAndAttachments {
                 state.excluded_hosts.clone(),
             )
         };
+        // The drained hosts are rebuilt from the records, so start without any.
         new_state.names.excluded_hosts.drained.clear();
 
-        new_state.owners = read_lock(shared).owners.clone();
+        new_state.owners = read_lock(locked_state).owners.clone();
         new_state.owners.clear_attachment_index();
-        new_state.last_owners = read_lock(shared).last_owners.clone();
+        new_state.last_owners = read_lock(locked_state).last_owners.clone();
         new_state
     }
 
@@ -404,7 +420,7 @@ impl NameCache {
     ) -> Self {
         let host = state.host.clone();
         let names = Arc::new(RwLock::new(state));
-        let shared = Arc::clone(&names);
+        let names_for_callback = Arc::clone(&names);
 
         let link_users_prefix = keys::host_link_users_prefix(&host);
         let uplink_users_prefix = [
@@ -419,16 +435,18 @@ impl NameCache {
             key.starts_with(&link_users_prefix) && !key.starts_with(&uplink_users_prefix)
         };
 
+        // The callback applies each change to the names, and works out whether the bridges in use
+        // may have changed. `Listed` means that the cache has read the whole store afresh.
         cache.subscribe(move |event, contents| {
             let affects_bridges = match event {
                 RecordCacheEvent::Changed(key, RecordChange::Other(_)) => is_bridge_user_key(key),
                 RecordCacheEvent::Changed(_, RecordChange::Address(..)) => false,
                 RecordCacheEvent::Changed(key, change) => {
-                    write_lock(&shared).apply_record_change(key, change);
+                    write_lock(&names_for_callback).apply_record_change(key, change);
                     matches!(change, RecordChange::Network(..))
                 }
                 RecordCacheEvent::Listed => {
-                    CachedNamesAndAttachments::replace_all_records(&shared, contents);
+                    CachedNamesAndAttachments::replace_all_records(&names_for_callback, contents);
                     true
                 }
                 _ => false,
@@ -454,6 +472,8 @@ impl NameCache {
     /// records saved on disk instead.
     pub async fn wait_for_initial_load(&self) {
         let began = Instant::now();
+        // Poll until the networks have arrived, or the cache knows that the store is unreachable.
+        // If that takes long, try the local copy in between.
         while !self.read_lock().has_networks && !self.cache.is_disconnected() {
             tokio::time::sleep(INITIAL_LOAD_POLL_INTERVAL).await;
             if began.elapsed() > QUERY_STORE_SYNC_TIMEOUT {
@@ -501,6 +521,8 @@ impl NameCache {
 
         let mut source = self.local_source.lock().await;
         let is_store_usable = self.cache.is_current() && !self.cache.is_store_unresponsive();
+        // The store works, so the cache is the source. If the local copy was in use until now,
+        // switch back.
         if is_store_usable {
             if *source != LocalAttachmentSource::RecordCache {
                 *source = LocalAttachmentSource::RecordCache;
@@ -509,6 +531,8 @@ impl NameCache {
             return;
         }
 
+        // The store is unavailable. Read the local copy at the start of the outage, and afterwards
+        // whenever the last read is too old.
         let needs_read = match *source {
             LocalAttachmentSource::RecordCache => true,
             LocalAttachmentSource::LocalCopy { read_at } => read_at + max_age < requested_at,
@@ -537,6 +561,7 @@ impl NameCache {
         self.cache.set_store_unresponsive(has_outage);
     }
 
+    /// Replaces this host's attachments with those in the record cache, when an outage has ended.
     fn load_local_attachments_from_cache(&self) {
         self.cache.read_contents(|contents| {
             let mut state = write_lock(&self.names);
@@ -552,9 +577,9 @@ impl NameCache {
     /// the services and the other hosts' attachments.
     async fn load_local_copy(&self) {
         let settings = self.settings.clone();
-        let with_shared = !self.read_lock().has_networks;
+        let include_shared = !self.read_lock().has_networks;
         let read_task =
-            tokio::task::spawn_blocking(move || SavedRecords::read(&settings, with_shared));
+            tokio::task::spawn_blocking(move || SavedRecords::read(&settings, include_shared));
         let Ok(Some(saved)) = read_task.await else {
             return;
         };
@@ -585,6 +610,7 @@ impl NameCache {
                 .map(|names| names.quota_key_for(client))
         };
 
+        // These two quota keys mean that no attachment has the client's address.
         let has_no_attachment = matches!(
             quota_key(),
             Some(ClientQuotaKey::Unknown | ClientQuotaKey::Tenant(_))
@@ -619,7 +645,10 @@ impl NameCache {
             // One store request serves all waiting queries, and continues after they have timed
             // out.
             let mut last_sync = Arc::clone(&self.last_sync).lock_owned().await;
-            if last_sync.is_none_or(|last_sync| last_sync + max_age < requested_at) {
+            // Skip the sync if one began recently enough, perhaps while this query waited for the
+            // mutex. Otherwise the blocking task takes over the mutex, and holds it until the store
+            // has answered.
+            if last_sync.is_none_or(|began_at| began_at + max_age < requested_at) {
                 *last_sync = Some(Instant::now());
                 let _ = tokio::task::spawn_blocking(move || {
                     let _sync_guard = last_sync;
@@ -642,7 +671,7 @@ struct SavedRecords {
 
 impl SavedRecords {
     /// Reads the records from the disk. Returns `None` if the local copy cannot be read.
-    fn read(settings: &ResolvedHostOptions, with_shared: bool) -> Option<Self> {
+    fn read(settings: &ResolvedHostOptions, include_shared: bool) -> Option<Self> {
         let ctx = settings
             .build_context(StoreAccessMode::Claim, Interrupt::default())
             .ok()?;
@@ -655,9 +684,11 @@ impl SavedRecords {
         let local_attachments = read_prefix(&local_prefix)?.collect();
 
         let mut shared = Vec::new();
-        if with_shared {
+        if include_shared {
             shared.extend(read_prefix(&keys::networks_prefix())?);
             shared.extend(read_prefix(&keys::services_ports_and_drains_prefix())?);
+            // The local copy has only this host's attachments. The other hosts' come from a
+            // separate cache file.
             for (key, value) in mesh::read_cached_remote_attachments(&ctx.state_dir) {
                 shared.push((key.into_bytes(), value.into_bytes()));
             }

@@ -7,11 +7,16 @@
 //! enforces the list. Only then does the container get the answer, so its first packet already
 //! passes.
 //!
-//! If that answer says that the name is a CNAME for `edge.cdn.example`, the container may go on to
-//! ask for that name. Such a *referral* is remembered, and is allowed too. With `lan` in the list,
-//! an unlisted name is resolved first, and refused unless its addresses are in the LAN. A list in
-//! *watch mode* logs names instead of refusing them. Each *attachment*, or network interface of the
-//! container, has a list of its own. Start at `DnsServer::resolve_and_allow_ips`.
+//! There are three less direct cases:
+//!
+//! - If that answer says that the name is a CNAME for `edge.cdn.example`, the container may go on
+//!   to ask for that name. Such a *referral* is remembered, and is allowed too.
+//! - With `lan` in the list, an unlisted name is resolved first, and refused unless its addresses
+//!   are in the LAN.
+//! - A list in *watch mode* logs names instead of refusing them.
+//!
+//! Each *attachment*, or network interface of the container, has a list of its own. Start at
+//! `DnsServer::resolve_and_allow_ips`.
 
 use std::net::IpAddr;
 
@@ -36,6 +41,8 @@ pub(super) struct OutboundFilteredQuery {
     /// The queried name in lower case. Empty if the name is not plain text, in which case no list
     /// can contain it.
     name: String,
+    /// Whether the lists allow the name (`Yes`), refuse it (`No`), or allow it only if it resolves
+    /// to LAN addresses (`InLan`). Referrals are not yet taken into account.
     pub(super) verdict: NamePolicyVerdict,
     /// The upstream routes to try, in order.
     routes: Vec<ClientUpstreamRoute>,
@@ -66,12 +73,14 @@ fn choose_routes(
     usual_route: ClientUpstreamRoute,
     container: Option<&ContainerDnsAttachments>,
 ) -> Vec<ClientUpstreamRoute> {
-    let without_docker = ClientUpstreamRoute {
+    // The route without Docker's DNS server keeps the host's servers and the container's own
+    // `--dns` servers.
+    let route_without_docker = ClientUpstreamRoute {
         netns_upstreams: container.and_then(ContainerDnsAttachments::custom_dns_upstreams),
         ..usual_route.clone()
     };
     if policy.blocks_docker_dns() {
-        return vec![without_docker];
+        return vec![route_without_docker];
     }
 
     // Docker's DNS server queries the host's servers from the container's address, where the
@@ -85,11 +94,11 @@ fn choose_routes(
         && policy.may_filter_docker_dns_traffic()
         && is_outside_docker_networks(name, container)
     {
-        let docker_only = ClientUpstreamRoute {
+        let docker_only_route = ClientUpstreamRoute {
             uses_host_servers: false,
             ..usual_route
         };
-        return vec![without_docker, docker_only];
+        return vec![route_without_docker, docker_only_route];
     }
     vec![usual_route]
 }
@@ -100,74 +109,6 @@ fn is_outside_docker_networks(name: &str, container: Option<&ContainerDnsAttachm
         && container.is_some_and(|container| container.cached_foreign_subnets().is_empty())
 }
 
-/// How a query is refused.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Refusal {
-    /// The response is NXDOMAIN, and the client's history lists the name as refused.
-    NoSuchName,
-    /// The response has no records. The name is not listed as refused, because it may still have
-    /// an allowed address.
-    EmptyAnswer,
-}
-
-impl Refusal {
-    /// Chooses the refusal for a name that may only resolve to LAN addresses.
-    ///
-    /// Only A and PTR queries get NXDOMAIN, because musl would apply an NXDOMAIN for another type
-    /// to the name's IPv4 address as well, which may be allowed.
-    fn for_lan_only_name(query_kind: DnsQueryKind) -> Self {
-        match query_kind {
-            DnsQueryKind::Ipv4 | DnsQueryKind::Reverse(_) => Self::NoSuchName,
-            DnsQueryKind::Ipv6 | DnsQueryKind::Other => Self::EmptyAnswer,
-        }
-    }
-}
-
-/// The domains by which one attachment's list allows the queried name.
-struct AllowingDomains<'p> {
-    attachment: &'p AttachmentWithOutboundList,
-    /// The domains that match the name, or whose earlier answers have referred the client to it.
-    domains: Vec<DomainPattern>,
-    has_referral: bool,
-}
-
-/// The parts of an upstream server's answer that the client may use next.
-struct AnswerContents {
-    addresses: Vec<IpAddr>,
-    /// The names to which the answer's CNAME, SRV, MX and similar records point.
-    targets: Vec<String>,
-}
-
-impl AnswerContents {
-    fn extract(answer: &[u8]) -> Self {
-        Self {
-            addresses: crate::extract_answer_addresses(answer),
-            targets: crate::response::extract_cname_srv_mx_targets(answer),
-        }
-    }
-
-    /// Returns whether an address is outside the LAN, or cannot be shown to be inside it. An empty
-    /// answer has no such address: the name may have a LAN address of the other IP family.
-    fn has_non_lan_address(&self) -> bool {
-        !self.addresses.is_empty() && !are_all_lan_addresses(&self.addresses)
-    }
-
-    /// Lists the addresses that the client may now reach, and the names that it may now resolve.
-    fn list_permissions(&self) -> Vec<ResolvedIpOrCnameTarget> {
-        let addresses = self
-            .addresses
-            .iter()
-            .copied()
-            .map(ResolvedIpOrCnameTarget::Address);
-        let names = self
-            .targets
-            .iter()
-            .cloned()
-            .map(ResolvedIpOrCnameTarget::Name);
-        addresses.chain(names).collect()
-    }
-}
-
 impl DnsServer {
     /// Resolves the query if the outbound lists allow it, and adds the answer's addresses to the
     /// router's allowed set before returning the answer.
@@ -175,44 +116,51 @@ impl DnsServer {
     /// Returns `None` if no upstream server responds, or if a router cannot be updated.
     pub(super) async fn resolve_and_allow_ips(
         &self,
-        filtered: &OutboundFilteredQuery,
+        filtered_query: &OutboundFilteredQuery,
         query: &DnsMessage<'_>,
         client_info: QueryAddressesAndTransport,
     ) -> Option<Vec<u8>> {
         let query_kind = crate::classify_query_by_record_type(query);
-        let allowing = self
-            .find_allowing_domains(&filtered.policy, &filtered.name)
+        // First decide whether the name may be resolved at all. A referral allows a name even if no
+        // list names it.
+        let allowing_by_list = self
+            .find_allowing_domains(&filtered_query.policy, &filtered_query.name)
             .await;
-        let has_referral = allowing.iter().any(|list| list.has_referral);
+        let has_referral = allowing_by_list.iter().any(|list| list.has_referral);
         let verdict = if has_referral {
             NamePolicyVerdict::Yes
         } else {
-            filtered.verdict
+            filtered_query.verdict
         };
         if let Some(refusal) = refusal_before_resolving(verdict, query_kind) {
-            return Some(self.refuse_query(filtered, query, refusal));
+            return Some(self.refuse_query(filtered_query, query, refusal));
         }
 
+        // Resolve the name. If it was allowed just on the chance of being in the LAN, check its
+        // addresses now.
         let answer = self
-            .resolve_by_first_working_route(filtered, query, client_info)
+            .resolve_by_first_working_route(filtered_query, query, client_info)
             .await?;
         let contents = AnswerContents::extract(&answer);
         if verdict == NamePolicyVerdict::InLan && contents.has_non_lan_address() {
             let refusal = Refusal::for_lan_only_name(query_kind);
-            return Some(self.refuse_query(filtered, query, refusal));
+            return Some(self.refuse_query(filtered_query, query, refusal));
         }
 
+        // Open the routers' firewalls for what the answer contains, before the client sees that
+        // answer.
         let mut permissions = contents.list_permissions();
         let is_allowed_only_by_referral =
-            has_referral && filtered.verdict != NamePolicyVerdict::Yes;
+            has_referral && filtered_query.verdict != NamePolicyVerdict::Yes;
         if is_allowed_only_by_referral {
             // Renew the referral, so that a client that queries only this name can keep resolving
             // it.
-            permissions.push(ResolvedIpOrCnameTarget::Name(filtered.name.clone()));
+            permissions.push(ResolvedIpOrCnameTarget::Name(filtered_query.name.clone()));
         }
-        self.allow_in_routers(&allowing, &permissions).await?;
+        self.allow_in_routers(&allowing_by_list, &permissions)
+            .await?;
 
-        self.record_answered_query(filtered, &answer, &contents);
+        self.record_answered_query(filtered_query, &answer, &contents);
         Some(answer)
     }
 
@@ -224,14 +172,14 @@ impl DnsServer {
     ) -> Vec<AllowingDomains<'p>> {
         let mut allowing = Vec::new();
         for attachment in &policy.attachments {
-            let (matching, others): (Vec<_>, Vec<_>) = attachment
+            let (matching_domains, other_domains): (Vec<_>, Vec<_>) = attachment
                 .list
                 .domains()
                 .partition(|domain| domain_matches_query(domain, name));
             // A domain that does not match the name may still have referred the client to it. The
             // router's set has an entry for the name in that case.
             let possible_referrals = build_allowed_answer_set_elements(
-                others,
+                other_domains,
                 &attachment.clients,
                 &[ResolvedIpOrCnameTarget::Name(name.to_owned())],
             );
@@ -241,7 +189,7 @@ impl DnsServer {
                 .await;
 
             let has_referral = !referrals.is_empty();
-            let mut domains: Vec<_> = matching.into_iter().cloned().collect();
+            let mut domains: Vec<_> = matching_domains.into_iter().cloned().collect();
             domains.extend(referrals.into_iter().map(|entry| entry.domain));
             allowing.push(AllowingDomains {
                 attachment,
@@ -330,6 +278,75 @@ impl DnsServer {
     }
 }
 
+/// How a query is refused.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Refusal {
+    /// The response is NXDOMAIN, and the client's history lists the name as refused.
+    NoSuchName,
+    /// The response has no records. The name is not listed as refused, because it may still have
+    /// an allowed address.
+    EmptyAnswer,
+}
+
+impl Refusal {
+    /// Chooses the refusal for a name that may only resolve to LAN addresses.
+    ///
+    /// Only A and PTR queries get NXDOMAIN, because musl would apply an NXDOMAIN for another type
+    /// to the name's IPv4 address as well, which may be allowed.
+    fn for_lan_only_name(query_kind: DnsQueryKind) -> Self {
+        match query_kind {
+            DnsQueryKind::Ipv4 | DnsQueryKind::Reverse(_) => Self::NoSuchName,
+            DnsQueryKind::Ipv6 | DnsQueryKind::Other => Self::EmptyAnswer,
+        }
+    }
+}
+
+/// The domains by which one attachment's list allows the queried name.
+struct AllowingDomains<'p> {
+    attachment: &'p AttachmentWithOutboundList,
+    /// The domains that match the name, or whose earlier answers have referred the client to it.
+    domains: Vec<DomainPattern>,
+    /// Whether any of `domains` is there because of a referral.
+    has_referral: bool,
+}
+
+/// The parts of an upstream server's answer that the client may use next.
+struct AnswerContents {
+    addresses: Vec<IpAddr>,
+    /// The names to which the answer's CNAME, SRV, MX and similar records point.
+    targets: Vec<String>,
+}
+
+impl AnswerContents {
+    fn extract(answer: &[u8]) -> Self {
+        Self {
+            addresses: crate::extract_answer_addresses(answer),
+            targets: crate::response::extract_cname_srv_mx_targets(answer),
+        }
+    }
+
+    /// Returns whether an address is outside the LAN, or cannot be shown to be inside it. An empty
+    /// answer has no such address: the name may have a LAN address of the other IP family.
+    fn has_non_lan_address(&self) -> bool {
+        !self.addresses.is_empty() && !are_all_lan_addresses(&self.addresses)
+    }
+
+    /// Lists the addresses that the client may now reach, and the names that it may now resolve.
+    fn list_permissions(&self) -> Vec<ResolvedIpOrCnameTarget> {
+        let addresses = self
+            .addresses
+            .iter()
+            .copied()
+            .map(ResolvedIpOrCnameTarget::Address);
+        let names = self
+            .targets
+            .iter()
+            .cloned()
+            .map(ResolvedIpOrCnameTarget::Name);
+        addresses.chain(names).collect()
+    }
+}
+
 /// Returns how to refuse a query, or `None` if it may be sent upstream.
 fn refusal_before_resolving(
     verdict: NamePolicyVerdict,
@@ -362,6 +379,8 @@ fn are_all_lan_addresses(addresses: &[IpAddr]) -> bool {
     addresses.iter().all(|ip| lan.contains(*ip))
 }
 
+/// Returns whether a response is more than a server's failure. "No such name" counts, because it is
+/// a real answer.
 fn is_non_failure_response(answer: &[u8]) -> bool {
     DnsMessage::parse(answer)
         .is_some_and(|answer| answer.classify_response() > UpstreamResponseQuality::Failed)

@@ -89,17 +89,21 @@ pub(super) async fn maintain_listeners(server: &Arc<DnsServer>) {
         retry_delay: INITIAL_RETRY_DELAY,
     };
 
+    // Each round first updates the tenants that may be out of date, and then sleeps until there is
+    // a reason to look again.
     loop {
         pending
             .tenants
             .append(&mut server.names.take_changed_tenants());
         routers.sync_pending_tenants(server, &mut pending);
         if server.names.read_lock().has_networks {
-            // Close the previous server's router sockets that were not taken over.
+            // Close the previous server's router sockets that were not taken over. That must wait
+            // until the networks are loaded, because only then is it known which ones are needed.
             close_unused_inherited_sockets(STORED_SOCKET_NAME_PREFIX);
         }
 
         let reason = wait_for_work(&tenants_changed, routers.watch.as_ref(), &pending).await;
+        // Back off while retries keep failing, and start over after any real change.
         pending.retry_delay = match reason {
             WakeReason::RetryDue => MAX_RETRY_DELAY.min(pending.retry_delay * 2),
             _ => INITIAL_RETRY_DELAY,
@@ -125,6 +129,7 @@ async fn wait_for_work(
     let netns_dir_changed = async {
         match watch {
             Some(watch) => watch.wait_for_change().await,
+            // Without a watch, this branch never completes.
             None => std::future::pending().await,
         }
     };
@@ -153,6 +158,8 @@ impl RouterListeners {
     fn sync_pending_tenants(&mut self, server: &Arc<DnsServer>, pending: &mut PendingTenants) {
         for tenant in std::mem::take(&mut pending.tenants) {
             let outcome = self.sync_tenant_listeners(server, &tenant);
+            // Clear a warning at once after a success. Raise one only at the longest delay, because
+            // the first attempts may fail while a new router is still being mounted.
             if outcome.is_ok() || pending.retry_delay == MAX_RETRY_DELAY {
                 raise_or_clear_warning(&tenant, &outcome);
             }
@@ -177,8 +184,8 @@ impl RouterListeners {
             return Ok(());
         }
 
-        let store = self.ensure_watch(server)?;
-        let Some(netns) = open_and_register_router(server, tenant, store)? else {
+        let store_id = self.ensure_watch(server)?;
+        let Some(netns) = open_and_register_router(server, tenant, store_id)? else {
             return Ok(());
         };
         let inode = fstat(&netns)
@@ -222,9 +229,9 @@ fn raise_or_clear_warning(tenant: &TenantName, outcome: &Result<()>) {
 fn open_and_register_router(
     server: &DnsServer,
     tenant: &TenantName,
-    store: StoreId,
+    store_id: StoreId,
 ) -> Result<Option<Netns>> {
-    let path = Path::new(NETNS_DIR).join(names::router_netns_name(tenant, store));
+    let path = Path::new(NETNS_DIR).join(names::router_netns_name(tenant, store_id));
     let netns = match Netns::open(&path) {
         Ok(netns) => netns,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -264,6 +271,8 @@ impl RouterListener {
     }
 }
 
+/// Binds port 53 of `gateway` inside the router, or takes the sockets over from the previous
+/// server, and starts answering there.
 fn listen_on_router_gateway(
     server: &Arc<DnsServer>,
     tenant: &TenantName,
@@ -271,8 +280,8 @@ fn listen_on_router_gateway(
     gateway: IpAddr,
 ) -> Result<ListenerHandle> {
     let address = SocketAddr::new(gateway, DNS_PORT);
-    let name = stored_socket_name(netns, gateway)?;
-    let sockets = netns.run_inside(|| UdpAndTcpSockets::inherit_or_bind(&name, address))?;
+    let socket_name = stored_socket_name(netns, gateway)?;
+    let sockets = netns.run_inside(|| UdpAndTcpSockets::inherit_or_bind(&socket_name, address))?;
 
     let location = ListenerNetnsAndAddress {
         netns: ListenerNetns::Router(tenant.clone()),
@@ -292,25 +301,27 @@ fn stored_socket_name(netns: &Netns, gateway: IpAddr) -> Result<String> {
 
 /// Watches /run/netns for namespaces that are created or removed.
 struct NetnsDirWatcher {
+    /// The ID of netpipe's record store, which is part of each router's namespace name.
     store: StoreId,
     inotify: Inotify,
+    /// A duplicate of the inotify descriptor, through which Tokio reports that events are waiting.
     readable: AsyncFd<OwnedFd>,
 }
 
 impl NetnsDirWatcher {
     fn start(server: &DnsServer) -> Result<Self> {
-        let store = server
+        let store_id = server
             .settings
             .build_context(StoreAccessMode::Claim, Interrupt::default())?
             .store_id()?;
-        Self::open(store).or_fail_with(|| format!("cannot watch `{NETNS_DIR}`"))
+        Self::open(store_id).or_fail_with(|| format!("cannot watch `{NETNS_DIR}`"))
     }
 
-    fn open(store: StoreId) -> io::Result<Self> {
+    fn open(store_id: StoreId) -> io::Result<Self> {
         let inotify = watch::open_directory_watch(Path::new(NETNS_DIR))?;
         let readable = watch::register_async_fd(inotify.as_fd().try_clone_to_owned()?)?;
         Ok(Self {
-            store,
+            store: store_id,
             inotify,
             readable,
         })
@@ -322,16 +333,23 @@ impl NetnsDirWatcher {
             let Ok(mut ready) = self.readable.readable().await else {
                 return WakeReason::WatchBroken;
             };
+            // If there is nothing to read after all, tell Tokio so and wait again.
             let Ok(events) = self.inotify.read_events() else {
                 ready.clear_ready();
                 continue;
             };
 
-            let lost = AddWatchFlags::IN_Q_OVERFLOW | AddWatchFlags::IN_IGNORED;
-            if events.iter().any(|event| event.mask.intersects(lost)) {
+            // `IN_Q_OVERFLOW` means that the kernel has dropped events, and `IN_IGNORED` that the
+            // watch has ended.
+            let watch_broken_flags = AddWatchFlags::IN_Q_OVERFLOW | AddWatchFlags::IN_IGNORED;
+            if events
+                .iter()
+                .any(|event| event.mask.intersects(watch_broken_flags))
+            {
                 return WakeReason::WatchBroken;
             }
 
+            // Ignore the namespaces that are not routers of this store's tenants.
             let tenants = events
                 .iter()
                 .filter_map(|event| event.name.as_ref()?.to_str())

@@ -5,10 +5,14 @@
 //! the network namespace (the *router*) of a tenant, an isolated group of networks. Each query is
 //! answered in a task of its own, so one that waits for a slow upstream server holds up no other.
 //!
-//! Many containers share the server, and any of them may flood it. So datagrams are moved quickly
-//! from the kernel's buffer into a queue per client, and the clients take turns. Each query and
-//! each connection also holds a *permit* from a per-client quota. A full quota *evicts* an old
-//! permit, which cancels that permit's work.
+//! Many containers share the server, and any of them may flood it. Three things keep that from
+//! hurting the others:
+//!
+//! - Datagrams are moved quickly from the kernel's buffer into the *backlog*, which has a queue per
+//!   client, and the clients take turns.
+//! - Each query and each connection holds a *permit* from a per-client quota. A *quota key* says
+//!   which client that is.
+//! - A full quota *evicts* an old permit, which cancels that permit's work.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
@@ -94,6 +98,8 @@ impl ListenerNetnsAndAddress {
 /// Dropping the handle also ends the listener's pending queries and connections, because each of
 /// their sockets would keep a deleted router alive.
 pub(super) struct ListenerHandle {
+    /// Keeps the two sockets in systemd's file descriptor store, from which the next server
+    /// inherits them.
     _stored_fds: [StoredFdGuard; 2],
     pub(super) tasks: JoinSet<()>,
 }
@@ -101,6 +107,7 @@ pub(super) struct ListenerHandle {
 /// A query that has arrived by UDP, and waits for its client's turn.
 struct UdpQuery {
     from: SocketAddr,
+    /// The whole DNS message, as it was received.
     question: Vec<u8>,
 }
 
@@ -147,12 +154,15 @@ impl DnsServer {
         let mut backlog = FairDatagramQueue::<UdpQuery>::new();
         let mut tasks = JoinSet::<()>::new();
         loop {
+            // Sleep only if no query is left over from the last round.
             if backlog.is_empty() {
                 let readable = await_while_reaping_tasks(&mut tasks, socket.readable()).await;
                 if readable.is_err() {
                     break;
                 }
             }
+            // Remove the finished tasks from the set, which would otherwise keep growing under
+            // load.
             while tasks.try_join_next().is_some() {}
 
             if self
@@ -161,6 +171,7 @@ impl DnsServer {
             {
                 break;
             }
+            // Start a batch of answers, and let them run before more datagrams are read.
             for (quota_key, query) in backlog.pop_batch() {
                 self.spawn_udp_answer(&mut tasks, &socket, listener, quota_key, query);
             }
@@ -204,6 +215,8 @@ impl DnsServer {
                 Err(_) => continue,
             };
             if let Some(quota_key) = self.quota_key_if_client_allowed(listener, from.ip()) {
+                // The query is passed as a closure, so that its bytes are copied only if the
+                // backlog takes it.
                 backlog.push(quota_key, || UdpQuery {
                     from,
                     question: buffer[..length].to_vec(),
@@ -221,7 +234,10 @@ impl DnsServer {
         quota_key: ClientQuotaKey,
         query: UdpQuery,
     ) {
-        let UdpQuery { from, question } = query;
+        let UdpQuery {
+            from,
+            question: query_bytes,
+        } = query;
         let server = Arc::clone(self);
         let socket = Arc::clone(socket);
         let listener = Arc::clone(listener);
@@ -236,7 +252,9 @@ impl DnsServer {
             let _shutdown_guard = shutdown_guard;
             let permit = server.query_quota.acquire(quota_key).await;
             let answer_and_send = async {
-                let answer = server.answer_query(&question, addresses, &listener).await?;
+                let answer = server
+                    .answer_query(&query_bytes, addresses, &listener)
+                    .await?;
                 socket.send_to(&answer, from).await.ok()
             };
             permit.run_until_evicted(answer_and_send).await;
@@ -254,6 +272,7 @@ impl DnsServer {
             let accepted = await_while_reaping_tasks(&mut tasks, socket.accept()).await;
             let (stream, from) = match accepted {
                 Ok(connection) => connection,
+                // The client has given up before the connection was accepted, which needs no pause.
                 Err(error) if error.kind() == ErrorKind::ConnectionAborted => continue,
                 Err(_) => {
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
@@ -261,6 +280,7 @@ impl DnsServer {
                 }
             };
 
+            // Dropping the stream closes the connection of a client that is not allowed.
             let Some(quota_key) = self.quota_key_if_client_allowed(listener, from.ip()) else {
                 continue;
             };
@@ -284,6 +304,7 @@ impl DnsServer {
                 drop(shutdown_guard);
             });
         }
+        // Let the open connections finish. Dropping the set would abort them.
         tasks.detach_all();
     }
 
@@ -311,6 +332,7 @@ impl DnsServer {
         let write_responses = write_tcp_responses(&mut writer, &mut response_receiver);
         tokio::try_join!(read_queries, write_responses)?;
 
+        // Everything has been answered, so turn the reset off again for a normal close.
         Ok(setsockopt(&stream, sockopt::Linger, &ORDERLY_CLOSE)?)
     }
 
@@ -323,9 +345,11 @@ impl DnsServer {
         client: TcpClient,
         responses: mpsc::Sender<Vec<u8>>,
     ) {
+        // Each pending query holds one slot. When all are taken, reading pauses until an answer
+        // frees one.
         let pipeline_slots = Arc::new(Semaphore::new(MAX_PIPELINED_QUERIES));
         while let Ok(slot) = Arc::clone(&pipeline_slots).acquire_owned().await {
-            let Ok(question) = read_next_tcp_query(&mut reader).await else {
+            let Ok(query_bytes) = read_next_tcp_query(&mut reader).await else {
                 break;
             };
 
@@ -334,7 +358,7 @@ impl DnsServer {
             let responses = responses.clone();
             tokio::spawn(async move {
                 server
-                    .answer_tcp_query(&question, &client, &responses)
+                    .answer_tcp_query(&query_bytes, &client, &responses)
                     .await;
                 drop(slot);
             });
@@ -345,14 +369,14 @@ impl DnsServer {
     /// Answers one query of a TCP client, and queues the response for writing.
     async fn answer_tcp_query(
         &self,
-        question: &[u8],
+        query_bytes: &[u8],
         client: &TcpClient,
         responses: &mpsc::Sender<Vec<u8>>,
     ) {
         let permit = self.query_quota.acquire(client.quota_key).await;
         let answer_and_queue = async {
             let answer = self
-                .answer_query(question, client.addresses, &client.listener)
+                .answer_query(query_bytes, client.addresses, &client.listener)
                 .await?;
             responses.send(answer).await.ok()
         };
@@ -369,6 +393,8 @@ impl DnsServer {
         listener: &ListenerNetnsAndAddress,
         client: IpAddr,
     ) -> Option<ClientQuotaKey> {
+        // A listener inside a container can be reached only from that container, so the address
+        // needs no check.
         if let ListenerNetns::Container(cookie) = listener.netns {
             return Some(ClientQuotaKey::Container(cookie));
         }
@@ -411,7 +437,8 @@ async fn write_tcp_responses(
     Ok(())
 }
 
-/// Waits for `next`, and reaps the `tasks` that finish in the meantime.
+/// Waits for `next`, and meanwhile removes the `tasks` that finish from their set, so that their
+/// memory is freed.
 async fn await_while_reaping_tasks<T: 'static, N: Future>(
     tasks: &mut JoinSet<T>,
     next: N,
