@@ -5,13 +5,18 @@
 //! those answers as its *acquired leases*. The caller then validates them and plans further steps
 //! that configure the addresses. Undoing a request releases the lease again.
 //!
-//! A request need not fail if no server answers. It may be allowed to fall back on the lease in the
-//! container's record, or to end without an address, and `take_unanswered_requests` reports those
-//! cases.
+//! If no server answers a request, one of three things happens:
+//!
+//! - The lease in the container's record is reused, if the request allows that *fallback* and the
+//!   lease has time left.
+//! - The request ends without an address, if it is optional.
+//! - Otherwise the step fails.
+//!
+//! `take_unanswered_requests` reports the first two cases.
 //!
 //! Start at `apply_dhcp_step`. A method that runs a step returns `false` if the step changed
-//! nothing, so that a rollback does not undo it. The free functions at the end convert recorded
-//! leases for the DHCP clients.
+//! nothing, so that a rollback does not undo it. The *target* is the container or namespace that
+//! gets the address. The free functions at the end convert recorded leases for the DHCP clients.
 
 use std::cmp::Reverse;
 use std::net::{IpAddr, Ipv4Addr};
@@ -93,6 +98,8 @@ impl Fallback {
 }
 
 impl Executor<'_> {
+    /// Runs one step. `Forget` releases a lease that this executor has just acquired, and `Release`
+    /// one from a record. `Follow` and `Ignore` turn router advertisements on and off.
     pub(super) fn apply_dhcp_step(&mut self, step: &DhcpStep) -> Result<bool> {
         match step {
             DhcpStep::Ask(request) => self.request_lease(request),
@@ -143,6 +150,7 @@ impl Executor<'_> {
     /// Requests a lease, and adds it to the acquired leases. Returns whether a server or router
     /// answered, in which case a rollback must release the lease.
     fn request_lease(&mut self, request: &DhcpOrSlaacRequest) -> Result<bool> {
+        // Save the deadline, because a second request after a declined lease has to meet it too.
         let deadline = self.wait_for_port_and_get_deadline(request)?;
         self.dhcp_deadline = Some(deadline);
 
@@ -160,6 +168,8 @@ impl Executor<'_> {
             Err(error) => return Err(error),
         };
 
+        // Silence is reported only if there is a fallback. A reused lease returns `false`, because
+        // a rollback must not release what the container had before.
         if let Reply::Answered(answer) = reply {
             self.acquired_leases.push(answer);
         } else if let Some(Fallback { lease, answer }) = fallback {
@@ -195,6 +205,7 @@ impl Executor<'_> {
     fn wait_for_port_and_get_deadline(&mut self, request: &DhcpOrSlaacRequest) -> Result<Instant> {
         let start = Instant::now();
         let timeout = Duration::from_secs(request.timeout_secs.into());
+        // Without a bridge port, there is nothing to wait for.
         let Some(port) = &request.port else {
             return Ok(start + timeout);
         };
@@ -246,6 +257,8 @@ impl Executor<'_> {
         let mut previous_address = previous_binding.map(|binding| binding.address);
         let mut may_fall_back = has_fallback && previous_address.is_some();
 
+        // `by_nic` is set for ipvlan, whose requests go out through the host's NIC. Such a client
+        // never renews here.
         let sends_from_own_link = client.by_nic.is_none();
         if let Some(binding) = previous_binding
             && sends_from_own_link
@@ -323,12 +336,14 @@ impl Executor<'_> {
                 interrupt,
             )
         })?;
+        // Closing a packet socket takes milliseconds, so keep the probe's sockets to be closed in
+        // the background later.
         self.used_sockets.extend(answers.used_sockets);
 
         // Ignore the client's own MAC: the container's previous link has the same MAC, and still
         // answers until its namespace is deleted.
-        let mut others = answers.macs.into_iter().filter(|mac| *mac != client.mac);
-        Ok(others.next())
+        let mut other_macs = answers.macs.into_iter().filter(|mac| *mac != client.mac);
+        Ok(other_macs.next())
     }
 
     /// Declines a DHCPv4 lease, and requests another after `pause`. The deadline of the original
@@ -380,6 +395,8 @@ impl Executor<'_> {
             slaac::solicit_routers_best_effort(link_index, source);
 
             let client_config = build_dhcp6_client_config(client, link_index, source);
+            // Waiting for the link-local address may have used up the time, so allow at least a
+            // second.
             let timeout = duration_until(deadline).max(Duration::from_secs(1));
             Ok(
                 dhcp6::request_lease(&client_config, timeout, has_fallback, interrupt)?
@@ -388,6 +405,8 @@ impl Executor<'_> {
         })?
     }
 
+    /// Asks the routers for an advertisement, and returns the addresses that the kernel has formed
+    /// from it (SLAAC). Fails if there are none by `deadline`.
     fn solicit_slaac_addresses(
         &mut self,
         request: &DhcpOrSlaacRequest,
@@ -435,6 +454,7 @@ impl Executor<'_> {
             return Ok(false);
         };
 
+        // Only a DHCPv4 release needs a next hop. The value for DHCPv6 is an unused placeholder.
         let next_hop = match &lease {
             LeaseToRelease::V4(binding, router) => {
                 self.find_next_hop_to_server(link_index, binding.server, *router)?
@@ -480,6 +500,7 @@ impl Executor<'_> {
         let matching_routes = routes
             .iter()
             .filter(|route| route.link == link_index && route.destination.contains(server.into()));
+        // The best route has the longest prefix, and among those the lowest metric.
         let Some(best) =
             matching_routes.max_by_key(|route| (route.destination.prefix(), Reverse(route.metric)))
         else {
@@ -491,6 +512,7 @@ impl Executor<'_> {
         }
     }
 
+    /// Sets the sysctls that make the link in the target accept router advertisements.
     fn enable_accept_ra(&mut self, ra_config: &AcceptRaConfig) -> Result<bool> {
         let dev = &ra_config.dev;
         let settings = ra_config.sysctl_values();
@@ -508,6 +530,8 @@ impl Executor<'_> {
     fn disable_ra_and_flush_slaac(&mut self, dev: &IfName) -> Result<bool> {
         let key = format!("net/ipv6/conf/{dev}/accept_ra");
         let has_ipv6_settings = self.target_netns()?.run_inside(|| -> Result<bool> {
+            // The sysctl is missing if the link is gone or has no IPv6, and then there is nothing
+            // to undo.
             if sysctl::get(&key).is_none() {
                 return Ok(false);
             }
@@ -518,24 +542,26 @@ impl Executor<'_> {
             return Ok(false);
         }
 
-        let Ok(index) = self.cached_ifindex(NetnsSide::Target, dev)? else {
+        let Ok(link_index) = self.cached_ifindex(NetnsSide::Target, dev)? else {
             return Ok(false);
         };
         let error_message = || format!("cannot remove the router settings of `{dev}`");
         let netlink = self.netlink_for_side(NetnsSide::Target)?;
 
         let addresses = addr::list(netlink).or_fail_with(error_message)?;
-        let slaac_addresses = addresses
-            .iter()
-            .filter(|address| address.link == index && address.temporary && address.ip.is_ipv6());
+        // `temporary` marks an address that expires unless it is renewed, as one from an
+        // advertisement does.
+        let slaac_addresses = addresses.iter().filter(|address| {
+            address.link == link_index && address.temporary && address.ip.is_ipv6()
+        });
         for address in slaac_addresses {
-            ignore_not_found(addr::delete(netlink, index, address.ip))
+            ignore_not_found(addr::delete(netlink, link_index, address.ip))
                 .or_fail_with(error_message)?;
         }
 
         let routes = route::list_main_table(netlink).or_fail_with(error_message)?;
         let is_from_router =
-            |route: &&route::Route| route.link == index && route.protocol == RTPROT_RA;
+            |route: &&route::Route| route.link == link_index && route.protocol == RTPROT_RA;
         for route in routes.iter().filter(is_from_router) {
             ignore_not_found(route::delete(netlink, route)).or_fail_with(error_message)?;
         }
@@ -543,6 +569,7 @@ impl Executor<'_> {
     }
 }
 
+/// What is needed to give a lease back to its server.
 enum LeaseToRelease {
     /// A DHCPv4 lease, with its router if the server is not on the link.
     V4(Dhcp4Binding, Option<Ipv4Addr>),
@@ -550,6 +577,7 @@ enum LeaseToRelease {
 }
 
 impl LeaseToRelease {
+    /// Converts a lease from a record. Returns `None` if it is from neither DHCPv4 nor DHCPv6.
     fn from_recorded(lease: &AddressLease) -> Option<Self> {
         let Some(binding) = lease_to_dhcp4_binding(lease) else {
             return lease_to_dhcp6_binding(lease).map(Self::V6);
@@ -568,6 +596,8 @@ impl LeaseToRelease {
     fn from_response(response: &DhcpOrSlaacResult, kind: LeaseKind) -> Option<Self> {
         match (response, kind) {
             (DhcpOrSlaacResult::V4(lease), LeaseKind::Dhcp) => {
+                // The server is off the link if its address differs from the leased one within the
+                // netmask.
                 let differing_bits = u32::from(lease.address) ^ u32::from(lease.server);
                 let is_server_off_link = differing_bits & u32::from(lease.mask) != 0;
                 let router = if is_server_off_link {

@@ -8,6 +8,13 @@
 //!
 //! A changed route or NAT rule does not affect connections that the kernel is already tracking. So
 //! after a step, the conntrack entries that it has made stale are deleted.
+//!
+//! A step passes through these functions, from the outside in:
+//!
+//! - `apply_router_step` chooses between the host and a router.
+//! - `apply_step_in_router` enters the router's namespace.
+//! - `run_step_and_delete_stale_flows` adds the conntrack cleanup.
+//! - `apply_step_in_current_netns` makes the change itself.
 
 use std::io::ErrorKind;
 use std::os::fd::AsFd;
@@ -38,7 +45,8 @@ impl Executor<'_> {
         location: &HostOrRouterNetns,
         step: &RouterStep,
     ) -> Result<bool> {
-        // A new port is a veth pair, whose other end goes into the target or stays on the host.
+        // A new port is a veth pair, whose other end goes into the *target*, the container or
+        // namespace being attached, or stays on the host.
         let host_netns;
         let peer_netns = match step {
             RouterStep::AddPort {
@@ -51,6 +59,7 @@ impl Executor<'_> {
             }
             _ => None,
         };
+        // Creating or deleting a link makes the cached interface indexes unreliable.
         if matches!(step, RouterStep::AddPort { .. } | RouterStep::DelPort(_)) {
             self.ifindex_cache.clear();
         }
@@ -89,6 +98,8 @@ impl Executor<'_> {
         };
 
         let result = match step {
+            // A tunnel is created from outside the router, so this one step does not enter the
+            // namespace.
             RouterStep::AddTunnel(tunnel) => {
                 overlay::create_tunnel_from_host_or_hub(self.host, tunnel, netns).map(|()| true)
             }
@@ -104,31 +115,31 @@ impl Executor<'_> {
 /// stale.
 fn run_step_and_delete_stale_flows(
     netlink: &mut NetlinkSocket,
-    netns: &HostOrRouterNetns,
+    location: &HostOrRouterNetns,
     step: &RouterStep,
-    peer: Option<&Netns>,
+    peer_netns: Option<&Netns>,
 ) -> Result<bool> {
-    let changed = apply_step_in_current_netns(netlink, step, peer)?;
+    let changed = apply_step_in_current_netns(netlink, step, peer_netns)?;
     // The steps for a tenant's exit, where its outbound traffic leaves, delete their stale flows
     // themselves.
     let is_cleanup_itself = matches!(step, RouterStep::Exit(_));
     if changed
         && !is_cleanup_itself
-        && let Some(stale) = StaleFlowFilter::for_step(netns, step)
+        && let Some(stale_flows) = StaleFlowFilter::for_step(location, step)
     {
-        stale.delete_matching_flows(netlink)?;
+        stale_flows.delete_matching_flows(netlink)?;
     }
     Ok(changed)
 }
 
 /// Runs a step in this thread's network namespace, which `netlink` must belong to.
 ///
-/// `peer` is the namespace for the other end of a new port. The arms that do not return always
-/// count as a change.
+/// `peer_netns` is the namespace for the other end of a new port. The arms that do not return
+/// always count as a change.
 fn apply_step_in_current_netns(
     netlink: &mut NetlinkSocket,
     step: &RouterStep,
-    peer: Option<&Netns>,
+    peer_netns: Option<&Netns>,
 ) -> Result<bool> {
     match step {
         RouterStep::AddPort {
@@ -139,7 +150,8 @@ fn apply_step_in_current_netns(
             mtu,
             ..
         } => {
-            let peer = peer.ok_or_else(|| Error::failed("the other end has no namespace"))?;
+            let peer_netns =
+                peer_netns.ok_or_else(|| Error::failed("the other end has no namespace"))?;
             let veth = NewVethParams {
                 name: port,
                 index: Some(derive_ifindex_from_name(port)),
@@ -150,7 +162,7 @@ fn apply_step_in_current_netns(
                 peer_mtu: *mtu,
                 peer_name,
                 peer_mac: *peer_mac,
-                peer_netns: peer.as_fd(),
+                peer_netns: peer_netns.as_fd(),
             };
             create_or_replace_veth_port(netlink, &veth)?;
         }
@@ -189,6 +201,8 @@ fn apply_step_in_current_netns(
             edit.apply(name, *is_quiet)
                 .map_err(|error| nft_table_error(name, error))?;
         }
+        // A patch's second field says what it makes stale. Stale flows are deleted by the caller,
+        // whereas the entries of addresses' former owners are purged here.
         RouterStep::PatchTable(patch, StaleFlowsAndSetElements::Flows(_)) => {
             patch
                 .apply()
@@ -221,19 +235,21 @@ fn create_or_replace_veth_port(
     veth: &NewVethParams<'_>,
 ) -> Result<()> {
     let port = veth.name;
-    let name = veth.peer_name;
+    let peer_name = veth.peer_name;
     let result = match link::add_veth(netlink, veth) {
         Err(error) if error.is_already_exists() => {
             link::delete(netlink, port).and_then(|_| link::add_veth(netlink, veth))
         }
         result => result,
     };
-    let error_message = || format!("cannot create `{port}` and its peer `{name}`");
+    let error_message = || format!("cannot create `{port}` and its peer `{peer_name}`");
     result
         .map(drop)
         .map_err(|error| wrap_kernel_error(error_message(), error))
 }
 
+/// Builds the error for a failed change of the nftables table `name`. Adds a hint for the error
+/// codes that suggest a missing kernel feature.
 fn nft_table_error(name: &str, error: KernelError) -> Error {
     let errno = error.errno;
     let wrapped = wrap_kernel_error(format!("cannot write the nftables table `{name}`"), error);
@@ -287,6 +303,7 @@ fn apply_link_route_or_sysctl_setting(
             };
             link::add_bridge(netlink, &bridge)
         }
+        // `Master` makes a link a port of a bridge.
         NetnsConfigObject::Master(name, bridge) => {
             link::require_index_by_name(netlink, bridge.as_str())
                 .and_then(|index| link::set_master(netlink, name, index))

@@ -10,6 +10,12 @@
 //! The cure is to delete the affected conntrack entries. Only the step that makes the change knows
 //! which those are, and `StaleFlowFilter` derives them from it. `ConntrackCleanup` stores that
 //! information, so that another process can finish the cleanup if this process is killed.
+//!
+//! A flow has three addresses that matter here:
+//!
+//! - `source`: the client.
+//! - `destination`: where the client sent its packets, such as the host's published port.
+//! - `reply_source`: where they really go after NAT, such as the container.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -50,6 +56,7 @@ impl ConntrackCleanup {
         Some(Self { router, flows })
     }
 
+    /// Deletes the flows in their namespace. `host` is a netlink socket in the host's namespace.
     pub fn delete_flows(&self, host: &mut NetlinkSocket) -> Result<()> {
         let Some(name) = &self.router else {
             return self.flows.delete_matching_flows(host);
@@ -79,8 +86,12 @@ pub(super) enum StaleFlowFilter {
 }
 
 impl StaleFlowFilter {
+    /// Returns the filter for a step that runs in `netns`, or `None` if the step makes no flow
+    /// stale.
     pub(super) fn for_step(netns: &HostOrRouterNetns, step: &RouterStep) -> Option<Self> {
         match step {
+            // Published ports are elements of nftables maps. `before` has the table's elements
+            // before the step, and `translated` the newly masqueraded subnets.
             RouterStep::WriteTable {
                 table,
                 before,
@@ -106,19 +117,22 @@ impl StaleFlowFilter {
                 )
                 .map(Self::Ports)
             }
+            // A patch of the services names its stale flows itself. The default value means that
+            // there are none.
             RouterStep::PatchTable(_, StaleFlowsAndSetElements::Flows(stale))
                 if *stale != StaleServiceFlows::default() =>
             {
                 Some(Self::Services(stale.clone()))
             }
+            // A route that a router gains may be that of a new subnet of the tenant.
             RouterStep::Add(NetnsConfigObject::Route(route))
                 if *netns != HostOrRouterNetns::Host =>
             {
-                // Skip host routes and default routes: searching the flows takes milliseconds, too
-                // much for each container's route.
+                // Skip routes to a single address and default routes: searching the flows takes
+                // milliseconds, too much for each container's route.
                 let is_default_route = route.to.prefix() == 0;
-                let is_host_route = route.to == IpNetwork::from(route.to.ip());
-                (!is_default_route && !is_host_route).then_some(Self::Rerouted(route.to))
+                let is_single_address = route.to == IpNetwork::from(route.to.ip());
+                (!is_default_route && !is_single_address).then_some(Self::Rerouted(route.to))
             }
             RouterStep::Exit(TenantExitRoutingStep::DeleteConnections(sources)) => {
                 Some(Self::Outbound(sources.clone().into_iter().collect()))
@@ -222,6 +236,8 @@ impl PublishedPortChange {
             return false;
         }
 
+        // A UDP flow is stale if it goes to a newly published port without being forwarded, or
+        // leaves a newly masqueraded subnet without being masqueraded.
         let destination_ip = flow.destination.ip();
         let is_to_local = destination_ip.is_loopback() || local_ips.contains(&destination_ip);
         if self
@@ -259,6 +275,8 @@ fn list_ended_forwards<'e>(
     removed: impl IntoIterator<Item = &'e SetElement>,
     added: &[PortForward],
 ) -> BTreeSet<(L4Protocol, u16, SocketAddr)> {
+    // Work out how each added port looked with the link-local target. A removed port of that form
+    // was just redirected, and keeps its connections.
     let only_redirected = BTreeSet::from_iter(
         added
             .iter()
@@ -270,6 +288,8 @@ fn list_ended_forwards<'e>(
         if only_redirected.contains(&port) {
             continue;
         }
+        // A port that really ends may still have connections from the time of its link-local
+        // target.
         if let Some(link_local) = port.with_link_local_target() {
             ended.insert((link_local.transport, link_local.port, link_local.to));
         }
@@ -284,11 +304,13 @@ fn has_missed_forward(flow: &ConntrackFlow, forward: &PortForward, is_to_local: 
     let destination = flow.destination;
     let matches_port =
         forward.port == destination.port() && forward.to.is_ipv6() == destination.is_ipv6();
+    // A port that is published without an address applies to all of the namespace's own addresses.
     let matches_address = match forward.address {
         Some(address) => address == destination.ip(),
         None => is_to_local,
     };
 
+    // A flow that still goes to the link-local target counts as forwarded too.
     let link_local = forward.with_link_local_target();
     let is_forwarded = flow.reply_source == forward.to
         || link_local.is_some_and(|link_local| link_local.to == flow.reply_source);

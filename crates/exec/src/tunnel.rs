@@ -2,11 +2,14 @@
 //! `netpipe tunnel add`.
 //!
 //! Creating a tunnel is one request to the kernel. The intricate part is changing the peers of a
-//! tunnel that is carrying traffic, without losing packets. A VXLAN link has a *flood entry* for
-//! each peer: the FDB entry that sends it broadcasts and frames for unknown MACs. When the link's
-//! default remote changes, the kernel deletes the old remote's entry, although that host may still
-//! be a peer. So a second, *duplicate* flood entry stands in for a moment. A GRE link has a single
-//! peer, which `move_peer_between_gre_links` hands from one link to another.
+//! tunnel that is carrying traffic, without losing packets:
+//!
+//! - A VXLAN link has a *flood entry* for each peer: the FDB entry that sends it broadcasts and
+//!   frames for unknown MACs. When the link's default remote changes, the kernel deletes the old
+//!   remote's entry, although that host may still be a peer. So in `set_vxlan_remote`, a second,
+//!   *duplicate* flood entry stands in for a moment.
+//! - A GRE link has a single peer, which `move_peer_between_gre_links` hands from one link to
+//!   another.
 //!
 //! A tunnel is deleted only if netpipe recognises it, normally by its *owner mark*, the text in the
 //! link's alias.
@@ -32,6 +35,7 @@ use netpipe_sys::{fdb, link, route, tunnel};
 const DEFAULT_LINK_GROUP: u32 = 0;
 
 impl Executor<'_> {
+    /// Runs one step on the host. Returns `false` if the step is known to have changed nothing.
     pub(super) fn apply_tunnel_step(&mut self, step: &TunnelStep) -> Result<bool> {
         match step {
             TunnelStep::Add(new) => self.add_tunnel(new).map(|()| true),
@@ -80,8 +84,10 @@ impl Executor<'_> {
         }
     }
 
-    fn add_tunnel(&mut self, new: &NewTunnelLink) -> Result<()> {
-        let dev = match &new.dev {
+    fn add_tunnel(&mut self, new_tunnel: &NewTunnelLink) -> Result<()> {
+        // `dev` is the *underlay*, the host's link that carries the tunnel's packets, if the tunnel
+        // is bound to one.
+        let dev = match &new_tunnel.dev {
             None => None,
             Some(dev) => Some(
                 self.cached_ifindex(NetnsSide::Host, dev)?
@@ -91,15 +97,15 @@ impl Executor<'_> {
 
         let params = tunnel::NewTunnelParams {
             netns: None,
-            name: &new.name,
-            encap: &new.encap,
+            name: &new_tunnel.name,
+            encap: &new_tunnel.encap,
             dev,
-            mac: new.mac,
-            mtu: new.mtu,
-            fragments: new.fragments,
-            group: new.group,
+            mac: new_tunnel.mac,
+            mtu: new_tunnel.mtu,
+            fragments: new_tunnel.fragments,
+            group: new_tunnel.group,
         };
-        tunnel::add(self.host, &params).map_err(|error| tunnel_creation_error(new, error))
+        tunnel::add(self.host, &params).map_err(|error| tunnel_creation_error(new_tunnel, error))
     }
 
     /// Deletes the tunnel if it has the owner mark `mark`, or has no mark yet and is in the link
@@ -137,23 +143,26 @@ impl Executor<'_> {
             .ok_or_else(|| Error::failed(format!("the tunnel `{name}` no longer exists")))
     }
 
+    /// Changes a tunnel's remote address. A VXLAN link that already has a remote keeps the old one
+    /// as an additional peer.
     fn set_tunnel_remote(&mut self, name: &IfName, remote: IpAddr) -> Result<()> {
         let error_message = || format!("cannot set the remote of tunnel `{name}` to {remote}");
         let kernel_tunnel = self.read_tunnel(name)?;
 
         match (kernel_tunnel.encap.kind, kernel_tunnel.encap.remote) {
-            (TunnelKind::Vxlan, Some(before)) => {
-                set_vxlan_remote(self.host, &kernel_tunnel, remote, before)
+            (TunnelKind::Vxlan, Some(old_remote)) => {
+                set_vxlan_remote(self.host, &kernel_tunnel, remote, old_remote)
             }
             _ => tunnel::set_remote_ip(self.host, &kernel_tunnel, remote),
         }
         .or_fail_with(error_message)
     }
 
-    fn rename_tunnel(&mut self, before: &IfName, identity: &MeshLinkNameAliasMac) -> Result<()> {
+    /// Gives the link called `old_name` the name, alias and MAC in `identity`.
+    fn rename_tunnel(&mut self, old_name: &IfName, identity: &MeshLinkNameAliasMac) -> Result<()> {
         let MeshLinkNameAliasMac { name, alias, mac } = identity;
         let renamed =
-            self.with_netlink_and_ifindex(NetnsSide::Host, before, |netlink, index| {
+            self.with_netlink_and_ifindex(NetnsSide::Host, old_name, |netlink, index| {
                 match link::set_name_alias_and_mac(netlink, index, name, alias, *mac) {
                     // Kernels before 6.2 rename only links that are down.
                     Err(error) if error.errno == libc::EBUSY => {
@@ -165,41 +174,43 @@ impl Executor<'_> {
                 }
             })?;
         self.ifindex_cache.clear();
-        renamed.or_fail_with(|| format!("cannot rename `{before}` to `{name}`"))
+        renamed.or_fail_with(|| format!("cannot rename `{old_name}` to `{name}`"))
     }
 
-    /// Changes the MTU of netpipe's bridge `name` from `before` to `mtu`, for the sake of its port
-    /// `tunnel`. Returns whether the MTU changed.
+    /// Changes the MTU of netpipe's bridge `bridge_name` from `old_mtu` to `mtu`, for the sake of
+    /// its port `tunnel`. Returns whether the MTU changed.
     ///
-    /// Does nothing if its MTU is no longer `before`, because someone else has set it since. When
+    /// Does nothing if its MTU is no longer `old_mtu`, because someone else has set it since. When
     /// raising the MTU, stops at the lowest MTU of the other ports.
     fn adjust_bridge_mtu(
         &mut self,
-        name: &IfName,
+        bridge_name: &IfName,
         tunnel: &IfName,
         mtu: u32,
-        before: u32,
+        old_mtu: u32,
     ) -> Result<bool> {
-        let error_message = || format!("cannot set the MTU of bridge `{name}` to {mtu}");
-        let Some(bridge) = link::find(self.host, name.as_str()).or_fail_with(error_message)? else {
+        let error_message = || format!("cannot set the MTU of bridge `{bridge_name}` to {mtu}");
+        let Some(bridge) =
+            link::find(self.host, bridge_name.as_str()).or_fail_with(error_message)?
+        else {
             return Ok(false);
         };
-        if bridge.mtu != before || !is_created_by_netpipe(&bridge) {
+        if bridge.mtu != old_mtu || !is_created_by_netpipe(&bridge) {
             return Ok(false);
         }
 
         let ports = link::list_bridge_ports(self.host, bridge.index).or_fail_with(error_message)?;
-        let others = ports.iter().filter(|port| port.name != tunnel.as_str());
-        let lowest = others.map(|port| port.mtu).min();
-        let new_mtu = match lowest {
-            Some(lowest) if mtu > before => mtu.min(lowest),
+        let other_ports = ports.iter().filter(|port| port.name != tunnel.as_str());
+        let lowest_port_mtu = other_ports.map(|port| port.mtu).min();
+        let new_mtu = match lowest_port_mtu {
+            Some(lowest_port_mtu) if mtu > old_mtu => mtu.min(lowest_port_mtu),
             _ => mtu,
         };
 
         if new_mtu == bridge.mtu {
             return Ok(false);
         }
-        link::set_mtu(self.host, name, new_mtu)
+        link::set_mtu(self.host, bridge_name, new_mtu)
             .or_fail_with(error_message)
             .map(|()| true)
     }
@@ -234,6 +245,8 @@ impl Executor<'_> {
     /// Returns `false` if the peer or the tunnel no longer exists.
     fn delete_vxlan_peer(&mut self, name: &IfName, peer: IpAddr) -> Result<bool> {
         let result = self.with_netlink_and_ifindex(NetnsSide::Host, name, |netlink, index| {
+            // First forget the MACs that were learned from the peer, so that no frame is sent there
+            // any more.
             fdb::delete_learned_from_remote(netlink, index, peer)?;
             let was_deleted = fdb::delete_flood_entry(netlink, index, peer)?;
             // An interrupted `set_vxlan_remote` may have left a duplicate flood entry behind.
@@ -272,7 +285,7 @@ fn peer_error_message(verb: &str, name: &IfName, host: IpAddr) -> String {
     format!("cannot {verb} the peer {host} of `{name}`")
 }
 
-/// Changes a VXLAN link's default remote, and keeps the old remote `before` as an additional peer.
+/// Changes a VXLAN link's default remote, and keeps `old_remote` as an additional peer.
 ///
 /// The kernel deletes the old remote's flood entry (`vxlan_changelink` in
 /// `drivers/net/vxlan/vxlan_core.c`), so a temporary duplicate entry covers the gap.
@@ -280,13 +293,15 @@ fn set_vxlan_remote(
     netlink: &mut NetlinkSocket,
     vxlan: &KernelTunnel,
     remote: IpAddr,
-    before: IpAddr,
+    old_remote: IpAddr,
 ) -> KernelResult<()> {
     let index = vxlan.link.index;
-    fdb::add_duplicate_flood_entry(netlink, index, before)?;
+    // Cover the old remote with the duplicate, make the change, and add its regular entry back. The
+    // duplicate is removed even if the change fails.
+    fdb::add_duplicate_flood_entry(netlink, index, old_remote)?;
     let outcome = tunnel::set_remote_ip(netlink, vxlan, remote)
-        .and_then(|()| fdb::add_flood_entry(netlink, index, before));
-    fdb::delete_duplicate_flood_entry(netlink, index, before)?;
+        .and_then(|()| fdb::add_flood_entry(netlink, index, old_remote));
+    fdb::delete_duplicate_flood_entry(netlink, index, old_remote)?;
     outcome?;
 
     // The new remote may already have had a flood entry as an additional peer. If the link has an
@@ -340,15 +355,16 @@ fn move_peer_between_gre_links(
     fdb::flush_macs_learned_on_port(netlink, previous.link.index)
 }
 
-fn tunnel_creation_error(new: &NewTunnelLink, error: KernelError) -> Error {
-    let encap = &new.encap;
+/// Turns the kernel's refusal to create a tunnel into an error that names the likely cause.
+fn tunnel_creation_error(new_tunnel: &NewTunnelLink, error: KernelError) -> Error {
+    let encap = &new_tunnel.encap;
     let kind = encap.link_kind();
-    let message = format!("cannot create {kind} tunnel `{}`", new.name);
+    let message = format!("cannot create {kind} tunnel `{}`", new_tunnel.name);
     match error.errno {
         // Geneve returns EBUSY for a duplicate (`geneve_configure` in drivers/net/geneve.c).
         libc::EEXIST | libc::EBUSY => Error::conflict(format!(
             "{message}: the kernel already has `{}` or {}",
-            new.name,
+            new_tunnel.name,
             encap.describe_key_or_vni()
         ))
         .with_cause(error),
