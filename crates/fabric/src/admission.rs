@@ -64,133 +64,8 @@ pub struct AdmissionUndoLog {
     pub number: u16,
     /// Whether this admission registered the host. False if it had joined before.
     is_new: bool,
+    /// What the import of the host's records has written.
     imported: ImportUndoLog,
-}
-
-/// Fails unless the stored `token` allows a join at the time `now`. For a token that is not stored,
-/// the expiry that the host claims decides which error is reported.
-fn check_join_token_usable(
-    token: Option<&JoinTokenRecord>,
-    claimed_expiry: u64,
-    now: u64,
-) -> Result<()> {
-    let expiry = token.map_or(claimed_expiry, |token| token.expires);
-    let message = if expiry < now {
-        "the token has expired"
-    } else {
-        match token {
-            None => "the token does not belong to this fabric, or was revoked",
-            Some(token) if token.uses == Some(0) => "the token has no uses left",
-            Some(_) => return Ok(()),
-        }
-    };
-    Err(Error::failed(message).with_hint("get a new one on a manager: netpipe fabric token"))
-}
-
-/// Fails if the joining host's clock differs from the manager's, `now`, by more than
-/// `MAX_CLOCK_SKEW_SECS`. Both are Unix times in seconds.
-fn check_clock_skew(host_clock: u64, now: u64) -> Result<()> {
-    let direction = if host_clock < now {
-        "behind"
-    } else {
-        "ahead of"
-    };
-    match host_clock.abs_diff(now) {
-        ..=MAX_CLOCK_SKEW_SECS => Ok(()),
-        seconds => Err(clock_skew_error(&format!(
-            "{} minutes {direction}",
-            seconds / 60
-        ))),
-    }
-}
-
-/// Returns the host's number if it has joined before, or `None` if its name and key are both
-/// unused. Fails if the name is invalid, or if another host has the name or the key.
-fn find_rejoining_host_number(
-    hosts: &FabricHosts,
-    name: &str,
-    key: HexBytes32,
-) -> Result<Option<u16>> {
-    if !is_valid_name(name, MAX_HOST_NAME_LEN, "._-", "._-") {
-        return Err(Error::usage(format!(
-            "`{}` is not a valid host name",
-            escape_and_truncate(name)
-        ))
-        .with_hint("pass --host-name, with letters, digits, '.', '-' and '_'"));
-    }
-
-    match (hosts.0.get(name), hosts.find_by_key_digest(key)) {
-        (Some((node, _)), _) if node.key == key => Ok(Some(node.number)),
-        (Some((_, vtep)), _) => Err(Error::conflict(format!(
-            "the fabric has another host with the name `{name}`, at {}",
-            vtep.address
-        ))
-        .with_hint("give this host another name: --host-name NAME")
-        .with_hint(format!(
-            "or, if that host is permanently lost, run this on a manager: netpipe host del {name}"
-        ))),
-        (None, Some((other, _))) => Err(Error::conflict(format!(
-            "this host has the key of `{other}`, and may be a clone of it"
-        ))
-        .with_hint("give it an empty state directory")),
-        (None, None) => Ok(None),
-    }
-}
-
-/// Fails if another host has the same address, unless one of the two is behind NAT.
-pub(super) fn reject_duplicate_address(
-    hosts: &FabricHosts,
-    name: &str,
-    vtep: &VtepRecord,
-) -> Result<()> {
-    let mut others = hosts.0.iter().filter(|(other, _)| *other != name);
-    let clashes = |other_vtep: &VtepRecord| {
-        other_vtep.address == vtep.address && !vtep.behind_nat && !other_vtep.behind_nat
-    };
-    match others.find(|(_, (_, other_vtep))| clashes(other_vtep)) {
-        Some((other, _)) => Err(Error::conflict(format!(
-            "host `{other}` has the address {} too",
-            vtep.address
-        ))
-        .with_hint(format!(
-            "pass another --advertise; if that host no longer exists, run this on a manager: \
-             netpipe host del {other}"
-        ))),
-        None => Ok(()),
-    }
-}
-
-/// Picks the number for a new host. A restored store may lack hosts that joined after its backup,
-/// and those hosts will return with their numbers. After a restore, numbering therefore continues
-/// in a range derived from the restore time.
-pub(super) fn pick_free_host_number(
-    used: &std::collections::BTreeSet<u16>,
-    restored_at: u64,
-) -> Option<u16> {
-    let first = match restored_at {
-        0 => 1,
-        at => FIRST_RESTORE_BLOCK_START + RESTORE_BLOCK_SIZE * (at % RESTORE_BLOCK_COUNT) as u16,
-    };
-    (first..=MAX_HOSTS)
-        .chain(1..first)
-        .find(|number| !used.contains(number))
-}
-
-/// Chooses a new host's number, given the store's `fabric_records`. Fails if the fabric is full.
-fn choose_new_host_number(
-    hosts: &FabricHosts,
-    fabric_records: &[netpipe_store::KeyValue],
-) -> Result<u16> {
-    let used = hosts.0.values().map(|(node, _)| node.number).collect();
-    let restore = fabric_records
-        .iter()
-        .find(|pair| pair.key == keys::last_restore_key());
-    let restored_at = restore_record::decode_restore_time(restore.map(|pair| &pair.value));
-    pick_free_host_number(&used, restored_at).ok_or_else(|| {
-        Error::conflict(format!(
-            "the fabric has {MAX_HOSTS} hosts, which is the maximum"
-        ))
-    })
 }
 
 impl FabricAdminClient {
@@ -199,9 +74,11 @@ impl FabricAdminClient {
     pub(super) fn validate_join_hello(
         &self,
         hello: &JoinHello,
-        key: HexBytes32,
+        key_digest: HexBytes32,
         now: u64,
     ) -> Result<FabricHosts> {
+        // The store has no tokens in the clear. Each one's record is found by the digest of its
+        // secret.
         let token = fabric::get_and_decode_by_key(
             &self.kv,
             &keys::join_token_key(HexBytes32::sha256(&hello.secret)),
@@ -210,17 +87,18 @@ impl FabricAdminClient {
             fabric::get_and_decode_by_key(&self.kv, &keys::node_enrolment_key(&hello.name))?;
         // A host that is registered under this name and key is resuming its join, and its first
         // attempt may have used up the token. Any other host needs a usable token.
-        if node.is_none_or(|node| node.key != key) {
+        if node.is_none_or(|node| node.key != key_digest) {
             check_join_token_usable(token.as_ref(), hello.expires, now)?;
         }
 
-        if self.kv.get(&keys::removed_host_key(key))?.is_some() {
+        // The key of a host that was removed from the fabric is revoked, and no token helps.
+        if self.kv.get(&keys::removed_host_key(key_digest))?.is_some() {
             return Err(netpipe_context::records::removed_hosts::host_removed_error());
         }
         check_clock_skew(hello.clock, now)?;
         let hosts = self.read_hosts()?;
         // Only the checks of the name and the key matter here.
-        find_rejoining_host_number(&hosts, &hello.name, key)?;
+        find_rejoining_host_number(&hosts, &hello.name, key_digest)?;
         Ok(hosts)
     }
 
@@ -236,15 +114,21 @@ impl FabricAdminClient {
             .map(|(key, value)| (key.clone().into(), value.clone().into()))
             .collect();
 
-        // Report conflicts before anything changes.
-        let stored = read_destination_records(&self.kv, &host_records)?;
+        // Report conflicts before anything changes. The merge is planned here just for its errors,
+        // and the plan is discarded.
+        let stored_records = read_destination_records(&self.kv, &host_records)?;
         plan_merge(
             joining_host.name,
             &host_records,
-            &stored,
+            &stored_records,
             STORE_LABEL_IN_ERRORS,
         )?;
-        self.require_access_list_support(joining_host, &request.vtep, &host_records, &stored)?;
+        self.require_access_list_support(
+            joining_host,
+            &request.vtep,
+            &host_records,
+            &stored_records,
+        )?;
         self.require_service_support(joining_host, &request.vtep, &host_records)?;
 
         // Register the host, grant it access, and import its records.
@@ -276,6 +160,9 @@ impl FabricAdminClient {
 
     /// Fails if, after this join, the fabric would use access lists or the `exit` setting while any
     /// host, including the new one, runs a release without them.
+    ///
+    /// An *access list* restricts a container's traffic, and `exit` chooses where a network's
+    /// outbound traffic leaves.
     fn require_access_list_support(
         &self,
         joining_host: &JoiningHost<'_>,
@@ -346,6 +233,8 @@ impl FabricAdminClient {
         static REGISTRATION_LOCK: Mutex<()> = Mutex::new(());
         let _guard = REGISTRATION_LOCK.lock();
 
+        // Another manager may be registering a host at the same time. Read the hosts, choose a
+        // number, and start again if the transaction then fails.
         for _ in 0..MAX_CAS_ATTEMPTS {
             let snapshot = self
                 .kv
@@ -405,27 +294,30 @@ impl FabricAdminClient {
             encode(&node)?,
         ));
 
-        if let Some(key) = &joining_host.token {
-            self.add_token_use_to_txn(key, txn)?;
+        if let Some(token_key) = &joining_host.token {
+            self.add_token_use_to_txn(token_key, txn)?;
         }
         Ok(())
     }
 
-    /// Makes `txn` count one use of the token stored under `key`. Fails if the token is not usable.
-    fn add_token_use_to_txn(&self, key: &[u8], txn: &mut Txn) -> Result<()> {
+    /// Makes `txn` count one use of the token stored under `token_key`. Fails if the token is not
+    /// usable.
+    fn add_token_use_to_txn(&self, token_key: &[u8], txn: &mut Txn) -> Result<()> {
         // No claimed expiry is known here, so a missing token is reported as revoked.
         let never_expires = u64::MAX;
         let now = netpipe_base::unix_now_secs;
-        let Some(pair) = self.kv.get(key)? else {
+        let Some(pair) = self.kv.get(token_key)? else {
             return check_join_token_usable(None, never_expires, now());
         };
 
-        let mut token: JoinTokenRecord = decode(key, &pair.value)?;
+        let mut token: JoinTokenRecord = decode(token_key, &pair.value)?;
         check_join_token_usable(Some(&token), never_expires, now())?;
         token.uses = token.uses.map(|uses_left| uses_left - 1);
+        // Make the transaction fail if the token has changed since, so that two joins cannot share
+        // its last use.
         txn.compares
-            .push(Compare::mod_revision_equals(key, pair.mod_revision));
-        txn.success.push(Op::put(key, encode(&token)?));
+            .push(Compare::mod_revision_equals(token_key, pair.mod_revision));
+        txn.success.push(Op::put(token_key, encode(&token)?));
         Ok(())
     }
 
@@ -451,14 +343,154 @@ impl FabricAdminClient {
 
         // Refund the token's use, which only a first registration has counted.
         if undo_log.is_new
-            && let Some(key) = &joining_host.token
+            && let Some(token_key) = &joining_host.token
         {
-            self.update_record(key, |token: &mut JoinTokenRecord| {
+            self.update_record(token_key, |token: &mut JoinTokenRecord| {
                 token.uses = token.uses.map(|uses_left| uses_left + 1);
             })?;
         }
         Ok(())
     }
+}
+
+/// Fails unless the stored `token` allows a join at the time `now`. For a token that is not stored,
+/// the expiry that the host claims decides which error is reported.
+fn check_join_token_usable(
+    token: Option<&JoinTokenRecord>,
+    claimed_expiry: u64,
+    now: u64,
+) -> Result<()> {
+    let expiry = token.map_or(claimed_expiry, |token| token.expires);
+    let message = if expiry < now {
+        "the token has expired"
+    } else {
+        match token {
+            None => "the token does not belong to this fabric, or was revoked",
+            // `uses` counts the remaining uses. `None` means that there is no limit.
+            Some(token) if token.uses == Some(0) => "the token has no uses left",
+            Some(_) => return Ok(()),
+        }
+    };
+    Err(Error::failed(message).with_hint("get a new one on a manager: netpipe fabric token"))
+}
+
+/// Fails if the joining host's clock differs from the manager's, `now`, by more than
+/// `MAX_CLOCK_SKEW_SECS`. Both are Unix times in seconds.
+fn check_clock_skew(host_clock: u64, now: u64) -> Result<()> {
+    let direction = if host_clock < now {
+        "behind"
+    } else {
+        "ahead of"
+    };
+    match host_clock.abs_diff(now) {
+        ..=MAX_CLOCK_SKEW_SECS => Ok(()),
+        seconds => Err(clock_skew_error(&format!(
+            "{} minutes {direction}",
+            seconds / 60
+        ))),
+    }
+}
+
+/// Returns the host's number if it has joined before, or `None` if it is new. Fails if the name is
+/// invalid.
+///
+/// The name and the key decide:
+///
+/// - Both belong to one registered host: that host is repeating its join.
+/// - The name is taken by a host with another key: an error.
+/// - The key is taken by a host with another name, as after cloning a disk: an error.
+/// - Neither is known: the host is new.
+fn find_rejoining_host_number(
+    hosts: &FabricHosts,
+    name: &str,
+    key_digest: HexBytes32,
+) -> Result<Option<u16>> {
+    if !is_valid_name(name, MAX_HOST_NAME_LEN, "._-", "._-") {
+        return Err(Error::usage(format!(
+            "`{}` is not a valid host name",
+            escape_and_truncate(name)
+        ))
+        .with_hint("pass --host-name, with letters, digits, '.', '-' and '_'"));
+    }
+
+    match (hosts.0.get(name), hosts.find_by_key_digest(key_digest)) {
+        (Some((node, _)), _) if node.key == key_digest => Ok(Some(node.number)),
+        (Some((_, vtep)), _) => Err(Error::conflict(format!(
+            "the fabric has another host with the name `{name}`, at {}",
+            vtep.address
+        ))
+        .with_hint("give this host another name: --host-name NAME")
+        .with_hint(format!(
+            "or, if that host is permanently lost, run this on a manager: netpipe host del {name}"
+        ))),
+        (None, Some((other_name, _))) => Err(Error::conflict(format!(
+            "this host has the key of `{other_name}`, and may be a clone of it"
+        ))
+        .with_hint("give it an empty state directory")),
+        (None, None) => Ok(None),
+    }
+}
+
+/// Fails if another host has the same address, unless one of the two is behind NAT.
+pub(super) fn reject_duplicate_address(
+    hosts: &FabricHosts,
+    name: &str,
+    vtep: &VtepRecord,
+) -> Result<()> {
+    let mut other_hosts = hosts.0.iter().filter(|(other_name, _)| *other_name != name);
+    let clashes = |other_vtep: &VtepRecord| {
+        other_vtep.address == vtep.address && !vtep.behind_nat && !other_vtep.behind_nat
+    };
+    match other_hosts.find(|(_, (_, other_vtep))| clashes(other_vtep)) {
+        Some((other_name, _)) => Err(Error::conflict(format!(
+            "host `{other_name}` has the address {} too",
+            vtep.address
+        ))
+        .with_hint(format!(
+            "pass another --advertise; if that host no longer exists, run this on a manager: \
+             netpipe host del {other_name}"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Picks the number for a new host. A restored store may lack hosts that joined after its backup,
+/// and those hosts will return with their numbers. After a restore, numbering therefore continues
+/// in a range derived from the restore time.
+pub(super) fn pick_free_host_number(
+    used: &std::collections::BTreeSet<u16>,
+    restored_at: u64,
+) -> Option<u16> {
+    // A restore time of 0 means that the store has never been restored.
+    let first = match restored_at {
+        0 => 1,
+        restore_time => {
+            FIRST_RESTORE_BLOCK_START
+                + RESTORE_BLOCK_SIZE * (restore_time % RESTORE_BLOCK_COUNT) as u16
+        }
+    };
+    // Take the first free number from there on, and wrap around to the low numbers if there is
+    // none.
+    (first..=MAX_HOSTS)
+        .chain(1..first)
+        .find(|number| !used.contains(number))
+}
+
+/// Chooses a new host's number, given the store's `fabric_records`. Fails if the fabric is full.
+fn choose_new_host_number(
+    hosts: &FabricHosts,
+    fabric_records: &[netpipe_store::KeyValue],
+) -> Result<u16> {
+    let used = hosts.0.values().map(|(node, _)| node.number).collect();
+    let restore = fabric_records
+        .iter()
+        .find(|pair| pair.key == keys::last_restore_key());
+    let restored_at = restore_record::decode_restore_time(restore.map(|pair| &pair.value));
+    pick_free_host_number(&used, restored_at).ok_or_else(|| {
+        Error::conflict(format!(
+            "the fabric has {MAX_HOSTS} hosts, which is the maximum"
+        ))
+    })
 }
 
 #[cfg(test)]

@@ -12,6 +12,13 @@
 //! The record holds a digest, but not the CA. If the manager that made the CA is removed before it
 //! has passed the CA on, the record names a CA that is lost. The acting manager then rotates once
 //! more.
+//!
+//! The record has these fields:
+//!
+//! - `digest`: identifies the current CA.
+//! - `due`: whether a rotation has been requested.
+//! - `maker`: the name of the manager that created the CA.
+//! - `holders`: the hosts that may have the key of this CA, because they have been managers.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -53,10 +60,11 @@ fn manager_key_digests(hosts: &FabricHosts) -> BTreeSet<HexBytes32> {
         .collect()
 }
 
-/// Returns whether the acting manager `name`, which has `local_ca`, should create a new CA now.
+/// Returns whether the acting manager `manager_name`, which has `local_ca`, should create a new CA
+/// now.
 fn should_rotate_now(
     record: &CaRecord,
-    name: &str,
+    manager_name: &str,
     local_ca: &FabricCa,
     hosts: &FabricHosts,
 ) -> Result<bool> {
@@ -66,13 +74,12 @@ fn should_rotate_now(
         return Ok(record.due && hosts.hosts_on_old_release().is_empty());
     }
 
-    // The CA in the store's record differs from the local CA. Rotate if the recorded CA is
-    // outdated, or was lost together with the manager that created it. Otherwise this manager is
-    // about to receive the recorded CA.
-    let maker_can_send_ca = record
-        .maker
-        .as_deref()
-        .is_some_and(|maker| maker != name && hosts.managers().any(|manager| manager == maker));
+    // The CA in the store's record differs from the local CA. Rotate if the recorded CA is older
+    // than the local one, or was lost together with the manager that created it. Otherwise that
+    // manager is about to send the recorded CA here.
+    let maker_can_send_ca = record.maker.as_deref().is_some_and(|maker| {
+        maker != manager_name && hosts.managers().any(|manager| manager == maker)
+    });
     Ok(local_ca.is_successor_of(record.digest) || !maker_can_send_ca)
 }
 
@@ -134,6 +141,8 @@ impl FabricAdminClient {
             let (before, revision) = self.read_ca_record_with_revision()?;
             let mut after = before.clone();
             change(&mut after);
+            // A change that changes nothing needs no write. After a conflict, read the record and
+            // apply the change again.
             if after == before || self.compare_and_swap_ca_record(revision, &after, None)? {
                 return Ok(after);
             }
@@ -149,28 +158,28 @@ impl FabricAdminClient {
     pub(super) fn reconcile_ca(
         &self,
         state_dir: &Path,
-        name: &str,
+        manager_name: &str,
         hosts: &FabricHosts,
         may_replace: bool,
     ) -> Result<bool> {
         let (mut record, revision) = self.read_ca_record_with_revision()?;
-        let managers = manager_key_digests(hosts);
+        let manager_keys = manager_key_digests(hosts);
 
         // Lock the CA files before writing the record: the other managers request the new CA as
         // soon as they see the record, and must wait until it is installed.
-        let files = LockedCaFiles::lock_and_recover(state_dir)?;
-        let local_ca = files.read()?;
-        if may_replace && should_rotate_now(&record, name, &local_ca, hosts)? {
-            self.replace_ca(&files, &local_ca, name, managers, revision)?;
+        let ca_files = LockedCaFiles::lock_and_recover(state_dir)?;
+        let local_ca = ca_files.read()?;
+        if may_replace && should_rotate_now(&record, manager_name, &local_ca, hosts)? {
+            self.replace_ca(&ca_files, &local_ca, manager_name, manager_keys, revision)?;
             return Ok(true);
         }
-        drop(files);
+        drop(ca_files);
 
         // Without a rotation, only record any new managers as holders of the key.
-        if managers.is_subset(&record.holders) {
+        if manager_keys.is_subset(&record.holders) {
             return Ok(false);
         }
-        record.holders.extend(managers);
+        record.holders.extend(manager_keys);
         self.compare_and_swap_ca_record(revision, &record, None)?;
         Ok(true)
     }
@@ -185,18 +194,20 @@ impl FabricAdminClient {
         managers: BTreeSet<HexBytes32>,
         revision: Revision,
     ) -> Result<()> {
-        let next = local_ca.generate_successor(managers.clone())?;
+        let new_ca = local_ca.generate_successor(managers.clone())?;
         let record = CaRecord {
             version: RECORD_VERSION,
-            digest: next.digest()?,
+            digest: new_ca.digest()?,
             maker: Some(maker.into()),
             holders: managers,
             due: false,
         };
 
+        // Write the record first, and install the CA only if that write wins. Another manager may
+        // have changed the record in the meantime.
         let revoke_tokens = Op::delete_prefix(keys::join_tokens_prefix());
         if self.compare_and_swap_ca_record(revision, &record, Some(revoke_tokens))? {
-            files.install(&next, None)?;
+            files.install(&new_ca, None)?;
             tracing::warn!("the fabric's CA has been replaced");
         }
         Ok(())
@@ -214,6 +225,8 @@ impl FabricAdminClient {
     /// must be upgraded first, the rotation stays marked as due, whereas `rotate_ca` fails without
     /// a change.
     pub(super) fn request_ca_rotation_and_wait(&self, ctx: &Context) -> Result<CaRotationOutcome> {
+        // Note the hosts that are running now, because the command waits only for those, and then
+        // mark the rotation as due.
         let (hosts, running_hosts, old_ca) = self.retry_while_unreachable(ctx, |admin| {
             let hosts = admin.read_hosts()?;
             let agents = host::list_running_agents(&admin.kv)?;
@@ -226,8 +239,11 @@ impl FabricAdminClient {
              fault until then";
         require_rotation_support(&hosts).map_err(|error| error.with_hint(retry_hint))?;
 
-        let outcome = wait_for_rollout(ctx, &hosts, &running_hosts, old_ca)?;
-        let finished = outcome.filter(|rotated| !rotated.outdated_hosts.contains(&ctx.host));
+        let latest_progress = wait_for_rollout(ctx, &hosts, &running_hosts, old_ca)?;
+        // The command succeeds once this host has the new CA. Other hosts that still lack it are
+        // merely reported.
+        let finished =
+            latest_progress.filter(|rotated| !rotated.outdated_hosts.contains(&ctx.host));
         finished.ok_or_else(|| {
             Error::failed("the CA is not replaced yet")
                 .with_hint(
@@ -250,7 +266,7 @@ fn wait_for_rollout(
     let retry_timer = ctx
         .interrupt
         .retry_timer(ROLLOUT_TIMEOUT, ROLLOUT_POLL_INTERVAL);
-    let mut outcome = None;
+    let mut latest_progress = None;
     while retry_timer.sleep_before_retry()? {
         // A failed read is no reason to give up, because the rotation closes connections to the
         // store.
@@ -259,7 +275,7 @@ fn wait_for_rollout(
         };
         // The acting manager has not created the new CA yet.
         if progress.ca == old_ca {
-            outcome = None;
+            latest_progress = None;
             continue;
         }
 
@@ -271,12 +287,12 @@ fn wait_for_rollout(
         let awaits_reconnect = hosts.0.keys().any(|name| {
             running_hosts.contains(name) && !agents.contains(name) && *name != ctx.host
         });
-        outcome = Some(progress);
+        latest_progress = Some(progress);
         if !awaits_update && !awaits_reconnect {
             break;
         }
     }
-    Ok(outcome)
+    Ok(latest_progress)
 }
 
 /// Reads the rotation's progress and the running agents, connecting with this host's current
@@ -284,6 +300,8 @@ fn wait_for_rollout(
 fn read_rotation_progress(ctx: &Context) -> Result<(CaRotationOutcome, BTreeSet<String>)> {
     let membership =
         FabricMembership::read(&ctx.state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
+    // For an external etcd, use the settings that the command already has. For the fabric's own
+    // store, build them again from the membership.
     let remote = match ctx.records.shared_store_config() {
         Some(etcd) if membership.etcd.is_some() => etcd.clone(),
         _ => membership.shared_store_config(&ctx.state_dir, FabricFileName::Certificate)?,
@@ -291,6 +309,8 @@ fn read_rotation_progress(ctx: &Context) -> Result<(CaRotationOutcome, BTreeSet<
     let kv = remote.connect(&membership.name, Some(Duration::from_secs(1)))?;
 
     let ca = CaRecord::read(&*kv, &membership.fabric)?.digest;
+    // Each host reports the digest of its CA in its `vtep` record, the one with its tunnel
+    // endpoint.
     let outdated_hosts = FabricHosts::read(&*kv)?
         .0
         .into_iter()

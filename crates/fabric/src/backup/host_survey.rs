@@ -9,8 +9,14 @@
 //! learns of `h4` from `h2` and then asks `h4` too, and combines the answers with
 //! `merge_backup_and_peer_host_lists`.
 //!
-//! The answers are not taken on trust. A removed host may lie, so its answer is dropped. So is an
-//! answer whose *epoch*, the time of the store's last recovery or restore, lies far in the future.
+//! The answers are not taken on trust:
+//!
+//! - A removed host may lie, so its answer is dropped.
+//! - So is an answer whose *epoch*, the time of the store's last recovery or restore, lies far in
+//!   the future.
+//! - A list that is older than the backup adds no hosts.
+//! - If two hosts each report the other as removed, the restore fails and the administrator
+//!   decides.
 //!
 //! A host that no list names can return later: a *manager*, one of the hosts that administer the
 //! store, lets it in through `readmit_host_after_restore`.
@@ -63,6 +69,7 @@ pub struct HostListSnapshot {
     /// store's revision. Of two lists, the one with the greater pair is more recent.
     pub moment: (u64, Revision),
     pub hosts: FabricHosts,
+    /// The hosts that were removed from the fabric, by the digest of their key.
     pub removed: RemovedHosts,
 }
 
@@ -125,9 +132,10 @@ pub fn fetch_all_host_lists(
     backup: &HostListSnapshot,
     mut responses: HostListsByRespondingHost,
 ) -> Result<HostListsByRespondingHost> {
-    let mut queried = BTreeSet::new();
-    while queried.len() < MAX_QUERIED_HOSTS {
-        let batch = take_next_batch(backup, &responses, &mut queried);
+    // Query in rounds, because each response may name hosts that nobody has mentioned before.
+    let mut queried_addresses = BTreeSet::new();
+    while queried_addresses.len() < MAX_QUERIED_HOSTS {
+        let batch = take_next_batch(backup, &responses, &mut queried_addresses);
         if batch.is_empty() {
             break;
         }
@@ -139,20 +147,22 @@ pub fn fetch_all_host_lists(
     filter_out_removed_responders(backup, responses)
 }
 
-/// Returns the addresses to query next, and adds them to `queried`. Includes hosts that another
-/// host reports as removed, because that report may be false.
+/// Returns the addresses to query next, and adds them to `queried_addresses`. Includes hosts that
+/// another host reports as removed, because that report may be false.
 fn take_next_batch(
     backup: &HostListSnapshot,
     responses: &HostListsByRespondingHost,
-    queried: &mut BTreeSet<IpAddr>,
+    queried_addresses: &mut BTreeSet<IpAddr>,
 ) -> Vec<IpAddr> {
     let mut batch = Vec::new();
     for host_list in responses.values().chain([backup]) {
         for (node, vtep) in host_list.hosts_by_name().values() {
+            // A host behind NAT cannot be reached from here, and one whose list is known need not
+            // be asked.
             if vtep.behind_nat || responses.contains_key(&node.key) {
                 continue;
             }
-            let is_new = queried.insert(vtep.address);
+            let is_new = queried_addresses.insert(vtep.address);
             if is_new {
                 batch.push(vtep.address);
             }
@@ -219,17 +229,27 @@ fn connect_to_host(staging_dir: &Path, address: SocketAddr) -> Result<ControlCha
 
 /// Verifies a host's certificate `chain` against the restored `ca`, and returns who issued it.
 fn identify_issuer(chain: &CertificateChain, ca: &FabricCa) -> CertificateIssuer {
-    let Ok(trusted) = pki::pem_to_der(&ca.certificate) else {
+    let Ok(restored_ca) = pki::pem_to_der(&ca.certificate) else {
         return CertificateIssuer::Unknown;
     };
     let Some((certificate, issuers)) = chain.split_first() else {
         return CertificateIssuer::Unknown;
     };
 
+    // The host's name does not matter here. If the chain is valid, its first issuer tells whether
+    // the restored CA has signed the certificate itself, or a successor has.
     let any_name = None;
-    if pki::verify_certificate(certificate, issuers, &trusted, unix_now_secs(), any_name).is_err() {
+    if pki::verify_certificate(
+        certificate,
+        issuers,
+        &restored_ca,
+        unix_now_secs(),
+        any_name,
+    )
+    .is_err()
+    {
         CertificateIssuer::Unknown
-    } else if issuers.first() == Some(&trusted) {
+    } else if issuers.first() == Some(&restored_ca) {
         CertificateIssuer::RestoredCa
     } else {
         CertificateIssuer::LaterCa
@@ -243,6 +263,8 @@ fn request_host_list(
     chain: &CertificateChain,
     fabric: &FabricRecord,
 ) -> Option<HostResponse> {
+    // The host's certificate has been verified, so switch the channel to the limits for an
+    // authenticated peer.
     channel.use_authenticated_limits();
     let key = PublicKey::from_certificate(chain.first()?)?.digest();
     let host_list: HostListSnapshot = channel.send_and_receive(&ControlRequest::Knowledge).ok()?;
@@ -253,6 +275,7 @@ fn request_host_list(
     (is_same_fabric && is_plausible).then_some(HostResponse { key, host_list })
 }
 
+/// Builds the error for a backup whose CA the running hosts no longer accept.
 pub fn ca_replaced_error() -> Error {
     Error::conflict("the fabric's CA was replaced after this backup, so its hosts would refuse it")
         .with_hint("use a later backup, or run this on a host that was a manager until now")
@@ -264,6 +287,8 @@ fn filter_out_removed_responders(
     backup: &HostListSnapshot,
     mut responses: HostListsByRespondingHost,
 ) -> Result<HostListsByRespondingHost> {
+    // The backup is trusted, so apply its removals first. A host that it lists as removed then
+    // cannot accuse others.
     responses.retain(|key, _| !backup.reports_removed(key));
     require_no_mutual_removals(&responses)?;
 
@@ -311,12 +336,15 @@ pub fn merge_backup_and_peer_host_lists(
     backup: &HostListSnapshot,
     responses: &HostListsByRespondingHost,
 ) -> (FabricHosts, RemovedHosts) {
+    // A removal counts whichever list reports it, even an old one.
     let RemovedHosts(mut removals) = backup.removed.clone();
     for response in responses.values() {
         let RemovedHosts(reported_removals) = response.removed.clone();
         removals.extend(reported_removals);
     }
 
+    // Go through the lists from newest to oldest. The first to claim a name, a number or a key
+    // keeps it.
     let mut hosts = FabricHosts::default();
     for host_list in current_lists_newest_first(backup, responses) {
         for (name, (node, vtep)) in host_list.hosts_by_name() {
@@ -403,12 +431,14 @@ impl FabricAdminClient {
     pub(crate) fn readmit_host_after_restore(
         &self,
         chain: &CertificateChain,
-        ca: &str,
+        ca_pem: &str,
         name: &str,
         (node, vtep): &(NodeRecord, VtepRecord),
     ) -> Result<()> {
         let hosts = self.read_hosts()?;
-        let is_entitled = self.was_certified_between_backup_and_restore(chain, ca, node.key)?
+        // The host is entitled if its certificate shows that it joined in the lost period, and its
+        // key has not been revoked.
+        let is_entitled = self.was_certified_between_backup_and_restore(chain, ca_pem, node.key)?
             && self.kv.get(&keys::removed_host_key(node.key))?.is_none();
         if !is_entitled {
             return Err(removed_hosts::host_removed_error());
@@ -438,6 +468,7 @@ impl FabricAdminClient {
         let Some(certificate) = chain.first() else {
             return Ok(false);
         };
+        // The certificate must be for the very key that the host's record names.
         if PublicKey::from_certificate(certificate).is_none_or(|public| public.digest() != key) {
             return Ok(false);
         }
@@ -447,6 +478,8 @@ impl FabricAdminClient {
         let Some(restore) = last_restore else {
             return Ok(false);
         };
+        // Widen the period by the allowed clock skew at both ends: issued since the backup, but not
+        // since the restore.
         let earliest = restore.backup_at.saturating_sub(MAX_CLOCK_SKEW_SECS);
         Ok(pki::was_issued_since(certificate, &ca, earliest)
             && !pki::was_issued_since(certificate, &ca, restore.at + MAX_CLOCK_SKEW_SECS))

@@ -15,9 +15,20 @@
 //! hosts learn of it from this host's *controller*, the process that keeps a host in its fabric,
 //! and then write back the records that they have created since the backup.
 //!
-//! Two choices shape the steps: whether the store is an external etcd, and whether this host is in
-//! the fabric already. If it is, it has a *membership*, the local file that describes its place
-//! there, and a *VTEP* record with the address of its tunnel endpoint.
+//! Two choices shape the steps. The first is where the store is:
+//!
+//! - The fabric's own store is built by a temporary member, whose data is then moved into place.
+//! - An external etcd is written directly.
+//!
+//! The second is whether this host has a *membership*, the local file that describes its place in
+//! the fabric:
+//!
+//! - A surviving host has one. It keeps its number and key, and its controller switches stores.
+//! - A new machine has none. It is enrolled, and replaces any lost host of the same name, its
+//!   *namesake*.
+//!
+//! Each host has a *node* record with its number and key, and a *VTEP* record with the address of
+//! its tunnel endpoint.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -158,6 +169,8 @@ impl Drop for RestoreStagingDir<'_> {
 }
 
 impl<'a> RestoreStagingDir<'a> {
+    /// Creates the staging directory with the keys and certificates that a manager needs. Replaces
+    /// one that an earlier attempt has left behind.
     fn create(host: &'a LockedLocalHost<'a>, backup: &'a FabricBackup) -> Result<Self> {
         let ca = choose_backup_or_newer_local_ca(host, backup)?;
         let directory = host.state_dir().join("restore");
@@ -175,13 +188,14 @@ impl<'a> RestoreStagingDir<'a> {
         let no_key_error = || Error::failed("the backup is damaged: it does not have the CA's key");
         let authority = stage.ca.signer()?.ok_or_else(no_key_error)?;
         let directory = &stage.directory;
-        let key = PublicKey::from_pair(&stage.key);
+        let public_key = PublicKey::from_pair(&stage.key);
 
+        // The manager certificate lets this host query the other hosts and use the staged store.
         FabricFileName::Key.write(directory, stage.key.serialize_pem())?;
         stage.ca.install(directory)?;
         FabricFileName::ManagerCertificate.write(
             directory,
-            authority.issue_manager_certificate(&key, [127, 0, 0, 1].into())?,
+            authority.issue_manager_certificate(&public_key, [127, 0, 0, 1].into())?,
         )?;
         if let Some(credentials) = backup.etcd.clone() {
             credentials.save(directory)?;
@@ -199,12 +213,15 @@ impl<'a> RestoreStagingDir<'a> {
 
     /// Builds the new store from the backup, brought up to date with what the other hosts know.
     fn build_store(&self, underlay_options: UnderlayOptions) -> Result<StagedStore> {
+        // Find out which hosts the fabric has now, and work out this host's own place in it.
         let survey = self.survey_hosts()?;
         let mut membership = match &self.host.membership {
             Some(membership) => self.stage_updated_membership(membership, underlay_options)?,
             None => self.build_new_host_membership(&survey.hosts, underlay_options)?,
         };
 
+        // Refuse to replace a store that still works, and make the new one supersede all that the
+        // hosts have seen. With the fabric's own store, this host becomes its one voter.
         let uses_own_store = membership.etcd.is_none();
         join::require_same_store(self.host, &membership)?;
         if uses_own_store {
@@ -213,6 +230,7 @@ impl<'a> RestoreStagingDir<'a> {
         begin_epoch_after_all_responses(&mut membership, &survey.responses);
         membership.votes = uses_own_store;
 
+        // Assemble the new store's contents, with this host as a manager.
         let mut contents = RestoredStoreContents {
             backup: self.backup,
             hosts: survey.hosts,
@@ -234,6 +252,7 @@ impl<'a> RestoreStagingDir<'a> {
             self.add_new_host_and_generate_wireguard_key(&membership, node, &mut contents)?
         };
 
+        // This is the last chance to stop before a store is written.
         self.host.standalone_ctx.interrupt.fail_if_interrupted()?;
         if uses_own_store {
             self.import_into_staged_member(&membership, &contents)?;
@@ -261,6 +280,8 @@ impl<'a> RestoreStagingDir<'a> {
             removed: self.backup.removed_hosts(),
         };
         let mut known_lists = HostListsByRespondingHost::new();
+        // A host that is in the fabric has a list of its own on disk, which counts like another
+        // host's response.
         if let Some(membership) = &self.host.membership {
             let local_list = HostListSnapshot::read(self.host.state_dir(), membership);
             known_lists.insert(self.host_key_digest(), local_list);
@@ -294,6 +315,8 @@ impl<'a> RestoreStagingDir<'a> {
         membership: &FabricMembership,
         underlay_options: UnderlayOptions,
     ) -> Result<FabricMembership> {
+        // Apply the options to a copy of the membership in the staging directory, so that the real
+        // file stays as it is.
         membership.write(&self.directory)?;
         underlay_options.save_to_membership(&self.directory, membership)?;
         let updated =
@@ -317,21 +340,24 @@ impl<'a> RestoreStagingDir<'a> {
         let name = &self.host.standalone_ctx.host;
         let fabric = &self.backup.fabric;
         let FabricHosts(hosts_by_name) = hosts;
+        // The other hosts that can be reached decide this host's address and MTU.
         let peers: Vec<_> = hosts_by_name
             .iter()
-            .filter(|(other, (_, vtep))| *other != name && !vtep.behind_nat)
+            .filter(|(other_name, (_, vtep))| *other_name != name && !vtep.behind_nat)
             .map(|(_, (_, vtep))| (vtep.address, vtep.mtu))
             .take(MAX_PROBED_PEERS)
             .collect();
         let addresses: Vec<_> = peers.iter().map(|(ip, _)| *ip).collect();
-        let ipv6 = fabric.managers.iter().any(IpAddr::is_ipv6);
+        let is_ipv6_fabric = fabric.managers.iter().any(IpAddr::is_ipv6);
 
-        let source = || match underlay::source_address_towards(&addresses, ipv6)? {
-            Some(address) => Ok(address),
-            None => underlay::choose_default_address(),
-        };
-        let (local, address) = underlay_options.local_and_advertised_addresses(source)?;
-        if local.is_ipv6() != ipv6 {
+        let detect_source_address =
+            || match underlay::source_address_towards(&addresses, is_ipv6_fabric)? {
+                Some(address) => Ok(address),
+                None => underlay::choose_default_address(),
+            };
+        let (local, address) =
+            underlay_options.local_and_advertised_addresses(detect_source_address)?;
+        if local.is_ipv6() != is_ipv6_fabric {
             return Err(Error::usage(format!(
                 "{local} has a different IP version than the fabric's addresses"
             ))
@@ -342,11 +368,12 @@ impl<'a> RestoreStagingDir<'a> {
             Some(mtu) => mtu,
             None => underlay::probe_path_mtu(local, &peers)?,
         };
-        let used: BTreeSet<_> = hosts_by_name
+        // Take over the namesake's number if there is a namesake, and otherwise a free one.
+        let used_numbers: BTreeSet<_> = hosts_by_name
             .values()
             .map(|(node, _)| node.number)
             .collect();
-        let free_number = admission::pick_free_host_number(&used, unix_now_secs());
+        let free_number = admission::pick_free_host_number(&used_numbers, unix_now_secs());
         let namesake_number = hosts_by_name.get(name).map(|(node, _)| node.number);
         let number = namesake_number.or(free_number);
 
@@ -371,8 +398,10 @@ impl<'a> RestoreStagingDir<'a> {
         membership: &FabricMembership,
         hosts: &FabricHosts,
     ) -> Result<()> {
-        let others = hosts.0.values().filter(|(_, vtep)| !vtep.behind_nat);
-        let others: Vec<_> = others.map(|(_, vtep)| vtep.address).collect();
+        // Probe every reachable host, not just the backup's managers, because the managers may have
+        // changed since.
+        let reachable_hosts = hosts.0.values().filter(|(_, vtep)| !vtep.behind_nat);
+        let addresses: Vec<_> = reachable_hosts.map(|(_, vtep)| vtep.address).collect();
         let probe = |chunk| {
             membership.probe_store_members(
                 &self.directory,
@@ -381,7 +410,7 @@ impl<'a> RestoreStagingDir<'a> {
             )
         };
 
-        let mut responses = others.chunks(MAX_PARALLEL_PROBES).flat_map(probe);
+        let mut responses = addresses.chunks(MAX_PARALLEL_PROBES).flat_map(probe);
         if responses.any(|responds| responds) {
             return Err(store_still_works_error());
         }
@@ -439,6 +468,8 @@ impl<'a> RestoreStagingDir<'a> {
         membership: &FabricMembership,
         contents: &RestoredStoreContents<'_>,
     ) -> Result<()> {
+        // Run the member on the loopback address and on free ports, with no other managers, so that
+        // no other host can find it.
         let mut staged = membership.clone();
         staged.address = membership.loopback_address();
         staged.fabric = FabricRecord {
@@ -463,6 +494,8 @@ impl<'a> RestoreStagingDir<'a> {
         let admin = self.open_external_etcd(membership)?;
         let is_in_use = self.is_etcd_in_use(&admin, &membership.name, responses)?;
 
+        // An empty etcd needs no checks. One that has a fabric's record must have this fabric's,
+        // and be abandoned.
         if let Some(stored_fabric) = fabric::read_fabric_record(&admin.kv)? {
             if stored_fabric.id != membership.fabric.id {
                 return Err(Error::conflict("the etcd has another fabric").with_hint(
@@ -530,6 +563,7 @@ impl<'a> RestoreStagingDir<'a> {
         Ok(false)
     }
 
+    /// Moves the staged member's data into this host's real state directory, under the name `to`.
     fn move_member_data_dir(&self, to: FabricFileName) -> Result<()> {
         let from = FabricFileName::Member.path(&self.directory);
         let to = to.path(self.host.state_dir());
@@ -540,6 +574,8 @@ impl<'a> RestoreStagingDir<'a> {
     /// membership file commits the switch.
     fn switch_to_restored_store(&self, membership: &FabricMembership) -> Result<EnrolmentOutcome> {
         let state_dir = self.host.state_dir();
+        // This host votes only if the fabric runs its own store. Put that store's data where the
+        // controller looks for it, replacing what an earlier attempt has left.
         if membership.votes {
             FabricFileName::RestoredMember.remove(state_dir)?;
             self.move_member_data_dir(FabricFileName::RestoredMember)?;
@@ -555,6 +591,7 @@ impl<'a> RestoreStagingDir<'a> {
             };
         })?;
 
+        // Wait for the controller to clear the mark, but go on after the timeout.
         let has_switched = || {
             FabricMembership::read(state_dir)
                 .map(|current| current.is_none_or(|current| !current.is_member_superseded))
@@ -573,8 +610,14 @@ impl<'a> RestoreStagingDir<'a> {
         let state_dir = host.state_dir();
         let membership = &prepared.membership;
 
+        // The response to a failure depends on how far the enrolment has got:
+        //
+        // - The membership file exists: other hosts may already be using the new store, so nothing
+        //   is rolled back.
+        // - Otherwise, with an external etcd: the local files are deleted, but the etcd stays
+        //   written.
+        // - Otherwise: everything is local, and is rolled back.
         let handle_failure = |error: Error| {
-            // Do not roll back, because other hosts may already be using the new store.
             if FabricFileName::Membership.path(state_dir).exists() {
                 error.with_hint(FINISH_RESTORE_HINT)
             } else if membership.etcd.is_some() {
@@ -605,6 +648,8 @@ impl<'a> RestoreStagingDir<'a> {
             FabricFileName::WireguardKey.write(state_dir, key.to_string())?;
         }
 
+        // With an external etcd, the host needs its credentials. Otherwise it gets the staged
+        // member's data, after any older data has been archived.
         if let Some(credentials) = self.backup.etcd.clone() {
             credentials.save(state_dir)?;
         } else {
@@ -712,12 +757,13 @@ fn choose_backup_or_newer_local_ca(
         return Err(removed_hosts::host_removed_error());
     }
 
-    let ca = FabricCa::recover_and_read(host.state_dir())?;
-    let trusted = ca::read_trusted_digest(host.state_dir())?;
-    if backup.ca.digest()? == trusted || backup.ca.is_successor_of(trusted) {
+    let local_ca = FabricCa::recover_and_read(host.state_dir())?;
+    let trusted_digest = ca::read_trusted_digest(host.state_dir())?;
+    // The backup's CA is usable if it is the one that this host trusts, or a later one.
+    if backup.ca.digest()? == trusted_digest || backup.ca.is_successor_of(trusted_digest) {
         Ok(backup.ca.clone())
-    } else if ca.key.is_some() {
-        Ok(ca)
+    } else if local_ca.key.is_some() {
+        Ok(local_ca)
     } else {
         Err(host_survey::ca_replaced_error())
     }
@@ -759,6 +805,8 @@ fn wait_for_hosts_to_reconnect(
     };
 
     let mut still_missing = list_missing()?;
+    // Wait only for the hosts that are known to be running. A signal just ends the wait, because
+    // the restore itself is complete.
     while still_missing.iter().any(|name| running.contains(name))
         && retry_timer.sleep_before_retry().unwrap_or(false)
     {

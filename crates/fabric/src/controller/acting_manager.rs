@@ -14,6 +14,13 @@
 //!
 //! It also announces the managers' addresses, so that a host which was away during the change finds
 //! the store again.
+//!
+//! A host can be in trouble in several ways:
+//!
+//! - *Unreachable*: its agent is not running. This starts a timer.
+//! - *Lost*: it has been unreachable for too long, or its store member does not work.
+//! - *Overdue*: its agent runs, but its store member is far too late in starting.
+//! - *Skipped*: it did not accept connections when it was about to be appointed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -50,7 +57,9 @@ pub struct ActingManager {
     unreachable_since: BTreeMap<String, Instant>,
     /// When each unreachable host was last sent the managers' addresses.
     notified: BTreeMap<String, Instant>,
+    /// Tracks how long each manager's store member has been starting.
     member_startups: MemberStartupTimers,
+    /// The hosts that failed the probe before an appointment, and are left out of the next plans.
     skipped_candidates: UnreachableCandidates,
 }
 
@@ -64,11 +73,15 @@ struct StoreSnapshot {
 
 /// Returns whether `local_host` is the acting manager: the lowest-numbered manager whose agent
 /// runs, or the lowest-numbered manager if no manager's agent does.
-pub fn is_acting_manager(local_host: &str, hosts: &FabricHosts, live: &BTreeSet<String>) -> bool {
+pub fn is_acting_manager(
+    local_host: &str,
+    hosts: &FabricHosts,
+    live_hosts: &BTreeSet<String>,
+) -> bool {
     let mut managers: Vec<_> = manager_nodes(hosts).collect();
     managers.sort_by_key(|(_, node)| node.number);
 
-    let first_live = managers.iter().find(|(name, _)| live.contains(*name));
+    let first_live = managers.iter().find(|(name, _)| live_hosts.contains(*name));
     let acting = first_live.or(managers.first());
     acting.is_some_and(|(name, _)| *name == local_host)
 }
@@ -80,17 +93,17 @@ impl ActingManager {
         self.unreachable_since.clear();
     }
 
-    /// Performs at most one change of the managers, the voters or the CA. `live` are the hosts
-    /// whose agents are running. Returns whether more may follow soon.
+    /// Performs at most one change of the managers, the voters or the CA. `live_hosts` are the
+    /// hosts whose agents are running. Returns whether more may follow soon.
     pub fn run_next_step(
         &mut self,
         admin: &FabricAdminClient,
         state_dir: &Path,
         local_host: &str,
-        live: &BTreeSet<String>,
+        live_hosts: &BTreeSet<String>,
     ) -> Result<bool> {
-        let snapshot = self.read_snapshot(admin, live)?;
-        let role_states = self.refresh_role_states(&snapshot, local_host, live);
+        let snapshot = self.read_snapshot(admin, live_hosts)?;
+        let role_states = self.refresh_role_states(&snapshot, local_host, live_hosts);
 
         // Keep the fabric's list of managers current before anything else.
         let has_published = self.publish_changed_manager_addresses(admin, &snapshot)?;
@@ -99,7 +112,8 @@ impl ActingManager {
         }
         self.notify_unreachable_hosts(state_dir, &snapshot);
 
-        // Plan the next step, but let a pending change of the CA go first.
+        // Plan the next step, but let a pending change of the CA go first. The exception is the
+        // removal of a member, whose host would not get the new CA's key.
         let members = snapshot.members.as_deref();
         let step = role_planner::plan_next_manager_or_voter_change(&role_states, members);
         let may_replace_ca = !matches!(step, Some(RoleStep::RemoveMember(_)));
@@ -112,6 +126,8 @@ impl ActingManager {
         let Some(step) = step else {
             return Ok(may_promote_soon(&snapshot, &role_states));
         };
+        // If a candidate fails the probe, nothing is applied. The next round then plans without
+        // that host.
         if self.probe_candidates(&step, &snapshot) {
             tracing::info!(?step, "changing the managers");
             apply_manager_or_raft_member_change(admin, step, &snapshot.hosts)?;
@@ -123,13 +139,13 @@ impl ActingManager {
     fn read_snapshot(
         &mut self,
         admin: &FabricAdminClient,
-        live: &BTreeSet<String>,
+        live_hosts: &BTreeSet<String>,
     ) -> Result<StoreSnapshot> {
         let fabric = admin.read_fabric_record()?;
         let hosts = admin.read_hosts()?;
         let FabricHosts(hosts_by_name) = &hosts;
         self.unreachable_since
-            .retain(|name, _| hosts_by_name.contains_key(name) && !live.contains(name));
+            .retain(|name, _| hosts_by_name.contains_key(name) && !live_hosts.contains(name));
 
         let members = if admin.runs_own_store {
             Some(read_member_statuses(admin, &fabric, &hosts)?)
@@ -148,7 +164,7 @@ impl ActingManager {
         &mut self,
         snapshot: &StoreSnapshot,
         local_host: &str,
-        live: &BTreeSet<String>,
+        live_hosts: &BTreeSet<String>,
     ) -> Vec<HostRoleState> {
         self.member_startups
             .retain_hosts(|key| snapshot.hosts.find_by_key_digest(key).is_some());
@@ -156,7 +172,8 @@ impl ActingManager {
         let now = Instant::now();
         let mut states = Vec::new();
         for (name, (node, vtep)) in snapshot.hosts_by_name() {
-            let agent_runs = name == local_host || live.contains(name);
+            // This host counts as running even if its own agent has no lease at the moment.
+            let agent_runs = name == local_host || live_hosts.contains(name);
             states.push(self.refresh_role_state(snapshot, name, node, vtep, agent_runs, now));
         }
         states.sort_by_key(|state| state.number);
@@ -193,6 +210,8 @@ impl ActingManager {
             name: name.to_owned(),
             number: node.number,
             is_manager: node.manager,
+            // A host can become a manager unless others cannot reach it, it is leaving the fabric,
+            // or it has failed a probe.
             is_eligible: !vtep.behind_nat
                 && !vtep.leaving
                 && !self.skipped_candidates.contains(name),
@@ -221,6 +240,7 @@ impl ActingManager {
             fabric.managers.clone_from(&managers);
             fabric.generation += 1;
         })?;
+        // The addresses are new, so every unreachable host is due for a notification again.
         self.notified.clear();
         Ok(true)
     }
@@ -336,6 +356,7 @@ fn read_member_statuses(
 ) -> Result<Vec<RaftMemberStatus>> {
     let mut statuses = Vec::new();
     for member in admin.list_members()? {
+        // A Raft member has no name until it has started.
         let has_started = !member.name.is_empty()
             && (!member.is_learner || are_control_and_client_ports_open(fabric, hosts, member.id));
         statuses.push(RaftMemberStatus {
@@ -384,18 +405,20 @@ fn manager_nodes(hosts: &FabricHosts) -> impl Iterator<Item = (&str, &NodeRecord
 }
 
 /// Takes the manager role from host `name`, unless any manager's record has changed since
-/// `snapshot`.
+/// `hosts_in_snapshot` was read.
 ///
 /// The check is needed because two managers may both believe that they are acting, for example
 /// during an agent's restart. If each dismissed the other, none would be left to appoint a new one.
 fn clear_manager_flag_if_unchanged(
     admin: &FabricAdminClient,
     name: &str,
-    snapshot: &FabricHosts,
+    hosts_in_snapshot: &FabricHosts,
 ) -> Result<()> {
-    let mut unchanged = Vec::new();
+    let mut unchanged_guards = Vec::new();
     let mut dismissal = None;
-    for (host, node) in manager_nodes(snapshot) {
+    // Read each manager's record again, and make the dismissal conditional on all of them. A
+    // missing record means that the roles have changed too.
+    for (host, node) in manager_nodes(hosts_in_snapshot) {
         let key = keys::node_enrolment_key(host);
         let Some(pair) = admin.kv.get(&key)? else {
             return Ok(());
@@ -410,10 +433,10 @@ fn clear_manager_flag_if_unchanged(
             stored.manager = false;
             dismissal = Some(Op::put(key.clone(), encode(&stored)?));
         }
-        unchanged.push(Compare::mod_revision_equals(key, pair.mod_revision));
+        unchanged_guards.push(Compare::mod_revision_equals(key, pair.mod_revision));
     }
 
-    admin.kv.txn(&Txn::when(unchanged).then(dismissal))?;
+    admin.kv.txn(&Txn::when(unchanged_guards).then(dismissal))?;
     Ok(())
 }
 
@@ -422,7 +445,7 @@ fn clear_manager_flag_if_unchanged(
 fn apply_manager_or_raft_member_change(
     admin: &FabricAdminClient,
     step: RoleStep,
-    snapshot: &FabricHosts,
+    hosts_in_snapshot: &FabricHosts,
 ) -> Result<()> {
     let update_node = |name: &str, change: &dyn Fn(&mut NodeRecord)| {
         admin.update_record(&keys::node_enrolment_key(name), change)
@@ -434,7 +457,8 @@ fn apply_manager_or_raft_member_change(
             }
             Ok(())
         }
-        RoleStep::Dismiss(name) => clear_manager_flag_if_unchanged(admin, &name, snapshot),
+        RoleStep::Dismiss(name) => clear_manager_flag_if_unchanged(admin, &name, hosts_in_snapshot),
+        // `Forget` clears the host's link to its Raft member, and leaves the member list as it is.
         RoleStep::Forget(name) => update_node(&name, &|node| node.member = None),
         RoleStep::AddMember(name, url) => {
             let id = admin.add_learner(url)?;

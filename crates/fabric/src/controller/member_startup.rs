@@ -53,39 +53,46 @@ pub struct MemberStartupTimers {
 impl MemberStartupTimers {
     /// Forgets the hosts that no longer exist.
     pub fn retain_hosts(&mut self, exists: impl Fn(HexBytes32) -> bool) {
-        self.first_seen.retain(|host, _| exists(*host));
-        self.overdue_counts.retain(|host, _| exists(*host));
+        self.first_seen.retain(|host_key, _| exists(*host_key));
+        self.overdue_counts.retain(|host_key, _| exists(*host_key));
     }
 
     /// Updates the host's timer, and returns how late its member is. `member` is `None` if the host
     /// has no member in the store's cluster.
+    ///
+    /// The host is in one of four situations:
+    ///
+    /// - Its member has been added but has not started: the timer runs, and decides the result.
+    /// - It is not a manager: `Stuck` during the cooldown after a dismissal, and otherwise `Fine`.
+    /// - It is a manager whose member has started: `Fine`, and the timer is reset.
+    /// - It is a manager without a member, as between a removal and a new addition: `Fine`.
     pub fn update_and_classify(
         &mut self,
-        host: HexBytes32,
+        host_key: HexBytes32,
         is_manager: bool,
         member: Option<&RaftMemberStatus>,
         now: Instant,
     ) -> StartupLateness {
         let is_starting = member.is_some_and(|member| !member.has_started);
         if is_starting {
-            return self.classify_starting_member(host, now);
+            return self.classify_starting_member(host_key, now);
         }
         if !is_manager {
-            return self.classify_non_manager(host, now);
+            return self.classify_non_manager(host_key, now);
         }
 
         if member.is_some() {
-            self.record_started_member(host);
+            self.record_started_member(host_key);
         } else {
-            self.record_missing_member(host, now);
+            self.record_missing_member(host_key, now);
         }
         StartupLateness::Fine
     }
 
     /// Starts the host's timer if necessary, and compares it with the two timeouts.
-    fn classify_starting_member(&mut self, host: HexBytes32, now: Instant) -> StartupLateness {
-        let waited = now - *self.first_seen.entry(host).or_insert(now);
-        if waited >= self.overdue_timeout(host) {
+    fn classify_starting_member(&mut self, host_key: HexBytes32, now: Instant) -> StartupLateness {
+        let waited = now - *self.first_seen.entry(host_key).or_insert(now);
+        if waited >= self.overdue_timeout(host_key) {
             StartupLateness::Overdue
         } else if waited >= START_TIMEOUT {
             StartupLateness::Stuck
@@ -95,38 +102,41 @@ impl MemberStartupTimers {
     }
 
     /// Returns `Stuck` for a dismissed manager whose member never started, until its cooldown ends.
-    fn classify_non_manager(&mut self, host: HexBytes32, now: Instant) -> StartupLateness {
-        self.overdue_counts.remove(&host);
-        if let Some(&first_seen) = self.first_seen.get(&host)
+    fn classify_non_manager(&mut self, host_key: HexBytes32, now: Instant) -> StartupLateness {
+        self.overdue_counts.remove(&host_key);
+        // A dismissed host still has the timer of the member that never started. Keeping that timer
+        // is what bars the host. A host that was dismissed before its member was late is not
+        // barred.
+        if let Some(&first_seen) = self.first_seen.get(&host_key)
             && (START_TIMEOUT..COOLDOWN).contains(&(now - first_seen))
         {
             return StartupLateness::Stuck;
         }
-        self.first_seen.remove(&host);
+        self.first_seen.remove(&host_key);
         StartupLateness::Fine
     }
 
     /// Stops a manager's timer, and resets its overdue timeout.
-    fn record_started_member(&mut self, host: HexBytes32) {
-        self.first_seen.remove(&host);
-        self.overdue_counts.remove(&host);
+    fn record_started_member(&mut self, host_key: HexBytes32) {
+        self.first_seen.remove(&host_key);
+        self.overdue_counts.remove(&host_key);
     }
 
     /// Stops the timer of a manager that has no member. If its last member was removed while
     /// overdue, the next one gets more time.
-    fn record_missing_member(&mut self, host: HexBytes32, now: Instant) {
-        if let Some(first_seen) = self.first_seen.remove(&host)
-            && now - first_seen >= self.overdue_timeout(host)
+    fn record_missing_member(&mut self, host_key: HexBytes32, now: Instant) {
+        if let Some(first_seen) = self.first_seen.remove(&host_key)
+            && now - first_seen >= self.overdue_timeout(host_key)
         {
-            *self.overdue_counts.entry(host).or_default() += 1;
+            *self.overdue_counts.entry(host_key).or_default() += 1;
         }
     }
 
     /// Returns the time after which the host's member is `Overdue`. It starts at `START_TIMEOUT`
     /// and doubles with each overdue member, because the store's snapshot may just be slow to
     /// arrive.
-    fn overdue_timeout(&self, host: HexBytes32) -> Duration {
-        let overdue_count = self.overdue_counts.get(&host).copied().unwrap_or(0);
+    fn overdue_timeout(&self, host_key: HexBytes32) -> Duration {
+        let overdue_count = self.overdue_counts.get(&host_key).copied().unwrap_or(0);
         START_TIMEOUT * (1 << overdue_count.min(MAX_TIMEOUT_DOUBLINGS))
     }
 }

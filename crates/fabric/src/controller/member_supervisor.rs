@@ -6,10 +6,13 @@
 //! restarts it when it exits. If it keeps failing, the host reports that the member should be
 //! replaced.
 //!
-//! Two kinds of member are stopped on purpose. One *lags*: it has served no read for 20 seconds
-//! while another voter has, so its clients are better off elsewhere. The other belongs to an old
-//! store. A recovery or `netpipe fabric restore` begins a new *epoch*, a new incarnation of the
-//! store that *supersedes* the old one, and the old member's data is then moved aside.
+//! The member is stopped on purpose in three cases:
+//!
+//! - It *lags*: it has served no read for 20 seconds while another voter has, so its clients are
+//!   better off elsewhere.
+//! - It is *superseded*: a recovery or `netpipe fabric restore` has begun a new *epoch*, a new
+//!   incarnation of the store. The old member's data is then moved aside.
+//! - A *recovery* is requested on this host. The member is restarted as the only voter.
 //!
 //! Start at `Controller::supervise_member`.
 
@@ -71,7 +74,9 @@ struct RecentExits {
 enum RespondingVoters {
     /// This host's member responds.
     Own,
+    /// This host's member does not respond, but another voter does.
     OnlyOthers,
+    /// No voter responds, as when the store has lost its quorum.
     Nobody,
 }
 
@@ -93,6 +98,7 @@ impl LocalMemberHealth {
         self.is_stopped_for_lag || has_crashed_recently
     }
 
+    /// Notes an exit of the member. Only a failure counts towards `MAX_FAILED_EXITS`.
     fn record_exit(&mut self, status: ExitStatus) {
         let mut failures = self.exits.map_or(0, |exits| exits.failures);
         if !status.success() {
@@ -123,6 +129,7 @@ impl LocalMemberHealth {
     }
 }
 
+/// Tries a read on this host's member and, if that fails, on the other voters.
 fn probe_own_then_other_voters(
     state_dir: &Path,
     membership: &FabricMembership,
@@ -146,6 +153,7 @@ impl Controller {
         }
 
         self.stop_member_if_recovery_is_new();
+        // During a recovery, this member is the only voter, so it cannot lag behind others.
         if !self.health.is_recovering {
             self.update_lag_state(membership);
         }
@@ -158,6 +166,7 @@ impl Controller {
             ));
         }
 
+        // Start the member if it is not running, whether for the first time or after an exit.
         self.reap_exited_member()?;
         if self.member.is_none() && member_process::has_raft_member_data(&self.state_dir) {
             // A member with data already knows its peers.
@@ -179,8 +188,12 @@ impl Controller {
         self.health.is_recovering = is_recovery_requested;
     }
 
-    /// Clears `self.member` if its process has exited and may be restarted, which is no sooner than
-    /// `FAILURE_RETRY_INTERVAL` after its start. Until then, a failed exit is returned as an error.
+    /// Clears `self.member` if its process has exited and may be restarted. The cases are:
+    ///
+    /// - The process still runs: nothing happens, except that a long uptime forgives earlier exits.
+    /// - It has exited, and was started at least `FAILURE_RETRY_INTERVAL` ago: it is cleared.
+    /// - It has exited sooner: it stays until then, so that restarts are paced. A failure is
+    ///   returned as an error meanwhile.
     fn reap_exited_member(&mut self) -> Result<()> {
         let Some((MemberProcess(child), started)) = &mut self.member else {
             return Ok(());
@@ -246,6 +259,8 @@ impl Controller {
             member_process::install_restored_data(&state_dir)?;
         }
 
+        // Drop the connections to the old store, and clear the mark last, so that a crash repeats
+        // these steps.
         self.caches = None;
         self.admin = None;
         self.health = LocalMemberHealth::default();
@@ -276,8 +291,10 @@ impl Controller {
         &mut self,
         membership: &mut FabricMembership,
     ) -> Result<bool> {
+        // A host that takes over the store needs a member and the CA's key, because it becomes the
+        // only manager.
         let has_ca_key = FabricFileName::CaKey.path(&self.state_dir).exists();
-        let Some(id) = member_process::read_member_id(&self.state_dir) else {
+        let Some(member_id) = member_process::read_member_id(&self.state_dir) else {
             return Ok(false);
         };
         if !has_ca_key {
@@ -286,13 +303,13 @@ impl Controller {
 
         let admin = self.open_admin(membership)?;
         let members = admin.list_members()?;
-        let is_sole_member = members.len() == 1 && members[0].id == id;
+        let is_sole_member = members.len() == 1 && members[0].id == member_id;
         if !is_sole_member {
             return Ok(false);
         }
 
         self.save_new_epoch_locally(&admin, membership)?;
-        publish_epoch_and_own_role(&admin, membership, id)?;
+        publish_epoch_and_own_role(&admin, membership, member_id)?;
         FabricFileName::Recover.remove(&self.state_dir)?;
         Ok(true)
     }
@@ -315,6 +332,8 @@ impl Controller {
         self.health.is_recovering
     }
 
+    /// Starts the member's process. `peer_urls` are the Raft addresses of the cluster that a new
+    /// member joins.
     fn start_member(&mut self, membership: &FabricMembership, peer_urls: &[String]) -> Result<()> {
         let member =
             MemberProcess::start(&self.state_dir, membership, peer_urls, Stdio::inherit())?;
@@ -342,16 +361,19 @@ impl Controller {
         membership: &FabricMembership,
         id: u64,
     ) -> Result<()> {
-        let (own_member, others): (Vec<_>, Vec<_>) = admin
+        let (own_member, other_members): (Vec<_>, Vec<_>) = admin
             .list_members()?
             .into_iter()
             .partition(|member| member.id == id);
         match own_member.first() {
             Some(member) if !member.name.is_empty() => admin.remove_member(id),
             Some(_) => {
-                let urls = others.into_iter().flat_map(|member| member.peer_ur_ls);
-                self.start_member(membership, &Vec::from_iter(urls))
+                let peer_urls = other_members
+                    .into_iter()
+                    .flat_map(|member| member.peer_ur_ls);
+                self.start_member(membership, &Vec::from_iter(peer_urls))
             }
+            // The member has been removed from the cluster in the meantime.
             None => Ok(()),
         }
     }

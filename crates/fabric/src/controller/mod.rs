@@ -123,10 +123,14 @@ struct Controller {
     health: member_supervisor::LocalMemberHealth,
     /// The manager's connection to the store, kept between rounds.
     admin: Option<FabricAdminClient>,
+    /// Keeps this host's VTEP record in the store up to date.
     publisher: VtepPublisher,
+    /// Asks other hosts whether the store has moved or been replaced.
     store_locator: MovedStoreAddressPoller,
     daily_backups: DailyBackupScheduler,
+    /// Asks the managers about removed hosts and a replaced CA.
     removal_poller: RemovalAndCaPoller,
+    /// Finds out which hosts this one can reach when NAT is involved.
     nat_prober: nat_reachability::NatPeerProber,
     acting_manager: acting_manager::ActingManager,
 }
@@ -160,6 +164,7 @@ pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
     listener::spawn_rate_limited_accept_loop(listener, move |tcp| handler.serve_connection(tcp));
     wakeups::spawn_watchers(&state_dir, &membership, interrupt.clone(), wake.clone())?;
 
+    // Start from the hosts that were saved on disk, because the store may be unreachable.
     let hosts = mesh::read_saved_mesh(&state_dir)
         .map(|mesh| mesh.hosts)
         .unwrap_or_default();
@@ -191,6 +196,8 @@ impl Controller {
     /// Runs reconcile rounds until a signal arrives, or the host is no longer in a fabric.
     fn run_rounds(&mut self, interrupt: &Interrupt, wake_rx: &mpsc::Receiver<()>) -> Result<()> {
         let mut previous_errors = Vec::new();
+        // Read the membership anew for each round, because commands change it too. A missing file
+        // means that the host has left.
         while interrupt.fail_if_interrupted().is_ok()
             && let Some(membership) = FabricMembership::read(&self.state_dir)?
         {
@@ -222,6 +229,8 @@ impl Controller {
             return self.reconcile_removed_host(&mut membership);
         }
 
+        // First do the parts that work without the store's records. All of them run, and their
+        // errors are collected.
         let results = [
             self.update_address_and_mtu(&mut membership),
             etcd_tls_files::copy_renewed_client_certs_if_accepted(
@@ -280,6 +289,8 @@ impl Controller {
     fn reconcile_with_store(&mut self, membership: &mut FabricMembership) -> Result<Duration> {
         let cache = self.watch_fabric_records(membership)?;
 
+        // Learn of removals and of a new CA first, because either may be the reason why the store
+        // cannot be read.
         self.sync_removals_and_ca(membership, &cache)?;
         if removed_hosts::is_this_host_removed(&self.state_dir) {
             // The next round handles the removal.
@@ -290,6 +301,7 @@ impl Controller {
             return Ok(MANAGER_ROUND_INTERVAL);
         }
 
+        // The store is reachable, so bring the membership in line with its records.
         let OwnRecords { fabric, node, vtep } = self.load_records(membership, &cache)?;
         self.adopt_fabric_record(membership, fabric, &node, vtep.address)?;
         // The store member belongs to a replaced store. A next round comes quickly to deal with
@@ -364,8 +376,12 @@ impl Controller {
     }
 
     /// Asks the managers and the other hosts whether the fabric has a newer store, because this
-    /// host cannot rely on the store that it knows. `wait` is how long to wait for the answers.
-    fn ask_all_hosts_for_newer_store(&mut self, membership: &FabricMembership, wait: Duration) {
+    /// host cannot rely on the store that it knows. Waits up to `answer_timeout` for the answers.
+    fn ask_all_hosts_for_newer_store(
+        &mut self,
+        membership: &FabricMembership,
+        answer_timeout: Duration,
+    ) {
         let mut addresses: Vec<_> = membership.other_manager_addresses().collect();
         let skipped_hosts = BTreeSet::new();
         self.append_peer_addresses(&mut addresses, &membership.name, &skipped_hosts);
@@ -376,25 +392,25 @@ impl Controller {
             membership,
             &addresses,
             is_refused,
-            wait,
+            answer_timeout,
         );
     }
 
-    /// Asks the hosts that are not in `live`, and so may be using another store, whether the fabric
-    /// has a newer store. Does not wait for the answers.
+    /// Asks the hosts that are not in `live_hosts`, and so may be using another store, whether the
+    /// fabric has a newer store. Does not wait for the answers.
     fn ask_absent_hosts_for_newer_store(
         &mut self,
         membership: &FabricMembership,
-        live: &BTreeSet<String>,
+        live_hosts: &BTreeSet<String>,
     ) {
-        if live.is_empty() {
+        if live_hosts.is_empty() {
             // No agent uses this store, not even this host's.
             self.ask_all_hosts_for_newer_store(membership, Duration::ZERO);
             return;
         }
 
         let mut addresses = Vec::new();
-        self.append_peer_addresses(&mut addresses, &membership.name, live);
+        self.append_peer_addresses(&mut addresses, &membership.name, live_hosts);
 
         let is_refused = false;
         self.store_locator.poll_hosts_and_update_managers(
@@ -423,15 +439,14 @@ impl Controller {
         }
     }
 
-    /// Starts a cache of the keys below `prefix`, which wakes the controller on each change. `name`
-    /// is this host's name.
+    /// Starts a cache of the keys below `prefix`, which wakes the controller on each change.
     fn start_prefix_watch(
         &self,
         remote: &SharedStoreConfig,
-        name: &str,
+        local_host: &str,
         prefix: Vec<u8>,
     ) -> Result<KvCache> {
-        let location = remote.to_store_location(keys::agent_last_write_key(name));
+        let location = remote.to_store_location(keys::agent_last_write_key(local_host));
         let cache = KvCache::start(location, [KeyRange::from_prefix(prefix)])?;
         let wake = self.wake.clone();
         cache.subscribe(move |_, _| _ = wake.try_send(()));
@@ -460,6 +475,8 @@ impl Controller {
             return Ok(caches.hosts.clone());
         }
 
+        // There are no watches yet, or they are out of date. Drop the manager's connection too, and
+        // start again.
         self.caches = None;
         self.admin = None;
         let hosts = self.start_prefix_watch(&remote, &membership.name, keys::fabric_prefix())?;
@@ -482,6 +499,8 @@ impl Controller {
         node: &NodeRecord,
         address: IpAddr,
     ) -> Result<()> {
+        // The fabric's record lists only the managers that vote, so being listed there with a
+        // member means that this host votes.
         let is_listed_voter = membership.etcd.is_none()
             && node.member.is_some()
             && fabric.managers.contains(&address);
@@ -509,6 +528,8 @@ impl Controller {
         fabric: &FabricRecord,
     ) -> bool {
         let runs_own_store = membership.etcd.is_none();
+        // The store that answered is older than the one that the membership knows, and this host is
+        // not among the newer one's managers.
         let knows_newer_store = fabric.epoch() < membership.fabric.epoch();
         let manages_newer_store = membership.fabric.managers.contains(&membership.address);
         runs_own_store
@@ -526,20 +547,21 @@ impl Controller {
             membership.etcd.is_none() && FabricFileName::CaKey.path(&state_dir).exists();
         // Skip this check on the only manager: no other host can have removed it, and it may just
         // be waiting for its own store member.
-        let has_others = membership
+        let has_other_managers = membership
             .fabric
             .managers
             .iter()
             .any(|ip| *ip != membership.address);
-        if !is_manager || !has_others || !self.has_watched_for(WAIT_BEFORE_REMOVAL_QUERY) {
+        if !is_manager || !has_other_managers || !self.has_watched_for(WAIT_BEFORE_REMOVAL_QUERY) {
             return Ok(());
         }
 
-        let Some(removal) = crate::query_removal_via_cert_renewal(&state_dir, membership) else {
+        let Some(removal_error) = crate::query_removal_via_cert_renewal(&state_dir, membership)
+        else {
             return Ok(());
         };
         self.tear_down_after_removal(membership)?;
-        Err(removal)
+        Err(removal_error)
     }
 
     /// Stops the store member of a removed host, and deletes its backups and manager credentials.
@@ -595,6 +617,15 @@ impl Controller {
 
     /// Gives this host the role that its `node` record assigns. Returns the time until the next
     /// round.
+    ///
+    /// The cases are checked in this order:
+    ///
+    /// - The host's member is the only one of a recovered store: a new epoch begins. This comes
+    ///   first, because such a member can look obsolete.
+    /// - The host has a member or the CA's key that it should not have: it gives them up.
+    /// - The fabric has no manager left, and this host has the key: it appoints itself.
+    /// - The host is not a manager: there is nothing to do.
+    /// - The host is a manager: it fetches the CA's key if necessary, and does a manager's work.
     fn reconcile_manager_role(
         &mut self,
         membership: &mut FabricMembership,
@@ -604,7 +635,6 @@ impl Controller {
         let has_ca_key = FabricFileName::CaKey.path(&self.state_dir).exists();
         let is_obsolete = self.has_obsolete_member_or_key(node, has_ca_key);
 
-        // A member that looks obsolete may instead be the only member of a recovered store.
         if (is_obsolete || self.is_recovering()) && self.begin_epoch_if_sole_member(membership)? {
             return Ok(BUSY_ROUND_INTERVAL);
         }
@@ -633,11 +663,15 @@ impl Controller {
     /// Returns whether this host has a store member or the CA's key that its `node` record no
     /// longer assigns to it.
     fn has_obsolete_member_or_key(&self, node: &NodeRecord, has_ca_key: bool) -> bool {
+        // If a member is assigned, the local one is obsolete when it has another ID, because it has
+        // then been replaced.
         if let Some(assigned_id) = node.member {
             let local_id = member_process::read_member_id(&self.state_dir);
             return local_id.is_some_and(|id| id != assigned_id);
         }
 
+        // No member is assigned, so any local member data is obsolete. So is the CA's key on a host
+        // that is not a manager.
         let has_member = FabricFileName::Member.path(&self.state_dir).exists();
         has_member || (has_ca_key && !node.manager)
     }
@@ -704,18 +738,19 @@ impl Controller {
         membership: &FabricMembership,
     ) -> Result<bool> {
         let local_host = &membership.name;
-        if let Some(live) = self.hosts_with_live_agents(local_host)? {
-            self.ask_absent_hosts_for_newer_store(membership, &live);
-            if acting_manager::is_acting_manager(local_host, &self.hosts, &live) {
+        if let Some(live_hosts) = self.hosts_with_live_agents(local_host)? {
+            self.ask_absent_hosts_for_newer_store(membership, &live_hosts);
+            if acting_manager::is_acting_manager(local_host, &self.hosts, &live_hosts) {
                 return self.acting_manager.run_next_step(
                     admin,
                     &self.state_dir,
                     local_host,
-                    &live,
+                    &live_hosts,
                 );
             }
         }
 
+        // This host is not the acting manager, or cannot tell yet.
         self.acting_manager.reset_unreachable_timers();
         Ok(false)
     }
