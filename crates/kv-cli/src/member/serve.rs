@@ -49,7 +49,9 @@ const VERSION_TEXT: &str = concat!(
 #[derive(Debug)]
 pub struct KvServeArgs {
     flags: RawFlags,
+    /// Whether the program was invoked as `etcd`, and so has etcd's defaults.
     as_etcd: bool,
+    /// Whether to just print the version.
     version: bool,
 }
 
@@ -76,12 +78,15 @@ impl KvServeArgs {
     fn resolve_config(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<MemberConfig> {
         let mut flags = read_flags_from_env(out);
         flags.extend(self.flags);
+        // As `etcd`, the program ignores netpipe's settings altogether. Under its own name, the
+        // `[member]` table of the settings file supplies further flags, and the defaults depend on
+        // this host.
         let defaults = if self.as_etcd {
             FlagDefaultsProfile::Etcd
         } else {
-            let file = global.read_settings_file()?;
-            let options = global.with_defaults_from(&file.options);
-            flags = merge_flags_over_settings(flags, file.member.unwrap_or_default());
+            let settings_file = global.read_settings_file()?;
+            let options = global.with_defaults_from(&settings_file.options);
+            flags = merge_flags_over_settings(flags, settings_file.member.unwrap_or_default());
             FlagDefaultsProfile::Netpipe {
                 state_dir: options.state_dir_or_default(),
                 host: options.host_name.map_or_else(boot::read_hostname, Ok)?,
@@ -137,6 +142,8 @@ fn merge_flags_over_settings(flags: RawFlags, settings: KvServeSettings) -> RawF
         return flags;
     }
 
+    // The settings use the names that the help shows, so translate each one to the flag's etcd name
+    // first.
     let mut merged = RawFlags::new();
     for (name, value) in settings {
         if let Some(definition) = find_flag_definition(name) {
@@ -166,14 +173,16 @@ fn read_flags_from_env(out: &ConsolePrinter) -> RawFlags {
         let (Some(name), Some(value)) = (name.to_str(), value.to_str()) else {
             continue;
         };
-        let Some(rest) = name.strip_prefix("ETCD_") else {
+        let Some(name_suffix) = name.strip_prefix("ETCD_") else {
             continue;
         };
-        let flag_name = rest.to_lowercase().replace('_', "-");
+        // `ETCD_DATA_DIR` becomes `data-dir`. The lookup is lenient, so also check that the
+        // variable is spelt exactly as that flag's.
+        let flag_name = name_suffix.to_lowercase().replace('_', "-");
         match find_flag_definition(&flag_name).filter(|flag| flag.env_var_name() == *name) {
             Some(flag) => drop(flags.insert(flag.name, value.into())),
             // Do not warn about this variable: etcd's distribution packages set it.
-            None if rest == "UNSUPPORTED_ARCH" => {}
+            None if name_suffix == "UNSUPPORTED_ARCH" => {}
             None => out.print_warning(&format!("unrecognized environment variable {name}")),
         }
     }
@@ -183,6 +192,7 @@ fn read_flags_from_env(out: &ConsolePrinter) -> RawFlags {
 /// Converts a flag definition to a clap argument.
 fn flag_to_clap_arg(flag: &ServerFlagDefinition) -> Arg {
     let mut argument = Arg::new(flag.name).long(flag.display_name());
+    // A flag with an alias is shown under that alias, and etcd's own name is accepted too.
     if flag.alias.is_some() {
         argument = argument.visible_alias(flag.name);
     }
@@ -190,6 +200,8 @@ fn flag_to_clap_arg(flag: &ServerFlagDefinition) -> Arg {
         FlagValueKind::Value(value_name) => {
             argument = argument.value_name(value_name).action(ArgAction::Append);
         }
+        // As in Go, a switch is written alone or as `--flag=false`. The equals sign is required, so
+        // that the next word is not taken for its value.
         FlagValueKind::Switch => {
             argument = argument
                 .value_name("BOOL")
@@ -266,10 +278,10 @@ impl FromArgMatches for KvServeArgs {
             let is_on_command_line =
                 matches.value_source(flag.name) == Some(ValueSource::CommandLine);
             // If a flag is repeated, the last value wins, as in Go.
-            let last = matches
+            let last_value = matches
                 .get_many::<String>(flag.name)
                 .and_then(Iterator::last);
-            if is_on_command_line && let Some(value) = last {
+            if is_on_command_line && let Some(value) = last_value {
                 flags.insert(flag.name, value.clone());
             }
         }
@@ -291,9 +303,9 @@ impl FromArgMatches for KvServeArgs {
 
 /// Parses the options of `netpipe kv serve` into raw flags.
 pub fn parse_args_to_raw_flags(options: &[String]) -> Result<RawFlags> {
-    let line = ["netpipe", "kv", "serve"].into_iter();
-    let line = line.chain(options.iter().map(String::as_str));
-    let args = normalize_etcd_args(line.map(Into::into).collect());
+    let command_line = ["netpipe", "kv", "serve"].into_iter();
+    let command_line = command_line.chain(options.iter().map(String::as_str));
+    let args = normalize_etcd_args(command_line.map(Into::into).collect());
 
     // clap skips its first argument as the program's name, so start at `serve`.
     let serve_args = &args[2..];
@@ -308,9 +320,14 @@ pub fn parse_args_to_raw_flags(options: &[String]) -> Result<RawFlags> {
 
 /// Rewrites an etcd-style server command line for clap, and leaves other command lines unchanged.
 ///
-/// When invoked as `etcd`, the program runs `kv serve`, or `kv proxy` for `grpc-proxy start`. Only
-/// under that name may the flags of `kv serve` have a single hyphen, as in Go. Under any name,
-/// their prefix `experimental-`, which etcd 3.6 dropped from many flags, is removed.
+/// The result depends on the program's name and its first words:
+///
+/// - `etcd grpc-proxy start` runs `kv proxy`.
+/// - `etcd` with anything else runs `kv serve`. Its flags may have a single hyphen, as in Go.
+/// - `netpipe kv serve` stays as it is, and its flags need two hyphens.
+///
+/// In the last two cases, a flag's prefix `experimental-`, which etcd 3.6 dropped from many flags,
+/// is removed.
 pub fn normalize_etcd_args(args: Vec<OsString>) -> Vec<OsString> {
     let program = args.first().map(Path::new).and_then(Path::file_name);
     let as_etcd = program == Some(ETCD_PROGRAM_NAME.as_ref());
@@ -363,6 +380,8 @@ fn normalize_flags(args: Vec<OsString>, hyphens: Hyphens) -> Vec<OsString> {
 /// Returns a known flag in the spelling that clap expects, or `None` if `arg` is not a known flag.
 fn respell_known_flag(arg: &OsStr, hyphens: Hyphens) -> Option<OsString> {
     let flag = strip_hyphens(arg.to_str()?, hyphens)?;
+    // Split `name=value` into `name` and `=value`. The second part is empty if the flag has no
+    // value attached.
     let given_name = flag.split('=').next().unwrap_or_default();
     let equals_and_value = flag.strip_prefix(given_name)?;
 
