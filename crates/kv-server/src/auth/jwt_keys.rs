@@ -1,10 +1,13 @@
 //! Loads the keys with which `netpipe kv serve` signs and verifies JSON Web Tokens.
 //!
-//! The user chooses them with a flag such as `--auth-token
-//! jwt,sign-method=RS256,priv-key=jwt.key`. The `HS…` methods take one shared secret. The other
-//! methods take a PEM key pair, where the public key can be derived from the private key, and a
-//! server that is given just `pub-key` can verify tokens but not issue them. The algorithms are
-//! those of RFC 7518, section 3, limited to what etcd accepts.
+//! The user chooses them with a flag such as `--auth-token jwt,sign-method=RS256,priv-key=jwt.key`.
+//! The algorithms are those of RFC 7518, section 3, limited to what etcd accepts. The keys can be
+//! given in these ways:
+//!
+//! - For an `HS…` method, `priv-key` is one shared secret.
+//! - For any other method, `priv-key` is a PEM private key, from which the public key is derived.
+//! - With `pub-key` as well, the two keys must match.
+//! - With just `pub-key`, the server can verify tokens but not issue them.
 //!
 //! The `ring` crate does the cryptography, but takes public keys and SEC1 private keys as raw
 //! bytes. The second half of the file extracts those bytes from the ASN.1 structures. Start at
@@ -57,12 +60,16 @@ enum SignatureAlgorithm {
 impl JwtKey {
     /// Parses the keys for the algorithm `method`: PEM for a key pair, or arbitrary bytes for an
     /// HMAC secret.
-    pub(super) fn new(method: &str, private: Option<&[u8]>, public: Option<&[u8]>) -> Result<Self> {
+    pub(super) fn new(
+        method: &str,
+        private_key: Option<&[u8]>,
+        public_key: Option<&[u8]>,
+    ) -> Result<Self> {
         match method {
-            "HS256" => Self::from_hmac_secret(hmac::HMAC_SHA256, private),
-            "HS384" => Self::from_hmac_secret(hmac::HMAC_SHA384, private),
-            "HS512" => Self::from_hmac_secret(hmac::HMAC_SHA512, private),
-            _ => SignatureAlgorithm::from_method(method)?.parse_key_pair(private, public),
+            "HS256" => Self::from_hmac_secret(hmac::HMAC_SHA256, private_key),
+            "HS384" => Self::from_hmac_secret(hmac::HMAC_SHA384, private_key),
+            "HS512" => Self::from_hmac_secret(hmac::HMAC_SHA512, private_key),
+            _ => SignatureAlgorithm::from_method(method)?.parse_key_pair(private_key, public_key),
         }
     }
 
@@ -79,6 +86,8 @@ impl JwtKey {
         match self {
             Self::Shared(key) => Some(hmac::sign(key, text).as_ref().to_vec()),
             Self::Pair(Some(JwtPrivateKey::Rsa(encoding, pair)), _) => {
+                // An RSA signature is exactly as long as the key's modulus, and `ring` writes it
+                // into this buffer.
                 let mut signature = vec![0; pair.public().modulus_len()];
                 pair.sign(*encoding, &random, text, &mut signature).ok()?;
                 Some(signature)
@@ -196,6 +205,7 @@ impl SignatureAlgorithm {
         }
     }
 
+    /// Parses a PEM private key. Fails for a key of another type than this algorithm needs.
     fn parse_private_key(&self, pem: &[u8]) -> Result<JwtPrivateKey> {
         let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| invalid_private_key_error())?;
         match *self {
@@ -211,6 +221,8 @@ impl SignatureAlgorithm {
     }
 }
 
+/// Parses an RSA key in the format PKCS#1 (`BEGIN RSA PRIVATE KEY`) or PKCS#8
+/// (`BEGIN PRIVATE KEY`).
 fn parse_rsa_key_pair(key: &PrivateKeyDer<'_>) -> Result<RsaKeyPair> {
     let pair = match key {
         PrivateKeyDer::Pkcs1(key) => RsaKeyPair::from_der(key.secret_pkcs1_der()),
@@ -220,6 +232,8 @@ fn parse_rsa_key_pair(key: &PrivateKeyDer<'_>) -> Result<RsaKeyPair> {
     pair.map_err(rejected_private_key_error)
 }
 
+/// Parses an elliptic-curve key in the format PKCS#8 (`BEGIN PRIVATE KEY`) or SEC1
+/// (`BEGIN EC PRIVATE KEY`).
 fn parse_ecdsa_key_pair(
     curve: &'static signature::EcdsaSigningAlgorithm,
     key: &PrivateKeyDer<'_>,
@@ -229,6 +243,7 @@ fn parse_ecdsa_key_pair(
         PrivateKeyDer::Pkcs8(key) => {
             EcdsaKeyPair::from_pkcs8(curve, key.secret_pkcs8_der(), &random)
         }
+        // `ring` cannot read SEC1, so take the two halves of the key out of that structure first.
         PrivateKeyDer::Sec1(key) => {
             let Sec1Key { private, public } =
                 parse_sec1_key(key.secret_sec1_der()).ok_or_else(invalid_private_key_error)?;
@@ -261,6 +276,7 @@ fn parse_public_key_info(pem: &[u8]) -> Option<PublicKeyInfo> {
     yasna::parse_der(&der, read_public_key_info).ok()
 }
 
+/// Reads the ASN.1 structure that `PublicKeyInfo` describes.
 fn read_public_key_info(reader: BERReader<'_, '_>) -> ASN1Result<PublicKeyInfo> {
     reader.read_sequence(|fields| {
         let algorithm = read_algorithm_oid(fields.next())?;
@@ -269,6 +285,8 @@ fn read_public_key_info(reader: BERReader<'_, '_>) -> ASN1Result<PublicKeyInfo> 
     })
 }
 
+/// Reads an `AlgorithmIdentifier` and returns its OID. The parameters are read just to reach the
+/// end of the sequence.
 fn read_algorithm_oid(reader: BERReader<'_, '_>) -> ASN1Result<ObjectIdentifier> {
     reader.read_sequence(|fields| {
         let oid = fields.next().read_oid()?;
@@ -291,6 +309,7 @@ fn parse_sec1_key(der: &[u8]) -> Option<Sec1Key> {
     yasna::parse_der(der, read_sec1_key).ok()
 }
 
+/// Reads the ASN.1 structure that `Sec1Key` describes. Fails if the key lacks its public half.
 fn read_sec1_key(reader: BERReader<'_, '_>) -> ASN1Result<Sec1Key> {
     let curve_tag = yasna::Tag::context(0);
     let public_key_tag = yasna::Tag::context(1);
@@ -326,6 +345,8 @@ fn invalid_private_key_error() -> Error {
     Error::usage("priv-key is not a PEM private key for this sign-method")
 }
 
+/// Builds the error for a key that is valid PEM, but that `ring` refuses, such as one on the wrong
+/// curve.
 fn rejected_private_key_error(cause: ring::error::KeyRejected) -> Error {
     invalid_private_key_error().with_cause(anyhow::Error::msg(cause))
 }
