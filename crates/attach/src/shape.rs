@@ -7,9 +7,12 @@
 //! has installed is not replaced.
 //!
 //! A veth pair between two targets, say `blue` and `red`, complicates this. The pair has a single
-//! record, stored under `blue`, but each of its two *ends* is shaped separately. `AttachmentEnd`
-//! pairs a record with the end that the user means, and can present the record as if it were that
-//! end's own.
+//! record, stored under `blue`, but each of its two *ends* is shaped separately:
+//! - The end in `blue` is the record's own, with its shaping in `record.shape`.
+//! - The end in `red` is the *peer*, with its shaping in `record.peer`.
+//!
+//! `AttachmentEnd` pairs a record with the end that the user means, and can present the record as
+//! if it were that end's own.
 //!
 //! Start at `set_or_clear_shaping`.
 
@@ -99,6 +102,7 @@ fn lock_and_shape(
     ifname: &IfName,
     shape: Option<TrafficShape>,
 ) -> Result<ShapingOutcome> {
+    // Find the record first, to know what to lock.
     let unlocked_end = find_attachment_or_veth_peer(ctx, target, ifname)?;
     let Some(LockedAttachment {
         record,
@@ -158,19 +162,21 @@ fn find_attachment_or_veth_peer(
     ifname: &IfName,
 ) -> Result<AttachmentEnd> {
     let registry = ctx.registry()?;
-    let name = ctx.recorded_target_name(target)?;
-    if let Some(record) = registry.attachment(&ctx.attachment_id(&name, ifname))? {
+    let recorded_target = ctx.recorded_target_name(target)?;
+    if let Some(record) = registry.attachment(&ctx.attachment_id(&recorded_target, ifname))? {
         return Ok(AttachmentEnd {
             record,
             is_peer: false,
         });
     }
 
+    // The interface has no record of its own, so look among the veth pairs whose peer is in this
+    // target.
     let has_peer_ifname = |record: &AttachmentRecord| {
         let peer = record.peer.as_ref();
         peer.is_some_and(|peer| peer.ifname == *ifname)
     };
-    let veths = registry.attachments_with_peer_in(&name)?;
+    let veths = registry.attachments_with_peer_in(&recorded_target)?;
     if let Some(record) = veths.into_iter().find(has_peer_ifname) {
         return Ok(AttachmentEnd {
             record,
@@ -265,6 +271,7 @@ fn plan_qdisc_change(
     let mut steps = Vec::new();
     if !desired.matches_within_rounding(&root.netpipe_shaping()) {
         let step = set_qdiscs_step(ifname, desired, root.netpipe_shaping());
+        // A step for the peer's end has to run in the peer's namespace.
         steps.push(match peer {
             Some(peer) => veth_step::step_in_peer_netns(&peer.exec_prefix, step),
             None => step,
@@ -328,16 +335,16 @@ fn list_ends(records: Vec<AttachmentRecord>) -> Vec<AttachmentRecord> {
 /// or several.
 pub fn require_only_ifname_of_target(ctx: &Context, target: &Target) -> Result<IfName> {
     let list = check::load_attachments_to_check(ctx, Some(target))?;
-    let name = ctx.recorded_target_name(target)?;
+    let recorded_target = ctx.recorded_target_name(target)?;
     // A veth pair yields two ends, and one of them may be in another target.
     let ifnames: Vec<_> = list_ends(list.records)
         .into_iter()
-        .filter(|end| end.owner.target == name)
+        .filter(|end| end.owner.target == recorded_target)
         .map(|end| end.owner.ifname)
         .collect();
 
     match &ifnames[..] {
-        [only] => Ok(only.clone()),
+        [sole_ifname] => Ok(sole_ifname.clone()),
         [] => Err(Error::not_found(format!("`{target}` has no attachment"))
             .with_hint("`netpipe list` shows those that can be shaped")),
         ifnames @ [first, ..] => {
@@ -360,17 +367,17 @@ pub fn list_shaped_interfaces(
     target: Option<&Target>,
 ) -> Result<Vec<AttachmentRecord>> {
     let list = check::load_attachments_to_check(ctx, target)?;
-    let name = target
+    let recorded_target = target
         .map(|target| ctx.recorded_target_name(target))
         .transpose()?;
-    for broken in &list.unreadable {
-        ctx.warn(broken.to_string());
+    for unreadable_record in &list.unreadable {
+        ctx.warn(unreadable_record.to_string());
     }
 
     let mut ends = list_ends(list.records);
     ends.retain(|end| end.shape.is_some());
-    if let Some(name) = name {
-        ends.retain(|end| end.owner.target == name);
+    if let Some(recorded_target) = recorded_target {
+        ends.retain(|end| end.owner.target == recorded_target);
     }
     ends.sort_by(|a, b| a.owner.cmp(&b.owner));
     Ok(ends)
@@ -391,6 +398,8 @@ pub fn read_shaping_with_drift(
 /// Describes how the kernel's shaping differs from the record, or why it cannot be read. Returns
 /// `None` if the shaping matches.
 fn describe_shaping_drift(ctx: &Context, end_record: &AttachmentRecord) -> Result<Option<String>> {
+    // A target that cannot be read is described instead of failing, unless a signal has interrupted
+    // the command.
     let target_state = match target_state::query_for_record(ctx, end_record) {
         Ok(target_state) => target_state,
         Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => return Err(error),
@@ -401,6 +410,7 @@ fn describe_shaping_drift(ctx: &Context, end_record: &AttachmentRecord) -> Resul
         Err(reason) => return Ok(Some(reason)),
     };
 
+    // Read the namespace's links and qdiscs, but no sysctls.
     let (netns_state, _) = NetnsSnapshot::read(&resolved_target.netns, |_| Vec::new())?;
     let ifname = &end_record.owner.ifname;
     let Some(link) = netns_state.link(ifname) else {

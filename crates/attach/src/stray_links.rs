@@ -48,6 +48,7 @@ use netpipe_sys::netns::other_netns;
 use netpipe_sys::{addr, bridge_vlan, ovsdb};
 use netpipe_tenants::{ConvergeScope, lookup};
 
+/// A link that has this host's and store's owner mark, but no record.
 #[derive(Debug, Clone)]
 pub struct StrayLink {
     /// The link's owner mark.
@@ -78,6 +79,7 @@ pub fn find_in_host_and_netns(ctx: &Context, cookie: Option<u64>) -> Result<Vec<
 
 /// Returns the stray links on the host and in the namespaces at `paths`.
 fn find_in_namespaces(ctx: &Context, paths: &[PathBuf]) -> Result<Vec<StrayLink>> {
+    // Start with all marked links, and read the records only if there are any.
     let mut strays = find_links_with_our_owner_mark(ctx, paths)?;
     if !strays.is_empty() {
         strays = keep_links_without_record(ctx, strays)?;
@@ -192,6 +194,8 @@ fn keep_links_without_record(ctx: &Context, mut links: Vec<StrayLink>) -> Result
             .into_iter()
             .filter_map(|broken| broken.owner),
     );
+    // A record also accounts for the other end of its veth pair, and for the link that it is
+    // replacing.
     for record in &list.records {
         recorded.add(record);
         if let Some(peer) = record.peer_view() {
@@ -337,11 +341,13 @@ impl StrayLink {
             resolved_target.map_err(|error| self.cannot_adopt_error(&error.to_string()))?;
         let (netns_state, _) = NetnsSnapshot::read(&resolved_target.netns, |_| Vec::new())?;
 
-        let link = self.require_link_in_target(&netns_state, owner)?;
+        let link_in_target = self.require_link_in_target(&netns_state, owner)?;
 
-        let addresses = list_permanent_addresses(&netns_state, link);
-        let gateways = list_default_gateways(&netns_state, link, &addresses);
+        let addresses = list_permanent_addresses(&netns_state, link_in_target);
+        let gateways = list_default_gateways(&netns_state, link_in_target, &addresses);
 
+        // Work out what the link is plugged into. A tenant's router is tried first, and then the
+        // host's links.
         let (attach_point, network) = match self.detect_routed_network(ctx, &addresses)? {
             Some(detected) => detected,
             None => {
@@ -373,7 +379,7 @@ impl StrayLink {
                 owner,
                 attach_point.kind,
                 &attach_point.link,
-                link,
+                link_in_target,
             )?
         };
 
@@ -393,15 +399,17 @@ impl StrayLink {
         owner: &AttachmentId,
     ) -> Result<&'s Link> {
         let stray = &self.link;
-        let belongs_to_stray = |inner: &Link| {
+        let belongs_to_stray = |target_link: &Link| {
+            // A host end and its link in the target name each other as peers. Any other stray link
+            // must be the target's link itself.
             if self.is_host_end() {
-                stray.peer == Some(inner.index) && inner.peer == Some(stray.index)
+                stray.peer == Some(target_link.index) && target_link.peer == Some(stray.index)
             } else {
-                self.cookie == Some(netns_state.cookie) && inner.index == stray.index
+                self.cookie == Some(netns_state.cookie) && target_link.index == stray.index
             }
         };
         match netns_state.link(&owner.ifname) {
-            Some(inner) if belongs_to_stray(inner) => Ok(inner),
+            Some(target_link) if belongs_to_stray(target_link) => Ok(target_link),
             _ => Err(self.cannot_adopt_error("it is not in the namespace that its alias names")),
         }
     }
@@ -416,6 +424,8 @@ impl StrayLink {
             return Ok(None);
         };
 
+        // Find the router that has a port of that name, and then the tenant's routed network that
+        // contains the link's address.
         for tenant in lookup::list_tenants_with_router(ctx)? {
             let Some(mut router) = open_tenant_router(ctx, &tenant)? else {
                 continue;
@@ -490,6 +500,7 @@ impl StrayLink {
             return DetectedAttachPoint::new(LinkKind::Bridge, &bridge.name, vlan);
         }
 
+        // The link is in no Linux bridge, so try Open vSwitch.
         if ctx.has_ovs() {
             let bridges = ovsdb::list_bridges(&mut ctx.connect_ovsdb()?)?;
             for bridge in bridges {
@@ -506,6 +517,7 @@ impl StrayLink {
     fn detect_parent_nic(&self, ctx: &Context, host_links: &[Link]) -> Result<DetectedAttachPoint> {
         let (Some(mode), Some(parent)) = (
             self.link.nic_mode,
+            // For a macvlan or ipvlan, `peer` is the index of its parent.
             find_link_by_index(host_links, self.link.peer),
         ) else {
             return Err(self
@@ -533,6 +545,7 @@ impl StrayLink {
     }
 }
 
+/// Returns the link's addresses, except the temporary ones.
 fn list_permanent_addresses(netns_state: &NetnsSnapshot, link: &Link) -> Vec<IpNetwork> {
     netns_state
         .addresses_on_link(link.index)
@@ -700,6 +713,7 @@ fn may_reach_gateway(netlink: &mut NetlinkSocket, index: u32, gateway_netns: &Ne
     let Ok(Some(link)) = link::get_by_index(netlink, index) else {
         return false;
     };
+    // A link without a kind is a hardware device, unless it is the loopback.
     let is_nic = link.kind.is_none() && !link.is_loopback();
     is_nic || other_netns::is_peer_or_parent_in_netns(netlink, &link, gateway_netns.as_fd())
 }
@@ -730,11 +744,12 @@ pub fn reject_ip_in_use_by_engine(
 /// digits. Docker moves such a link back from a container, which can happen after the endpoint's
 /// record was pruned. Returns whether the link was deleted.
 pub fn delete_link_returned_by_docker(ctx: &Context, name: IfName) -> Result<bool> {
-    let mut host = ctx.open_host_netlink()?;
-    let id = name.as_str().strip_prefix("npi").unwrap_or_default();
-    let is_endpoint = id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let link = match links::find(&mut host, &name)? {
-        Some(link) if is_endpoint => link,
+    let mut netlink = ctx.open_host_netlink()?;
+    let endpoint_id = name.as_str().strip_prefix("npi").unwrap_or_default();
+    let has_endpoint_name =
+        endpoint_id.len() == 12 && endpoint_id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let link = match links::find(&mut netlink, &name)? {
+        Some(link) if has_endpoint_name => link,
         _ => return Ok(false),
     };
 
@@ -744,7 +759,7 @@ pub fn delete_link_returned_by_docker(ctx: &Context, name: IfName) -> Result<boo
         mac: link.mac,
         mark: link.alias,
     };
-    run_steps_or_roll_back(ctx, &mut host, &[step])?;
+    run_steps_or_roll_back(ctx, &mut netlink, &[step])?;
     Ok(true)
 }
 

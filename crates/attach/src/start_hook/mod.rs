@@ -8,9 +8,14 @@
 //!
 //! A second start should get the same interface and addresses as the first. So each request, and
 //! each record that the hook created, holds the arguments that asked for it in `at_start`, and
-//! equal values pair a request with the record of an earlier start. A record that no request asks
-//! for any more is removed. A recreated container takes over the records of its predecessor with
-//! the same name.
+//! equal values pair a request with the record of an earlier start:
+//! - A request without a record gets a new link.
+//! - A request with a record gets that link again. It is recreated if its addresses, ports, aliases
+//!   or services have changed.
+//! - A record that no request asks for any more is removed.
+//!
+//! A recreated container takes over the records of its predecessor with the same name. *Access
+//! lists* are the container's firewall rules, which its labels can set.
 //!
 //! A *manual* attachment, as from `netpipe attach`, has no `at_start`. It is restored here too, but
 //! a failure to do so does not block the start.
@@ -46,6 +51,7 @@ pub fn attach_starting_container(
     mut requests: Vec<AttachRequest>,
 ) -> Result<Vec<AttachOutcome>> {
     with_error_context(&format!("cannot connect `{target}`"), || {
+        // `None` means not to wait for the container to start.
         let resolved_target = ctx.resolve_target(target, None)?;
         let _lock = ctx.lock_target(&resolved_target.target)?;
         let label_lists = labels::read_access_lists(ctx, &resolved_target)?;
@@ -102,6 +108,8 @@ fn take_over_and_attach(
     inherited: &mut Vec<inherit::InheritedRecord>,
 ) -> Result<Vec<AttachOutcome>> {
     let has_requests = !requests.is_empty();
+    // Bring the records in line first: take over the predecessor's, remove the obsolete ones, and
+    // apply the labels' access lists to the rest.
     let all_records =
         inherit::take_over_same_name_attachments(ctx, resolved_target, has_requests, inherited)?;
     let kept_records =
@@ -132,6 +140,7 @@ fn reject_new_during_outage(
     };
 
     let records = registry.attachments_of_target(&resolved_target.target)?;
+    // A request is covered by a record with the same arguments, or by one that matches its link.
     let is_recorded = |request: &AttachRequest| {
         let mut recorded_args = records.iter().map(|record| &record.at_start);
         recorded_args.any(|args| *args == request.at_start)
@@ -167,6 +176,7 @@ fn remove_no_longer_requested_links(
 /// That is the case if it is no longer in `requests`, or if another request now publishes one of
 /// its ports.
 fn is_obsolete(record: &AttachmentRecord, requests: &[AttachRequest]) -> bool {
+    // A manual attachment is never obsolete.
     if record.at_start.is_none() {
         return false;
     }
@@ -194,6 +204,7 @@ fn attach_all_or_roll_back(
     records: &[AttachmentRecord],
 ) -> Result<Vec<AttachOutcome>> {
     let mut outcomes: Vec<AttachOutcome> = Vec::with_capacity(requests.len());
+    // Note beforehand which services do not exist yet, so that a failure can remove them again.
     let mut new_services = CreatedServiceIds::default();
     for request in &requests {
         new_services.merge(services::allocate::find_missing_services(
@@ -208,6 +219,7 @@ fn attach_all_or_roll_back(
         match attach_or_recreate_if_changed(ctx, request, records) {
             Ok(outcome) => outcomes.push(outcome),
             Err(error) => {
+                // If a signal caused the failure, it must not interrupt the rollback as well.
                 ctx.interrupt.clear_received_signal();
                 let error = roll_back_new_attachments(ctx, resolved_target, &outcomes, error);
                 new_services.remove_if_unused(ctx);
@@ -230,21 +242,24 @@ fn attach_or_recreate_if_changed(
     let has_changed = |record: &&AttachmentRecord| {
         record.at_start == request.at_start && differs_from_request(record, &request)
     };
-    let Some(previous) = records.iter().find(has_changed) else {
+    // Without a changed record, a plain attach creates the link, or restores the recorded one.
+    let Some(changed_record) = records.iter().find(has_changed) else {
         return attach::attach_target(ctx, &request, None);
     };
 
-    request.ifname = Some(previous.owner.ifname.clone());
+    request.ifname = Some(changed_record.owner.ifname.clone());
     request.replace = true;
-    let previous_ips = previous.addresses.iter().map(IpNetwork::ip);
-    if previous.auto && (request.network.is_none() || request.network == previous.network) {
+    let previous_ips = changed_record.addresses.iter().map(IpNetwork::ip);
+    if changed_record.auto
+        && (request.network.is_none() || request.network == changed_record.network)
+    {
         // Limit the ranges of `auto` to the previous addresses, so that it chooses them again.
         request.ranges = previous_ips.map(AddressRange::from).collect();
     }
 
     attach::recreate_attachment(
         ctx,
-        &with_previous_shape_and_security(&request, previous),
+        &with_previous_shape_and_security(&request, changed_record),
         None,
     )
 }
@@ -318,6 +333,7 @@ fn restore_missing_attachments(ctx: &Context, resolved_target: &ResolvedTarget) 
     let mut records = registry
         .attachment_list_of_target(&resolved_target.target)?
         .records;
+    // Leave out the records of another container that had this name.
     records.retain(|record| record.container == resolved_target.container);
 
     // Include other targets' veth pairs whose peer end belongs in this container.
