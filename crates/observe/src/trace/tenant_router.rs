@@ -5,15 +5,21 @@
 //! answers ARP for all neighbours (proxy ARP). Any other network is a VLAN of a bridge, to which
 //! the router has a link.
 //!
-//! From the router, a packet of `web` can go three ways. If `db` is on this host, it leaves by the
-//! link to `db`. If `db` is on another host of the fabric, it enters a tunnel to that host's
-//! router. Any address outside the tenant is reached through the uplink, a veth pair to the host,
-//! with NAT in the router and again on the host. Some destinations, such as the host's own
-//! addresses, are blocked by design.
+//! A `PathWalker` follows the path from the source, `self.from`, to `self.address`, and notes each
+//! hop. `self.to` is the destination if it is on this host, and `self.remote_attachment` is its
+//! record if it is on another. From the router, a packet can go three ways:
+//! - To a container on this host: by the link to that container or its VLAN.
+//! - To a container on another host of the fabric (a group of hosts that share tenants): through a
+//!   tunnel to that host's router.
+//! - To an address outside the tenant: through the uplink, a veth pair to the host, with NAT in the
+//!   router and again on the host. Some destinations, such as the host's own addresses, are blocked
+//!   by design.
 //!
-//! A blockage says where and why packets stop. Steps that cannot fail otherwise return it as the
-//! error of `OkOrBlockage`, so that `?` works. Steps that can fail return
-//! `Result<Option<Blockage>>`. Start reading at `walk_through_router`.
+//! A `Blockage` says where and why packets stop, with a hint for the user. `with_repair_hint`
+//! suggests a repair, and `with_final_hint` keeps a hint from being replaced by such a suggestion
+//! later. Steps that cannot fail otherwise return the blockage as the error of `OkOrBlockage`, so
+//! that `?` works. Steps that can fail return `Result<Option<Blockage>>`. Start reading at
+//! `walk_through_router`.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -47,6 +53,7 @@ pub(super) struct TenantAttachment<'a> {
 pub(super) type OkOrBlockage<T = ()> = std::result::Result<T, Blockage>;
 
 impl<'a> PathWalker<'a> {
+    /// Pairs a record with its network and tenant. Returns `None` if either is missing.
     pub(super) fn to_tenant_attachment(
         &self,
         record: &'a AttachmentRecord,
@@ -80,6 +87,7 @@ impl<'a> PathWalker<'a> {
         attachment: TenantAttachment<'a>,
     ) -> Result<Option<Blockage>> {
         self.is_proxied = attachment.network.spec.is_routed();
+        // A source in a VLAN reaches the router through a bridge, so that bridge comes first.
         if !self.is_proxied
             && let Err(blockage) = self.walk_into_bridge(egress)
         {
@@ -101,6 +109,7 @@ impl<'a> PathWalker<'a> {
 
         let topology = self.topology;
         let ip = self.address;
+        // An address in none of the tenant's networks is reached through the uplink.
         let Some(network) = topology
             .managed_networks
             .find_by_address(attachment.tenant, ip)
@@ -117,6 +126,8 @@ impl<'a> PathWalker<'a> {
             return Ok(Some(blockage));
         }
 
+        // The packets arrive. The replies still need a route back, and the destination's firewall
+        // must let a ping in.
         self.add_destination_hop();
         let blockage = self.check_return_route(egress);
         Ok(blockage.or_else(|| self.check_destination_firewall(egress, FlowProtocol::Ping)))
@@ -218,36 +229,49 @@ impl<'a> PathWalker<'a> {
         )
     }
 
-    /// Follows the path from the router into one of its networks.
+    /// Follows the path from the router into `network`, the tenant's network that contains the
+    /// destination address.
     fn walk_into_tenant_network(
         &mut self,
-        attachment: TenantAttachment<'a>,
+        source_attachment: TenantAttachment<'a>,
         network: &'a TenantOrNatNetwork,
     ) -> OkOrBlockage {
         let ip = self.address;
         let topology = self.topology;
         let name = &network.name;
-        let detail = if attachment.network.name == *name {
+        let detail = if source_attachment.network.name == *name {
             format!("routed within {name}")
         } else {
-            format!("routed from {} to {name}", attachment.network.name)
+            format!("routed from {} to {name}", source_attachment.network.name)
         };
 
-        let (Some(to), Some(destination)) = (self.to, self.local_destination_attachment()) else {
-            return self.walk_to_address_without_local_attachment(attachment, network, detail);
+        let (Some(destination_netns), Some(destination_attachment)) =
+            (self.to, self.local_destination_attachment())
+        else {
+            return self.walk_to_address_without_local_attachment(
+                source_attachment,
+                network,
+                detail,
+            );
         };
 
-        let inner = to.require_usable_link(ip)?;
-        let router_link = self.require_router_link_to(destination)?;
+        // The destination is attached on this host. Both its interface and the router's link toward
+        // it must work, and the router's route must lead that way.
+        let destination_link = destination_netns.require_usable_link(ip)?;
+        let router_link = self.require_router_link_to(destination_attachment)?;
         self.check_router_route(
             ip,
             self.router_bridge_or_link(network, router_link.clone())
                 .as_str(),
         )?;
-        self.add_hop(&attachment.router_label(), router_link.as_str(), detail);
+        self.add_hop(
+            &source_attachment.router_label(),
+            router_link.as_str(),
+            detail,
+        );
 
         // Only a network in a VLAN has a bridge between the router and the destination.
-        if let Some(port_lookup) = topology.find_bridge_port(inner)
+        if let Some(port_lookup) = topology.find_bridge_port(destination_link)
             && !network.spec.is_routed()
         {
             let port = port_lookup?;
@@ -278,6 +302,8 @@ impl<'a> PathWalker<'a> {
         let ip = self.address;
         let name = &network.name;
 
+        // The destination is on another host of the fabric, so the router must send the packets
+        // into its VXLAN link.
         if let Some((remote, overlay)) = self.remote_attachment.zip(self.ctx.fabric_overlay()) {
             let link = names::routed_vxlan_ifname();
             self.check_router_link_up(attachment, link.as_str())?;
@@ -298,6 +324,7 @@ impl<'a> PathWalker<'a> {
             return Ok(());
         }
 
+        // In a routed network, the router needs a link that leads to the address, and has none.
         let reason = match self.remote_attachment {
             Some(remote) => format!(
                 "{ip} is on host `{}`, to which it has no link",
@@ -317,6 +344,7 @@ impl<'a> PathWalker<'a> {
     ) -> OkOrBlockage<(IfName, IpAddr)> {
         let network = attachment.network;
         let ip = self.address;
+        // A network created with `--internal` has no uplink.
         let (Some(uplink), Some(number)) = (network.uplink_name(), network.tenant_number) else {
             let reason = format!(
                 "network `{}` is internal: it has no outbound access",
@@ -333,6 +361,7 @@ impl<'a> PathWalker<'a> {
         self.check_uplink(attachment, &uplink)?;
         self.check_router_route(ip, names::ROUTER_UPLINK_IFNAME)?;
 
+        // The router replaces the source address with one that is derived from the tenant's number.
         let source = tenant_snat_range::read_or_default(self.ctx)
             .tenant_address(number, IpFamily::from_ip(ip));
         let detail = format!("routed from {}, NAT to {source}", network.name);
@@ -387,6 +416,7 @@ impl<'a> PathWalker<'a> {
             IpAddr::V6(v6) => v6.is_unicast_link_local(),
         };
         let is_host_address = self.topology.host.link_by_address(ip).is_some();
+        // A link-local address of another machine is blocked in the router.
         if is_link_local && !is_host_address {
             let reason = format!("{ip} is link-local, and tenants are blocked from such addresses");
             let hint =
@@ -399,6 +429,7 @@ impl<'a> PathWalker<'a> {
         }
 
         let uplink_and_source = self.walk_out_of_router(attachment)?;
+        // Packets for the host's own address get through the uplink, and are blocked on the host.
         if is_host_address {
             let reason =
                 format!("{ip} is this host, and tenants are blocked from its own services");
@@ -423,12 +454,15 @@ impl<'a> PathWalker<'a> {
         let ip = self.address;
         let topology = self.topology;
         let host = self.ctx.host.as_str();
+        // The host acts as a router here, which needs IP forwarding to be switched on.
         if forwarding::find_disabled_sysctl(IpFamily::from_ip(ip), uplink.as_str()).is_some() {
             return Ok(Some(Blockage::with_repair_hint(
                 host,
                 "this host does not forward packets",
             )));
         }
+        // An exit is a tenant's own configured route to the outside. Without one, the host's routes
+        // decide.
         if let Some(tenant_exit) = self.find_tenant_exit(tenant)? {
             return self.walk_through_exit(&tenant_exit);
         }
@@ -450,6 +484,7 @@ impl<'a> PathWalker<'a> {
         if let Some(blockage) = self.walk_host_to_container(&onward_route) {
             return Ok(Some(blockage));
         }
+        // If the destination is another machine, keep the host's route for the later probes.
         self.host_egress = self.to.is_none().then_some(onward_route);
         self.check_host_firewall(SimulatedFlow::new_routed(
             uplink.as_str(),

@@ -7,9 +7,17 @@
 //! look into the kernel of `h2`, but each host records its own end of a tunnel, so the ends can be
 //! compared.
 //!
-//! If the records agree, the walk cannot tell more. It keeps a prober for each likely tunnel and
-//! remote address, and these are tried only if the trace's own probes are lost. Each check returns
-//! a blockage, which says where and why packets stop. Start reading at `walk_through_tunnels`.
+//! If the records agree, the walk cannot tell more. It keeps a prober (a local tunnel end together
+//! with one of its remote addresses) for each likely tunnel. These are tried if the trace's own
+//! probes are lost. Each check returns a blockage, which says where and why packets stop.
+//!
+//! The walk knows one of two things about the destination:
+//! - It is a recorded container on another host. `self.remote_attachment` has its record, and the
+//!   frames must leave this host.
+//! - There is no such record. The destination may be behind any tunnel, or on the bridge itself, so
+//!   fewer findings count as faults.
+//!
+//! Start reading at `walk_through_tunnels`.
 
 use super::endpoint::EgressRoute;
 use super::firewall_check::firewall_blocker_to_blockage;
@@ -43,10 +51,17 @@ fn retain_if_any(
 
 impl<'a> PathWalker<'a> {
     /// Follows the path from a bridge to another host, within the VLAN of the ingress port.
+    ///
+    /// The checks go in this order, and the first blockage ends the walk:
+    /// - A tunnel in the kernel differs from its record, as after a manual change.
+    /// - The bridge forwards the frames to no uplink.
+    /// - The records of a tunnel's two ends disagree.
+    /// - This host's firewall blocks a tunnel's outer packets.
     pub(super) fn walk_through_tunnels(
         &mut self,
         source_port: &TracedBridgePort,
     ) -> Result<Option<Blockage>> {
+        // The port puts the source's untagged frames into its PVID.
         let vlan = source_port.segment.pvid().map_or(DEFAULT_VLAN, VlanId::get);
         let probers = self.select_likely_tunnels(source_port, vlan);
         if let Some(blockage) = probers
@@ -63,6 +78,7 @@ impl<'a> PathWalker<'a> {
             return Ok(uplink_blockage);
         }
 
+        // The remaining checks concern tunnels, and the bridge may have none.
         let Some(&first_prober) = probers.first() else {
             return Ok(None);
         };
@@ -75,6 +91,7 @@ impl<'a> PathWalker<'a> {
             return Ok(Some(self.tunnel_fault_to_blockage(fault)));
         }
 
+        // Show the tunnel as a hop only if the destination is known to be on another host.
         if self.remote_attachment.is_some() {
             let detail = format!("tunnel to {}", first_prober.remote);
             self.add_hop(
@@ -114,6 +131,8 @@ impl<'a> PathWalker<'a> {
         probers
     }
 
+    /// Returns whether the destination's host has a recorded tunnel end at the prober's remote
+    /// address.
     fn leads_to_destination_host(&self, prober: &TunnelProber<'_>) -> bool {
         let Some(remote) = self.remote_attachment else {
             return false;
@@ -143,6 +162,7 @@ impl<'a> PathWalker<'a> {
         for prober in probers {
             faults.extend(topology.find_config_mismatches(prober.local_end, prober.remote));
         }
+        // A fault that is limited to another VLAN does not affect this path.
         faults.retain(|fault| fault.vlan.is_none_or(|id| id == vlan));
         // Drop the faults that are only warnings, unless the destination's attachment is known.
         // Only then is it clear that the destination should have been reached.
@@ -156,6 +176,7 @@ impl<'a> PathWalker<'a> {
         {
             faults.push(missing_peer_fault(first_prober.local_end, remote_end));
         }
+        // `false` sorts first, so a real fault wins over a mere risk.
         faults.into_iter().min_by_key(|fault| fault.is_risk)
     }
 
@@ -197,12 +218,15 @@ impl<'a> PathWalker<'a> {
     fn check_tunnel_drift(&self, prober: &TunnelProber<'_>) -> Option<Blockage> {
         let ctx = self.ctx;
         let name = &prober.local_end.record.name;
+        // A record that is missing or cannot be read yields no blockage.
         let record = ctx.registry().ok()?.tunnel(name).ok()??;
-        let line = tunnel::find_drift(ctx, &record).ok()?.into_iter().next()?;
-        let reason = format!("tunnel `{name}` differs from its record: {line}");
+        let first_difference = tunnel::find_drift(ctx, &record).ok()?.into_iter().next()?;
+        let reason = format!("tunnel `{name}` differs from its record: {first_difference}");
         Some(Blockage::with_repair_hint(&ctx.host, reason))
     }
 
+    /// Converts a fault into a blockage that keeps the fault's hint, and that takes precedence over
+    /// an explanation from a firewall's drop counters.
     fn tunnel_fault_to_blockage(&self, fault: TunnelFault) -> Blockage {
         Blockage {
             is_certain: true,
@@ -223,9 +247,11 @@ impl<'a> PathWalker<'a> {
             .ends
             .iter()
             .filter(may_be_on_bridge)
+            // An end with a recorded bridge wins first, and the VLAN breaks ties.
             .max_by_key(|end| (end.record.bridge.is_some(), end.carries_vlan(vlan)))
     }
 
+    /// Builds the general explanation for a destination that stays silent behind a tunnel.
     fn no_answer_fault(&self, prober: &TunnelProber<'_>) -> TunnelFault {
         let record = &prober.local_end.record;
         let detail = format!(
@@ -248,6 +274,7 @@ impl<'a> PathWalker<'a> {
             .find_bridge_port(&egress.link)
             .and_then(Result::ok);
         let bridge = source_port.as_ref().map(|port| &port.bridge);
+        // If the source is the host itself, its outgoing link may be the bridge.
         let bridge = bridge.or(self.from.is_host.then_some(&egress.link))?;
         let live_bridge = LiveBridge::read(self.ctx, &bridge.name)?;
         probe_for_loop(&live_bridge, &self.ctx.interrupt)
@@ -277,20 +304,23 @@ impl<'a> PathWalker<'a> {
 
     /// Detects a destination on another host that is in a different network than the source,
     /// although both networks have the same subnet.
-    pub(super) fn check_separate_networks(&self, name: &str) -> Option<Blockage> {
+    pub(super) fn check_separate_networks(&self, destination_name: &str) -> Option<Blockage> {
+        // The check is for a container on another host that was given by name and has no tenant.
         let remote = self
             .remote_attachment
             .filter(|record| !self.is_address_only && record.tenant.is_none())?;
         let ip = self.address;
         let from = &self.from.name;
+        // The source must take the destination for a neighbour, which it reaches without a gateway.
         let egress = self.from.look_up_route(ip, None, self.topology).ok();
         let egress = egress.filter(|egress| egress.gateway.is_none())?;
         let source = self.topology.attachment_of_link(self.from, &egress.link)?;
 
         let tunnel_topology = self.tunnel_topology();
-        let reached = tunnel_topology.simulate_broadcast(attachment_host_bridge_vlan(source));
+        let reached_segments =
+            tunnel_topology.simulate_broadcast(attachment_host_bridge_vlan(source));
         let may_be_connected = attachments_likely_share_network(source, remote)
-            || reached.contains(&attachment_host_bridge_vlan(remote));
+            || reached_segments.contains(&attachment_host_bridge_vlan(remote));
         // Say nothing if the two may be connected, or if the destination is not on a bridge in a
         // way that the simulation covers.
         if may_be_connected || !tunnel_topology.attachments.contains(remote) {
@@ -299,10 +329,10 @@ impl<'a> PathWalker<'a> {
 
         // The separation is intended only if the tunnels lead somewhere else: to another container
         // that has the same address, or to the source's own network on the destination's host.
-        let mut reachable = reached
+        let mut reachable_attachments = reached_segments
             .iter()
             .flat_map(|segment| tunnel_topology.attachments_in_vlan(*segment));
-        let leads_elsewhere = reachable.any(|record| {
+        let leads_elsewhere = reachable_attachments.any(|record| {
             let is_own_network_there = record.owner.host == remote.owner.host
                 && attachments_likely_share_network(source, record);
             attachment_has_address(record, ip) || is_own_network_there
@@ -314,7 +344,7 @@ impl<'a> PathWalker<'a> {
         let source_network = format_network_bridge_and_vlan(source);
         let remote_network = format_network_bridge_and_vlan(remote);
         let reason = format!(
-            "`{from}` and `{name}` are in separate networks: {source_network}, and {remote_network}"
+            "`{from}` and `{destination_name}` are in separate networks: {source_network}, and {remote_network}"
         );
         let hint = "this is by design; if they should communicate, attach both to one more network";
         Some(Blockage::new(from, reason, hint).with_final_hint())
@@ -323,6 +353,7 @@ impl<'a> PathWalker<'a> {
     /// Checks whether this host's firewall blocks a tunnel's outer packets.
     fn check_underlay_firewall(&self, prober: &TunnelProber<'_>) -> Result<Option<Blockage>> {
         let mut collector = FirewallBlockerCollector::new(self.ctx)?;
+        // Check the tunnel as if the prober's remote were its only one, with no further peers.
         let mut encap = prober.local_end.record.encap.clone();
         encap.remote = Some(prober.remote);
         collector.check_tunnel(prober.local_end.record.name.as_str(), &encap, &[])?;
@@ -341,38 +372,43 @@ impl<'a> PathWalker<'a> {
         }))
     }
 
-    /// Detects a bridge that forwards the source's frames to no uplink. `likely` is the tunnel that
-    /// should carry the frames, if any.
+    /// Detects a bridge that forwards the source's frames to no uplink. `likely_tunnel` is the
+    /// tunnel that should carry the frames, if any.
     fn check_bridge_uplinks(
         &self,
         source_port: &TracedBridgePort,
-        likely: Option<&TunnelProber<'_>>,
+        likely_tunnel: Option<&TunnelProber<'_>>,
     ) -> Option<Blockage> {
-        let name = &source_port.bridge.name;
+        let bridge_name = &source_port.bridge.name;
         let vlan = source_port.segment.pvid();
-        let live_bridge = LiveBridge::read(self.ctx, name)?;
+        let live_bridge = LiveBridge::read(self.ctx, bridge_name)?;
 
-        let likely_port = likely
+        // Pick the uplink to name in an explanation: the likely tunnel's port, or else the first.
+        let likely_port = likely_tunnel
             .and_then(|prober| prober.port)
             .map(|(_bridge, port)| port);
         let Some(uplink) = likely_port.or_else(|| live_bridge.uplinks().next()) else {
-            return self.explain_no_uplink(&name.parse().ok()?);
+            return self.explain_no_uplink(&bridge_name.parse().ok()?);
         };
-        let uplink_name = match likely {
+        let uplink_name = match likely_tunnel {
             Some(prober) => prober.local_end.record.name.as_str(),
             None => uplink.name.as_str(),
         };
 
+        // No uplink is configured for the source's VLAN.
         if !live_bridge
             .uplinks()
             .any(|uplink| uplink.carries_vlan(vlan))
         {
             return self.explain_vlan_not_carried(source_port, uplink, uplink_name);
         }
+        // An uplink has the VLAN, but none forwards it at present.
         if live_bridge.uplinks_forwarding_vlan(vlan).next().is_none() {
             return self.explain_uplink_not_forwarding(source_port, &live_bridge, uplink);
         }
 
+        // A bridge forwards nothing between two isolated ports, so an isolated source needs an
+        // uplink that is not isolated.
         let is_source_isolated = source_port
             .host_end
             .flags

@@ -10,10 +10,13 @@
 //! that should be apart. Those checks look at the containers in each segment, which is one VLAN of
 //! a bridge on one host.
 //!
-//! Records cannot settle everything, so a fault has two independent flags. A risk may be intended,
-//! and is reported only as a warning. A doubtful fault might be explained by manual configuration
-//! or NAT, and is dropped if a probe gets a reply through the tunnel. Start reading at
-//! `find_config_mismatches`.
+//! Records cannot settle everything, so a fault has two independent flags:
+//! - `is_risk`, set by `warning_only_if`: the fault may be intended or harmless so far, like a
+//!   missing VLAN that no container needs. It is reported only as a warning.
+//! - `is_doubtful`, set by `doubtful`: manual configuration or NAT might explain the fault, as with
+//!   an end that has no record. It is dropped if a probe gets a reply through the tunnel.
+//!
+//! Start reading at `find_config_mismatches`.
 
 use std::net::IpAddr;
 
@@ -31,7 +34,10 @@ const MAX_ONE_SIDED_VLANS: usize = 8;
 /// How strongly the records suggest that a tunnel joins two different networks.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Evidence {
+    /// The networks' names differ, or something on the opposite host resembles one of them. The
+    /// fault is a warning.
     Weak,
+    /// One of the networks exists elsewhere on the opposite host, identified by its name or VLAN.
     Proof,
 }
 
@@ -94,11 +100,12 @@ impl TunnelTopology {
     pub fn find_config_mismatches(
         &self,
         local_end: &TunnelEnd,
-        remote: IpAddr,
+        remote_address: IpAddr,
     ) -> Vec<TunnelFault> {
-        let Some(remote_end) = self.find_remote_end(local_end, remote) else {
-            return Vec::from_iter(self.explain_missing_remote_end(local_end, remote));
+        let Some(remote_end) = self.find_remote_end(local_end, remote_address) else {
+            return Vec::from_iter(self.explain_missing_remote_end(local_end, remote_address));
         };
+        // The other end exists, but differs in kind, key or UDP port.
         if local_end.kind_key_and_port() != remote_end.kind_key_and_port() {
             return vec![self.explain_mismatch(local_end, remote_end).doubtful()];
         }
@@ -112,10 +119,10 @@ impl TunnelTopology {
 
         // The ends match, so check the VLANs in use, and some of those that only one end carries.
         let mut vlans = &self.used_vlans(local_end) | &self.used_vlans(remote_end);
-        let listed = local_end.vlan_ids().chain(remote_end.vlan_ids());
-        let one_sided =
-            listed.filter(|id| local_end.carries_vlan(*id) != remote_end.carries_vlan(*id));
-        vlans.extend(one_sided.take(MAX_ONE_SIDED_VLANS));
+        let configured_vlans = local_end.vlan_ids().chain(remote_end.vlan_ids());
+        let vlans_at_one_end = configured_vlans
+            .filter(|id| local_end.carries_vlan(*id) != remote_end.carries_vlan(*id));
+        vlans.extend(vlans_at_one_end.take(MAX_ONE_SIDED_VLANS));
 
         let vlan_ids = || vlans.iter().copied();
         let cross_connected = vlan_ids()
@@ -132,6 +139,7 @@ impl TunnelTopology {
         local_end: &TunnelEnd,
         remote: IpAddr,
     ) -> Option<TunnelFault> {
+        // A multicast group stands for no particular host.
         if remote.is_multicast() {
             return None;
         }
@@ -145,6 +153,8 @@ impl TunnelTopology {
         // The records may be incomplete, so a reply through the tunnel disproves this fault.
         let same_bridge = None;
         let mut fault = missing_remote_end_fault(local_end, &record.host, same_bridge).doubtful();
+        // The hint is a command that creates the missing end. Give that end the tunnel's other
+        // remotes too.
         let other_remotes = local_end.record.remotes().filter(|ip| *ip != remote);
         fault
             .hint
@@ -162,6 +172,7 @@ impl TunnelTopology {
     fn explain_mismatch(&self, local_end: &TunnelEnd, remote_end: &TunnelEnd) -> TunnelFault {
         let (local_kind, local_key, local_port) = local_end.kind_key_and_port();
         let (remote_kind, remote_key, remote_port) = remote_end.kind_key_and_port();
+        // Name the first setting that differs.
         let (setting, local_value, remote_value) = if local_kind != remote_kind {
             ("kind", local_kind.to_string(), remote_kind.to_string())
         } else if local_key != remote_key {
@@ -211,12 +222,14 @@ impl TunnelTopology {
         remote_end: &TunnelEnd,
         vlan: u16,
     ) -> Option<TunnelFault> {
+        // Frames of `vlan` start in `local_segment`, and the tunnel delivers them to
+        // `remote_segment`. The first container in each segment stands for the network there.
         let local_segment = local_end.host_bridge_vlan(vlan);
         let remote_segment = local_end.arrival_vlan_at(remote_end, vlan)?;
         let local_attachments = self.attachments_in_vlan(local_segment);
         let remote_attachments = self.attachments_in_vlan(remote_segment);
-        let local = *local_attachments.first()?;
-        let remote = *remote_attachments.first()?;
+        let local_attachment = *local_attachments.first()?;
+        let remote_attachment = *remote_attachments.first()?;
         let shares_network = |a: &&AttachmentRecord| {
             remote_attachments
                 .iter()
@@ -227,12 +240,13 @@ impl TunnelTopology {
         if local_attachments.iter().any(shares_network) {
             return None;
         }
-        let evidence = self.find_evidence_of_separate_networks(local, remote)?;
+        let evidence =
+            self.find_evidence_of_separate_networks(local_attachment, remote_attachment)?;
 
         let name = &local_end.record.name;
         let remote_label = remote_end.label();
-        let local_network = format_network_bridge_and_vlan(local);
-        let remote_network = format_network_bridge_and_vlan(remote);
+        let local_network = format_network_bridge_and_vlan(local_attachment);
+        let remote_network = format_network_bridge_and_vlan(remote_attachment);
         let detail = format!(
             "tunnel `{name}` joins {local_network} with {remote_network}, because its other end \
              is {remote_label}"
@@ -254,6 +268,7 @@ impl TunnelTopology {
         remote: &AttachmentRecord,
     ) -> Option<Evidence> {
         let mut strongest = None;
+        // The user gave the two networks different names.
         if let Some(local_name) = attachment_non_default_network_name(local)
             && let Some(remote_name) = attachment_non_default_network_name(remote)
             && local_name != remote_name
@@ -263,23 +278,24 @@ impl TunnelTopology {
 
         // Look for each attachment's network on the opposite host.
         for record in &self.attachments {
-            let counterpart = if record.owner.host == remote.owner.host {
+            let opposite_attachment = if record.owner.host == remote.owner.host {
                 local
             } else if record.owner.host == local.owner.host {
                 remote
             } else {
                 continue;
             };
-            if !attachments_likely_share_network(record, counterpart) {
+            if !attachments_likely_share_network(record, opposite_attachment) {
                 continue;
             }
 
             // A matching bridge name alone is weak, because unrelated bridges often have the same
             // name.
-            let matches_by_name = attachment_non_default_network_name(counterpart).is_some();
+            let matches_by_name =
+                attachment_non_default_network_name(opposite_attachment).is_some();
             // The same VLAN on the opposite host is proof only if the tunnel leads into a different
             // VLAN there.
-            let matches_by_vlan = counterpart.vlan.is_some() && local.vlan != remote.vlan;
+            let matches_by_vlan = opposite_attachment.vlan.is_some() && local.vlan != remote.vlan;
             if matches_by_name || matches_by_vlan {
                 return Some(Evidence::Proof);
             }
@@ -304,6 +320,8 @@ impl TunnelTopology {
         if vlan == DEFAULT_VLAN || !(lists_vlan(local_end, vlan) || lists_vlan(remote_end, vlan)) {
             return None;
         }
+        // A missing VLAN matters if it has containers on both hosts. On a trunk between just two
+        // hosts, an unused one is still worth a warning.
         let is_used = |segment| !self.attachments_in_vlan(segment).is_empty();
         let is_needed = is_used(local_segment) && is_used(remote_segment);
         let is_trunk_between_two_hosts =
@@ -348,14 +366,19 @@ impl TunnelTopology {
         local_end: &TunnelEnd,
         remote_end: &TunnelEnd,
     ) -> Option<TunnelFault> {
+        // Among the peers of the remote end, look for one on a third host to which the local end
+        // does not send, and which a VLAN in use reaches in no other way.
         let is_unlisted = |end: &&TunnelEnd| {
             end.record.host != local_end.record.host && !local_end.has_as_remote(end)
         };
-        let members = self.ends.iter().filter(|end| remote_end.pairs_with(end));
-        let missing = members
+        let peers_of_remote_end = self.ends.iter().filter(|end| remote_end.pairs_with(end));
+        let missing_peer = peers_of_remote_end
             .filter(is_unlisted)
-            .find(|member| self.is_any_used_vlan_cut_off(local_end, member))?;
-        Some(missing_peer_fault(local_end, missing).warning_only_if(!remote_end.record.is_mesh()))
+            .find(|peer| self.is_any_used_vlan_cut_off(local_end, peer))?;
+        Some(
+            missing_peer_fault(local_end, missing_peer)
+                .warning_only_if(!remote_end.record.is_mesh()),
+        )
     }
 
     /// Returns whether some VLAN with containers would arrive at `other_end` through a direct tunnel, but
@@ -390,19 +413,19 @@ impl TunnelTopology {
         } else {
             remote_end
         };
-        let mtu = local_mtu.min(remote_mtu);
-        let fits = self
+        let smaller_mtu = local_mtu.min(remote_mtu);
+        let container_packets_fit = self
             .max_container_mtu(larger_end)
-            .is_none_or(|container_mtu| container_mtu <= mtu + VLAN_TAG_LEN);
+            .is_none_or(|container_mtu| container_mtu <= smaller_mtu + VLAN_TAG_LEN);
 
         let name = &local_end.record.name;
         let remote_label = remote_end.label();
         let detail =
             format!("tunnel `{name}` has the MTU {local_mtu}, and {remote_label} has {remote_mtu}");
-        let fault = TunnelFault::new(detail, mtu_change_hint(&larger_end.record, mtu))
-            .warning_only_if(fits);
+        let fault = TunnelFault::new(detail, mtu_change_hint(&larger_end.record, smaller_mtu))
+            .warning_only_if(container_packets_fit);
         let differs_by_more_than_tag = local_mtu.abs_diff(remote_mtu) > VLAN_TAG_LEN;
-        let is_harmless = fits && larger_end.record.ovs;
+        let is_harmless = container_packets_fit && larger_end.record.ovs;
         (differs_by_more_than_tag && !is_harmless).then_some(fault)
     }
 }
@@ -462,6 +485,7 @@ pub fn attachments_likely_share_network(a: &AttachmentRecord, b: &AttachmentReco
     a.vlan.is_some() || a.link == b.link
 }
 
+/// Describes an attachment's network for a message, leaving out a default name and a missing VLAN.
 pub fn format_network_bridge_and_vlan(record: &AttachmentRecord) -> String {
     let name = attachment_non_default_network_name(record)
         .map(|network| format!("network `{network}` on "));
@@ -470,6 +494,8 @@ pub fn format_network_bridge_and_vlan(record: &AttachmentRecord) -> String {
     format!("{name}`{}`{vlan}", record.link)
 }
 
+/// Builds the fault that `host` has no record of the tunnel's other end. The hint creates that end
+/// on `bridge`, or by default on a bridge named like the local one.
 pub fn missing_remote_end_fault(
     local_end: &TunnelEnd,
     host: &str,
@@ -481,24 +507,25 @@ pub fn missing_remote_end_fault(
     TunnelFault::new(detail, format!("on `{host}`: {command}"))
 }
 
-/// Builds the fault that the end `from` does not list the host of `to` as a peer.
-pub fn missing_peer_fault(from: &TunnelEnd, to: &TunnelEnd) -> TunnelFault {
-    let record = &from.record;
-    let label = from.label();
-    let peer = &to.record.host;
-    let address = to
+/// Builds the fault that the end `sender` does not list the host of `missing_peer` as a peer.
+pub fn missing_peer_fault(sender: &TunnelEnd, missing_peer: &TunnelEnd) -> TunnelFault {
+    let record = &sender.record;
+    let label = sender.label();
+    let peer = &missing_peer.record.host;
+    let address = missing_peer
         .local_address()
         .map_or("ADDRESS".into(), |ip| ip.to_string());
 
     let detail = format!("tunnel {label} does not have host `{peer}`, {address}, as a peer");
     // A peer can be added to an existing tunnel if the settings match, except to a `gre` tunnel.
     // Otherwise the hint creates another tunnel.
-    let command = if from.kind_key_and_port() == to.kind_key_and_port()
+    let command = if sender.kind_key_and_port() == missing_peer.kind_key_and_port()
         && record.encap.kind != TunnelKind::Gre
     {
         format!("netpipe tunnel peer add {} {address}", record.name)
     } else {
-        format_add_remote_end_command(to, record.bridge.as_ref()) + " # or with another name"
+        format_add_remote_end_command(missing_peer, record.bridge.as_ref())
+            + " # or with another name"
     };
     TunnelFault::new(detail, format!("on `{}`: {command}", record.host))
 }
@@ -508,7 +535,7 @@ pub fn format_add_remote_end_command(end: &TunnelEnd, bridge: Option<&IfName>) -
     let record = &end.record;
     let TunnelEncapParams { kind, id, port, .. } = record.encap;
     let key = if kind.is_gre() { "--key" } else { "--vni" };
-    let port = if port == kind.default_udp_port() {
+    let non_default_port = if port == kind.default_udp_port() {
         None
     } else {
         port
@@ -517,6 +544,7 @@ pub fn format_add_remote_end_command(end: &TunnelEnd, bridge: Option<&IfName>) -
     let trunk = record.port_vlans().and_then(|vlans| vlans.as_trunk());
 
     let mut args = vec![format!("netpipe tunnel add {kind} {}", record.name)];
+    // The new end joins the same multicast group, or else sends to the existing end's address.
     if let Some(group) = record.encap.remote.filter(IpAddr::is_multicast) {
         args.push(format!("--group {group} --dev NIC"));
     } else if let Some(ip) = end.local_address() {
@@ -525,7 +553,7 @@ pub fn format_add_remote_end_command(end: &TunnelEnd, bridge: Option<&IfName>) -
 
     let optional_args = [
         id.map(|id| format!("{key} {id}")),
-        port.map(|port| format!("--port {port}")),
+        non_default_port.map(|port| format!("--port {port}")),
         bridge.map(|name| format!("--bridge {name}")),
         record.vlan.map(|id| format!("--vlan {id}")),
         trunk.map(|trunk| format!("--trunk {trunk}")),

@@ -8,8 +8,8 @@
 //! probe checks that the path carries the tunnel's largest packets.
 //!
 //! The probes are combined with a comparison of the tunnel's two ends, as each host has recorded
-//! its own. A doubtful fault from that comparison is dropped if a reply comes through. A fault that
-//! is a risk is only a warning. Start reading at `TunnelProber::find_fault`.
+//! its own. A fault from that comparison with `is_doubtful` is dropped if a reply comes through. A
+//! fault with `is_risk` is only a warning. Start reading at `TunnelProber::find_fault`.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -65,19 +65,22 @@ impl TunnelProber<'_> {
             local_end,
             ..
         } = *self;
+        // Compare the records first. The mesh and MTU checks need a remote end that pairs with the
+        // local one.
         let mut faults = topology.find_config_mismatches(local_end, self.remote);
         if let Some(remote_end) = self.remote_end.filter(|end| local_end.pairs_with(end)) {
             faults.extend(topology.check_missing_mesh_peer(local_end, remote_end));
             faults.extend(topology.check_mtu_mismatch(local_end, remote_end));
         }
 
+        // Take the first fault that no reply disproves, trying real problems before risks.
         faults.sort_by_key(|fault| fault.is_risk);
-        let is_confirmed = |fault: &TunnelFault| {
+        let is_not_disproved = |fault: &TunnelFault| {
             let is_disproved =
                 fault.is_doubtful && self.probe_for_any_reply(fault.vlan) == ArpOutcome::Answered;
             !is_disproved
         };
-        let recorded_fault = faults.into_iter().find(is_confirmed);
+        let recorded_fault = faults.into_iter().find(is_not_disproved);
         // The records show a real problem, which the probes could only confirm.
         if recorded_fault.as_ref().is_some_and(|fault| !fault.is_risk) {
             return recorded_fault;
@@ -89,9 +92,9 @@ impl TunnelProber<'_> {
             let mtu_probe = scope.spawn(|| self.probe_mtu());
             let delivery_fault = self.probe_delivery();
             let mtu_fault = mtu_probe.join().ok()?;
-            let faults = [delivery_fault, recorded_fault, mtu_fault];
+            let candidates = [delivery_fault, recorded_fault, mtu_fault];
             // Problems sort before risks.
-            faults
+            candidates
                 .into_iter()
                 .flatten()
                 .min_by_key(|fault| fault.is_risk)
@@ -116,6 +119,7 @@ impl TunnelProber<'_> {
         };
 
         for vlan in self.topology.used_vlans(remote_end) {
+            // Take one IPv4 address from each container in this VLAN of the remote bridge.
             let addresses = self
                 .topology
                 .attachments_in_vlan(remote_end.host_bridge_vlan(vlan))
@@ -126,6 +130,7 @@ impl TunnelProber<'_> {
                         .iter()
                         .find_map(|ip| as_ipv4(ip.ip()))
                 });
+            // The ends may number the same VLAN differently. The probe needs this host's number.
             let local_vlan = remote_end
                 .arrival_vlan_at(self.local_end, vlan)
                 .map_or(vlan, |(.., arrival_vlan)| arrival_vlan);
@@ -145,6 +150,8 @@ impl TunnelProber<'_> {
         let Some((bridge, port)) = self.port else {
             return ArpOutcome::NotProbed;
         };
+        // Chooses the link and tag with which to probe a VLAN. The default VLAN is passed as
+        // `None`.
         let egress_for =
             |id| bridge.probe_egress(port, VlanId::new(id).filter(|_| id != DEFAULT_VLAN));
 
@@ -154,6 +161,8 @@ impl TunnelProber<'_> {
                 probes.push((egress_for(vlan), ip));
             }
         }
+        // The remote host itself is probed in the default VLAN, and only if no particular VLAN is
+        // in question.
         let remote_host_ip = if only_vlan.is_none() {
             self.remote_host_probe_address()
         } else {
@@ -170,8 +179,16 @@ impl TunnelProber<'_> {
         }
     }
 
-    /// Detects a tunnel that carries nothing.
+    /// Detects a tunnel that carries nothing. The first case that applies decides:
+    ///
+    /// - An ARP reply comes back: the tunnel works.
+    /// - An ICMP error comes back, for example because the remote has no such tunnel: that error is
+    ///   the fault.
+    /// - No ARP probe could be sent, or silence proves nothing, as without containers behind the
+    ///   tunnel: no fault.
+    /// - Nothing comes back: a ping outside the tunnel chooses the explanation.
     pub fn probe_delivery(&self) -> Option<TunnelFault> {
+        // A multicast group is no single host to probe.
         if self.remote.is_multicast() {
             return None;
         }
@@ -250,6 +267,7 @@ impl TunnelProber<'_> {
         let remote = self.remote;
         let outer_protocol = describe_outer_protocol(&self.local_end.record.encap);
 
+        // The remote is silent outside the tunnel too, so its host may be down.
         if reachability::measure_unfragmented_rtt(remote, MIN_IPV4_PACKET_BYTES).is_none() {
             let detail = format!("the other end of tunnel `{name}`, {remote}, does not respond");
             let hint = format!(
@@ -259,6 +277,8 @@ impl TunnelProber<'_> {
             return TunnelFault::new(detail, hint).warning_only_if(only_containers_were_probed);
         }
 
+        // The remote host is alive. Stopped containers would explain the silence too, so the fault
+        // is only a warning.
         let detail = format!(
             "{remote} replies, but nothing comes back through tunnel `{name}`: {outer_protocol} \
                  may be blocked there or on the path, unless its containers are stopped"
@@ -298,7 +318,7 @@ impl TunnelProber<'_> {
         let remote = self.remote;
         // An Open vSwitch tunnel has no MTU of its own, so its largest packets are those of its
         // containers.
-        let mtu = if record.ovs {
+        let tunnel_mtu = if record.ovs {
             self.topology.max_container_mtu(local_end)?
         } else {
             record.mtu
@@ -314,19 +334,23 @@ impl TunnelProber<'_> {
         // Probe with the size of the largest outer packet. Nothing can be concluded if even a small
         // packet gets no reply.
         let name = &record.name;
-        let needed_bytes = mtu + overhead;
-        let passes = |size| reachability::measure_unfragmented_rtt(remote, size).is_some();
-        if !passes(MIN_IPV4_PACKET_BYTES) || passes(needed_bytes) {
+        let needed_bytes = tunnel_mtu + overhead;
+        let path_carries_size =
+            |size| reachability::measure_unfragmented_rtt(remote, size).is_some();
+        if !path_carries_size(MIN_IPV4_PACKET_BYTES) || path_carries_size(needed_bytes) {
             return None;
         }
 
-        let path_mtu = reachability::find_path_mtu(MIN_IPV4_PACKET_BYTES..needed_bytes, passes);
+        // Small packets pass and the largest do not, so search for the limit between them.
+        let path_mtu =
+            reachability::find_path_mtu(MIN_IPV4_PACKET_BYTES..needed_bytes, path_carries_size);
         let detail = format!(
-            "tunnel `{name}` with the MTU {mtu} sends packets of {needed_bytes} bytes, but the path \
+            "tunnel `{name}` with the MTU {tunnel_mtu} sends packets of {needed_bytes} bytes, but the path \
              to {remote} carries only {path_mtu}"
         );
         let advice = mtu_change_hint(record, path_mtu - overhead);
         let mut hint = format!("lower the MTU at all ends; {advice}");
+        // For `gretap` over IPv4, the hint offers fragmenting as an alternative to a lower MTU.
         let can_fragment = remote.is_ipv4() && !record.ovs;
         if can_fragment && record.encap.kind == TunnelKind::Gretap {
             hint += "; or, where `ip route get` shows the path's MTU, repeat `tunnel add` unchanged \
