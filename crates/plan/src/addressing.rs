@@ -25,11 +25,60 @@ use netpipe_registry::record::{AttachmentRecord, LO_DISABLE_IPV6_SYSCTL};
 use netpipe_spec::{IPV6_MIN_MTU, IfName, Mac, RouteSpec, Sysctl, sysctl_values_equal};
 use netpipe_sys::route::Route;
 
+/// Plans configuring a link, in this order: sysctls, addresses, link up, routes of the main table,
+/// announcement. Default routes that the link replaces are deleted first; a later detach restores
+/// them.
+///
+/// # Errors
+/// Returns a conflict if a replaced default route could not be restored later, and "not found" for
+/// a sysctl that the kernel does not have.
+pub fn ip_config_steps(
+    desired: &DesiredIpConfig<'_>,
+    netns_state: &NetnsSnapshot,
+) -> Result<Vec<Step>> {
+    let dev = desired.dev;
+    let sysctls = SysctlPlanner {
+        desired,
+        netns_state,
+        presence: TargetLinkPresence::in_netns(dev, netns_state),
+    };
+    // The automatic sysctls come before the user's, so that the user's values are written last.
+    let mut steps = Vec::from_iter(sysctls.disable_accept_ra_step());
+    if desired.families.v6 {
+        steps.extend(sysctls.enable_ipv6_steps());
+    }
+    if desired.families.v4 {
+        steps.extend(sysctls.loosen_rp_filter_step());
+    }
+    steps.extend(sysctls.requested_steps()?);
+
+    for ip in desired.addresses {
+        steps.push(Step::new_add_address(NetnsSide::Target, dev, *ip));
+    }
+    if !netns_state.link(dev).is_some_and(|link| link.up) {
+        steps.push(Step::new_link_up(NetnsSide::Target, dev));
+    }
+    steps.extend(route_steps(desired, netns_state)?);
+
+    let addresses: Vec<IpAddr> = desired.addresses.iter().map(|ip| ip.ip()).collect();
+    if desired.announce && !addresses.is_empty() {
+        steps.push(Step::Announce {
+            dev: dev.clone(),
+            // No bridge port on the host is named for the announcement.
+            port: None,
+            mac: desired.mac,
+            addresses,
+        });
+    }
+    Ok(steps)
+}
+
 /// The desired addresses, routes and sysctls of a link in the target.
 #[derive(Debug)]
 pub struct DesiredIpConfig<'a> {
     pub dev: &'a IfName,
     pub mac: Mac,
+    /// The link's MTU. A new link gets no `accept_ra` step if this is too small for IPv6.
     pub mtu: u32,
     pub addresses: &'a [IpNetwork],
     /// The address families for which the link's sysctls are adjusted.
@@ -40,7 +89,9 @@ pub struct DesiredIpConfig<'a> {
     /// Whether the default routes coexist with other default routes, and replace only those with an
     /// equal metric.
     pub keeps_other_defaults: bool,
+    /// The routes other than `defaults`. Only those of the main table are planned here.
     pub routes: &'a [RouteSpec],
+    /// The sysctls that the user requested.
     pub sysctls: &'a [Sysctl],
     /// Whether to announce the addresses to the neighbours.
     pub announce: bool,
@@ -148,52 +199,6 @@ impl TargetLinkPresence {
     }
 }
 
-/// Plans configuring a link, in this order: sysctls, addresses, link up, routes of the main table,
-/// announcement. Default routes that the link replaces are deleted first; a later detach restores
-/// them.
-///
-/// # Errors
-/// Returns a conflict if a replaced default route could not be restored later, and "not found" for
-/// a sysctl that the kernel does not have.
-pub fn ip_config_steps(
-    desired: &DesiredIpConfig<'_>,
-    netns_state: &NetnsSnapshot,
-) -> Result<Vec<Step>> {
-    let dev = desired.dev;
-    let sysctls = SysctlPlanner {
-        desired,
-        netns_state,
-        presence: TargetLinkPresence::in_netns(dev, netns_state),
-    };
-    let mut steps = Vec::from_iter(sysctls.disable_accept_ra_step());
-    if desired.families.v6 {
-        steps.extend(sysctls.enable_ipv6_steps());
-    }
-    if desired.families.v4 {
-        steps.extend(sysctls.loosen_rp_filter_step());
-    }
-    steps.extend(sysctls.requested_steps()?);
-
-    for ip in desired.addresses {
-        steps.push(Step::new_add_address(NetnsSide::Target, dev, *ip));
-    }
-    if !netns_state.link(dev).is_some_and(|link| link.up) {
-        steps.push(Step::new_link_up(NetnsSide::Target, dev));
-    }
-    steps.extend(route_steps(desired, netns_state)?);
-
-    let addresses: Vec<IpAddr> = desired.addresses.iter().map(|ip| ip.ip()).collect();
-    if desired.announce && !addresses.is_empty() {
-        steps.push(Step::Announce {
-            dev: dev.clone(),
-            port: None,
-            mac: desired.mac,
-            addresses,
-        });
-    }
-    Ok(steps)
-}
-
 /// Plans the sysctls of one link.
 struct SysctlPlanner<'a> {
     desired: &'a DesiredIpConfig<'a>,
@@ -211,13 +216,13 @@ impl SysctlPlanner<'_> {
             .map(String::as_str)
     }
 
-    /// Plans disabling `accept_ra` on the link. Otherwise the kernel would configure an address and a
-    /// default route from any router advertisement on the bridge. Returns `None` if the link has no
-    /// IPv6, if `accept_ra` is known to be off, if the link should accept advertisements, or if the
-    /// user sets the sysctl.
+    /// Plans disabling `accept_ra` on the link. Otherwise the kernel would configure an address and
+    /// a default route from any router advertisement on the bridge.
     fn disable_accept_ra_step(&self) -> Option<Step> {
         let desired = self.desired;
         let key = format!("net/ipv6/conf/{}/accept_ra", desired.dev);
+        // Leave the sysctl alone if a new link's MTU rules out IPv6, if the link should accept
+        // advertisements, or if the user sets it.
         let is_too_small_for_ipv6 =
             self.presence == TargetLinkPresence::ToBeCreated && desired.mtu < IPV6_MIN_MTU;
         let is_set_by_user = desired.sysctls.iter().any(|setting| setting.key == key);
@@ -226,6 +231,7 @@ impl SysctlPlanner<'_> {
         }
 
         let value_after_undo = if must_read_accept_ra(self.presence, self.netns_state) {
+            // No step is needed if the sysctl does not exist, or is off already.
             self.current_value(&key).filter(|value| *value != "0")?
         } else {
             // An undo deletes the new link, so its old value does not matter.
@@ -256,13 +262,13 @@ impl SysctlPlanner<'_> {
     fn loosen_rp_filter_step(&self) -> Option<Step> {
         let dev = self.desired.dev;
         let key = format!("net/ipv4/conf/{dev}/rp_filter");
-        let before = self.current_value(&key)?;
+        let link_rp_filter = self.current_value(&key)?;
 
         // The kernel uses the larger of `all/rp_filter` and the link's value.
         let all_rp_filter = self.netns_state.sysctls.get("net/ipv4/conf/all/rp_filter");
-        let all_strict = all_rp_filter.is_some_and(|value| value == "1");
-        let is_strict = before == "1" || (all_strict && before == "0");
-        is_strict.then(|| set_target_sysctl_step(key, "2", before))
+        let is_strict_for_all_links = all_rp_filter.is_some_and(|value| value == "1");
+        let is_strict = link_rp_filter == "1" || (is_strict_for_all_links && link_rp_filter == "0");
+        is_strict.then(|| set_target_sysctl_step(key, "2", link_rp_filter))
     }
 
     /// Plans setting the sysctls that the user requested.
@@ -285,6 +291,7 @@ impl SysctlPlanner<'_> {
     }
 }
 
+/// Builds the step that sets a sysctl in the target. An undo writes `before` back.
 fn set_target_sysctl_step(key: String, value: &str, before: &str) -> Step {
     Step::new_set_sysctl(NetnsSide::Target, Sysctl::new(key, value), before)
 }
@@ -309,6 +316,12 @@ fn route_steps(desired: &DesiredIpConfig<'_>, netns_state: &NetnsSnapshot) -> Re
 }
 
 /// Plans adding the default routes, each after deleting those that it replaces.
+///
+/// An existing default route of the same family is treated by its metric, where the lowest wins:
+/// - Higher than the new route's: it stays, as a fallback.
+/// - Equal: it is deleted.
+/// - Lower: it would win over the new route, so it is deleted, unless `keeps_other_defaults` is
+///   set.
 fn default_route_steps(
     desired: &DesiredIpConfig<'_>,
     netns_state: &NetnsSnapshot,
@@ -316,7 +329,8 @@ fn default_route_steps(
     let mut steps = Vec::new();
     for next_hop in desired.defaults {
         let route = next_hop.to_route(desired.metric)?;
-        // In a namespace that manages its own routes, never override its default route.
+        // If the container manages its own routes, skip a default route that would override one of
+        // them.
         if netns_state.is_self_managed && would_override_other_default(&route, desired, netns_state)
         {
             continue;
@@ -334,33 +348,35 @@ fn default_route_steps(
 /// Returns whether a new default route could take traffic from a default route on another link,
 /// which may be a container's VPN.
 fn would_override_other_default(
-    route: &Route,
+    new_route: &Route,
     desired: &DesiredIpConfig<'_>,
     netns_state: &NetnsSnapshot,
 ) -> bool {
-    let own_link = netns_state.link(desired.dev).map(|link| link.index);
-    netns_state.routes.iter().any(|other| {
-        let other_takes_precedence = desired.keeps_other_defaults && other.metric < route.metric;
-        other.destination == route.destination
-            && Some(other.link) != own_link
+    let configured_link_index = netns_state.link(desired.dev).map(|link| link.index);
+    netns_state.routes.iter().any(|other_route| {
+        // A route with a lower metric that is kept goes on carrying the traffic.
+        let other_takes_precedence =
+            desired.keeps_other_defaults && other_route.metric < new_route.metric;
+        other_route.destination == new_route.destination
+            && Some(other_route.link) != configured_link_index
             && !other_takes_precedence
     })
 }
 
-/// Returns the existing default routes that have the same metric as `route`, and unless
+/// Returns the existing default routes that have the same metric as `new_route`, and unless
 /// `keeps_other_defaults` also those with a lower metric.
 fn default_routes_to_replace(
-    route: &Route,
+    new_route: &Route,
     desired: &DesiredIpConfig<'_>,
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<RouteWithIfName>> {
     let mut replaced = Vec::new();
     for other_route in &netns_state.routes {
-        let is_same_family = other_route.destination.is_ipv4() == route.destination.is_ipv4();
+        let is_same_family = other_route.destination.is_ipv4() == new_route.destination.is_ipv4();
         let has_competing_metric = if desired.keeps_other_defaults {
-            other_route.metric == route.metric
+            other_route.metric == new_route.metric
         } else {
-            other_route.metric <= route.metric
+            other_route.metric <= new_route.metric
         };
         if !other_route.is_default() || !is_same_family || !has_competing_metric {
             continue;

@@ -9,10 +9,12 @@
 //! always on some interface. Otherwise the kernel would delete the routes that have the address as
 //! their preferred source (`fib_sync_down_addr` in net/ipv4/fib_semantics.c).
 //!
-//! What moves is listed in the field `moved` of the port's stored record: `addresses`, `routes`,
-//! the subnet routes that the kernel derives from the addresses (`connected`), the link-local
-//! addresses that both links have (`copied`), and sysctls (`settings`, with the bridge's old values
-//! in `saved`).
+//! What moves is listed in the field `moved` of the port's stored record:
+//! - `addresses` and `routes`: what the NIC had, such as `192.0.2.10/24` and a default route.
+//! - `connected`: the subnet routes that the kernel derives from the addresses, such as
+//!   `192.0.2.0/24`.
+//! - `copied`: the link-local addresses that both links have.
+//! - `settings`: the NIC's sysctls to copy, with the bridge's old values in `saved`.
 //!
 //! The same planning serves to repair the port later, and then the record cannot be taken at its
 //! word. If `192.0.2.10` came from DHCP and its lease has expired, another machine may have it by
@@ -62,6 +64,8 @@ impl BridgeAndNicSnapshot {
         filter_by_link(link, &self.routes)
     }
 
+    /// Returns the copy of `needle` that `link` has now. Its lifetime may differ from that of
+    /// `needle`.
     fn find_address(&self, link: Option<&Link>, needle: &RawAddress) -> Option<&RawAddress> {
         let addresses = self.addresses_on_link(link);
         addresses
@@ -152,6 +156,8 @@ pub fn add_nic_to_bridge_steps(
     let mut steps = Vec::new();
 
     // Prepare the bridge, before the NIC's frames reach it.
+    // Normally everything in the record moves. If a network manager configures the bridge, only
+    // what is still on the NIC does.
     let remaining_on_nic = match &record.moved {
         Some(moved) if snapshot.is_bridge_managed => {
             Some(addresses_and_routes_still_on_nic(moved, snapshot))
@@ -212,22 +218,30 @@ fn copy_mac_ips_sysctls_to_bridge_steps(
     snapshot: &BridgeAndNicSnapshot,
 ) -> Vec<Step> {
     let mut steps = Vec::new();
-    let name = &record.bridge;
+    let bridge_name = &record.bridge;
     let bridge_link = snapshot.bridge.as_ref();
     for setting in &moved.settings {
         steps.extend(set_sysctl_step(snapshot, setting));
     }
 
-    let before = bridge_link.and_then(|bridge| bridge.mac);
-    if let (Some(mac), Some(before)) = (record.nic_mac, before)
-        && mac != before
+    // The bridge takes the NIC's MAC, so that the neighbours' ARP entries stay valid.
+    let current_mac = bridge_link.and_then(|bridge| bridge.mac);
+    if let (Some(mac), Some(current_mac)) = (record.nic_mac, current_mac)
+        && mac != current_mac
     {
-        let name = name.clone();
-        steps.push(Step::Lan(HostIpConfigStep::SetMac { name, mac, before }));
+        let bridge_name = bridge_name.clone();
+        steps.push(Step::Lan(HostIpConfigStep::SetMac {
+            name: bridge_name,
+            mac,
+            before: current_mac,
+        }));
     }
     if !bridge_link.is_some_and(|bridge| bridge.up) {
-        let name = name.clone();
-        steps.push(Step::Lan(HostIpConfigStep::SetAdmin { name, up: true }));
+        let bridge_name = bridge_name.clone();
+        steps.push(Step::Lan(HostIpConfigStep::SetAdmin {
+            name: bridge_name,
+            up: true,
+        }));
     }
 
     for address in moved.addresses.iter().chain(&moved.copied) {
@@ -245,10 +259,13 @@ fn add_or_renew_address_step(
     recorded: &RawAddress,
 ) -> Option<Step> {
     let dev = record.bridge.clone();
+    // An IPv4 address can have a label that starts with its link's name, which must now be the
+    // bridge's.
     let relabel = |address: &RawAddress| {
         address.with_label_for_link(record.nic.as_str(), record.bridge.as_str())
     };
 
+    // The bridge has the address already, so at most its lifetime needs extending.
     if snapshot
         .find_address(snapshot.bridge.as_ref(), recorded)
         .is_some()
@@ -256,6 +273,7 @@ fn add_or_renew_address_step(
         let address = relabel(find_address_renewed_on_nic(snapshot, recorded)?);
         return Some(Step::Lan(HostIpConfigStep::RenewAddress { dev, address }));
     }
+    // The lease has expired, and the address may belong to another machine by now.
     if is_lease_gone_from_nic_and_bridge(record, moved, snapshot, recorded) {
         return None;
     }
@@ -283,8 +301,8 @@ fn move_config_to_bridge_steps(
         .collect();
 
     // Move the routes, and delete the NIC's connected (subnet) routes.
-    let from = NamedLink::nic(record, snapshot);
-    let to = NamedLink::bridge(record, snapshot);
+    let source_link = NamedLink::nic(record, snapshot);
+    let destination_link = NamedLink::bridge(record, snapshot);
     // A route that is still on the NIC moves in any case. One that has vanished from it is put on
     // the bridge only if it has neither expired nor been replaced.
     let should_move = |route: &&RawRoute| {
@@ -293,7 +311,7 @@ fn move_config_to_bridge_steps(
     };
     let routes = moved.routes.iter().filter(should_move);
     for route in routes.chain(snapshot.separately_recorded_routes(nic_link)) {
-        push_move_route_steps(&mut steps, snapshot, route, from, to);
+        push_move_route_steps(&mut steps, snapshot, route, source_link, destination_link);
     }
     for route in &moved.connected {
         if snapshot.has_route(nic_link, route) {
@@ -317,6 +335,7 @@ fn move_config_to_bridge_steps(
     // Delete secondary addresses first: deleting the primary one would remove them too.
     for address in moved.addresses.iter().rev() {
         let nic_address = snapshot.find_address(nic_link, address);
+        // Skip an address that has left the NIC already, or that a DHCP client would just put back.
         if nic_address
             .is_some_and(|nic_address| !was_readded_to_nic_by_dhcp(record, snapshot, nic_address))
         {
@@ -367,6 +386,7 @@ fn push_move_route_steps(
         steps.push(Step::Lan(HostIpConfigStep::AddRoute { dev, route }));
     }
 
+    // Delete the route if the old link has it, naming the next-hop object that it uses there.
     let mut old_link_routes = snapshot.routes_on_link(from.link).into_iter();
     if let Some(old_route) = old_link_routes.find(|candidate| candidate.is_same(route)) {
         let dev = from.name.clone();
@@ -390,6 +410,8 @@ pub fn move_ip_config_back_to_nic_steps(
     let mut steps = Vec::new();
     let nic_link = snapshot.nic.as_ref();
 
+    // As in the other direction, the addresses come first, so that each is on some link throughout.
+    // They go back only if the NIC still exists.
     if let (Some(moved), Some(_)) = (&record.moved, nic_link) {
         for address in nic_addresses_to_restore(moved, snapshot) {
             let dev = nic.clone();
@@ -484,6 +506,8 @@ fn restore_nic_route_steps(
     // They may be impossible to restore.
     let is_bridge_up = bridge_link.is_some_and(|bridge| bridge.up);
     let is_lost = |route: &RawRoute| {
+        // A bridge that is down has lost its routes anyway, so there a missing route proves
+        // nothing.
         is_bridge_up
             && !snapshot.has_route(bridge_link, route)
             && !snapshot.has_route(nic_link, route)
@@ -542,6 +566,7 @@ fn return_routes_and_reset_bridge_steps(
         return steps;
     };
 
+    // Delete in reverse order, so that secondary addresses go before their primary one.
     for address in moved.addresses.iter().chain(&moved.copied).rev() {
         if snapshot.find_address(Some(bridge_link), address).is_some() {
             let dev = bridge.clone();
@@ -571,6 +596,7 @@ fn return_routes_and_reset_bridge_steps(
     for setting in moved.saved.iter().rev() {
         steps.extend(set_sysctl_step(snapshot, setting));
     }
+    // The bridge was down before it took over.
     if !moved.bridge_up && bridge_link.up {
         let name = bridge.clone();
         steps.push(Step::Lan(HostIpConfigStep::SetAdmin { name, up: false }));
@@ -616,16 +642,31 @@ pub fn port_record_with_new_nic_config(
     snapshot: &BridgeAndNicSnapshot,
 ) -> Option<NicPortRecord> {
     let moved = record.moved.as_ref()?;
-    let mut addresses = snapshot.nic_addresses_to_move();
-    addresses.retain(|new| !moved.addresses.iter().any(|recorded| recorded.is_same(new)));
-    let (mut connected, mut routes) = nic_routes_to_move(snapshot);
+    // Collect what the NIC has now and the record lacks, as after a DHCP client has configured it
+    // again.
+    let mut new_addresses = snapshot.nic_addresses_to_move();
+    new_addresses.retain(|on_nic| {
+        !moved
+            .addresses
+            .iter()
+            .any(|recorded| recorded.is_same(on_nic))
+    });
+    let (mut new_connected, mut new_routes) = nic_routes_to_move(snapshot);
     // A `shared` route, such as one with several next hops, cannot be moved with the NIC.
-    routes.retain(|new| !new.shared && !moved.routes.iter().any(|recorded| recorded.is_same(new)));
-    connected.retain(|new| !moved.connected.iter().any(|recorded| recorded.is_same(new)));
-    if addresses.is_empty() && routes.is_empty() {
+    new_routes.retain(|on_nic| {
+        !on_nic.shared && !moved.routes.iter().any(|recorded| recorded.is_same(on_nic))
+    });
+    new_connected.retain(|on_nic| {
+        !moved
+            .connected
+            .iter()
+            .any(|recorded| recorded.is_same(on_nic))
+    });
+    if new_addresses.is_empty() && new_routes.is_empty() {
         return None;
     }
 
+    // Drop the recorded routes and addresses that are on neither link and must not be restored.
     let mut updated = moved.clone();
     let route_exists = |route: &_| {
         let mut links = [&snapshot.nic, &snapshot.bridge].into_iter();
@@ -638,10 +679,11 @@ pub fn port_record_with_new_nic_config(
         .addresses
         .retain(|address| !is_lease_gone_from_nic_and_bridge(record, moved, snapshot, address));
 
-    updated.addresses.extend(addresses.into_iter().cloned());
-    updated.routes.extend(routes);
+    // Add the new ones, keeping routes without a gateway first.
+    updated.addresses.extend(new_addresses.into_iter().cloned());
+    updated.routes.extend(new_routes);
     updated.routes.sort_by_key(|route| route.gateway.is_some());
-    updated.connected.extend(connected);
+    updated.connected.extend(new_connected);
     Some(NicPortRecord {
         moved: Some(updated),
         // The NIC may have been down at boot, but must stay up when it gets these addresses back.
@@ -663,9 +705,11 @@ pub fn has_lost_ipv4_lease(record: &NicPortRecord, snapshot: &BridgeAndNicSnapsh
     })
 }
 
-/// Returns whether an active record's address was leased and is now on neither the NIC nor the
-/// bridge. Only its DHCP client or router knows whether it still belongs to this host. Some clients
-/// set no lifetime, so a DHCP route with the address as its source also marks a lease.
+/// Returns whether, in a repair, a recorded address was leased and is now on neither the NIC nor
+/// the bridge.
+///
+/// Only its DHCP client or router knows whether it still belongs to this host. Some clients set no
+/// lifetime, so a DHCP route with the address as its source also marks a lease.
 fn is_lease_gone_from_nic_and_bridge(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
@@ -711,6 +755,8 @@ fn has_route_expired_with_lease(
         return true;
     }
 
+    // Any other route expires if its gateway was in the subnet of an expired address, and is in
+    // that of no valid one.
     let any_reaches_gateway = |addresses: &[&RawAddress]| {
         addresses
             .iter()
@@ -726,28 +772,32 @@ fn came_with_lease(route: &RawRoute, address: &RawAddress) -> bool {
     route.source == Some(address.ip.ip()) || (route.is_proto_dhcp() && same_family)
 }
 
-/// Returns whether an unrecorded route on a link other than the NIC has taken the place of `route`.
+/// Returns whether an unrecorded route on a link other than the NIC has taken the place of
+/// `recorded_route`.
 fn is_route_replaced(
     moved: &MovedNicConfig,
     snapshot: &BridgeAndNicSnapshot,
-    route: &RawRoute,
+    recorded_route: &RawRoute,
 ) -> bool {
     let bridge_index = snapshot.bridge.as_ref().map(|link| link.index);
     let nic_index = snapshot.nic.as_ref().map(|link| link.index);
-    for (link_index, other) in &snapshot.routes {
-        let has_same_destination =
-            other.destination == route.destination && other.table == route.table;
-        let is_recorded = moved.routes.iter().any(|recorded| recorded.is_same(other));
+    for (link_index, candidate) in &snapshot.routes {
+        let has_same_destination = candidate.destination == recorded_route.destination
+            && candidate.table == recorded_route.table;
+        let is_recorded = moved
+            .routes
+            .iter()
+            .any(|recorded| recorded.is_same(candidate));
         if !has_same_destination || is_recorded || Some(*link_index) == nic_index {
             continue;
         }
 
         // A backup route has another metric, and a route from a router advertisement coexists with
         // any other, so neither replaces the recorded route.
-        let has_same_rank = other.metric == route.metric && !other.is_proto_ra();
+        let has_same_rank = candidate.metric == recorded_route.metric && !candidate.is_proto_ra();
         // A route on the bridge replaces it at any metric, if either of the two came from DHCP.
-        let is_next_lease =
-            Some(*link_index) == bridge_index && (route.is_proto_dhcp() || other.is_proto_dhcp());
+        let is_next_lease = Some(*link_index) == bridge_index
+            && (recorded_route.is_proto_dhcp() || candidate.is_proto_dhcp());
         if has_same_rank || is_next_lease {
             return true;
         }

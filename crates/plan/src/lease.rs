@@ -8,9 +8,15 @@
 //! adds an address and routes, a renewal usually just extends the address's lifetime, and a lease
 //! with another address replaces both.
 //!
-//! SLAAC addresses are recorded as leases too, but the kernel adds and removes those itself. Among
-//! the steps, `DhcpStep::Ask` requests a lease. `Follow` makes the link accept router
-//! advertisements, and `Ignore` makes it stop.
+//! SLAAC addresses are recorded as leases too, but the kernel adds and removes those itself. The
+//! *target* is the container or namespace that has the interface.
+//!
+//! Up to three groups of routes come and go with a lease:
+//! - The classless static routes that the server offers, in `lease.routes`.
+//! - The default route through the server's router, `lease.default_via`. Only IPv4 ones are planned
+//!   here.
+//! - The routes that the user requested, which have to wait until the link has an address
+//!   (`LeaseDependentRoutes`).
 
 use std::net::IpAddr;
 
@@ -35,9 +41,11 @@ use netpipe_sys::route::Route;
 /// derived from the attachment's ID alone, so that servers recognise the client after any restart.
 pub fn dhcp_client_identity(record: &AttachmentRecord) -> DhcpClientIdentity {
     let owner = &record.owner;
+    // Each identifier gets its own hash of the attachment's ID. The IAID is the first four bytes of
+    // one.
     let digest = |purpose: &str| Md5::digest(format!("{purpose} {owner}").as_bytes());
     let options = &record.leasing.options;
-    let id = options.client_id.clone();
+    let configured_client_id = options.client_id.clone();
     let [a, b, c, d, ..] = <[u8; 16]>::from(digest("iaid"));
     let iaid = u32::from_be_bytes([a, b, c, d]);
 
@@ -57,7 +65,8 @@ pub fn dhcp_client_identity(record: &AttachmentRecord) -> DhcpClientIdentity {
     DhcpClientIdentity {
         dev: owner.ifname.clone(),
         mac: record.mac,
-        id: id.unwrap_or_else(|| DhcpClientId::from_opaque_bytes(&digest("client"))),
+        id: configured_client_id
+            .unwrap_or_else(|| DhcpClientId::from_opaque_bytes(&digest("client"))),
         duid: digest("duid").into(),
         iaid,
         hostname: options
@@ -65,6 +74,7 @@ pub fn dhcp_client_identity(record: &AttachmentRecord) -> DhcpClientIdentity {
             .clone()
             .or_else(|| record.leasing.hostname.clone())
             .or(target_hostname),
+        // An ipvlan link shares its MAC with its parent NIC, so the client needs to know that NIC.
         by_nic: (record.kind == LinkKind::Ipvlan).then(|| record.parent_link().clone()),
     }
 }
@@ -100,6 +110,7 @@ fn accepts_offered_default_route(
         return false;
     }
 
+    // The user asked for a default route, or a current lease provides one already.
     let is_requested = record.default_route || record.metric.is_some();
     let has_offered_default = record
         .leasing
@@ -110,13 +121,14 @@ fn accepts_offered_default_route(
         return true;
     }
 
-    let own_link = netns_state
+    // Otherwise accept the offer only if no other link has a default route of this family.
+    let attachment_link_index = netns_state
         .link(&record.owner.ifname)
         .map(|link| link.index);
     let has_other_default = netns_state.routes.iter().any(|route| {
         route.is_default()
             && IpFamily::from_ip(route.destination.ip()) == family
-            && Some(route.link) != own_link
+            && Some(route.link) != attachment_link_index
     });
     !has_other_default
 }
@@ -143,28 +155,29 @@ pub fn dhcp_or_slaac_request_steps(
 ) -> Vec<Step> {
     let mut steps = Vec::new();
     if kinds.iter().any(|kind| !kind.is_v4()) {
+        // `Follow` makes the link accept router advertisements.
         steps.push(Step::Dhcp(DhcpStep::Follow(AcceptRaConfig {
             default_route: accepts_offered_default_route(record, netns_state, IpFamily::V6),
             ..build_accept_ra_config(record)
         })));
     }
     for &kind in kinds {
-        let before = record.leasing.leases_of_kind(kind).next().cloned();
-        let request = build_dhcp_or_slaac_request(record, kind, before);
+        let previous_lease = record.leasing.leases_of_kind(kind).next().cloned();
+        let request = build_dhcp_or_slaac_request(record, kind, previous_lease);
         steps.push(Step::Dhcp(DhcpStep::Ask(Box::new(request))));
     }
     steps
 }
 
-/// Builds a request for a lease. If `before` is given, the client asks for that lease's address
-/// first.
+/// Builds a request for a lease. If `previous_lease` is given, the client asks for that lease's
+/// address first.
 pub fn build_dhcp_or_slaac_request(
     record: &AttachmentRecord,
     kind: LeaseKind,
-    before: Option<AddressLease>,
+    previous_lease: Option<AddressLease>,
 ) -> DhcpOrSlaacRequest {
     let timeout = record.leasing.options.timeout;
-    let port = if record.kind == LinkKind::Bridge {
+    let bridge_port = if record.kind == LinkKind::Bridge {
         record.host_ifname.clone()
     } else {
         None
@@ -172,12 +185,12 @@ pub fn build_dhcp_or_slaac_request(
     DhcpOrSlaacRequest {
         kind,
         client: dhcp_client_identity(record),
-        previous_lease: before,
+        previous_lease,
         keep_previous_on_timeout: false,
         optional: false,
         timeout_secs: timeout.unwrap_or_default().0,
         is_user_timeout: timeout.is_some(),
-        port,
+        port: bridge_port,
     }
 }
 
@@ -232,6 +245,8 @@ impl OldAndNewLeases<'_> {
         let is_deleted_earlier =
             |route: &RouteWithIfName| earlier_steps.contains(&Step::DelRoute(route.clone()));
 
+        // First delete the old routes that the new leases do not have, unless an earlier step does
+        // so.
         let mut steps = Vec::new();
         for route in self.old_routes()? {
             if !is_wanted(&route) && !is_deleted_earlier(&route) {
@@ -239,6 +254,7 @@ impl OldAndNewLeases<'_> {
             }
         }
 
+        // Then keep those of the new leases' steps that change something.
         for step in new_route_steps {
             let is_needed = match &step {
                 // Add each new route that the link lacks or is about to lose.
@@ -281,14 +297,17 @@ impl OldAndNewLeases<'_> {
     /// had one.
     fn mtu_step(&self) -> Option<Step> {
         let dev = &self.record.owner.ifname;
-        let recorded = self.record.mtu;
+        let recorded_mtu = self.record.mtu;
         let offered_mtu = |leases: &[AddressLease]| leases.iter().find_map(|lease| lease.mtu);
         let desired_mtu = match offered_mtu(self.new) {
             Some(mtu) => mtu,
-            None if offered_mtu(self.old).is_some() => recorded,
+            None if offered_mtu(self.old).is_some() => recorded_mtu,
             None => return None,
         };
-        let current_mtu = self.netns_state.link(dev).map_or(recorded, |link| link.mtu);
+        let current_mtu = self
+            .netns_state
+            .link(dev)
+            .map_or(recorded_mtu, |link| link.mtu);
         (current_mtu != desired_mtu)
             .then(|| Step::new_set_mtu(NetnsSide::Target, dev, desired_mtu, current_mtu))
     }
@@ -331,6 +350,8 @@ impl OldAndNewLeases<'_> {
     fn add_new_route_steps(&self) -> Result<Vec<Step>> {
         let record = self.record;
         let netns_state = self.netns_state;
+        // The servers' classless routes come first, and then the user's routes together with the
+        // default routes.
         let no_defaults = &[];
         let mut steps = add_or_replace_route_steps(
             record,
@@ -381,13 +402,13 @@ impl OldAndNewLeases<'_> {
     /// metric match, because earlier releases used another metric.
     fn stale_default_routes(&self) -> Vec<RouteWithIfName> {
         let dev = &self.record.owner.ifname;
-        let own_link = self.netns_state.link(dev).map(|link| link.index);
+        let attachment_link_index = self.netns_state.link(dev).map(|link| link.index);
         let offers_gateway = |leases: &[AddressLease], gateway| {
             leases.iter().any(|lease| lease.default_via == gateway)
         };
         let is_stale = |route: &&Route| {
             let gateway = route.gateway;
-            Some(route.link) == own_link
+            Some(route.link) == attachment_link_index
                 && route.is_default()
                 && gateway.is_some_and(|gateway| gateway.is_ipv4())
                 && offers_gateway(self.old, gateway)
@@ -409,6 +430,7 @@ fn delete_route_step(dev: &IfName, route: Route) -> Step {
     Step::DelRoute(RouteWithIfName { dev, route })
 }
 
+/// Returns the routes that the servers offered in `leases`, as classless static routes.
 fn classless_routes_from_leases(leases: &[AddressLease]) -> Vec<RouteSpec> {
     leases
         .iter()
@@ -461,15 +483,16 @@ fn set_address_step(
     action: LeaseAddressAction,
     now_secs: u64,
 ) -> DhcpStep {
-    let valid = lease.remaining_secs(now_secs);
-    let preferred = lease
+    let valid_secs = lease.remaining_secs(now_secs);
+    let preferred_secs = lease
         .preferred
         .map(|length| lease.remaining_secs_of(length, now_secs));
     DhcpStep::SetAddress(AddressWithLifetimes {
         dev: dev.clone(),
         ip: lease.address,
-        valid,
-        preferred: preferred.map_or(valid, |preferred| preferred.min(valid)),
+        valid: valid_secs,
+        // The kernel rejects a preferred lifetime that exceeds the valid one.
+        preferred: preferred_secs.map_or(valid_secs, |preferred| preferred.min(valid_secs)),
         replace: action == LeaseAddressAction::Extend,
     })
 }
@@ -482,6 +505,7 @@ fn add_or_replace_route_steps(
     defaults: &[DefaultRouteNextHop],
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
+    // No addresses or sysctls are requested, because only the route steps are kept.
     let desired = DesiredIpConfig {
         dev: &record.owner.ifname,
         mac: record.mac,
@@ -583,9 +607,11 @@ pub fn release_and_delete_address_steps(
 
 /// Plans rolling back a request for additional leases that a crash interrupted.
 pub fn undo_interrupted_request_steps(record: &AttachmentRecord) -> Vec<Step> {
+    // `adding` lists the kinds of lease that the interrupted command was requesting.
     let adding = &record.leasing.adding;
     let mut steps = release_and_delete_address_steps(record, adding);
-    // Stop accepting router advertisements if only the interrupted request needed them.
+    // `Ignore` makes the link stop accepting router advertisements. Plan it if only the interrupted
+    // request needed them.
     let was_adding_ipv6 = adding.iter().any(|kind| !kind.is_v4());
     let keeps_ipv6 = record
         .leasing

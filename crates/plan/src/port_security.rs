@@ -122,8 +122,18 @@ impl SecuredPort {
         self.addresses.contains(&address)
     }
 
-    /// Builds the port's filter chains. For speed, TCP from the first address passes after only two
-    /// rules. A VLAN-tagged frame is dropped, because it has none of the accepted EtherTypes.
+    /// Builds the port's filter chains. A frame enters at `sources`, which jumps to the other two.
+    ///
+    /// The first rule with a final verdict decides:
+    /// - An IP packet from one of the port's addresses goes through `from-ipv4` or `from-ipv6`,
+    ///   which accept or drop it. For speed, TCP from the first address passes after only two
+    ///   rules.
+    /// - A packet that those chains leave undecided, such as one that ends before its transport
+    ///   header, returns to `sources` and is dropped at its end.
+    /// - ARP from the port's addresses, and what a host sends before it has an address, is accepted
+    ///   in `sources`.
+    /// - Everything else is dropped. That includes a VLAN-tagged frame, because it has none of the
+    ///   accepted EtherTypes.
     pub fn build_nft_chains(&self) -> [NftChain; 3] {
         [
             NftChain::new_regular("from-ipv4", build_ipv4_rules()),
@@ -149,6 +159,8 @@ impl SecuredPort {
             });
         }
 
+        // Next come the packets without a source address, and ARP from each IPv4 address. The last
+        // rule drops whatever is left.
         rules.extend(self.build_unspecified_source_rules());
         for ip in &self.addresses {
             if let IpAddr::V4(ip) = ip {
@@ -167,6 +179,7 @@ impl SecuredPort {
             Port(Udp, PacketSide::Destination, DHCP_SERVER_PORT),
             Accept,
         ];
+        // IPv4: an ARP probe or a DHCP request from `0.0.0.0`.
         let mut rules = vec![
             self.accept_arp_from(Ipv4Addr::UNSPECIFIED),
             [
@@ -176,13 +189,14 @@ impl SecuredPort {
             .concat(),
         ];
 
-        for kind in [
+        // IPv6: these four ICMPv6 messages, from `::`.
+        for message_type in [
             MLD_REPORT,
             ND_ROUTER_SOLICIT,
             ND_NEIGHBOUR_SOLICIT,
             MLD2_REPORT,
         ] {
-            let accept_message = message_rule(IPPROTO_ICMPV6, kind, &[Accept]);
+            let accept_message = message_rule(IPPROTO_ICMPV6, message_type, &[Accept]);
             rules.push(
                 [
                     self.match_ipv6_source(Ipv6Addr::UNSPECIFIED),
@@ -217,11 +231,13 @@ impl SecuredPort {
         ]
     }
 
+    /// Builds a rule that accepts ARP packets whose sender is the port's MAC with the address `ip`.
     fn accept_arp_from(&self, ip: Ipv4Addr) -> Vec<NftExpr> {
         // Match ARP for IPv4 over Ethernet: protocol type 0x0800, with address lengths of 6 (MAC) and
         // 4 (IPv4) bytes.
         let is_for_ipv4 = Header(ARP_PROTOCOL_TYPE, vec![8, 0, 6, 4]);
         let Mac(mac) = self.mac;
+        // The sender's MAC and IP address are adjacent fields, so one match covers both.
         let sender = Header(ARP_SENDER, [&mac[..], &ip.octets()].concat());
         vec![
             self.match_own_mac(ETHERTYPE_ARP),
@@ -233,6 +249,7 @@ impl SecuredPort {
 
     /// Builds the rules for IPv6 packets from one of the port's addresses.
     fn build_ipv6_rules(&self) -> Vec<Vec<NftExpr>> {
+        // TCP needs none of the later checks, so it is accepted first.
         let mut rules = vec![vec![Header(IPV6_NEXT_HEADER, vec![IPPROTO_TCP]), Accept]];
         rules.extend(build_ipv6_extension_header_rules());
         rules.extend(self.build_icmpv6_rules());
@@ -249,23 +266,25 @@ impl SecuredPort {
         let mut rules = Vec::new();
         for ip in &self.addresses {
             if let IpAddr::V6(ip) = ip {
-                let target = Bits(NEIGHBOUR_ADVERT_TARGET, vec![0xff; 16], ip.octets().into());
+                let advertises_own_address =
+                    Bits(NEIGHBOUR_ADVERT_TARGET, vec![0xff; 16], ip.octets().into());
                 rules.push(message_rule(
                     IPPROTO_ICMPV6,
                     ND_NEIGHBOUR_ADVERT,
-                    &[target, Accept],
+                    &[advertises_own_address, Accept],
                 ));
             }
         }
 
-        for kind in [
+        // A neighbour advertisement that gets this far is for someone else's address.
+        for message_type in [
             MLD_QUERY,
             ND_ROUTER_ADVERT,
             ND_NEIGHBOUR_ADVERT,
             ND_REDIRECT,
             ICMPV6_MULTICAST_ROUTER_ADVERT,
         ] {
-            rules.push(message_rule(IPPROTO_ICMPV6, kind, &[Drop]));
+            rules.push(message_rule(IPPROTO_ICMPV6, message_type, &[Drop]));
         }
         rules
     }
@@ -335,13 +354,18 @@ fn build_ipv4_rules() -> Vec<Vec<NftExpr>> {
 }
 
 /// Builds a rule that matches IGMP, ICMP or ICMPv6 messages of one type, and continues with `rest`.
-fn message_rule(protocol: u8, kind: u8, rest: &[NftExpr]) -> Vec<NftExpr> {
-    let mut rule = vec![NftExpr::Protocol(protocol), Bits(0, vec![0xff], vec![kind])];
+fn message_rule(protocol: u8, message_type: u8, rest: &[NftExpr]) -> Vec<NftExpr> {
+    // The message type is the first byte of the transport header.
+    let mut rule = vec![
+        NftExpr::Protocol(protocol),
+        Bits(0, vec![0xff], vec![message_type]),
+    ];
     rule.extend_from_slice(rest);
     rule
 }
 
-/// Builds the last rules of an IP family's chain.
+/// Builds the last rules of an IP family's chain. They drop UDP from the DHCP server port or to the
+/// client port, so that the container cannot act as a DHCP server.
 fn drop_dhcp_replies_and_accept_rest(server_port: u16, client_port: u16) -> [Vec<NftExpr>; 4] {
     [
         vec![Port(Udp, PacketSide::Source, server_port), Drop],
@@ -366,9 +390,12 @@ pub fn reject_userspace_ovs(record: &AttachmentRecord, bridge: &OvsBridge) -> Re
 
 /// Plans securing a new port and then setting it up. The port stays down until it is secured.
 pub(crate) fn secure_and_bring_up_steps(record: &AttachmentRecord) -> impl Iterator<Item = Step> {
-    let up =
+    let link_up_step =
         SecuredPort::from_record(record).map(|port| Step::new_link_up(NetnsSide::Host, &port.name));
-    write_nft_table_step(record, None).into_iter().chain(up)
+    // A new port has no earlier record to compare with, hence `None`.
+    write_nft_table_step(record, None)
+        .into_iter()
+        .chain(link_up_step)
 }
 
 /// Plans writing the port's nftables table. Returns `None` if the port has no port security, or if
@@ -378,8 +405,11 @@ pub fn write_nft_table_step(
     before: Option<&AttachmentRecord>,
 ) -> Option<Step> {
     let port = SecuredPort::from_record(record)?;
-    let before = before.and_then(SecuredPort::from_record);
-    (before.as_ref() != Some(&port)).then_some(Step::SecurePort { port, before })
+    let previous_port = before.and_then(SecuredPort::from_record);
+    (previous_port.as_ref() != Some(&port)).then_some(Step::SecurePort {
+        port,
+        before: previous_port,
+    })
 }
 
 /// Plans deleting the port's nftables table, after the port has been deleted.

@@ -81,16 +81,16 @@ fn compute_netem_queue_packets(
     max_delay_nanos: u64,
     mtu: u32,
 ) -> u32 {
-    let speed = match rate {
+    let bytes_per_sec = match rate {
         Some(BytesPerSecond(rate)) => rate.min(ASSUMED_LINK_BYTES_PER_SEC),
         None => ASSUMED_LINK_BYTES_PER_SEC,
     };
     let bytes_in_flight =
-        u128::from(speed) * u128::from(max_delay_nanos) / u128::from(NANOS_PER_SEC);
+        u128::from(bytes_per_sec) * u128::from(max_delay_nanos) / u128::from(NANOS_PER_SEC);
 
     // Allow 50% more packets, because not all packets are full-sized.
-    let needed = bytes_in_flight * 3 / 2 / u128::from(mtu.max(1));
-    let limit = needed.clamp(
+    let needed_packets = bytes_in_flight * 3 / 2 / u128::from(mtu.max(1));
+    let limit = needed_packets.clamp(
         MIN_NETEM_QUEUE_PACKETS.into(),
         MAX_NETEM_QUEUE_PACKETS.into(),
     );
@@ -110,11 +110,13 @@ fn compute_tbf_params(shape: &TrafficShape, rate: BytesPerSecond, mtu: u32) -> R
             .with_hint(format!("specify at least {min_burst}b")));
         }
         Some(ByteSize(burst)) => burst,
+        // By default the bucket holds one timer tick's worth of traffic, and at least one frame.
         None => u32::try_from(rate.0 / MIN_KERNEL_HZ)
             .unwrap_or(u32::MAX)
             .max(min_burst),
     };
 
+    // The kernel keeps the burst as the time that it takes to send, in a 32-bit count of ticks.
     if burst_to_ticks(rate.0, burst) > u64::from(u32::MAX) {
         return Err(Error::usage(format!(
             "{} at {rate} last longer than the kernel can count, {} seconds",
@@ -124,6 +126,7 @@ fn compute_tbf_params(shape: &TrafficShape, rate: BytesPerSecond, mtu: u32) -> R
         .with_hint("specify a higher rate or a smaller burst"));
     }
 
+    // The queue holds the burst, plus what the link can send within the latency.
     let latency = shape.latency.unwrap_or(DEFAULT_TBF_LATENCY);
     let queued_bytes = u128::from(rate.0) * u128::from(latency.0) / u128::from(NANOS_PER_SEC);
     let limit = queued_bytes + u128::from(burst);
@@ -151,11 +154,16 @@ pub fn find_qdisc_mismatch(
 ) -> Option<Box<(RootQdiscOwnership, ShapingQdiscs)>> {
     let desired = desired_qdiscs(record).ok()?;
     let root = netns_state.root_qdisc(link.index);
-    let is_foreign = matches!(root, RootQdiscOwnership::Foreign(..)) && !desired.is_empty();
-    let differs = is_foreign || !desired.matches_within_rounding(&root.netpipe_shaping());
+    let foreign_root_is_in_the_way =
+        matches!(root, RootQdiscOwnership::Foreign(..)) && !desired.is_empty();
+    // If the record has a shape, another program's root qdisc is a mismatch in itself. Otherwise
+    // compare the record with the qdiscs that netpipe recognises as its own.
+    let differs =
+        foreign_root_is_in_the_way || !desired.matches_within_rounding(&root.netpipe_shaping());
     differs.then(|| Box::new((root, desired)))
 }
 
+/// Builds the step that changes a link's qdiscs from `before` to `desired`.
 pub fn set_qdiscs_step(name: &IfName, desired: ShapingQdiscs, before: ShapingQdiscs) -> Step {
     Step::Shape(Box::new(ShapingStep {
         dev: name.clone(),
@@ -174,6 +182,7 @@ pub fn new_link_qdisc_steps(
     if let Some(step) = initial_qdisc_step(record)? {
         steps.push(step);
     }
+    // `peer_view` is the record as seen from the other end of the veth pair.
     if let (Some(enter), Some(peer_record)) = (enter_peer, record.peer_view())
         && let Some(step) = initial_qdisc_step(&peer_record)?
     {
@@ -214,7 +223,13 @@ impl ShapingStep {
     }
 
     /// Returns the equivalent `tc` commands. `enter` is the command prefix that runs a program in
-    /// the target.
+    /// the container's namespace.
+    ///
+    /// `tc qdisc replace` adds or changes a qdisc. Three changes need a `del` too:
+    /// - All shaping ends: the root is deleted.
+    /// - A delay is added to a rate, or taken from it: the root changes between tbf and netem, so
+    ///   the old root is deleted first.
+    /// - The rate ends and the delay stays: only the tbf below netem is deleted.
     pub fn to_shell_command(&self, enter: &str) -> String {
         let Self {
             dev,
@@ -225,9 +240,9 @@ impl ShapingStep {
             format!("{enter} tc qdisc {verb} dev {dev} {arguments}")
         };
         // The root is netem whenever there is one, so adding or removing netem changes the root's kind.
-        let root_changes = before.netem.is_some() != desired.netem.is_some();
-        let deletes_root = desired.is_empty() || (root_changes && !before.is_empty());
-        let deletes_only_tbf = !root_changes && before.tbf.is_some() && desired.tbf.is_none();
+        let root_kind_changes = before.netem.is_some() != desired.netem.is_some();
+        let deletes_root = desired.is_empty() || (root_kind_changes && !before.is_empty());
+        let deletes_only_tbf = !root_kind_changes && before.tbf.is_some() && desired.tbf.is_none();
 
         let mut lines = Vec::new();
         if deletes_root {
@@ -258,6 +273,7 @@ fn format_netem_args(netem: &Netem) -> String {
     if netem.delay != 0 {
         arguments.push(format!("delay {}", Nanoseconds(netem.delay)));
     }
+    // `tc` takes the jitter without a keyword, as the second value after `delay`.
     if netem.jitter != 0 {
         arguments.push(Nanoseconds(netem.jitter).to_string());
     }

@@ -10,6 +10,13 @@
 //! A GRE or Geneve link has one remote address, so a tunnel to `192.0.2.2` and `192.0.2.3` needs
 //! two links. Such a tunnel is called a *mesh*. Its links are isolated bridge ports, which do not
 //! forward to each other and so cannot form a loop.
+//!
+//! The functions compare up to three descriptions of a tunnel:
+//! - `record`: what the tunnel should be now.
+//! - `old_record`: what it was before this command. This tells netpipe's own port settings from
+//!   those made by hand.
+//! - `kernel_state`: what one link and its bridge are in the kernel. Its field `tunnel` is `None`
+//!   if the link is missing.
 
 use ipnetwork::IpNetwork;
 
@@ -46,12 +53,12 @@ pub fn converge_all_links_steps(
         .iter()
         .find_map(|kernel_state| kernel_state.vlans.as_ref());
     let mut steps = Vec::new();
-    for (link, kernel_state) in record.per_link_records().into_iter().zip(links) {
+    for (link_record, kernel_state) in record.per_link_records().into_iter().zip(links) {
         // Keep an isolation that someone else has set, but not one that only the old mesh needed.
         let keeps_isolation = !old_record.is_mesh() && is_port_currently_isolated(kernel_state);
         let current_vlans = kernel_state.vlans.as_ref().or(sibling_vlans);
         let port = DesiredBridgePort {
-            is_first: link.name == record.name,
+            is_first: link_record.name == record.name,
             is_isolated: record.is_mesh() || keeps_isolation,
             vlans: desired_port_vlans(
                 old_record,
@@ -60,7 +67,7 @@ pub fn converge_all_links_steps(
                 bridge_default_pvid(kernel_state),
             ),
         };
-        steps.extend(converge_one_link_steps(&link, kernel_state, &port));
+        steps.extend(converge_one_link_steps(&link_record, kernel_state, &port));
     }
     steps
 }
@@ -80,9 +87,11 @@ fn desired_port_vlans(
     // A former access port has no unrecorded VLANs to keep, so it starts from the default VLAN.
     let was_access_port = old_record.vlan.is_some();
     let base_vlans = match current_vlans {
-        Some(vlans) if !was_access_port => vlans.clone(),
+        Some(port_vlans) if !was_access_port => port_vlans.clone(),
         _ => PortVlans::from_default_pvid(default_pvid),
     };
+    // Take back the old record's edits, which leaves the VLANs set by hand, and apply the new
+    // edits.
     let unrecorded_vlans = old_record.vlans.reverted_from(base_vlans, default_pvid);
     record.vlans.applied_to(unrecorded_vlans, default_pvid)
 }
@@ -125,6 +134,7 @@ fn converge_one_link_steps(
         None => steps.extend([add_link_step(record), mark_link_step(record)]),
     }
 
+    // A bridged tunnel becomes a port. Otherwise the link belongs to the host's own IP stack.
     if let Some(bridge_name) = &record.bridge {
         steps.extend(join_bridge_steps(
             record,
@@ -171,6 +181,8 @@ fn update_link_steps(record: &TunnelRecord, link: &Link) -> Vec<Step> {
     steps
 }
 
+/// Builds the step that sets the link's owner mark, the alias by which netpipe recognises its own
+/// links.
 fn mark_link_step(record: &TunnelRecord) -> Step {
     Step::Tunnel(TunnelStep::Mark {
         name: record.name.clone(),
@@ -193,11 +205,12 @@ fn create_bridge_steps(record: &TunnelRecord, kernel_state: &TunnelKernelState) 
             bridge::finish_creation_steps(existing_bridge, Some(record.store), accept_ra)
                 .unwrap_or_default()
         }
-        (Some(name), None) => {
+        (Some(bridge_name), None) => {
             let store = Some(record.store);
             let owner = record.owner_id();
-            bridge::create_bridge_steps(name, store, &owner, Some(record.mtu), accept_ra)
+            bridge::create_bridge_steps(bridge_name, store, &owner, Some(record.mtu), accept_ra)
         }
+        // The tunnel is not meant to be in a bridge.
         (None, None) => Vec::new(),
     }
 }
@@ -225,12 +238,14 @@ fn join_bridge_steps(
 ) -> Vec<Step> {
     let bridge = kernel_state.bridge.as_ref();
     let mut steps = Vec::new();
+    // A port's VLANs take effect only if the bridge filters by VLAN, so switch that on if needed.
     let is_filtering = bridge.is_some_and(|bridge| bridge.vlan_filtering);
     if port.is_first && record.port_vlans().is_some() && !is_filtering {
         steps.push(Step::Vlan(VlanStep::new_enable_filtering(bridge_name)));
     }
 
-    // The kernel state has VLANs only for a link that is a port of the bridge.
+    // A link that is a port of the bridge already is adjusted in place, and any other link joins
+    // it. The kernel state has VLANs only for a link that is such a port.
     if existing.is_some()
         && let Some(current_vlans) = &kernel_state.vlans
     {
@@ -292,6 +307,8 @@ fn add_port_steps(
         initial_vlans,
     ));
 
+    // A link that is up would forward as soon as it joins, so set it down before these steps and up
+    // after them.
     if is_up && (record.port_vlans().is_some() || port.is_isolated) {
         steps.insert(
             0,
@@ -342,6 +359,8 @@ fn address_route_and_peer_steps(
 ) -> Vec<Step> {
     let name = &record.name;
     let mut steps = Vec::new();
+    // A link that is being created has nothing yet, whatever the kernel state shows for a link that
+    // it replaces.
     let is_missing =
         |current: &[IpNetwork], network: &IpNetwork| !link_exists || !current.contains(network);
 
@@ -415,6 +434,7 @@ pub fn delete_links_and_bridge_steps(record: &TunnelRecord, bridge_is_used: bool
         return steps;
     };
 
+    // `bridge_mtu` is the MTU that the bridge had before the tunnel lowered it.
     if let Some(original_mtu) = record.bridge_mtu {
         steps.push(Step::Tunnel(TunnelStep::BridgeMtu {
             name: record.name.clone(),

@@ -47,6 +47,7 @@ pub fn host_side_update_steps(
         return Ok(steps);
     };
 
+    // Port security is being switched off, so delete the filter that the port had.
     if !after.has_port_security() {
         steps.extend(SecuredPort::from_record(before).map(Step::UnsecurePort));
     }
@@ -69,6 +70,7 @@ pub fn host_side_update_steps(
         }
     }
 
+    // Delete the host's routes to the addresses that the container gives up.
     steps.extend(teardown::delete_host_route_steps(
         before,
         &find_freed_addresses(before, after),
@@ -100,33 +102,36 @@ pub fn router_port_update_steps(
     router: &RouterAttachPoint,
 ) -> RouterPortUpdateSteps {
     let router_netns = HostOrRouterNetns::Router(router.netns.clone());
-    let [old, new] = [before, after].map(|record| {
+    // List what the router needs for the port under each record. The differences between the two
+    // sets become the steps.
+    let [old_objects, new_objects] = [before, after].map(|record| {
         let addresses = record.routed_addresses();
-        let mut items = desired_objects_for_container_port(
+        let mut objects = desired_objects_for_container_port(
             port,
             &addresses,
             &router.addresses,
             router.bridge.as_ref(),
         );
-        items.insert(NetnsConfigObject::Mtu(port.clone(), record.mtu));
-        items
+        objects.insert(NetnsConfigObject::Mtu(port.clone(), record.mtu));
+        objects
     });
 
     let mut steps = RouterPortUpdateSteps::default();
-    for item in &new - &old {
+    // Whatever is new is added once the access lists cover it.
+    for object in &new_objects - &old_objects {
         steps
             .after_lists
-            .push(router_netns.wrap_step(RouterStep::Add(item)));
+            .push(router_netns.wrap_step(RouterStep::Add(object)));
     }
-    for item in &old - &new {
+    for object in &old_objects - &new_objects {
         // A route to an old address goes before the access list forgets that address, and an old
         // gateway address afterwards. Other old items, such as the MTU, are simply overwritten.
-        let step_list = match item {
+        let step_list = match object {
             NetnsConfigObject::Route(_) => &mut steps.before_lists,
             NetnsConfigObject::Address(..) => &mut steps.after_lists,
             _ => continue,
         };
-        step_list.push(router_netns.wrap_step(RouterStep::Del(item)));
+        step_list.push(router_netns.wrap_step(RouterStep::Del(object)));
     }
     steps
 }
@@ -166,21 +171,24 @@ pub fn find_routes_to_delete_first(
     netns_state: &NetnsSnapshot,
 ) -> Vec<RouteWithIfName> {
     let dev = &after.owner.ifname;
-    let index = netns_state.link(dev).map(|link| link.index);
+    let link_index = netns_state.link(dev).map(|link| link.index);
     let losses = LinkLosses::new(before, after);
 
     let mut stale = Vec::new();
     for route in &netns_state.routes {
         // Routes that the kernel derives from addresses come and go by themselves, and a route with
         // several next hops could not be added again.
-        let is_movable = Some(route.link) == index && !route.is_proto_kernel() && !route.multipath;
-        if is_movable && losses.affects(route) {
+        let can_delete_and_readd =
+            Some(route.link) == link_index && !route.is_proto_kernel() && !route.multipath;
+        if can_delete_and_readd && losses.affects(route) {
             stale.push(RouteWithIfName {
                 dev: dev.clone(),
                 route: route.clone(),
             });
         }
     }
+    // `false` sorts first, so routes with a gateway go before the on-link routes that they may
+    // depend on.
     stale.sort_by_key(|entry| entry.route.gateway.is_none());
     stale
 }
@@ -205,7 +213,14 @@ impl LinkLosses {
         }
     }
 
-    /// Returns whether the change drops `route`, or an address that it depends on.
+    /// Returns whether the change drops `route`, or an address that it depends on. There are four
+    /// cases:
+    ///
+    /// - The old record has the route, and the new one does not.
+    /// - The route's gateway is left without a subnet, as `10.0.0.1` is when `10.0.0.5/24` becomes
+    ///   `10.1.0.5/24`.
+    /// - The route's preferred source is an address that goes away.
+    /// - The link loses its last IPv4 address, and with it all its IPv4 routes.
     fn affects(&self, route: &Route) -> bool {
         let is_in = |routes: &[Route]| routes.iter().any(|entry| entry.is_same_as(route));
         let is_dropped = is_in(&self.old_routes) && !is_in(&self.new_routes);
@@ -237,6 +252,7 @@ pub fn promote_secondaries_sysctl_key(dev: &str) -> String {
     format!("net/ipv4/conf/{dev}/promote_secondaries")
 }
 
+/// The steps of an address change, in three groups that the caller runs at different times.
 #[derive(Debug)]
 pub struct AddressUpdateSteps {
     /// The steps that add placeholder addresses and routes. They run before any change to the
@@ -274,6 +290,13 @@ pub fn address_update_steps(
 }
 
 /// What happens to each of a link's addresses in a change.
+///
+/// For example:
+/// - `10.0.0.5/24` becomes `10.0.0.7/24`: the new address is `missing`, and the old one is
+///   `removed`.
+/// - `fd00::5/64` becomes `fd00::5/60`: the new address is `missing`, and the old one is `resized`.
+/// - `10.0.0.5/24` becomes `10.0.0.7/24 10.0.0.5/24`: the new address is `missing`, and the old one
+///   is `demoted`, because the first address of a subnet should be its primary.
 struct AddressChanges<'a> {
     /// The addresses to add.
     missing: &'a [IpNetwork],
@@ -299,6 +322,8 @@ impl<'a> AddressChanges<'a> {
             .addresses
             .iter()
             .filter(|ip| !after.addresses.contains(ip));
+        // A dropped IPv6 address that comes back with another prefix length is resized, not
+        // removed.
         let (resized, removed): (Vec<IpNetwork>, Vec<IpNetwork>) =
             dropped.partition(|ip| ip.is_ipv6() && missing.iter().any(|new| new.ip() == ip.ip()));
 
@@ -330,6 +355,8 @@ impl<'a> AddressChanges<'a> {
             plan_ipv6_prefix_change_placeholder(&mut placeholders, *address, before, after);
         }
 
+        // The kernel rebuilds an IPv4 address whose primary goes away, so that address needs a
+        // placeholder too.
         for address in find_addresses_losing_primary(dev, &self.removed, &self.demoted, netns_state)
         {
             // An address that is also being added as a /32 needs no separate placeholder.
@@ -355,6 +382,8 @@ impl<'a> AddressChanges<'a> {
         steps.extend(self.resized.iter().map(delete_step));
         steps.extend(self.missing.iter().map(add_step));
         steps.extend(self.removed.iter().map(delete_step));
+        // An address that is added again goes to the end of the kernel's list, behind the new
+        // primary.
         for ip in &self.demoted {
             steps.extend([delete_step(ip), add_step(ip)]);
         }
@@ -404,7 +433,7 @@ fn find_routes_losing_source(
     resized: &[IpNetwork],
     netns_state: &NetnsSnapshot,
 ) -> Vec<RouteWithIfName> {
-    let own_link = netns_state.link(dev).map(|link| link.index);
+    let changed_link_index = netns_state.link(dev).map(|link| link.index);
     let has_placeholder = placeholder_address::can_hold_ipv6_on_loopback(dev, netns_state);
 
     let mut routes = Vec::new();
@@ -412,11 +441,14 @@ fn find_routes_losing_source(
         let has_resized_source = resized
             .iter()
             .any(|address| Some(address.ip()) == route.source);
-        let is_spared = has_placeholder && Some(route.link) != own_link;
+        let keeps_source_through_placeholder =
+            has_placeholder && Some(route.link) != changed_link_index;
+        // Leave alone a route with several next hops, one that the kernel derived, and a
+        // placeholder route.
         let can_recreate = !route.multipath
             && !route.is_proto_kernel()
             && route.metric != placeholder_address::PLACEHOLDER_ROUTE_METRIC;
-        if !has_resized_source || is_spared || !can_recreate {
+        if !has_resized_source || keeps_source_through_placeholder || !can_recreate {
             continue;
         }
 
@@ -437,26 +469,27 @@ fn find_routes_losing_source(
 /// it.
 fn plan_ipv6_prefix_change_placeholder(
     placeholders: &mut PlaceholderAddressesAndRoutes,
-    old: IpNetwork,
+    old_address: IpNetwork,
     before: &AttachmentRecord,
     after: &AttachmentRecord,
 ) {
     let dev = &after.owner.ifname;
-    let narrower = after
+    let narrower_new_address = after
         .addresses
         .iter()
-        .find(|new| new.ip() == old.ip() && new.prefix() > old.prefix());
+        .find(|new| new.ip() == old_address.ip() && new.prefix() > old_address.prefix());
     // `record` is the one that has the narrower subnet.
-    let (common, record) = match narrower {
+    let (narrower_subnet, record) = match narrower_new_address {
         Some(new) => (*new, after),
-        None => (old, before),
+        None => (old_address, before),
     };
 
-    placeholders.include_address(dev, common);
+    placeholders.include_address(dev, narrower_subnet);
     for route in main_table_routes_from_record(record) {
-        let is_within =
-            route.destination.prefix() > common.prefix() && common.contains(route.destination.ip());
-        if is_within && route.gateway.is_none_or(|ip| common.contains(ip)) {
+        let is_within = route.destination.prefix() > narrower_subnet.prefix()
+            && narrower_subnet.contains(route.destination.ip());
+        // A route through a gateway is included only if that gateway is in the narrower subnet too.
+        if is_within && route.gateway.is_none_or(|ip| narrower_subnet.contains(ip)) {
             placeholders.include_route(dev, route);
         }
     }
@@ -475,17 +508,19 @@ fn find_addresses_losing_primary(
         .link(dev)
         .into_iter()
         .flat_map(|link| netns_state.addresses_on_link(link.index));
-    let current = Vec::from_iter(current.map(|address| address.ip).filter(IpNetwork::is_ipv4));
+    let current_ipv4 = Vec::from_iter(current.map(|address| address.ip).filter(IpNetwork::is_ipv4));
     let is_disturbed = |ip: &IpNetwork| {
-        let primary = find_first_address_in_subnet(&current, *ip);
+        let primary = find_first_address_in_subnet(&current_ipv4, *ip);
         demoted.contains(ip)
             || primary.is_some_and(|primary| removed.contains(primary) || demoted.contains(primary))
     };
 
-    let remaining = current.iter().filter(|ip| !removed.contains(ip));
+    let remaining = current_ipv4.iter().filter(|ip| !removed.contains(ip));
     remaining.copied().filter(is_disturbed).collect()
 }
 
+/// Returns the first of `addresses` with the same subnet and prefix length as `member`. Among a
+/// link's IPv4 addresses, that is the subnet's primary.
 fn find_first_address_in_subnet(addresses: &[IpNetwork], member: IpNetwork) -> Option<&IpNetwork> {
     addresses
         .iter()
@@ -501,9 +536,9 @@ fn find_addresses_to_reorder(
     missing: &[IpNetwork],
     netns_state: &NetnsSnapshot,
 ) -> Vec<IpNetwork> {
-    let [old, new] = [before, after]
+    let [old_ipv4, new_ipv4] = [before, after]
         .map(|record| BTreeSet::from_iter(record.addresses.iter().filter(|ip| ip.is_ipv4())));
-    if old == new {
+    if old_ipv4 == new_ipv4 {
         return Vec::new();
     }
     let Some(link) = netns_state.link(&after.owner.ifname) else {
@@ -515,14 +550,15 @@ fn find_addresses_to_reorder(
         .map(|address| address.ip);
     // The kernel appends new addresses, so this is the order that the link would end up with. The
     // first address of each subnet in `after` should be its primary.
-    let order = Vec::from_iter(current.chain(missing.iter().copied()));
+    let resulting_order = Vec::from_iter(current.chain(missing.iter().copied()));
     let mut demoted = Vec::new();
-    for (position, ip) in order.iter().enumerate() {
-        let later_addresses = &order[position + 1..];
+    for (position, ip) in resulting_order.iter().enumerate() {
+        let later_addresses = &resulting_order[position + 1..];
         let desired_primary = find_first_address_in_subnet(&after.addresses, *ip);
         let precedes_primary =
             desired_primary.is_some_and(|primary| later_addresses.contains(primary));
-        if new.contains(ip) && precedes_primary {
+        // An address that stays, but would come before the desired primary, has to move behind it.
+        if new_ipv4.contains(ip) && precedes_primary {
             demoted.push(*ip);
         }
     }
@@ -543,6 +579,7 @@ pub fn routes_and_sysctls_still_displaced(
             displaces(before, &saved_route.route) && !displaces(after, &saved_route.route);
         !is_released
     });
+    // Likewise, a sysctl is restored if `before` set it and `after` does not.
     saved.sysctls.retain(|setting| {
         let is_released = before.required_sysctl_value(&setting.key).is_some()
             && after.required_sysctl_value(&setting.key).is_none();

@@ -6,9 +6,15 @@
 //! (`br_nf_post_routing` in net/bridge/br_netfilter_hooks.c). So a large UDP packet from a
 //! container in VLAN 10 would reach the trunk as one oversized frame.
 //!
-//! The table marks such frames as `notrack` before br_netfilter sees them: for some ports all
-//! frames, and for others only fragments. Frames to the bridge's own MAC stay tracked. The table
-//! matches ports by name, because `meta ibrpvid` needs `CONFIG_NFT_BRIDGE_META`.
+//! The table marks such frames as `notrack` before br_netfilter sees them. What is exempt depends
+//! on the port where an untagged frame enters:
+//! - `All`: every IP frame of the port.
+//! - `Fragments`: only fragments. The host is in the port's VLAN, so a bridged packet may be the
+//!   reply to a packet that the host has translated.
+//!
+//! Frames to the bridge's own MAC stay tracked. The table matches ports by name, because
+//! `meta ibrpvid` needs `CONFIG_NFT_BRIDGE_META`. In the code, a rule is a list of matches and
+//! actions, such as `[ToOwnMac, Accept]`. `Accept` without `NoTrack` leaves a frame tracked.
 
 use std::collections::BTreeSet;
 
@@ -40,6 +46,41 @@ const IPV4_FRAGMENT_BITS: u16 = 0x3fff;
 const IPV6_NEXT_HEADER: u32 = 6;
 const IPPROTO_FRAGMENT: u8 = 44;
 
+/// Builds the table that exempts the bridges' VLAN ports from connection tracking. Returns `None`
+/// if no port needs it.
+pub fn build_notrack_table(bridges: &[VlanFilteringBridge]) -> Option<NftTable> {
+    let ExemptPorts {
+        elements,
+        host_macs,
+    } = collect_exempt_ports(bridges);
+    if elements.is_empty() {
+        return None;
+    }
+
+    // Each IP family gets one chain, and one set of port names for each kind of exemption.
+    let mut chains = Vec::new();
+    let mut sets = Vec::new();
+    for family in IpFamily::ALL {
+        chains.push(build_family_chain(family, &host_macs));
+        for exemption in [NotrackAllOrFragments::All, NotrackAllOrFragments::Fragments] {
+            let name = bridge_ports_nft_set_name(exemption, family);
+            sets.push(NftSet::new(name, &[NftDataType::Link], &[]));
+        }
+    }
+    chains.push(build_base_chain(bridges));
+
+    Some(NftTable {
+        family: NftFamily::Bridge,
+        sets,
+        elements,
+        ..NftTable::new(
+            NOTRACK_TABLE,
+            "bridged VLANs are not tracked".into(),
+            chains,
+        )
+    })
+}
+
 fn family_chain_name(family: IpFamily) -> &'static str {
     match family {
         IpFamily::V4 => "untagged4",
@@ -47,8 +88,9 @@ fn family_chain_name(family: IpFamily) -> &'static str {
     }
 }
 
-fn bridge_ports_nft_set_name(frames: NotrackAllOrFragments, family: IpFamily) -> &'static str {
-    match (frames, family) {
+/// Returns the name of the nftables set that lists the ports with this exemption and IP family.
+fn bridge_ports_nft_set_name(exemption: NotrackAllOrFragments, family: IpFamily) -> &'static str {
+    match (exemption, family) {
         (NotrackAllOrFragments::All, IpFamily::V4) => "ports4",
         (NotrackAllOrFragments::All, IpFamily::V6) => "ports6",
         (NotrackAllOrFragments::Fragments, IpFamily::V4) => "fragments4",
@@ -68,14 +110,20 @@ fn collect_exempt_ports(bridges: &[VlanFilteringBridge]) -> ExemptPorts {
     let mut elements = BTreeSet::new();
     let mut host_macs = BTreeSet::new();
     for bridge in bridges {
+        // `bridge.tracked` lists the IP families that the host's firewall needs tracked. Those get
+        // no exemption.
         let untracked_families = IpFamily::ALL
             .into_iter()
             .filter(|family| !bridge.tracked.contains(family));
         for family in untracked_families {
-            for (port, frames) in &bridge.ports {
-                let set = bridge_ports_nft_set_name(*frames, family);
-                elements.insert(SetElement::new(set, &[NftValue::Link(port.clone())], &[]));
-                if *frames == NotrackAllOrFragments::Fragments {
+            for (port, exemption) in &bridge.ports {
+                let set_name = bridge_ports_nft_set_name(*exemption, family);
+                elements.insert(SetElement::new(
+                    set_name,
+                    &[NftValue::Link(port.clone())],
+                    &[],
+                ));
+                if *exemption == NotrackAllOrFragments::Fragments {
                     host_macs.extend(bridge.host_macs.iter().copied());
                 }
             }
@@ -85,40 +133,6 @@ fn collect_exempt_ports(bridges: &[VlanFilteringBridge]) -> ExemptPorts {
         elements,
         host_macs,
     }
-}
-
-/// Builds the table that exempts the bridges' VLAN ports from connection tracking. Returns `None`
-/// if no port needs it.
-pub fn build_notrack_table(bridges: &[VlanFilteringBridge]) -> Option<NftTable> {
-    let ExemptPorts {
-        elements,
-        host_macs,
-    } = collect_exempt_ports(bridges);
-    if elements.is_empty() {
-        return None;
-    }
-
-    let mut chains = Vec::new();
-    let mut sets = Vec::new();
-    for family in IpFamily::ALL {
-        chains.push(build_family_chain(family, &host_macs));
-        for frames in [NotrackAllOrFragments::All, NotrackAllOrFragments::Fragments] {
-            let name = bridge_ports_nft_set_name(frames, family);
-            sets.push(NftSet::new(name, &[NftDataType::Link], &[]));
-        }
-    }
-    chains.push(build_base_chain(bridges));
-
-    Some(NftTable {
-        family: NftFamily::Bridge,
-        sets,
-        elements,
-        ..NftTable::new(
-            NOTRACK_TABLE,
-            "bridged VLANs are not tracked".into(),
-            chains,
-        )
-    })
 }
 
 /// Builds the chain that sends untagged IP frames to their family's chain. Frames to the host's own
@@ -147,21 +161,25 @@ fn build_base_chain(bridges: &[VlanFilteringBridge]) -> NftChain {
 /// Builds the chain of one IP family. It exempts all frames of some ports, and of other ports only
 /// the fragments that are not addressed to the host.
 fn build_family_chain(family: IpFamily, host_macs: &BTreeSet<Mac>) -> NftChain {
-    let is_from_port_with = |frames| {
-        let set = bridge_ports_nft_set_name(frames, family);
-        In(set.into(), vec![SetKeyField::Link(PacketSide::Source)])
+    let is_from_port_with = |exemption| {
+        let set_name = bridge_ports_nft_set_name(exemption, family);
+        In(set_name.into(), vec![SetKeyField::Link(PacketSide::Source)])
     };
     let is_fragment = match family {
         IpFamily::V4 => AnyHeaderBit(IPV4_FRAGMENT_FIELD, IPV4_FRAGMENT_BITS),
         IpFamily::V6 => Header(IPV6_NEXT_HEADER, vec![IPPROTO_FRAGMENT]),
     };
 
+    // Frames from a fully exempt port are untracked.
     let mut rules = vec![vec![
         is_from_port_with(NotrackAllOrFragments::All),
         NoTrack,
         Accept,
     ]];
+    // Of the rest, frames to the host stay tracked. `host_macs` has the host's MACs that the base
+    // chain's `ToOwnMac` does not cover.
     rules.extend(host_macs.iter().map(|mac| vec![ToMac(*mac), Accept]));
+    // The remaining fragments are untracked if their port is exempt for fragments.
     rules.push(vec![
         is_fragment,
         is_from_port_with(NotrackAllOrFragments::Fragments),

@@ -9,7 +9,8 @@
 //! because a host that was cut off may still use it.
 //!
 //! Tenants are isolated from each other, so two of them may use the same subnet.
-//! `describe_why_overlap_conflicts` lists the cases in which subnets must not overlap.
+//! `describe_why_overlap_conflicts` lists the cases in which subnets must not overlap. In these
+//! checks, `spec` is the new network and `other` an existing one.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -70,6 +71,7 @@ fn find_free_ipv4_subnet(used: &[IpNetwork]) -> Option<IpNetwork> {
 }
 
 fn find_free_ipv6_subnet(used: &[IpNetwork], seed: &str) -> Option<IpNetwork> {
+    // If a derived subnet is taken, the next attempt number gives another hash.
     (0..u8::MAX)
         .map(|attempt| derive_unique_local_subnet(seed, attempt))
         .find(|subnet| is_subnet_free(*subnet, used))
@@ -97,6 +99,7 @@ fn subnets_in_pool((first, prefix_len): (Ipv4Addr, u8)) -> impl Iterator<Item = 
 /// Returns the conventional gateway of a subnet: its first address after the network address.
 pub fn default_gateway_for_subnet(subnet: IpNetwork) -> IpAddr {
     match subnet.network() {
+        // The network address has its host bits clear, so setting the lowest bit adds one.
         IpAddr::V4(first) => Ipv4Addr::from_bits(first.to_bits() | 1).into(),
         IpAddr::V6(first) => Ipv6Addr::from_bits(first.to_bits() | 1).into(),
     }
@@ -110,15 +113,17 @@ pub fn choose_tenant_number(
     tenant_numbers: &UsedOrRetiredTenantNumbers,
 ) -> Result<u16> {
     let records = || networks.iter().map(|(_, record)| record);
+    // The field `router` of a network's record holds its tenant's number.
     let mut tenant_networks =
         records().filter(|record| record.spec.tenant.as_ref() == Some(tenant));
     if let Some(number) = tenant_networks.find_map(|record| record.router) {
         return Ok(number);
     }
 
-    let numbers_of_tenants: BTreeSet<u16> = records().filter_map(|record| record.router).collect();
+    // The tenant is new, so search for a free number.
+    let numbers_in_use: BTreeSet<u16> = records().filter_map(|record| record.router).collect();
     let mut has_retired_number = false;
-    for number in (1..=MAX_TENANTS).filter(|number| !numbers_of_tenants.contains(number)) {
+    for number in (1..=MAX_TENANTS).filter(|number| !numbers_in_use.contains(number)) {
         // A number that no tenant has, but that still counts as used, belonged to a removed tenant.
         let is_retired = tenant_numbers.is_used(number);
         if !is_retired {
@@ -127,6 +132,7 @@ pub fn choose_tenant_number(
         has_retired_number = true;
     }
 
+    // No number is free. If some are merely retired, waiting helps.
     if has_retired_number {
         return Err(Error::conflict(
             "no number is free for a new tenant, because hosts may still have the removed tenants",
@@ -149,12 +155,15 @@ pub fn choose_layer2_segment_number(
     spec: &NetworkSpec,
     networks: &[(NetworkName, NetworkRecord)],
 ) -> Option<u8> {
+    // A network in a VLAN counts as layer 2 even without the `layer2` flag.
     let is_layer2 = spec.layer2 || spec.vlan.is_some();
     if spec.tenant.is_none() || !is_layer2 {
         return None;
     }
 
-    let mut used = BTreeSet::new();
+    // Segment numbers are per tenant. Collect those of this tenant's networks, unless the network
+    // itself turns up with one.
+    let mut used_numbers = BTreeSet::new();
     for (other_name, record) in networks {
         if record.spec.tenant == spec.tenant
             && let Some(number) = record.segment
@@ -162,10 +171,10 @@ pub fn choose_layer2_segment_number(
             if other_name == name {
                 return Some(number);
             }
-            used.insert(number);
+            used_numbers.insert(number);
         }
     }
-    (1..=names::MAX_SEGMENTS_PER_TENANT).find(|number| !used.contains(number))
+    (1..=names::MAX_SEGMENTS_PER_TENANT).find(|number| !used_numbers.contains(number))
 }
 
 /// Fails if a network's subnets or VLAN conflict with one of `others`, or with the ranges of the
@@ -178,9 +187,9 @@ pub fn reject_subnet_or_vlan_conflict<'n>(
     reject_reserved_subnets(spec)?;
 
     let mut tenant_network_count = 0;
-    for (name, other) in others.filter(|(_, other)| spec.is_managed() || other.is_managed()) {
-        reject_shared_tenant_vlan(spec, name, other)?;
-        reject_overlapping_subnets(spec, name, other)?;
+    for (other_name, other) in others.filter(|(_, other)| spec.is_managed() || other.is_managed()) {
+        reject_shared_tenant_vlan(spec, other_name, other)?;
+        reject_overlapping_subnets(spec, other_name, other)?;
         if have_same_tenant(spec, other) {
             tenant_network_count += 1;
         }
@@ -195,6 +204,8 @@ pub fn reject_subnet_or_vlan_conflict<'n>(
 
 /// Fails if a managed network overlaps the ranges of the links between routers and hosts.
 fn reject_reserved_subnets(spec: &NetworkSpec) -> Result<()> {
+    // The link-local ranges of IPv4 and IPv6, and the IPv6 range of the routers' uplinks to the
+    // host.
     let reserved_ranges = [
         build_ip_network(Ipv4Addr::new(169, 254, 0, 0).into(), 16),
         build_ip_network(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0).into(), 10),
@@ -212,10 +223,11 @@ fn reject_reserved_subnets(spec: &NetworkSpec) -> Result<()> {
     Ok(())
 }
 
-/// Fails if the network `name` is in the same VLAN of the same bridge, and either has a tenant.
+/// Fails if the network `other_name` is in the same VLAN of the same bridge, and either has a
+/// tenant.
 fn reject_shared_tenant_vlan(
     spec: &NetworkSpec,
-    name: &NetworkName,
+    other_name: &NetworkName,
     other: &NetworkSpec,
 ) -> Result<()> {
     if are_on_same_bridge(spec, other)
@@ -224,7 +236,7 @@ fn reject_shared_tenant_vlan(
         && let Some(tenant) = spec.tenant.as_ref().or(other.tenant.as_ref())
     {
         return Err(Error::conflict(format!(
-            "network `{name}` is in VLAN {vlan} of that bridge, and tenant `{tenant}` needs the \
+            "network `{other_name}` is in VLAN {vlan} of that bridge, and tenant `{tenant}` needs the \
              VLAN for one network alone"
         ))
         .with_hint("pass another --vlan, or `auto`"));
@@ -232,18 +244,19 @@ fn reject_shared_tenant_vlan(
     Ok(())
 }
 
-/// Fails if a subnet overlaps one of the network `name`, and the two networks must not overlap.
+/// Fails if a subnet overlaps one of the network `other_name`, and the two networks must not
+/// overlap.
 fn reject_overlapping_subnets(
     spec: &NetworkSpec,
-    name: &NetworkName,
+    other_name: &NetworkName,
     other: &NetworkSpec,
 ) -> Result<()> {
-    if let Some(relation) = describe_why_overlap_conflicts(spec, other)
+    if let Some(reason) = describe_why_overlap_conflicts(spec, other)
         && let Some((subnet, other_subnet)) =
             first_overlapping_subnets(&spec.subnets, &other.subnets)
     {
         return Err(Error::conflict(format!(
-            "subnet {subnet} overlaps {other_subnet} of network `{name}`, {relation}"
+            "subnet {subnet} overlaps {other_subnet} of network `{other_name}`, {reason}"
         ))
         .with_hint("pass another --subnet, or none"));
     }
@@ -251,6 +264,11 @@ fn reject_overlapping_subnets(
 }
 
 /// Returns the words that say why two networks must not overlap, or `None` if they may.
+///
+/// They must not overlap in three cases:
+/// - Both belong to the same tenant, whose one router has to tell them apart.
+/// - Both have `--nat`, so the host routes to both.
+/// - Both are on the same bridge, with `--nat` on one and a tenant on one.
 fn describe_why_overlap_conflicts(spec: &NetworkSpec, other: &NetworkSpec) -> Option<&'static str> {
     let either_has_nat = spec.nat || other.nat;
     let either_has_tenant = spec.tenant.is_some() || other.tenant.is_some();

@@ -12,8 +12,18 @@
 //! - `nph`: the host's own link into a network
 //! - `npv`: a router's link into a VLAN
 //! - `npl`: a router's bridge for a layer 2 network
-//! - `npx`: a VXLAN link
+//! - `npx`: a VXLAN link. Plain `npx` carries a router's routed traffic, `npx0` the hub's probes,
+//!   and `npx` with a hash one layer 2 network.
 //! - `npw`, `npg`: a WireGuard or GRE link in the hub
+//!
+//! An address's range shows its purpose too:
+//! - `169.254.64.0/18`: the two ends of each uplink, by tenant number
+//! - `169.254.128.0/17`: the next hop by which routers reach a host, by host number
+//! - `100.64.0.0/16`: a host inside the GRE or WireGuard tunnel
+//! - `100.65.0.0/16`: the second WireGuard address of a host behind NAT
+//!
+//! A `StoreId` identifies the store that holds netpipe's records. It keeps apart the names of
+//! installations that share a machine.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -153,6 +163,7 @@ pub fn routed_vxlan_ifname() -> IfName {
     IfName::from_static("npx")
 }
 
+/// Returns the name of the hub's WireGuard link.
 pub fn wireguard_ifname() -> IfName {
     IfName::from_static("npw")
 }
@@ -199,6 +210,7 @@ pub fn is_vlan_link_ifname(name: &str) -> bool {
     name.starts_with(VLAN_LINK_PREFIX)
 }
 
+/// Returns whether `name` is `stem` followed by nothing but digits. The bare stem counts too.
 fn is_prefix_plus_digits(name: &str, stem: &str) -> bool {
     let number = name.strip_prefix(stem);
     number.is_some_and(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()))
@@ -225,6 +237,7 @@ pub fn vni_to_tenant_number(vni: u32) -> u16 {
 /// Returns the overlay MAC of a host, which is the same in all routers.
 pub fn host_overlay_mac(host_number: u16) -> Mac {
     let [high, low] = host_number.to_be_bytes();
+    // `02` marks a locally administered MAC, and `6e:70` is `np` in ASCII.
     Mac([0x02, 0x6e, 0x70, 0, high, low])
 }
 
@@ -265,6 +278,7 @@ pub fn uplink_supernet(family: IpFamily) -> IpNetwork {
 
 /// Returns the addresses of a tenant's uplink: the host's end, then the router's end.
 pub fn uplink_address_pair(tenant_number: u16, family: IpFamily) -> [IpNetwork; 2] {
+    // Tenant number N gets the addresses 2N and 2N + 1 of the range, which form one /31 or /127.
     [0, 1].map(|end| {
         let offset = 2 * u32::from(tenant_number) + end;
         if family == IpFamily::V6 {

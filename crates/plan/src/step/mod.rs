@@ -7,9 +7,14 @@
 //! one in `before`.
 //!
 //! A step's `side` says whether it runs on the host or in the *target*, the container or namespace
-//! that the command works on. A step that deletes a link also carries its MAC or its *owner mark*,
-//! the alias by which netpipe recognises its own links, because by then the name may belong to
-//! someone else's link.
+//! that the command works on. `name` and `dev` both name the link that a step changes. `DelLink`
+//! and `DelUnusedBridge` also carry the link's MAC or its *owner mark*, the alias by which netpipe
+//! recognises its own links, because by then the name may belong to someone else's link.
+//!
+//! The variants come in two kinds:
+//! - The basic changes, such as `AddAddress`, are defined here in full.
+//! - The variants from `Router` onward each wrap the step type of one feature, such as `OvsStep`
+//!   for Open vSwitch, which has an `inverse` of its own.
 
 pub mod dhcp_step;
 pub mod host_ip_config_step;
@@ -106,6 +111,7 @@ pub enum Step {
     DelLinks {
         names: Vec<IfName>,
     },
+    /// Sets a link's alias, the free text that `ip link` shows with it.
     SetAlias {
         side: NetnsSide,
         name: IfName,
@@ -113,6 +119,7 @@ pub enum Step {
         alias: String,
         before: String,
     },
+    /// Sets a link up. An undo does not set it down again.
     SetUp {
         side: NetnsSide,
         name: IfName,
@@ -224,6 +231,7 @@ pub enum Step {
     Router(HostOrRouterNetns, Box<RouterStep>),
     /// Changes the host's own addresses, routes or links.
     Lan(HostIpConfigStep),
+    /// Changes Open vSwitch.
     Ovs(OvsStep),
     Tunnel(TunnelStep),
     Vlan(VlanStep),
@@ -233,9 +241,11 @@ pub enum Step {
     Veth(VethStep),
     /// Moves a host NIC into the target, or back.
     Phys(Box<PhysicalNicStep>),
+    /// Changes an IP over InfiniBand link.
     Ipoib(IpoibStep),
     /// Changes the traffic shaping of a link in the target.
     Shape(Box<ShapingStep>),
+    /// Requests, applies or releases an address from DHCP or SLAAC.
     Dhcp(DhcpStep),
     /// Changes policy routing.
     Policy(PolicyRoutingStep),
@@ -266,7 +276,8 @@ impl Step {
         }
     }
 
-    /// Creates a step that sets the owner mark on a link that has no alias.
+    /// Creates a step that sets the owner mark on a link that has no alias. For a link that was
+    /// created in its mark's interface group, use `new_mark_created_link`.
     pub fn new_set_owner_mark(side: NetnsSide, name: &IfName, mark: String) -> Self {
         Self::SetAlias {
             side,
@@ -317,20 +328,22 @@ impl Step {
     pub fn inverse(&self) -> Option<Self> {
         // For a step that overwrites a value, swapping the old and the new value is the whole
         // inverse.
-        let step = self.with_old_and_new_swapped();
-        Some(match step {
+        let swapped = self.with_old_and_new_swapped();
+        Some(match swapped {
             Self::SetAlias { .. }
             | Self::SetMaster { .. }
             | Self::SetMtu { .. }
             | Self::SetMac { .. }
             | Self::Rename { .. }
             | Self::DelUnusedPortTable(_)
-            | Self::SetSysctl { .. } => step,
+            | Self::SetSysctl { .. } => swapped,
+            // Go back to the port's previous rules. If it had none, there is no undo.
             Self::SecurePort { port, before } => Self::SecurePort {
                 port: before?,
                 before: Some(port),
             },
             Self::UnsecurePort(port) => Self::SecurePort { port, before: None },
+            // A switch is undone by setting it the other way.
             Self::SetSnooping { name, on } => Self::SetSnooping { name, on: !on },
             Self::SetStp { name, on } => Self::SetStp { name, on: !on },
             Self::SetFlag { name, flag, on } => Self::SetFlag {
@@ -354,6 +367,7 @@ impl Step {
                 mark: None,
             },
             Self::AddLink(link) => link.inverse(),
+            // Adding and deleting undo each other.
             Self::AddAddress { side, dev, ip } => Self::DelAddress { side, dev, ip },
             Self::DelAddress { side, dev, ip } => Self::AddAddress { side, dev, ip },
             Self::AddStandIn { dev, ip } => Self::DelStandIn { dev, ip },
@@ -363,6 +377,8 @@ impl Step {
             Self::AddRules(rules) => Self::DelRules(rules),
             Self::DelRules(rules) => Self::AddRules(rules),
             Self::AddNetns { name } => Self::DelNetns { name },
+            // A feature's step knows its own inverse. For `Nic`, `Veth` and `Dhcp`, that inverse is
+            // a whole `Step` already, and needs no wrapping.
             Self::Router(netns, step) => netns.wrap_step(step.inverse()?),
             Self::Lan(step) => Self::Lan(step.inverse()?),
             Self::Ovs(step) => Self::Ovs(step.inverse()?),
@@ -375,6 +391,8 @@ impl Step {
             Self::Shape(step) => Self::Shape(Box::new(step.inverse())),
             Self::Dhcp(step) => step.inverse()?,
             Self::Policy(step) => Self::Policy(step.inverse()),
+            // Deleted links and namespaces cannot be brought back, a link that was set up stays up,
+            // and waiting and announcing leave nothing to undo.
             Self::DelNetns { .. }
             | Self::DelUnusedBridge { .. }
             | Self::DelLink { .. }
@@ -385,7 +403,8 @@ impl Step {
         })
     }
 
-    /// Returns a copy of the step with its new and previous values swapped.
+    /// Returns a copy of the step with its new and previous values swapped. Steps other than the
+    /// six matched here are returned unchanged.
     fn with_old_and_new_swapped(&self) -> Self {
         let mut step = self.clone();
         match &mut step {
