@@ -7,9 +7,13 @@
 //! `rewrite_as_netpipe_options` turns `macvlan_mode=bridge` into `mode=bridge`, and
 //! `split_vlan_from_parent_option` turns `parent=eth0.10` into `parent=eth0` and `vlan=10`.
 //!
+//! A function whose name starts with `take_` removes its option from the map, so that the later
+//! parser does not see it.
+//!
 //! The second half of the file is about the subnets that the engine (Docker or Podman) has chosen
-//! for a network. The engine knows nothing of netpipe's own networks, so its choice may not fit the
-//! network that the user wants to join. The subnets may also clash with the host's addresses.
+//! for a network. The engine knows nothing of netpipe's own networks, so two things can go wrong:
+//! - A subnet does not fit the network that the user wants to join: `require_subnets_in_network`.
+//! - A subnet clashes with an address of the host: `find_host_subnet_overlap`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -26,6 +30,7 @@ use netpipe_spec::{
 use netpipe_sys::link::Link;
 use netpipe_tenants::ipam::network;
 
+/// A network's driver options by name, as given with `-o KEY=VALUE`.
 pub(super) type DriverOptionMap = BTreeMap<String, Value>;
 
 pub(super) const BRIDGE_NAME_OPTION: &str = "com.docker.network.bridge.name";
@@ -131,6 +136,7 @@ fn json_to_string(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), Into::into)
 }
 
+/// Removes an option and returns its value as text, even if it is a JSON number or boolean.
 pub(super) fn take_text_option(options: &mut DriverOptionMap, key: &str) -> Option<String> {
     options.remove(key).as_ref().map(json_to_string)
 }
@@ -150,6 +156,7 @@ fn parse_go_bool(text: &str) -> Option<bool> {
     }
 }
 
+/// Removes an option and parses it as a boolean. Returns `None` if the option is absent.
 pub(super) fn take_bool_option(options: &mut DriverOptionMap, key: &str) -> Result<Option<bool>> {
     let Some(text) = take_text_option(options, key) else {
         return Ok(None);
@@ -245,18 +252,18 @@ impl VlanParent {
 
     /// Returns whether the lower link exists, and the VLAN link is either absent or netpipe's.
     fn can_be_managed_by_netpipe(&self, ctx: &Context) -> Result<bool> {
-        let mut host = ctx.open_host_netlink()?;
+        let mut netlink = ctx.open_host_netlink()?;
 
-        // A VLAN link that netpipe has created carries an owner mark, a text by which netpipe
-        // recognises its own links. The full name may also be too long for the kernel, and then no
-        // link has it.
+        // Leave an existing link of that name alone, unless it is a VLAN link with an owner mark,
+        // the text by which netpipe recognises its own links. A name that is too long for the
+        // kernel fails to parse, and then no link has it.
         if let Ok(name) = self.full_name.parse::<IfName>()
-            && let Some(link) = links::find(&mut host, &name)?
+            && let Some(link) = links::find(&mut netlink, &name)?
             && (link.vlan.is_none() || !links::has_owner_mark(&link))
         {
             return Ok(false);
         }
-        Ok(links::find(&mut host, &self.lower_name)?.is_some())
+        Ok(links::find(&mut netlink, &self.lower_name)?.is_some())
     }
 }
 
@@ -271,8 +278,8 @@ pub(super) fn find_host_subnet_overlap(
     ctx: &Context,
     subnets: &[IpNetwork],
 ) -> Result<Option<(IpNetwork, Link)>> {
-    let mut host = ctx.open_host_netlink()?;
-    let host_addresses = links::list_addresses(&mut host)?;
+    let mut netlink = ctx.open_host_netlink()?;
+    let host_addresses = links::list_addresses(&mut netlink)?;
 
     let overlap = subnets.iter().find_map(|subnet| {
         let address = host_addresses
@@ -284,7 +291,8 @@ pub(super) fn find_host_subnet_overlap(
         return Ok(None);
     };
 
-    let link = links::list(&mut host)?
+    // An address knows only the index of its link, so look up the link itself.
+    let link = links::list(&mut netlink)?
         .into_iter()
         .find(|link| link.index == link_index);
     Ok(link.map(|link| (subnet, link)))
@@ -309,6 +317,7 @@ pub(super) fn require_subnets_in_network(
     subnets: &[IpNetwork],
     hint_prefix: &str,
 ) -> Result<()> {
+    // A network that is not registered counts as having no subnets, and so accepts everything.
     let network_subnets = network::find(ctx, name)?.unwrap_or_default().subnets;
     let Some(outside_subnet) = find_subnet_outside_network(&network_subnets, subnets) else {
         return Ok(());

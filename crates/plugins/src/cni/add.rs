@@ -8,9 +8,18 @@
 //! Take a configuration with `"bridge": "br0"`, `"ipMasq": true` and a `host-local` IPAM plugin for
 //! `10.0.0.0/24`. netpipe first runs that plugin, and gets an address such as `10.0.0.2`. `ipMasq`
 //! is a key of CNI's own `bridge` plugin, and asks for NAT. So netpipe registers the subnet as a
-//! *managed* network, one whose gateway netpipe provides, and then attaches the container. The
-//! networks of a *tenant*, an isolated group of networks with its own router, are managed too. On
-//! other networks, the key `isGateway` gives the gateway's address to the host.
+//! *managed* network, one whose gateway netpipe provides, and then attaches the container.
+//!
+//! Who acts as the container's gateway depends on the network:
+//! - With `ipMasq` (`keys.masquerades`), the network is managed, and netpipe provides the gateway
+//!   and NAT.
+//! - A network of a *tenant*, an isolated group of networks with its own router, is managed too.
+//! - On another network, `isGateway` (`keys.gateway`) gives the gateway's address to the host.
+//! - Otherwise netpipe sets up no gateway.
+//!
+//! The link is normally created last, with its addresses. But an IPAM plugin such as `dhcp` needs a
+//! link to ask on. Then the link is created first, `is_connected` is set, and the addresses are
+//! added afterwards.
 //!
 //! Any of these steps can fail, so `AddOperation` notes what it has done. A failed ADD is rolled
 //! back, including the addresses that the IPAM plugin has reserved.
@@ -105,6 +114,7 @@ impl AddOperation<'_> {
     fn run(&mut self) -> Result<Value, CniError> {
         let ctx = self.ctx;
         let config = self.config;
+        // `prevResult` is the result of the plugins that ran earlier in the chain.
         let prev_result = CniResult::parse_prev_result(config)?;
         for key in &self.network_options.keys.ineffective_keys {
             ctx.warn(format!(
@@ -116,6 +126,7 @@ impl AddOperation<'_> {
             record,
             ipam_result,
         } = self.connect()?;
+        // The result describes the bridge too, if the container is on a Linux bridge.
         let bridge = match record.kind {
             LinkKind::Bridge => links::find(&mut ctx.open_host_netlink()?, &record.link)?,
             _ => None,
@@ -136,7 +147,7 @@ impl AddOperation<'_> {
         // The DNS settings come from the configuration, or else from the IPAM plugin, or else from
         // netpipe's own DNS server. The chain is lazy, so netpipe's server is looked up only if no
         // other source has DNS settings.
-        let agent_dns =
+        let netpipe_dns_settings =
             std::iter::once_with(|| netpipe_dns::find_usable_netpipe_nameserver(ctx, &record))
                 .flatten()
                 .map(|server| json!({ "nameservers": [server] }));
@@ -145,7 +156,7 @@ impl AddOperation<'_> {
             .clone()
             .into_iter()
             .chain(ipam_result.dns)
-            .chain(agent_dns);
+            .chain(netpipe_dns_settings);
         let result = result.merged_with_prev_result(prev_result, dns_candidates);
         Ok(result.into_json(config.require_supported_version()?))
     }
@@ -161,35 +172,47 @@ impl AddOperation<'_> {
         // its own parse result, so a mistake fails only at the step that uses the group.
         let (labels, compose_identity) =
             labels::read_container_labels(self.cni_env, self.config, &warn)?;
-        let mut args = self.network_options.build_attach_args(ctx, labels.lists?)?;
+        let mut attach_args = self.network_options.build_attach_args(ctx, labels.lists?)?;
 
-        let Addressing { plan, netns_state } = self.choose_addresses(&target, &mut args)?;
-        let mut ipam_result = plan.ipam_result;
-        reject_port_security_without_addresses(&args)?;
+        let Addressing {
+            plan: address_plan,
+            netns_state,
+        } = self.choose_addresses(&target, &mut attach_args)?;
+        let mut ipam_result = address_plan.ipam_result;
+        reject_port_security_without_addresses(&attach_args)?;
 
         // Lock before resolving the network, so that a concurrent DEL cannot unregister it.
-        let nat_lock = if self.needs_nat(&args) {
+        let nat_lock = if self.needs_nat(&attach_args) {
             Some(cni_ipmasq::lock_ipmasq_networks(ctx)?)
         } else {
             None
         };
-        let network = self.prepare_network(&args, &mut ipam_result)?;
+        let network = self.prepare_network(&attach_args, &mut ipam_result)?;
         self.is_managed = network.spec.is_managed();
+        // Add the published ports and the aliases to the arguments. The lock that this returns is
+        // held until the end of the function.
         let _ports_lock = managed_network::lock_and_fill_port_and_alias_options(
             ctx,
             self.cni_env,
             self.config,
             &network.name,
             &network.spec,
-            &mut args.options,
+            &mut attach_args.options,
         )?;
 
-        let mut request =
-            self.build_request_with_routes(&target, &network, args, &mut ipam_result, netns_state)?;
-        if let Some(pool) = plan.pool {
+        let mut request = self.build_request_with_routes(
+            &target,
+            &network,
+            attach_args,
+            &mut ipam_result,
+            netns_state,
+        )?;
+        // The configuration may limit the addresses from which netpipe itself allocates.
+        if let Some(pool) = address_plan.pool {
             restrict_request_to_pool(&mut request, pool);
         }
 
+        // Attach the container. The closure may be called a second time, without ports.
         let mut record = service_labels::connect_or_retry_without_ports(
             ctx,
             &target,
@@ -212,6 +235,7 @@ impl AddOperation<'_> {
         target: &Target,
         args: &mut AttachLinkArgs,
     ) -> Result<Addressing, CniError> {
+        // Without a separate IPAM plugin, the addresses follow from the configuration.
         if self.delegate.is_none() {
             let plan = self.network_options.fill_address_args(self.ctx, args)?;
             return Ok(Addressing {
@@ -238,6 +262,7 @@ impl AddOperation<'_> {
         ipam_result: &mut CniResult,
         known_netns_state: Option<NetnsSnapshot>,
     ) -> Result<AttachRequest, CniError> {
+        // `engine_sets_routes` means that netpipe adds no default route of its own accord.
         let engine_sets_routes = self.adds_only_configured_routes(&network.name)?;
         if self.wants_default_routes_via_ipam_gateways(&args) {
             ipam_result.add_default_routes();
@@ -294,9 +319,9 @@ impl AddOperation<'_> {
         // If the link had to be created before the IPAM plugin was called, the option
         // `default-route` does not discover the link's router. The IPAM plugin's gateway is used
         // instead.
-        let lacks_router = self.is_connected && args.options.default_route;
+        let wants_default_but_link_came_first = self.is_connected && args.options.default_route;
         let host_gateway = self.network_options.keys.gateway;
-        lacks_router || host_gateway.is_some_and(|options| options.is_default)
+        wants_default_but_link_came_first || host_gateway.is_some_and(|options| options.is_default)
     }
 
     /// Creates the container's link, or adds addresses and routes if it was already created. Also
@@ -372,6 +397,7 @@ impl AddOperation<'_> {
         Ok(network)
     }
 
+    /// Looks up the link and the network that `args` refer to.
     fn resolve_network(&self, args: &AttachLinkArgs) -> Result<ResolvedNetwork, CniError> {
         let (link_request, name, spec) = self
             .network_options
@@ -396,6 +422,7 @@ impl AddOperation<'_> {
 
         let masquerades = self.network_options.keys.masquerades;
         let network = self.resolve_network(args)?;
+        // Reject a link that cannot have NAT before the plugin reserves anything.
         if masquerades {
             managed_network::check_link_supports_nat(
                 &network.link_request,
@@ -417,18 +444,20 @@ impl AddOperation<'_> {
         // exception: its links are created together with their addresses, and it has no DHCP server
         // to query.
         if delegate.needs_existing_link() && !masquerades && !network.spec.is_managed() {
-            let request = self
+            let request_without_addresses = self
                 .network_options
                 .build_attach_request(self.ctx, args_without_addresses(args))?;
-            engine_network::attach_for_plugin_call(self.ctx, &request)?;
+            engine_network::attach_for_plugin_call(self.ctx, &request_without_addresses)?;
             self.is_connected = true;
             // From now on, refer to the NIC by its resolved link: once it has moved into the
             // container, the host cannot find it by its MAC.
             if matches!(args.link, LinkArg::Nic(..)) {
-                args.link = LinkArg::Link(request.link);
+                args.link = LinkArg::Link(request_without_addresses.link);
             }
         }
 
+        // Set the flag before the call, so that the rollback sends DEL even if the call fails
+        // halfway.
         self.has_called_ipam = true;
         let ipam_result = delegate.call_add()?;
         args.addresses = ipam_result
@@ -451,10 +480,14 @@ impl AddOperation<'_> {
         gateway_options: HostGatewayOptions,
     ) -> Result<(), CniError> {
         let gateways = result.gateways();
+        // Where netpipe cannot add the gateway's address, ADD still succeeds if the host has it
+        // already.
         if let Some(hint) = self.explain_why_gateway_cannot_be_added(record, bridge) {
             return self.use_existing_host_gateways(&gateways, hint);
         }
 
+        // `replaces_addresses` is the key `forceAddress`, which lets the gateway replace the
+        // bridge's own address.
         let replaces_addresses = gateway_options.replaces_addresses;
         gateway::configure_host_as_gateway(self.ctx, &record.link, &gateways, replaces_addresses)
             .map_err(|error| explain_gateway_error(error, replaces_addresses))
@@ -539,6 +572,7 @@ impl AddOperation<'_> {
         {
             error = error.with_failed_undo_hint("the interface was not removed", &undo_error);
         }
+        // An `ipMasq` network that this ADD registered may be left without containers.
         if self.network_options.keys.masquerades
             && let Err(undo_error) =
                 cni_ipmasq::unregister_unused_networks(&self.ctx.to_uninterruptible())
@@ -597,6 +631,7 @@ fn restrict_request_to_pool(request: &mut AttachRequest, pool: NetworkSpec) {
 /// Names `isGateway` in an error, and suggests `forceAddress` if that key could resolve a conflict.
 fn explain_gateway_error(error: Error, replaces_addresses: bool) -> CniError {
     let error = error.with_prefix("`isGateway`");
+    // The hint helps only with a conflict, and only if `forceAddress` is not set already.
     if error.kind() != ErrorKind::Conflict || replaces_addresses {
         return error.into();
     }

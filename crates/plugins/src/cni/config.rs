@@ -8,8 +8,14 @@
 //! serde sees it.
 //!
 //! The configuration also carries settings that the runtime adds for one container, such as a fixed
-//! address or published ports. Runtimes put those in different places, so methods such as
-//! `requested_ips` look in each of them.
+//! address or published ports. Runtimes put those in three places, which `requested_ips` and
+//! `requested_mac` search in this order:
+//! - `runtimeConfig`, a section of the JSON.
+//! - `args.cni`, another section, read into the same `CniRuntimeConfig` type.
+//! - `CNI_ARGS`, an environment variable with pairs such as `IP=10.0.0.5`.
+//!
+//! ADD, CHECK, DEL and GC (garbage collection) are the CNI commands with which a runtime calls
+//! netpipe. An IPAM plugin is one that allocates addresses.
 
 use std::collections::BTreeMap;
 
@@ -23,6 +29,7 @@ use netpipe_spec::escape_and_truncate;
 
 const MAX_CONFIG_BYTES: u64 = 4 << 20;
 
+/// One plugin's network configuration, after normalisation.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CniConfig {
@@ -32,6 +39,7 @@ pub struct CniConfig {
     /// The name of the main plugin, which creates the link.
     #[serde(rename = "type", default)]
     pub kind: String,
+    /// The `ipam` section, which says how addresses are allocated.
     pub ipam: Option<CniConfigMap>,
     /// The result of the previous plugin in the chain, or for CHECK and DEL the result of ADD.
     pub prev_result: Option<Value>,
@@ -56,6 +64,8 @@ pub struct CniConfig {
 
 impl CniConfig {
     pub fn read_from_stdin() -> Result<Self, CniError> {
+        // Read one byte more than the limit, to tell a configuration that fits exactly from a
+        // longer one.
         let text = file::read_stream_truncated(std::io::stdin(), MAX_CONFIG_BYTES + 1).map_err(
             |error| {
                 CniError::decode_failure(
@@ -71,8 +81,9 @@ impl CniConfig {
     }
 
     pub fn from_json_bytes(text: Vec<u8>) -> Result<Self, CniError> {
-        let config = serde_json::from_slice(&text).map(normalize_like_go_json);
-        match config.and_then(serde_json::from_value::<Self>) {
+        // Parse in two steps, so that the keys can be normalised in between.
+        let normalized_json = serde_json::from_slice(&text).map(normalize_like_go_json);
+        match normalized_json.and_then(serde_json::from_value::<Self>) {
             Ok(config) => Ok(Self { text, ..config }),
             Err(error) => Err(CniError::decode_failure(
                 Error::usage("invalid network configuration").with_cause(error),
@@ -155,11 +166,11 @@ impl CniConfig {
 
         let mut requested_ips = Vec::new();
         for family in [Family::V4, Family::V6] {
-            let first_ips = sources
+            let ips_of_first_source = sources
                 .iter()
                 .map(|source| split_ips_of_family(source, family))
                 .find(|ips| !ips.is_empty());
-            requested_ips.extend(first_ips.unwrap_or_default());
+            requested_ips.extend(ips_of_first_source.unwrap_or_default());
         }
         requested_ips
     }
@@ -221,12 +232,14 @@ pub(crate) struct CniRuntimeConfig {
     pub annotations: Option<Value>,
 }
 
+/// The `args` section, of which netpipe reads only `cni`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct ArgsSection {
     cni: CniRuntimeConfig,
 }
 
+/// One entry of a GC call's list of interfaces that are still in use.
 #[derive(Debug, Deserialize)]
 struct GcValidAttachment {
     #[serde(rename = "containerID")]
@@ -260,6 +273,7 @@ fn normalize_json_entry((key, value): (String, Value)) -> Option<(String, Value)
         return None;
     }
 
+    // A known key gets its standard spelling, and any other key stays as written.
     let key = known_key.map_or(key, str::to_owned);
     Some((key, normalize_like_go_json(value)))
 }

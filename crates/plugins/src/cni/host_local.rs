@@ -53,6 +53,8 @@ impl HostLocalConfig {
 
         let data_dir: PathBuf =
             take_typed_key(ipam, "dataDir")?.unwrap_or_else(|| PathBuf::from(DEFAULT_DATA_DIR));
+        // Use only the last component of the network's name, so that a name with slashes cannot
+        // lead out of the directory.
         let network_dir = Path::new(&config.name).file_name().unwrap_or_default();
         Ok(Self {
             sets,
@@ -62,7 +64,12 @@ impl HostLocalConfig {
         })
     }
 
-    /// Collects and validates the range sets of the runtime's `ipRanges`, `subnet` and `ranges`.
+    /// Collects and validates the range sets. They come from three keys, in this order:
+    ///
+    /// - `ipRanges`: a list of sets that the runtime passes for this container.
+    /// - `subnet`, with `rangeStart`, `rangeEnd` and `gateway`: the short form for one set with one
+    ///   range.
+    /// - `ranges`: a list of sets in the configuration.
     fn take_range_sets(ipam: &mut CniConfigMap, config: &CniConfig) -> Result<Vec<RangeSet>> {
         let mut sets: Vec<RangeSet> = match config.runtime_config.ip_ranges.clone() {
             Some(runtime_sets) => deserialize_json_value_of_key("ipRanges", runtime_sets)?,
@@ -100,6 +107,7 @@ impl HostLocalConfig {
         let Ok(files) = fs::read_dir(&self.allocations_dir) else {
             return Vec::new();
         };
+        // Each allocation is a file that is named after its address. Other files are skipped.
         files
             .flatten()
             .filter_map(|file| file.file_name().to_str()?.parse::<IpAddr>().ok())
@@ -113,18 +121,25 @@ impl HostLocalConfig {
     pub fn build_address_pool(
         &self,
         ctx: &Context,
-        name: &NetworkName,
+        network_name: &NetworkName,
         network: &NetworkSpec,
         requested_ips: &[IpAddr],
     ) -> Result<NetworkSpec> {
-        let exclusions = NetworkSpec {
+        let empty_pool_with_exclusions = NetworkSpec {
             exclude: self.read_existing_allocations(),
             ..NetworkSpec::default()
         };
 
-        let mut pool = exclusions.clone();
+        let mut pool = empty_pool_with_exclusions.clone();
         for set in &self.sets {
-            let subnet = choose_subnet(ctx, name, network, set, requested_ips, &exclusions)?;
+            let subnet = choose_subnet(
+                ctx,
+                network_name,
+                network,
+                set,
+                requested_ips,
+                &empty_pool_with_exclusions,
+            )?;
             add_subnet_to_pool(&mut pool, set, subnet);
         }
 
@@ -157,6 +172,7 @@ impl HostLocalConfig {
 /// The ranges from which a container gets one address.
 type RangeSet = Vec<IpamRange>;
 
+/// One range of a range set. Without `rangeStart` and `rangeEnd`, it covers the whole subnet.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct IpamRange {
@@ -203,6 +219,8 @@ impl IpamRange {
             .unwrap_or(allocation::default_gateway_for_subnet(self.subnet))
     }
 
+    /// Fails unless the range lies within its subnet, and the gateway has the subnet's address
+    /// family.
     fn validate(&self) -> Result<()> {
         let subnet = self.subnet;
         let range = self.address_range();
@@ -236,7 +254,7 @@ fn add_subnet_to_pool(pool: &mut NetworkSpec, set: &[IpamRange], subnet: IpNetwo
 /// no subnets yet, only the addresses to exclude.
 fn choose_subnet(
     ctx: &Context,
-    name: &NetworkName,
+    network_name: &NetworkName,
     network: &NetworkSpec,
     set: &[IpamRange],
     requested_ips: &[IpAddr],
@@ -255,7 +273,8 @@ fn choose_subnet(
     for &subnet in &subnets[..last_index] {
         let mut pool = exclusions.clone();
         add_subnet_to_pool(&mut pool, set, subnet);
-        if has_free_address(ctx, name, &network.clone().with_pool(&pool))? {
+        // Try the network as if this subnet were its whole pool.
+        if has_free_address(ctx, network_name, &network.clone().with_pool(&pool))? {
             return Ok(subnet);
         }
     }
@@ -266,6 +285,7 @@ fn choose_subnet(
 fn has_free_address(ctx: &Context, name: &NetworkName, network: &NetworkSpec) -> Result<bool> {
     match engine_host::require_pool_not_full(ctx, name, network) {
         Ok(()) => Ok(true),
+        // A full pool is reported as a conflict.
         Err(error) if error.kind() == ErrorKind::Conflict => Ok(false),
         Err(error) => Err(error),
     }
@@ -283,6 +303,7 @@ fn resolv_conf_to_json(text: &str) -> Value {
             Some("nameserver") => nameservers.extend(words.next()),
             Some("search") => search.extend(words),
             Some("options") => options.extend(words),
+            // The last `domain` line that has a value wins.
             Some("domain") => domain = words.next().or(domain),
             _ => {}
         }

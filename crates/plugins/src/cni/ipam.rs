@@ -10,6 +10,13 @@
 //! section either names a registered network, or gives ranges with the keys of CNI's `host-local`
 //! plugin. If it names no network, netpipe uses the one that `netpipe attach` would use on the same
 //! link, so that the two do not hand out the same address.
+//!
+//! The runtime's commands do the following:
+//! - ADD reserves the addresses, and prints them.
+//! - DEL frees them.
+//! - CHECK fails if the interface has no reservation any more.
+//! - GC frees the reservations of interfaces that the runtime no longer lists.
+//! - STATUS fails if no address is left to give out.
 
 use std::env;
 use std::net::IpAddr;
@@ -38,17 +45,21 @@ pub fn run_ipam_command(
     config: &CniConfig,
     warn: WarningPrinter<'_>,
 ) -> Result<Option<Value>, CniError> {
-    let mut keys = config.ipam_options();
-    let configured_name: Option<NetworkName> = take_typed_key(&mut keys, "network")?;
+    // The `ipam` section is taken apart in stages: `network`, then the `host-local` keys, then
+    // netpipe's global options. Whatever remains is unknown.
+    let mut ipam_keys = config.ipam_options();
+    let configured_name: Option<NetworkName> = take_typed_key(&mut ipam_keys, "network")?;
     // Errors in the `host-local` keys and unknown keys fail only the commands that need the ranges:
     // a bad configuration must not keep DEL and GC from cleaning up.
-    let parse_result = HostLocalConfig::take_from_ipam_section(&mut keys, config);
-    let mut options = DriverOptions::new(keys);
+    let host_local_or_error = HostLocalConfig::take_from_ipam_section(&mut ipam_keys, config);
+    let mut remaining_options = DriverOptions::new(ipam_keys);
 
-    let ctx = options.take_options::<HostGlobalOptions>()?.build_context(
-        access_mode_for(&cni_env.command),
-        Interrupt::install_handlers()?,
-    )?;
+    let ctx = remaining_options
+        .take_options::<HostGlobalOptions>()?
+        .build_context(
+            access_mode_for(&cni_env.command),
+            Interrupt::install_handlers()?,
+        )?;
     let ipam_call = IpamCall {
         cni_env,
         config,
@@ -56,11 +67,12 @@ pub fn run_ipam_command(
         owner: format!("{}/{}/{}", config.name, cni_env.container, cni_env.ifname),
     };
 
+    // DEL, CHECK and GC work on existing reservations, and need no ranges.
     let host_local = if matches!(cni_env.command.as_str(), "DEL" | "CHECK" | "GC") {
         HostLocalConfig::default()
     } else {
-        let host_local = parse_result?;
-        reject_unknown_keys(options)?;
+        let host_local = host_local_or_error?;
+        reject_unknown_keys(remaining_options)?;
         require_address_source(&host_local, configured_name.as_ref())?;
         host_local
     };
@@ -116,7 +128,9 @@ fn reject_unknown_keys(mut options: DriverOptions) -> Result<()> {
 pub fn is_invoked_as_ipam(config: &CniConfig) -> bool {
     let program = env::args_os().next().unwrap_or_default();
     let program_name = Path::new(&program).file_name().unwrap_or_default();
-    config.ipam_type().is_some_and(|kind| program_name == kind)
+    config
+        .ipam_type()
+        .is_some_and(|ipam_type| program_name == ipam_type)
         && !config.uses_same_plugin_for_ipam()
 }
 
@@ -133,6 +147,7 @@ pub fn parse_requested_ips(cni_env: &CniEnvParameters, config: &CniConfig) -> Re
 /// Returns the host link that the main plugin's configuration uses, if it is known.
 fn main_plugin_link(config: &CniConfig) -> Option<IfName> {
     let keys = config.top_level_options();
+    // The `bridge` plugin names its link in `bridge`, and plugins such as `macvlan` in `master`.
     let configured = ["bridge", "master"]
         .iter()
         .find_map(|key| keys.get(*key)?.as_str());
@@ -140,6 +155,7 @@ fn main_plugin_link(config: &CniConfig) -> Option<IfName> {
     configured.or(default)?.parse().ok()
 }
 
+/// Returns the VLAN ID in the main plugin's key `vlan` or `vlanId`, if it is valid.
 fn main_plugin_vlan(config: &CniConfig) -> Option<VlanId> {
     let keys = config.top_level_options();
     let id = ["vlan", "vlanId"]
@@ -196,6 +212,8 @@ impl IpamCall<'_> {
             return reservations::get_network_spec_or_fail(ctx, &self.name);
         }
 
+        // With ranges, the network need not be registered. It is then described by the main
+        // plugin's link and VLAN.
         let network =
             reservations::network::find(ctx, &self.name)?.unwrap_or_else(|| NetworkSpec {
                 bridge: main_plugin_link(self.config),
@@ -233,6 +251,7 @@ impl IpamCall<'_> {
             &self.owner,
         )?;
         for ip in ips {
+            // The gateway of the configured range takes precedence over that of the network.
             let gateway = host_local.gateway_for(ip.ip()).or(pool.gateway_for(ip));
             result.ips.push(CniIpConfig::new(ip, gateway));
         }
@@ -257,6 +276,8 @@ impl IpamCall<'_> {
     /// list as valid.
     fn free_stale_addresses(&self, ctx: &Context) -> Result<()> {
         let owner_prefix = format!("{}/", self.config.name);
+        // The closure says whether to keep a reservation. It gets the rest of the owner,
+        // `<CONTAINER>/<IFNAME>`.
         reservations::release_stale_reservations(ctx, &self.name, &owner_prefix, |owner_suffix| {
             let parts = owner_suffix.split_once('/');
             parts.is_some_and(|(container, ifname)| {

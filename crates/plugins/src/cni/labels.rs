@@ -2,9 +2,14 @@
 //! Start at `read_container_labels`.
 //!
 //! With Docker, a user configures such things by putting labels on the container. CNI has no single
-//! place for labels, and each runtime offers another way to get a value to a plugin. A Kubernetes
-//! pod has annotations, a script can put `NETPIPE_OUT=…` into `CNI_ARGS`, and Podman's containers
-//! have ordinary labels. This file turns all these sources into maps of labels, and merges them.
+//! place for labels, and each runtime offers another way to get a value to a plugin. This file
+//! turns each source into a map of labels, and merges the maps. Where two set the same label, the
+//! earlier one in this list wins:
+//! - A Kubernetes pod's annotations.
+//! - The list `args.cni.labels` in the configuration.
+//! - The environment variable `CNI_ARGS`, in which a script can pass `NETPIPE_OUT=…`.
+//! - The ordinary labels of a Podman container.
+//! - Top-level keys of the configuration that contain a dot.
 //!
 //! An *access list* is a container's firewall rules for inbound or outbound traffic. If no label
 //! sets a list, the caller falls back on the configuration keys `in` and `out`.
@@ -47,6 +52,7 @@ pub(super) fn read_container_labels(
         .transpose()?
         .unwrap_or_default();
     let is_podman = !podman_container.id.is_empty();
+    // Which labels are supported depends on the runtime through which the container arrives.
     let entry_point = if is_podman {
         AttachEntryPointKind::Podman
     } else {
@@ -60,10 +66,12 @@ pub(super) fn read_container_labels(
     let mut labels = merge_labels(sources);
     remove_unsupported_and_warn(&mut labels, entry_point, warn);
 
+    // Podman's own Compose identity comes first. Otherwise look for one in the merged labels.
     let has_volume = false;
     let identity = podman_container
         .compose_identity()
         .or_else(|| ComposeIdentity::parse(&labels, has_volume).map(Box::new));
+    // Services and ports come from the merged labels, but the access lists were merged separately.
     let parsed_labels = ContainerLabels {
         lists,
         ..ContainerLabels::parse(&labels)
@@ -92,6 +100,7 @@ fn collect_sources_by_precedence(
     ])
 }
 
+/// Parses `args.cni.labels`, a list of objects with `key` and `value`, into a map.
 fn parse_config_args_labels(config: &CniConfig) -> Result<LabelMap> {
     let Some(json) = config.labels() else {
         return Ok(LabelMap::new());
@@ -124,6 +133,7 @@ fn env_args_as_labels(cni_env: &CniEnvParameters) -> LabelMap {
 fn merge_access_lists(sources: &[LabelMap]) -> Result<AccessLists> {
     let mut merged = AccessLists::default();
     for source in sources {
+        // Each later source acts as the defaults for the lists merged so far.
         merged = merged.with_defaults(ContainerLabels::parse(source).lists?);
     }
     Ok(merged)
@@ -140,6 +150,7 @@ pub(super) fn reject_access_lists_in_ipam_mode(
     cni_env: &CniEnvParameters,
     config: &CniConfig,
 ) -> Result<()> {
+    // A list can come from the container's labels, or from the configuration keys `in` and `out`.
     let keys = config.top_level_options();
     let ignore_warning = |_: &str| ();
     let (labels, _compose_identity) = read_container_labels(cni_env, config, &ignore_warning)?;

@@ -10,9 +10,15 @@
 //! which chooses its addresses. netpipe can play either role or both. This file handles the main
 //! role, and leaves the other one to `ipam`.
 //!
-//! netpipe keeps a record of each interface in its database, the *store*. The store may be on other
-//! hosts, so both access modes used here fall back on a local copy while it is unreachable.
-//! `Report` only reads, and `RESTORE` may also restore or remove what this host has recorded.
+//! netpipe keeps a record of each interface, an *attachment*, in its database, the *store*. The
+//! store may be on other hosts, so both access modes used here fall back on a local copy while it
+//! is unreachable:
+//! - `StoreAccessMode::Report`, for CHECK and STATUS, only reads.
+//! - `StoreAccessMode::RESTORE`, for ADD, DEL and GC, may also restore or remove what this host has
+//!   recorded.
+//!
+//! The key `ipMasq` (`keys.masquerades`) asks for NAT. netpipe registers a network for it on ADD,
+//! and unregisters that network once no container uses it.
 
 mod add;
 mod call;
@@ -67,8 +73,9 @@ pub(super) fn run_plugin(warn: WarningPrinter<'_>) -> PluginReply {
         .and_then(|cni_env| run_command(&cni_env, config, version, warn));
 
     let is_error = result.is_err();
-    let body = result.unwrap_or_else(|error| Some(error.to_json(version)));
-    let text = body.map(|body| format!("{body:#}"));
+    // An error is a JSON reply too. A command that succeeds without a result prints nothing.
+    let reply_json = result.unwrap_or_else(|error| Some(error.to_json(version)));
+    let text = reply_json.map(|body| format!("{body:#}"));
     PluginReply { text, is_error }
 }
 
@@ -113,6 +120,7 @@ fn run_command(
 
     let command = Command::parse(&cni_env.command)?;
     let result = run_as_main_or_ipam_plugin(command, cni_env, &config?, warn);
+    // STATUS reports its failures with an error code of its own.
     if command == Command::Status {
         return result.map_err(CniError::into_status_command_error);
     }
@@ -127,6 +135,7 @@ fn run_as_main_or_ipam_plugin(
     warn: WarningPrinter<'_>,
 ) -> Result<Option<Value>, CniError> {
     config.require_supported_version()?;
+    // Another plugin creates the link, and netpipe only supplies the addresses.
     if ipam::is_invoked_as_ipam(config) {
         if command == Command::Add {
             labels::reject_access_lists_in_ipam_mode(cni_env, config)?;
@@ -179,6 +188,8 @@ impl CniPlugin<'_> {
             .global_options
             .build_context(access_mode, Interrupt::install_handlers()?)?;
         let target = self.cni_env.container_target()?;
+        // Without a namespace, as for GC and STATUS, the context is that of an ordinary netpipe
+        // command.
         if container_netns.is_none() {
             return Ok(ctx.for_origin(RequestOrigin::Netpipe));
         }
@@ -225,11 +236,13 @@ impl CniPlugin<'_> {
         Ok(())
     }
 
+    /// Handles DEL: removes the container's interface, and has the IPAM plugin free its addresses.
     fn handle_del(&self) -> Result<(), CniError> {
         // A DHCP lease is released over the link, so call the IPAM plugin before detaching. Any
         // other address may be freed only after its link is deleted.
         if IpamDelegate::from_config(self.config).is_some_and(|delegate| delegate.is_dhcp()) {
             let ipam_result = self.call_ipam_plugin("DEL");
+            // Detach even if the IPAM plugin has failed.
             return self.disconnect().and(ipam_result);
         }
 
@@ -259,6 +272,7 @@ impl CniPlugin<'_> {
         let has_netns = container_netns.is_some();
         let ctx = self.build_context(StoreAccessMode::RESTORE, container_netns)?;
         run_keeping_error_code(ctx, self.warn, |ctx| {
+            // With neither `CNI_NETNS` nor a recorded namespace, there is nothing to detach.
             if has_netns {
                 engine_network::detach_for_plugin_call(ctx, &target, &ifname)?;
             }
@@ -272,11 +286,16 @@ impl CniPlugin<'_> {
         let ctx = self.context_with_netns(StoreAccessMode::Report)?;
         let target = self.cni_env.container_target()?;
         let ifname = self.cni_env.parse_ifname()?;
-        let expected = CniResult::parse_prev_result(self.config)?
+        let expected_addresses_and_routes = CniResult::parse_prev_result(self.config)?
             .map(|prev_result| prev_result.addresses_and_routes_of(ifname.as_str()));
 
         ctx.run_final_operation(self.warn, |ctx| {
-            engine_network::check_link_matches_record(ctx, &target, &ifname, expected.as_ref())
+            engine_network::check_link_matches_record(
+                ctx,
+                &target,
+                &ifname,
+                expected_addresses_and_routes.as_ref(),
+            )
         })?;
         self.call_ipam_plugin("CHECK")
     }
@@ -308,11 +327,11 @@ impl CniPlugin<'_> {
 
     /// Handles STATUS: fails unless a new container could be connected.
     fn handle_status(&self) -> Result<(), CniError> {
-        let network = CniNetworkOptions::from_config(self.cni_env, self.config)?;
+        let network_options = CniNetworkOptions::from_config(self.cni_env, self.config)?;
 
         let ctx = self.context_without_netns(StoreAccessMode::Report)?;
         run_keeping_error_code(ctx, self.warn, |ctx| {
-            self.check_container_could_connect(ctx, &network)
+            self.check_container_could_connect(ctx, &network_options)
         })?;
 
         self.call_ipam_plugin("STATUS")
@@ -322,7 +341,7 @@ impl CniPlugin<'_> {
     fn check_container_could_connect(
         &self,
         ctx: &Context,
-        network: &CniNetworkOptions<'_>,
+        network_options: &CniNetworkOptions<'_>,
     ) -> Result<(), CniError> {
         require_reachable_store(ctx)?;
 
@@ -331,16 +350,17 @@ impl CniPlugin<'_> {
         let ignore_warning = |_: &str| ();
         let (container_labels, _compose_identity) =
             labels::read_container_labels(self.cni_env, self.config, &ignore_warning)?;
-        let args = network.build_attach_args(ctx, container_labels.lists?)?;
+        let args = network_options.build_attach_args(ctx, container_labels.lists?)?;
         let (link_request, _network_name, network_spec) =
-            network.resolve_link_and_network(ctx, &args)?;
+            network_options.resolve_link_and_network(ctx, &args)?;
         engine_host::check_link_exists_or_is_creatable(ctx, &link_request)?;
 
+        // Without a separate IPAM plugin, netpipe itself must have an address to give.
         let Some(delegate) = IpamDelegate::from_config(self.config) else {
-            return check_netpipe_could_assign_addresses(ctx, network, &network_spec, args);
+            return check_netpipe_could_assign_addresses(ctx, network_options, &network_spec, args);
         };
         // Another IPAM plugin checks its addresses itself, when it is called with STATUS.
-        if network.keys.masquerades {
+        if network_options.keys.masquerades {
             managed_network::check_link_supports_nat(
                 &link_request,
                 &network_spec,
@@ -353,6 +373,7 @@ impl CniPlugin<'_> {
 
 /// Opens the store, and fails if only its local copy is available.
 fn require_reachable_store(ctx: &Context) -> Result<(), CniError> {
+    // `kv` opens the key-value store, and notes an outage if it has to fall back on the local copy.
     ctx.records.kv()?;
     match ctx.records.outage_error() {
         Some(outage) => Err(outage.into()),
@@ -364,18 +385,20 @@ fn require_reachable_store(ctx: &Context) -> Result<(), CniError> {
 /// free.
 fn check_netpipe_could_assign_addresses(
     ctx: &Context,
-    network: &CniNetworkOptions<'_>,
+    network_options: &CniNetworkOptions<'_>,
     network_spec: &NetworkSpec,
     mut args: AttachLinkArgs,
 ) -> Result<(), CniError> {
-    let pool = network.fill_address_args(ctx, &mut args)?.pool;
-    let request = network.build_attach_request(ctx, args)?;
+    let pool = network_options.fill_address_args(ctx, &mut args)?.pool;
+    let request = network_options.build_attach_request(ctx, args)?;
     // A container that gets no address has nothing to masquerade, so any link will do for it.
-    if network.keys.masquerades && request.addresses != [AddressSpec::None] {
+    if network_options.keys.masquerades && request.addresses != [AddressSpec::None] {
         let delegates_dhcp = false;
         managed_network::check_link_supports_nat(&request, network_spec, delegates_dhcp)?;
     }
 
+    // If netpipe is to choose the address, the configuration's pool must have one that is free or
+    // can be reclaimed.
     if request.wants_auto_address() {
         let (name, ipam_network) = engine_host::load_ipam_network_for_request(ctx, &request)?;
         let pooled_network = ipam_network.with_pool(&pool.unwrap_or_default());

@@ -15,6 +15,14 @@
 //! For example, suppose `ipam` has the inline subnets `10.0.0.0/24` and `fd00::/64`, and the
 //! runtime requests `10.0.0.5`. The container then gets the arguments `10.0.0.5/24` and `auto`, and
 //! the pool holds only `fd00::/64`.
+//!
+//! The *reference plugins* are the CNI project's own, such as `bridge` and `host-local`, whose keys
+//! netpipe understands too. The `ipam` section takes one of four forms:
+//! - Its `type` names netpipe (`uses_same_plugin_for_ipam`): netpipe reads the section and
+//!   allocates.
+//! - Its `type` names another plugin: that plugin allocates, and `fill_address_args` is not used.
+//! - It has no `type` (`has_empty_ipam`): it asks for no address.
+//! - It is missing: the network's registered subnets are used, if there are any.
 
 use std::net::IpAddr;
 
@@ -194,6 +202,7 @@ impl<'a> CniNetworkOptions<'a> {
         let mut unparsed_keys = config.top_level_options();
         let host_local = parse_ipam_section(config, &mut unparsed_keys)?;
         let addresses = take_address_key(&mut unparsed_keys, config)?;
+        // `deviceID` is a device that the runtime has assigned to this container.
         let device = config.runtime_config.device.as_deref();
         let keys = ReferencePluginOptions::take_from_config(&mut unparsed_keys, device)?;
         let netpipe_options =
@@ -232,6 +241,7 @@ impl<'a> CniNetworkOptions<'a> {
         }
     }
 
+    /// Returns the link or network that the configuration names, and fails if it names none.
     fn require_named_link(&self) -> Result<LinkArg> {
         // Only the link of these arguments is used. Building them fails if no link is named.
         let hint = "add `\"bridge\": \"cni0\"`, or `master` for a network interface, or `network`";
@@ -286,10 +296,13 @@ impl<'a> CniNetworkOptions<'a> {
     /// Does nothing if the user has already configured that, with the address `slaac` or with a
     /// sysctl.
     fn accept_router_advertisements_on_lan(&self, options: &mut AttachLinkOptions) {
-        let key = format!("net/ipv6/conf/{}/accept_ra", self.cni_env.ifname);
+        let accept_ra_key = format!("net/ipv6/conf/{}/accept_ra", self.cni_env.ifname);
         let is_on_lan = self.keys.is_on_lan || self.has_empty_ipam();
         let is_configured = self.addresses.iter().any(|text| text == "slaac")
-            || options.sysctls.iter().any(|setting| setting.key == key);
+            || options
+                .sysctls
+                .iter()
+                .any(|setting| setting.key == accept_ra_key);
         if !is_on_lan || is_configured {
             return;
         }
@@ -299,10 +312,12 @@ impl<'a> CniNetworkOptions<'a> {
         let supports_ipv6 = options.mtu.is_none_or(|mtu| mtu.0 >= IPV6_MIN_MTU)
             && sysctl::get("net/ipv6/conf/default/accept_ra").is_some();
         if supports_ipv6 {
-            options.sysctls.push(Sysctl::new(key, "1"));
+            options.sysctls.push(Sysctl::new(accept_ra_key, "1"));
         }
     }
 
+    /// Turns the arguments into the request that the attach code carries out, adding the bridge
+    /// flags that the reference plugins' keys ask for.
     pub fn build_attach_request(
         &self,
         ctx: &Context,
@@ -336,15 +351,16 @@ impl<'a> CniNetworkOptions<'a> {
         ctx: &Context,
         args: &mut AttachLinkArgs,
     ) -> Result<CniAddressPlan, CniError> {
-        let requested_texts = self.config.requested_ips(self.cni_env);
-        let has_requested_ips = !requested_texts.is_empty();
+        let runtime_requested_texts = self.config.requested_ips(self.cni_env);
+        let has_requested_ips = !runtime_requested_texts.is_empty();
         let address_texts = if has_requested_ips {
-            &requested_texts
+            &runtime_requested_texts
         } else {
             &self.addresses
         };
 
         let source = self.load_address_source(ctx, args, address_texts)?;
+        // Parse the given addresses. The network supplies the prefix length of one that has none.
         for text in address_texts {
             args.addresses
                 .push(self.parse_address(text, &source.name, &source.network)?);
@@ -357,13 +373,15 @@ impl<'a> CniNetworkOptions<'a> {
 
         // The container needs an address in every inline subnet. Add `auto` to allocate in those
         // that contain no requested address.
-        let mut unserved_subnets = source.inline_pool.subnets.clone();
+        let mut subnets_lacking_address = source.inline_pool.subnets.clone();
         if has_requested_ips {
-            unserved_subnets.retain(|subnet| static_ips.iter().all(|ip| !subnet.contains(ip.ip())));
-            if !unserved_subnets.is_empty() {
+            subnets_lacking_address
+                .retain(|subnet| static_ips.iter().all(|ip| !subnet.contains(ip.ip())));
+            if !subnets_lacking_address.is_empty() {
                 args.addresses.push(AddressSpec::Auto);
             }
         }
+        // Neither the runtime nor the `address` key has given an address.
         if args.addresses.is_empty() {
             args.addresses.push(self.choose_auto_or_none(ctx, &source));
         }
@@ -373,7 +391,7 @@ impl<'a> CniNetworkOptions<'a> {
         let auto_subnets = if !args.addresses.contains(&AddressSpec::Auto) {
             Vec::new()
         } else if source.has_inline_subnets() {
-            unserved_subnets
+            subnets_lacking_address
         } else {
             source.network.subnets.clone()
         };
@@ -401,6 +419,7 @@ impl<'a> CniNetworkOptions<'a> {
             self.host_local
                 .build_address_pool(ctx, &name, &network, &requested_ips)?
         };
+        // Inline subnets come from the `host-local` keys, and from netpipe's own `subnet` option.
         inline_pool.subnets.append(&mut args.options.subnets);
         if !inline_pool.subnets.is_empty() {
             network = network.with_pool(&inline_pool);
@@ -416,6 +435,7 @@ impl<'a> CniNetworkOptions<'a> {
 
     /// Chooses the address argument for a container that was given no address.
     fn choose_auto_or_none(&self, ctx: &Context, source: &AddressSource) -> AddressSpec {
+        // The configuration gives subnets, names a network, or makes netpipe the IPAM plugin.
         let asks_for_allocation = source.has_inline_subnets()
             || source.is_named
             || self.config.uses_same_plugin_for_ipam();
@@ -432,6 +452,7 @@ impl<'a> CniNetworkOptions<'a> {
             return AddressSpec::Auto;
         }
 
+        // There is nothing to allocate from. Warn, in case the user has forgotten `ipam`.
         if self.config.ipam.is_none() {
             let name = &source.name;
             ctx.warn(format!(
@@ -476,6 +497,8 @@ impl<'a> CniNetworkOptions<'a> {
         address_texts: &[String],
     ) -> Result<AttachRequest, CniError> {
         let mut request = self.build_attach_request(ctx, args_without_addresses(args))?;
+        // Pass on the entries that are IP addresses, without their prefix lengths. Words such as
+        // `dhcp` are skipped.
         request.addresses = address_texts
             .iter()
             .filter_map(|text| text.split('/').next()?.parse::<IpAddr>().ok())
@@ -491,12 +514,16 @@ impl<'a> CniNetworkOptions<'a> {
     fn parse_address(
         &self,
         text: &str,
-        name: &NetworkName,
+        network_name: &NetworkName,
         network: &NetworkSpec,
     ) -> Result<AddressSpec> {
         if let Ok(ip) = text.parse::<IpAddr>() {
             let subnets = self.with_static_address_subnets(network);
-            return ip_to_address_spec(ipam::address_with_subnet_prefix(&subnets, name, ip)?);
+            return ip_to_address_spec(ipam::address_with_subnet_prefix(
+                &subnets,
+                network_name,
+                ip,
+            )?);
         }
         text.parse().map_err(|error: Error| {
             error.with_prefix(&format!("address `{}`", escape_and_truncate(text)))

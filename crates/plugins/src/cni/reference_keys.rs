@@ -136,14 +136,26 @@ impl ReferencePluginOptions {
         Ok(options)
     }
 
-    /// Translates the keys that select the link. If no link is named, applies the default link of
-    /// the reference plugin that the configuration was written for.
-    fn take_link_keys(&mut self, section: &mut CniConfigMap, device: Option<&str>) -> Result<()> {
+    /// Translates the keys that select the link. The first case that applies decides:
+    ///
+    /// - `master`, `device` or `hwaddr` names a NIC: that becomes netpipe's `link`.
+    /// - One of netpipe's own keys, such as `bridge` or `network`, names the link: nothing changes.
+    /// - The keys are those of a NIC-based plugin, such as `mode`: the interface of the host's
+    ///   default route is used.
+    /// - A hardware device is given, as by `pciBusID`: its interface is used.
+    /// - The keys are those of the `bridge` plugin, such as `isGateway`: the bridge is `cni0`.
+    /// - Otherwise the link stays unset.
+    fn take_link_keys(
+        &mut self,
+        section: &mut CniConfigMap,
+        runtime_device_id: Option<&str>,
+    ) -> Result<()> {
+        // Infer the plugin first, because the calls below remove keys that reveal it.
         let implied_plugin = ImpliedPlugin::of(section);
-        let kind = subinterface_kind(section);
-        let netpipe_key = LINK_KEYS.into_iter().find(|key| section.contains_key(*key));
-        let nic_link = take_nic_link(section, kind, netpipe_key)?;
-        let device_selector = take_device_selector(section, device)?;
+        let macvlan_or_ipvlan = subinterface_kind(section);
+        let netpipe_link_key = LINK_KEYS.into_iter().find(|key| section.contains_key(*key));
+        let nic_link = take_nic_link(section, macvlan_or_ipvlan, netpipe_link_key)?;
+        let device_selector = take_device_selector(section, runtime_device_id)?;
 
         if let Some(link) = nic_link {
             section.insert("link".to_owned(), link.into());
@@ -152,14 +164,16 @@ impl ReferencePluginOptions {
         }
         // The user has named the link or a network with one of netpipe's own keys, so no default is
         // needed.
-        if netpipe_key.is_some() || section.contains_key("network") {
+        if netpipe_link_key.is_some() || section.contains_key("network") {
             return Ok(());
         }
 
         // The device counts only now that no other key names the link, because Multus adds
         // `pciBusID` to the configuration of any plugin that has a device.
         self.link_selector = match implied_plugin {
-            ImpliedPlugin::NicBased => Some(UplinkOrSysfsDeviceSelector::OnUplink(kind)),
+            ImpliedPlugin::NicBased => {
+                Some(UplinkOrSysfsDeviceSelector::OnUplink(macvlan_or_ipvlan))
+            }
             ImpliedPlugin::Bridge | ImpliedPlugin::Unknown => device_selector,
         };
         if self.link_selector.is_some() {
@@ -196,6 +210,7 @@ impl ReferencePluginOptions {
             is_default: take_bool_key(section, "isDefaultGateway")?,
             replaces_addresses: take_bool_key(section, "forceAddress")?,
         };
+        // `isDefaultGateway` implies `isGateway`.
         if take_bool_key(section, "isGateway")? || gateway.is_default {
             self.gateway = Some(gateway);
         }
@@ -204,14 +219,15 @@ impl ReferencePluginOptions {
         take_typed_key::<String>(section, "ipMasqBackend")?;
         // netpipe probes for duplicate addresses by default, so `enabledad` needs no action. It is
         // only rejected together with `no-probe`.
-        let probes = section.get("no-probe").is_none_or(|value| *value == false);
-        if take_bool_key(section, "enabledad")? && !probes {
+        let probes_for_duplicates = section.get("no-probe").is_none_or(|value| *value == false);
+        if take_bool_key(section, "enabledad")? && !probes_for_duplicates {
             return Err(unsupported_flag_error("enabledad", "leave `no-probe` out"));
         }
         Ok(())
     }
 }
 
+/// One entry of `vlanTrunk`: a single VLAN ID, a range of IDs, or both.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct VlanTrunkEntry {
@@ -265,6 +281,7 @@ fn reject_unsupported_values(section: &mut CniConfigMap) -> Result<(), CniError>
         }
     }
 
+    // Both 0, which means unset, and the kernel's default length are accepted.
     if let Some(length) = take_typed_key::<u32>(section, "bcqueuelen")?
         && length != 0
         && length != MACVLAN_DEFAULT_BC_QUEUE_LEN
@@ -280,6 +297,7 @@ fn unsupported_flag_error(key: &str, hint: &str) -> CniError {
     CniError::unsupported_field(key, true, hint)
 }
 
+/// Removes a boolean key. A missing key counts as `false`.
 fn take_bool_key(section: &mut CniConfigMap, key: &str) -> Result<bool> {
     Ok(take_typed_key(section, key)?.unwrap_or(false))
 }
@@ -294,25 +312,26 @@ fn take_nic_link(
     kind: LinkKind,
     netpipe_key: Option<&'static str>,
 ) -> Result<Option<String>> {
-    let mut link_key = netpipe_key;
+    let mut key_that_named_link = netpipe_key;
     let mut link = None;
+    // Each key comes with the prefix that turns its value into a netpipe link.
     for (key, prefix) in [
         ("master", kind.as_str()),
         ("device", "phys"),
         ("hwaddr", "phys:mac"),
     ] {
-        let name = take_typed_key::<String>(section, key)?.unwrap_or_default();
+        let nic = take_typed_key::<String>(section, key)?.unwrap_or_default();
         // Like `host-device`, prefer `device` over `hwaddr`.
-        let is_overridden_by_device = key == "hwaddr" && link_key == Some("device");
-        if name.is_empty() || is_overridden_by_device {
+        let is_overridden_by_device = key == "hwaddr" && key_that_named_link == Some("device");
+        if nic.is_empty() || is_overridden_by_device {
             continue;
         }
-        if let Some(other) = link_key {
-            let message = format!("`{key}` specifies a second link in addition to `{other}`");
+        if let Some(earlier_key) = key_that_named_link {
+            let message = format!("`{key}` specifies a second link in addition to `{earlier_key}`");
             return Err(Error::usage(message).with_hint("use only one of them"));
         }
-        link_key = Some(key);
-        link = Some(format!("{prefix}:{name}"));
+        key_that_named_link = Some(key);
+        link = Some(format!("{prefix}:{nic}"));
     }
     Ok(link)
 }
@@ -326,6 +345,7 @@ fn take_device_selector(
     let kernel_path: Option<PathBuf> = take_typed_key(section, "kernelpath")?;
     let pci_id: Option<String> = take_typed_key(section, "pciBusID")?;
 
+    // `kernelpath` wins over the runtime's device ID, which wins over `pciBusID`.
     let (key, path) = match (kernel_path, device, pci_id) {
         (Some(path), _, _) => ("kernelpath", path),
         (None, Some(id), _) => ("deviceID", device_sysfs_path(id)),

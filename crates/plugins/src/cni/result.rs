@@ -1,9 +1,11 @@
 //! The JSON with which a CNI plugin answers ADD: the interfaces, addresses and routes that the
 //! container has now.
 //!
-//! netpipe meets this format three times. It reads the result of an IPAM plugin that it has called.
-//! It reads `prevResult`, which has the work of the preceding plugins in a chain. And it prints a
-//! result of its own, which `from_attachment` builds from netpipe's record of the new interface.
+//! netpipe meets this format three times:
+//! - It reads the result of an IPAM plugin, which it has called to allocate addresses.
+//! - It reads `prevResult`, which has the work of the preceding plugins in a chain.
+//! - It prints a result of its own, which `from_attachment` builds from netpipe's record of the new
+//!   interface.
 //!
 //! The next plugin in the chain sees only what netpipe prints. So `merged_with_prev_result` appends
 //! netpipe's result to the earlier one, and `into_json` writes the whole in the CNI version that
@@ -28,6 +30,7 @@ pub(super) const RT_SCOPE_LINK: u32 = 253;
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CniResult {
+    /// The interfaces, kept as raw JSON so that those of other plugins keep their fields.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     interfaces: Vec<Value>,
     pub ips: Vec<CniIpConfig>,
@@ -35,6 +38,7 @@ pub struct CniResult {
     pub dns: Option<Value>,
 }
 
+/// One address of a result, with its gateway.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CniIpConfig {
     /// The IP version, `4` or `6`. Present only before CNI 1.0.0.
@@ -48,6 +52,7 @@ pub struct CniIpConfig {
     interface: Option<usize>,
 }
 
+/// One route of a result: the destination `dst`, and the next hop `gw`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CniRoute {
     pub dst: IpNetwork,
@@ -67,6 +72,7 @@ impl CniRoute {
         }
     }
 
+    /// Converts one of netpipe's routes. Attributes that are not set are left out.
     fn from_spec(spec: &RouteSpec) -> Self {
         let attributes = [
             // Without an explicit link scope, a route that has no `gw` would be read as going via
@@ -117,12 +123,15 @@ impl CniResult {
         if let Ok((host_end_name, host_end_mac)) = record.host_end() {
             interfaces.push(json!({ "name": host_end_name, "mac": host_end_mac }));
         }
+        // The container's interface comes last, and each address refers to it by this index.
         let container_index = interfaces.len();
         let ifname = &record.owner.ifname;
         interfaces.push(
             json!({ "name": ifname, "mac": record.mac, "mtu": record.mtu, "sandbox": netns }),
         );
 
+        // Each address gets the gateway that lies in its subnet, and each gateway yields a default
+        // route.
         let gateways = || record.gateways.iter().copied();
         let ips = record
             .static_and_leased_addresses()
@@ -169,11 +178,12 @@ impl CniResult {
             let Some(gateway) = self.gateway_for_family(is_ipv4) else {
                 continue;
             };
-            let default = CniRoute::default_via(gateway);
-            let is_main_default_route =
-                |route: &CniRoute| route.dst == default.dst && !route.others.contains_key("table");
+            let default_route = CniRoute::default_via(gateway);
+            let is_main_default_route = |route: &CniRoute| {
+                route.dst == default_route.dst && !route.others.contains_key("table")
+            };
             if !self.routes.iter().any(is_main_default_route) {
-                self.routes.push(default);
+                self.routes.push(default_route);
             }
         }
     }
@@ -231,8 +241,7 @@ impl CniResult {
     ) -> Self {
         // Drop the result of `loopback`, as the reference plugins do. Later plugins would mistake
         // `lo` for the bridge, and 127.0.0.1 for the container's address.
-        let is_loopback =
-            |result: &Self| matches!(&result.interfaces[..], [only] if only["name"] == "lo");
+        let is_loopback = |result: &Self| matches!(&result.interfaces[..], [sole_interface] if sole_interface["name"] == "lo");
         let mut merged = prev_result
             .filter(|prev_result| !is_loopback(prev_result))
             .unwrap_or_default();
@@ -267,10 +276,11 @@ impl CniResult {
             }
         }
 
+        // Print `dns` as an empty object rather than as `null`.
         self.dns.get_or_insert_with(|| json!({}));
-        let mut object = json!(self);
-        object["cniVersion"] = version.into();
-        object
+        let mut result_json = json!(self);
+        result_json["cniVersion"] = version.into();
+        result_json
     }
 
     /// Parses `prevResult`: the result of the preceding plugins, or of the whole chain for CHECK.

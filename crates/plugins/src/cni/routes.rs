@@ -46,16 +46,20 @@ impl RouteKey {
     }
 }
 
-/// Adds the routes of `ipam_result` to `options`, as gateways or as routes.
+/// Adds the routes of `ipam_result` to `options`, as gateways or as routes. `netns_state` has the
+/// routes that the container has already.
 ///
-/// Some default routes of the main table cannot be expressed as a `gateway` option. Those are
-/// returned, for the caller to add to the request. `netns_state` has the routes that the container
-/// has already.
+/// Each route ends up in one of three places:
+/// - `options.gateways`, if it is a plain default route that `fits_gateway_option`.
+/// - The returned list, if it is any other default route of the main table, such as that of a
+///   second network. The caller adds these to the request.
+/// - `options.routes`, if it is anything else, such as a route to `10.9.0.0/16`.
 pub fn merge_ipam_routes_into_options(
     ipam_result: &CniResult,
     netns_state: &NetnsSnapshot,
     options: &mut AttachLinkOptions,
 ) -> Result<Vec<RouteSpec>, CniError> {
+    // Collect the keys that a new route could collide with. Each route below adds its own key.
     let mut used_keys = list_existing_route_keys(netns_state);
     used_keys.extend(list_upcoming_route_keys(ipam_result, options));
     let mut seen_specs = Vec::new();
@@ -70,18 +74,24 @@ pub fn merge_ipam_routes_into_options(
         }
         seen_specs.push(spec);
 
+        // A plain default route becomes a `gateway` option, and will get the metric of `options`,
+        // if that has one.
         if let Some(via) = spec.via
             && fits_gateway_option(spec, &used_keys, options)
         {
-            let key = RouteKey::from_spec(spec);
-            let metric = options.metric.unwrap_or(key.metric);
-            used_keys.push(RouteKey { metric, ..key });
+            let route_key = RouteKey::from_spec(spec);
+            let metric = options.metric.unwrap_or(route_key.metric);
+            used_keys.push(RouteKey {
+                metric,
+                ..route_key
+            });
             options.gateways.push(via);
             continue;
         }
 
-        let key = raise_metric_past_collisions(&mut spec, &used_keys);
-        used_keys.push(key);
+        // Any other route stays a route, with a metric that is still free.
+        let route_key = raise_metric_past_collisions(&mut spec, &used_keys);
+        used_keys.push(route_key);
         if is_main_default_route(spec) {
             default_routes.push(spec);
         } else {
@@ -141,6 +151,8 @@ fn raise_metric_past_collisions(spec: &mut RouteSpec, used_keys: &[RouteKey]) ->
         key.metric = key.metric.max(highest_metric);
     }
 
+    // Count up to the first free metric. `spec` gets an explicit metric only if there was a
+    // collision.
     while used_keys.contains(&key) && key.metric < u32::MAX {
         key.metric += 1;
         spec.metric = Some(key.metric);
@@ -151,6 +163,7 @@ fn raise_metric_past_collisions(spec: &mut RouteSpec, used_keys: &[RouteKey]) ->
 /// Returns the keys of the routes that the container has, in all tables.
 fn list_existing_route_keys(netns_state: &NetnsSnapshot) -> Vec<RouteKey> {
     let mut keys = Vec::new();
+    // `routes` is the main table, and `policy.routes` has the other tables.
     for route in &netns_state.routes {
         keys.push(RouteKey {
             table: None,
@@ -183,10 +196,11 @@ fn list_upcoming_route_keys(ipam_result: &CniResult, options: &AttachLinkOptions
     }
 
     keys.extend(options.routes.iter().copied().map(RouteKey::from_spec));
+    // Each `gateway` option will add a default route.
     for gateway in &options.gateways {
-        let mut default = RouteSpec::new(netpipe_spec::default_route_prefix(*gateway), None);
-        default.metric = options.metric;
-        keys.push(RouteKey::from_spec(default));
+        let mut default_route = RouteSpec::new(netpipe_spec::default_route_prefix(*gateway), None);
+        default_route.metric = options.metric;
+        keys.push(RouteKey::from_spec(default_route));
     }
     keys
 }
@@ -200,9 +214,11 @@ fn cni_route_to_spec(
     let scope = take_number(&mut attributes, "scope")?.unwrap_or(RT_SCOPE_UNIVERSE);
     let via = choose_next_hop(route, scope, family_gateway)?;
     let metric = take_number(&mut attributes, "priority")?;
+    // The main table is written as no table.
     let table = take_number(&mut attributes, "table")?.filter(|table| *table != RT_TABLE_MAIN);
     let mtu = take_number(&mut attributes, "mtu")?;
     let advmss = take_number(&mut attributes, "advmss")?;
+    // The known attributes have been removed, so any that is left is unknown.
     if let Some((key, value)) = attributes.iter().next() {
         let hint = "a route has dst, gw, priority, table, mtu, advmss and scope";
         return Err(CniError::unsupported_field(

@@ -9,14 +9,19 @@
 //! in the sandbox, and through it Docker's files with the labels. This is the normal path of
 //! `apply_acls_and_dns_names_at_join`.
 //!
-//! An older Docker reports the container only after its start. Until then, the link gets the
-//! combined access lists of all containers that are starting. And if the container cannot be
-//! identified for another reason, its link may be blocked completely. In both cases,
-//! `apply_access_lists_after_start` puts the right lists in place once Docker has reported the
-//! container.
+//! If the container cannot be identified at `Join`, and its network can enforce access lists, its
+//! link may get provisional ones:
+//! - Docker is older than 28, and reports the container only after its start. The link gets the
+//!   combined lists of all containers that are starting.
+//! - The container's process or labels cannot be found for another reason. The link may be blocked
+//!   completely.
+//!
+//! In both cases, `apply_access_lists_after_start` puts the right lists in place once Docker has
+//! reported the container.
 //!
 //! The lists and names are stored in the `AttachmentRecord`, which is netpipe's record of the
-//! container's link.
+//! container's link. The *agent* is netpipe's daemon, which serves Docker's calls and follows its
+//! events.
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -35,6 +40,7 @@ use netpipe_spec::labels::{compose_dns_alias, compose_project_and_service};
 use netpipe_spec::{AccessLists, ContainerLabels, DnsAlias, NetworkSpec, escape_and_truncate};
 use netpipe_sys::netns::Netns;
 
+/// Lists that allow nothing in either direction. A list of `None` would mean that no list is set.
 const DENY_ALL_ACCESS_LISTS: AccessLists = AccessLists {
     inbound: Some(AccessList::NONE),
     outbound: Some(AccessList::NONE),
@@ -109,6 +115,7 @@ pub(super) fn apply_acls_and_dns_names_at_join(
     }
     Ok(Some(JoiningContainer {
         starting,
+        // The cookie is the kernel's ID of the network namespace.
         cookie: netns.cookie()?,
         offer: parsed_labels.services_and_ports,
         is_backend: parsed_labels.is_backend,
@@ -134,6 +141,8 @@ impl JoinCall<'_> {
     /// necessary and returns `None`.
     fn identify_container_or_block_link(&self, netns: &Netns) -> Result<Option<StartingContainer>> {
         let search_result = StartingContainer::find_by_netns(netns);
+        // Where lists cannot be enforced, a failed search leaves nothing to block, so its error is
+        // dropped.
         if !self.can_enforce_lists {
             return Ok(search_result.unwrap_or(None));
         }
@@ -152,6 +161,8 @@ impl JoinCall<'_> {
             return Ok(());
         }
 
+        // With an old Docker, the link belongs to one of the starting containers, whose labels can
+        // be read from disk.
         if self.api_responds
             && let Some(starting_labels) = read_labels_if_old_docker(self.driver, self.ctx)
         {
@@ -216,6 +227,7 @@ impl JoinCall<'_> {
         self.set_access_lists(DENY_ALL_ACCESS_LISTS)
     }
 
+    /// Applies `lists` to the link, and leaves the record's DNS names as they are.
     fn set_access_lists(&self, lists: AccessLists) -> Result<()> {
         let keep_names = |_: &mut AttachmentRecord| {};
         access::set_access_lists_and_names(self.ctx, self.record, lists, keep_names).map(drop)
@@ -234,6 +246,8 @@ impl JoinCall<'_> {
         let labels = &starting.container.labels;
         let names = self.collect_dns_names(starting);
         let dns = ContainerDnsNamesAndServers {
+            // A Compose service's name is recorded as such only if it is among the container's
+            // names.
             service: compose_dns_alias(labels).filter(|name| names.contains(name)),
             compose: compose_project_and_service(labels),
             names,
@@ -278,6 +292,7 @@ impl JoinCall<'_> {
             .flatten()
             .chain(aliases.iter().map(String::as_str));
 
+        // Skip texts that are not valid DNS names, and duplicates.
         let mut names = Vec::new();
         for text in candidates {
             if let Ok(name) = text.parse::<DnsAlias>()
@@ -328,6 +343,7 @@ fn read_labels_if_old_docker(
             .map(|path| CachedDataRoot { daemon_pid, path });
     }
 
+    // There is no path if the query failed, or if Docker is version 28 or later.
     let data_root = cache.as_ref()?.path.as_ref()?;
     Some(read_labels_of_starting_containers(data_root))
 }
@@ -362,10 +378,10 @@ pub(super) fn apply_access_lists_after_start(
     // `Join` records DNS names only for a container that it has identified.
     let was_identified = !record.awaits_engine_move() || record.dns.is_some();
     // A container that runs a Compose `pre_start` hook takes the labels of its service's container.
-    let hooked_service = container
+    let hook_service_lookup = container
         .labels
         .find_hook_service_container(&container.volumes_from);
-    let may_be_compose_hook = !matches!(hooked_service, Ok(None));
+    let may_be_compose_hook = !matches!(hook_service_lookup, Ok(None));
     let may_have_lists = container.labels.has_access_lists() || may_be_compose_hook;
     // A container without lists of its own still needs an update if `Join` has given its link
     // provisional ones.
@@ -381,13 +397,15 @@ pub(super) fn apply_access_lists_after_start(
     };
 
     let name = escape_and_truncate(&container.name);
-    let (lists, identity) = match hooked_service {
+    // Read the labels that apply to the container. If a hook's service container could not be
+    // determined, that error takes the place of the lists.
+    let (lists, compose_identity) = match hook_service_lookup {
         Ok(_) => {
             let labels = ctx
                 .connect_engine()?
                 .read_effective_labels(container, &ctx.interrupt)?;
-            let identity = container.with_labels(labels.clone()).compose_identity();
-            (labels.parse().lists, identity)
+            let compose_identity = container.with_labels(labels.clone()).compose_identity();
+            (labels.parse().lists, compose_identity)
         }
         Err(error) => (Err(error), None),
     };
@@ -402,14 +420,14 @@ pub(super) fn apply_access_lists_after_start(
     let was_open = was_open_where_lists_restrict(record, &network, &lists);
 
     let updated = access::set_access_lists_and_names(ctx, record, lists, |updated| {
-        updated.compose = identity;
+        updated.compose = compose_identity;
     })?;
     // The container has been running without its lists for a moment. The warning tells the user how
     // to make the network block new containers by default.
-    if was_open && let Some(network) = &record.network {
+    if was_open && let Some(network_name) = &record.network {
         ctx.warn(format!(
             "the access lists of `{name}` took effect only after its start, as can happen \
-             before Docker 28; to close that gap, run `netpipe network add {network} --in none \
+             before Docker 28; to close that gap, run `netpipe network add {network_name} --in none \
              --out none`"
         ));
     }
@@ -425,6 +443,8 @@ fn was_open_where_lists_restrict(
     let previous_lists = record
         .own_access_lists()
         .with_defaults(network.default_access_lists());
+    // A direction was open if the link had no list of its own, and the network's default did not
+    // deny everything.
     let was_inbound_open =
         record.inbound.is_none() && previous_lists.inbound != DENY_ALL_ACCESS_LISTS.inbound;
     let was_outbound_open =

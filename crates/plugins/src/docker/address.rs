@@ -12,9 +12,14 @@
 //! if there are several. Much of this file is about making that guess, and about recovering from a
 //! wrong one.
 //!
-//! In the code, a *reservation* is an address together with its *holder*, a description of the
-//! container. The holder is stored with the address as a text *note*, and its flag `in_use` is
-//! false while the address is retained.
+//! The code describes a container in several ways:
+//! - The `requester` is what Docker's request says: a MAC, and perhaps a name or a fixed address.
+//! - A *candidate* is a starting container that may have made the request.
+//! - A *reservation* is an address together with its `holder`, the container that has it now. The
+//!   holder is stored as a text *note*, and its flag `in_use` is false while the address is
+//!   retained.
+//! - The `new_holder` is the best guess at the requesting container, in the form in which it will
+//!   be stored.
 //!
 //! The addresses come from a *pool*, which is Docker's word for a subnet. The pool of a *tenant*,
 //! an isolated group of networks, can be special in two ways. Docker may request it before netpipe
@@ -116,6 +121,8 @@ pub fn handle_request_address(
     let mac_text = request.option(ENDPOINT_MAC_OPTION);
     let is_for_container = mac_text.is_some();
 
+    // Docker uses this one call for three purposes. A request with an address but without a MAC is
+    // for an `--aux-address`.
     let address = if is_for_gateway {
         allocate_gateway(driver, ctx, &pool, ip)?
     } else if !is_for_container && let Some(ip) = ip {
@@ -161,6 +168,8 @@ fn handle_container_request(
     requester: &RequestingContainer<'_>,
     is_retry: bool,
 ) -> Result<IpNetwork> {
+    // After a reboot, addresses of the previous boot may still be marked as in use. Make them
+    // retained first.
     driver.boot.retain_previous_boot_addresses(ctx)?;
     // A tenant's network is created for its first container.
     let may_create_network = true;
@@ -185,7 +194,13 @@ fn reserve_auxiliary_address(ctx: &Context, pool: &DockerPool, ip: IpAddr) -> Re
     address_with_subnet_prefix(&spec, &pool.network, ip)
 }
 
-/// Allocates a container's address: its previous address, the requested address, or a free address.
+/// Allocates a container's address. The sources are tried in this order:
+///
+/// - The address that an earlier attempt at this same call reserved.
+/// - The address that was retained for the container on this host, as after `docker restart`.
+/// - The address retained for it on another host of the fabric.
+/// - The fixed address that it requests with `--ip`, or else a free address.
+/// - Without `--ip`, the retained address of another container, if no free one can be reserved.
 fn allocate_container_address(
     driver: &DockerDriver,
     ctx: &Context,
@@ -194,6 +209,7 @@ fn allocate_container_address(
     is_retry: bool,
 ) -> Result<IpNetwork> {
     let spec = ipam::get_network_spec_or_fail(ctx, &pool.network)?;
+    // Reservations change by compare-and-swap (CAS), so an attempt that loses a race starts over.
     for _ in 0..MAX_CAS_ATTEMPTS {
         let reservations = address_owner::list_pool_reservations(ctx, pool)?;
         let new_holder = build_holder_for_request(driver, ctx, pool, &reservations, requester);
@@ -321,6 +337,7 @@ fn is_from_earlier_attempt(
         }
     };
     fits_request
+        // An owner is found only while the address is reserved but on no link yet.
         && matches!(
             address_owner::find_owner_of_unattached_address(ctx, network, *ip),
             Ok(Some(_))
@@ -349,7 +366,7 @@ fn reserve_requested_ip(
 }
 
 /// Checks that no other machine has taken an address while its container was stopped. The address
-/// has just been transferred to `holder`.
+/// has just been transferred to `new_holder`.
 ///
 /// Returns `true` if the container can have the address. If another machine answers for it, frees
 /// the reservation and returns `false`, so that the caller tries another address. That is no option
@@ -358,8 +375,8 @@ fn reserve_requested_ip(
 fn probe_retained_ip_and_free_if_taken(
     ctx: &Context,
     spec: &NetworkSpec,
-    previous: &ContainerIpReservation,
-    holder: DockerContainerReservation,
+    old_reservation: &ContainerIpReservation,
+    new_holder: DockerContainerReservation,
 ) -> Result<bool> {
     // In a tenant's network without a bridge, every address has a record, so there is nothing to
     // probe for.
@@ -367,34 +384,38 @@ fn probe_retained_ip_and_free_if_taken(
         return Ok(true);
     }
 
-    let network = previous.network.clone();
-    let ip = previous.ip;
-    let note = holder.to_note(&ctx.host);
+    let network = old_reservation.network.clone();
+    let ip = old_reservation.ip;
+    let note = new_holder.to_note(&ctx.host);
     let link = find_bridge_of_network_containing_ip(ctx, spec, ip)?;
-    let request = container_addresses::ContainerAddressRequest::new_on_link(
+    let probe_request = container_addresses::ContainerAddressRequest::new_on_link(
         ctx,
         &network,
         spec,
         &note,
         link.as_ref(),
     );
-    let Err(error) = request.and_then(|request| request.reclaim_and_probe_reserved_ip(ip)) else {
+    let Err(error) =
+        probe_request.and_then(|probe_request| probe_request.reclaim_and_probe_reserved_ip(ip))
+    else {
         return Ok(true);
     };
 
-    let current = ContainerIpReservation {
+    let transferred_reservation = ContainerIpReservation {
         network,
         ip,
-        holder,
+        holder: new_holder,
     };
-    if error.kind() != ErrorKind::Conflict || current.holder.fixed {
-        current.transfer_to_owner(ctx, &previous.holder)?;
+    // A conflict means that another machine has answered. Any other error is a failure of the
+    // probe.
+    if error.kind() != ErrorKind::Conflict || transferred_reservation.holder.fixed {
+        transferred_reservation.transfer_to_owner(ctx, &old_reservation.holder)?;
         return Err(error);
     }
 
-    let name = netpipe_spec::escape_and_truncate(&current.holder.name);
+    let name = netpipe_spec::escape_and_truncate(&transferred_reservation.holder.name);
     ctx.warn(format!("container `{name}` gets a new address: {error}"));
-    current.free(ctx)?;
+    transferred_reservation.free(ctx)?;
     Ok(false)
 }
 
@@ -428,6 +449,8 @@ fn identify_requesting_container(
     reservations: &[ContainerIpReservation],
     requester: &RequestingContainer<'_>,
 ) -> ContainerIdentity {
+    // A starting container that already holds a reservation can be identified without asking
+    // Docker.
     if let Some(known) = find_candidate_among_holders(ids, reservations, requester) {
         return known;
     }
@@ -439,6 +462,7 @@ fn identify_requesting_container(
         };
     }
 
+    // Docker has sent no name, so ask it for the candidates' names.
     if let Some(listed) = list_containers_or_mark_api_down(driver, ctx, "id", ids) {
         return pick_likeliest_container(&listed, ids, reservations, requester).unwrap_or_default();
     }
@@ -591,6 +615,8 @@ fn is_retained_for(
     // A named container may repeat its request if the first response was lost.
     let repeats_request =
         requester.name.is_some() && !holder.id.is_empty() && holder.id == new_holder.id;
+    // Without a fixed address, the reservation must be this container's, and normally a retained
+    // one.
     holder.is_same_container(new_holder) && (!holder.in_use || repeats_request)
 }
 
@@ -611,6 +637,7 @@ fn take_ip_of_remote_stopped_container(
     for (ip, old_note) in
         registry.remote_stopped_container_ips(network, requested_ip, &new_holder.name)?
     {
+        // Replacing the note fails if someone else has changed the reservation meanwhile.
         if pool.subnet.contains(ip)
             && registry.replace_reservation_note(network, ip, &old_note, &new_note)?
         {
@@ -660,6 +687,8 @@ fn reserve_free_or_stopped_container_ip(
     let skipped_ips = Vec::from_iter(guess_router_ip(&spec, pool.subnet));
 
     let link = find_bridge_of_network_containing_ip(ctx, &spec, pool.subnet.network())?;
+    // With no bridge to probe on, nothing would reveal that another host has allocated the same
+    // address.
     if link.is_none() && !spec.is_routed() {
         warn_if_no_shared_store(ctx, pool, &spec)?;
     }
@@ -743,6 +772,7 @@ fn take_ip_of_stopped_container(
         if reservation.holder.in_use || reservation.holder.fixed {
             continue;
         }
+        // The transfer fails if the reservation has changed since it was listed.
         if !reservation.transfer_to_owner(ctx, new_holder)? {
             continue;
         }
@@ -796,6 +826,8 @@ fn find_bridge_of_network_containing_ip(
     let Some(docker_network) = docker_networks.into_iter().find(contains_ip_untagged) else {
         return Ok(None);
     };
+    // The Docker network names either a netpipe network, which may have a bridge, or a link
+    // directly.
     let bridge = match docker_network.link_arg()? {
         LinkArg::Network(name) => network::find(ctx, &name)?
             .filter(|spec| spec.vlan.is_none())
@@ -841,7 +873,7 @@ impl DockerDriver {
     /// network driver creates the link, nothing else shows who owns the address.
     pub fn record_address_owners(&self, ctx: &Context, container: &str) -> Result<()> {
         let recent = lock_ignoring_poison(&self.recent_allocations).clone();
-        let mut inspected = None;
+        let mut cached_inspection = None;
         for (network, ip) in recent {
             // An ID without a name is only a guess, made while Docker's API did not respond.
             if address_owner::find_owner_of_unattached_address(ctx, &network, ip)?
@@ -849,13 +881,14 @@ impl DockerDriver {
             {
                 // Inspect the container instead of listing it: Docker sends the connect event
                 // before its list shows the address, whereas an inspect call waits.
-                let inspected: &Container = match &inspected {
+                let inspected: &Container = match &cached_inspection {
                     Some(inspected) => inspected,
-                    None => inspected.insert(
+                    None => cached_inspection.insert(
                         ctx.connect_engine()?
                             .inspect_container(container, &ctx.interrupt)?,
                     ),
                 };
+                // The address belongs to another container, so keep its entry for a later call.
                 if !inspected.addresses.contains(&ip) {
                     continue;
                 }

@@ -12,8 +12,13 @@
 //! of the same name, which should inherit the address.
 //!
 //! The first half of the file lists and edits reservations. The second half does the cleanup, in
-//! `free_or_pass_to_successor`, `free_or_retain_unused_addresses` and
-//! `gc_removed_container_addresses`.
+//! three functions:
+//! - `free_or_pass_to_successor` handles the addresses of one container that is known to be
+//!   removed.
+//! - `free_or_retain_unused_addresses` checks all reservations against Docker's list, normally with
+//!   a grace period of one call.
+//! - `gc_removed_container_addresses` serves `netpipe gc`, and frees retained addresses without a
+//!   grace period.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -63,6 +68,7 @@ impl ContainerIpReservation {
         }
     }
 
+    /// Deletes the reservation, so that any container may get the address.
     pub(super) fn free(&self, ctx: &Context) -> Result<()> {
         let registry = ctx.registry()?;
         let note = self.holder.to_note(&ctx.host);
@@ -77,6 +83,8 @@ impl ContainerIpReservation {
         containers.iter().any(has_address)
     }
 
+    /// Returns whether the container with the ID `id` is the holder. The note has only the start of
+    /// that ID.
     fn belongs_to_container(&self, id: &str) -> bool {
         !self.holder.id.is_empty() && id.starts_with(&self.holder.id)
     }
@@ -86,11 +94,11 @@ impl ContainerIpReservation {
     ///
     /// Returns `None` if there is no such container, or if the address is in use or was fixed with
     /// `--ip`.
-    fn find_successor_id<'a>(&self, listed: &'a [ListedContainer]) -> Option<&'a str> {
+    fn find_successor_id<'a>(&self, docker_containers: &'a [ListedContainer]) -> Option<&'a str> {
         if self.holder.in_use || self.holder.fixed {
             return None;
         }
-        let successor = listed.iter().find(|container| {
+        let successor = docker_containers.iter().find(|container| {
             container.addresses.is_empty()
                 && container.name == self.holder.name
                 && !self.belongs_to_container(&container.id)
@@ -102,15 +110,15 @@ impl ContainerIpReservation {
     /// those that are starting. Returns `None` if it needs no change.
     fn find_staleness(
         &self,
-        listed: &[ListedContainer],
+        docker_containers: &[ListedContainer],
         starting_ids: &[String],
     ) -> Option<Staleness> {
-        if self.is_used_by_any_container(listed) {
+        if self.is_used_by_any_container(docker_containers) {
             return None;
         }
 
         let holder = &self.holder;
-        if listed
+        if docker_containers
             .iter()
             .any(|container| self.belongs_to_container(&container.id))
         {
@@ -120,7 +128,9 @@ impl ContainerIpReservation {
             return has_stopped.then_some(Staleness::ContainerStopped);
         }
         // The holder was removed. A new container with its name may still claim the address.
-        let has_namesake = listed.iter().any(|container| container.name == holder.name);
+        let has_namesake = docker_containers
+            .iter()
+            .any(|container| container.name == holder.name);
         (!has_namesake).then_some(Staleness::ContainerDeleted)
     }
 }
@@ -141,6 +151,7 @@ fn list_reservations_in_networks(
     ctx.records.with_allocated_addresses(|addresses| {
         let mut reservations = Vec::new();
         for name in networks {
+            // A note that does not describe a Docker container of this host is skipped.
             for (ip, note) in addresses.own_reservations(name) {
                 if let Some(holder) = DockerContainerReservation::from_note(&ctx.host, note) {
                     reservations.push(ContainerIpReservation {
@@ -155,6 +166,7 @@ fn list_reservations_in_networks(
     })
 }
 
+/// Returns the reservations of this host's Docker containers in all registered networks.
 pub(super) fn list_container_ip_reservations(ctx: &Context) -> Result<Vec<ContainerIpReservation>> {
     let names = network::list(ctx)?.into_iter().map(|(name, _)| name);
     list_reservations_in_networks(ctx, &names.collect::<Vec<_>>())
@@ -183,6 +195,8 @@ pub(super) fn retain_ips_for_replacement_pool(ctx: &Context, network: &NetworkNa
     Ok(())
 }
 
+/// Returns the reservations of one Docker pool, including those that wait for a replacement pool in
+/// its subnet.
 pub(super) fn list_pool_reservations(
     ctx: &Context,
     pool: &DockerPool,
@@ -195,6 +209,7 @@ pub(super) fn list_pool_reservations(
     Ok(reservations)
 }
 
+/// Returns the reservations, in all networks, whose holder is the container `id`.
 pub fn list_reservations_of_container(
     ctx: &Context,
     id: &str,
@@ -256,19 +271,21 @@ pub(super) fn record_container_as_owner(
 /// would otherwise hold two.
 fn free_previous_address_of_holder(ctx: &Context, network: &NetworkName, ip: IpAddr) -> Result<()> {
     let record = ctx.registry()?.address_record(network, ip)?;
-    let Some(current) =
+    let Some(current_holder) =
         record.and_then(|record| DockerContainerReservation::from_note(&ctx.host, &record.note?))
     else {
         return Ok(());
     };
 
-    let is_previous = |holder: &DockerContainerReservation| {
-        !holder.in_use && holder.id == current.id && is_reservation_for_pool(holder, &current.token)
+    let is_retained_for_same_container = |holder: &DockerContainerReservation| {
+        !holder.in_use
+            && holder.id == current_holder.id
+            && is_reservation_for_pool(holder, &current_holder.token)
     };
     for reservation in list_reservations_in_networks(ctx, std::slice::from_ref(network))? {
         if reservation.ip.is_ipv4() == ip.is_ipv4()
             && reservation.ip != ip
-            && is_previous(&reservation.holder)
+            && is_retained_for_same_container(&reservation.holder)
         {
             reservation.free(ctx)?;
         }
@@ -286,6 +303,7 @@ pub(super) fn find_owner_of_unattached_address(
     Ok(ctx
         .registry()?
         .address_record(network, ip)?
+        // A record's `owner` is the link that has the address. A mere reservation has only a note.
         .filter(|record| record.owner.is_none())
         .and_then(|record| DockerContainerReservation::from_note(&ctx.host, &record.note?))
         .filter(|holder| holder.in_use))
@@ -354,11 +372,11 @@ pub fn free_or_pass_to_successor(
     ctx: &Context,
     reservations: Vec<ContainerIpReservation>,
 ) -> Result<Vec<ContainerIpReservation>> {
-    let listed = list_possible_users(ctx, &reservations)?;
+    let docker_containers = list_possible_users(ctx, &reservations)?;
 
     let mut freed = Vec::new();
     for reservation in reservations {
-        if let Some(successor_id) = reservation.find_successor_id(&listed) {
+        if let Some(successor_id) = reservation.find_successor_id(&docker_containers) {
             let mut successor = reservation.holder.clone();
             successor.id = successor_id.into();
             reservation.transfer_to_owner(ctx, &successor)?;
@@ -367,7 +385,7 @@ pub fn free_or_pass_to_successor(
 
         // An address that Docker has not released may belong to a new container by now.
         let is_still_used =
-            reservation.holder.in_use && reservation.is_used_by_any_container(&listed);
+            reservation.holder.in_use && reservation.is_used_by_any_container(&docker_containers);
         if !is_still_used {
             reservation.free(ctx)?;
             freed.push(reservation);
@@ -415,25 +433,26 @@ pub fn free_or_retain_unused_addresses(
     // Read the reservations before querying Docker: a container always exists before it gets an
     // address.
     let reservations = list_container_ip_reservations(ctx)?;
-    let mut unused = Vec::new();
+    let mut unused_for_next_call = Vec::new();
+    // Without a reliable list, every holder would seem to be deleted.
     if reservations.is_empty() || !is_container_list_reliable(ctx)? {
-        return Ok(unused);
+        return Ok(unused_for_next_call);
     }
 
     // List the starting containers both before and after the query, because a container may start
     // meanwhile.
-    let mut starting = runc_init::list_starting_container_ids();
-    let listed = list_all_containers(ctx)?;
-    starting.extend(runc_init::list_starting_container_ids());
+    let mut starting_ids = runc_init::list_starting_container_ids();
+    let docker_containers = list_all_containers(ctx)?;
+    starting_ids.extend(runc_init::list_starting_container_ids());
 
     for reservation in reservations {
-        let Some(staleness) = reservation.find_staleness(&listed, &starting) else {
+        let Some(staleness) = reservation.find_staleness(&docker_containers, &starting_ids) else {
             continue;
         };
         let is_due = previously_unused.contains(&reservation)
             || (at_once && reservation.holder.has_id_or_name());
         if !is_due {
-            unused.push(reservation);
+            unused_for_next_call.push(reservation);
             continue;
         }
 
@@ -444,7 +463,7 @@ pub fn free_or_retain_unused_addresses(
     }
 
     pool::remove_unused_networks(ctx)?;
-    Ok(unused)
+    Ok(unused_for_next_call)
 }
 
 /// Frees the addresses retained for removed containers, for `netpipe gc`, and appends a line for
@@ -477,8 +496,13 @@ pub fn gc_removed_container_addresses(ctx: &Context, report: &mut Vec<String>) -
     // Use the full timeout for a slow Docker, because this query does not delay any container's
     // start.
     let filters = [];
-    let listed = engine.list_containers(&filters, &ctx.interrupt)?;
-    ids.retain(|id| !listed.iter().any(|container| container.id.starts_with(id)));
+    let docker_containers = engine.list_containers(&filters, &ctx.interrupt)?;
+    // Keep the IDs of the containers that Docker no longer has.
+    ids.retain(|id| {
+        !docker_containers
+            .iter()
+            .any(|container| container.id.starts_with(id))
+    });
     free_addresses_of_containers(ctx, ids, report)
 }
 

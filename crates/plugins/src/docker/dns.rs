@@ -9,8 +9,11 @@
 //!
 //! netpipe's DNS server is a separate process. A `DnsControlRequest` asks it to take over in one
 //! container, which is identified by its Docker endpoint or by its *cookie*, the kernel's ID of its
-//! network namespace. If the server cannot be reached, Docker's server is blocked until netpipe's
-//! starts, and `FallbackDnsBlockSymlinkDir` keeps track of those blocks.
+//! network namespace. The attempt ends in one of three ways:
+//! - `Done`: the server answers at `127.0.0.11`.
+//! - `Pending`: the server cannot be reached. Docker's server is blocked until netpipe's starts,
+//!   and `FallbackDnsBlockSymlinkDir` keeps track of those blocks.
+//! - `Impossible`: the server runs, but cannot answer there. `resolv.conf` is edited instead.
 //!
 //! Throughout the file, `sandbox` is Docker's word for the path of a container's network namespace.
 
@@ -37,6 +40,62 @@ use netpipe_host::dns::{bypass_guard, server};
 use netpipe_registry::record::{AttachmentRecord, ContainerDnsNamesAndServers};
 use netpipe_spec::{NetworkSpec, Target, labels};
 use netpipe_sys::netns::Netns;
+
+/// Sets up a container's DNS during Docker's last call before the container's process starts.
+///
+/// Docker keeps the container locked meanwhile, so it cannot be inspected, and is identified by its
+/// process instead. If that fails, `refresh_container_nameserver` does the setup a moment later.
+pub fn set_up_after_join(
+    driver: &DockerDriver,
+    ctx: &Context,
+    record: &AttachmentRecord,
+    sandbox: &Path,
+) -> Result<()> {
+    let netns = Netns::open(sandbox)?;
+    // The container stays `None` if it cannot be identified, or has opted out of netpipe's DNS.
+    let mut container_using_netpipe_dns = None;
+    if let Some(starting) = StartingContainer::find_by_netns_or_none(&netns) {
+        fix_mapped_ipv4_in_hosts_file(ctx, record, &starting.docker_hosts_file());
+        // A label can ask for access to netpipe's discovery API. `wait` blocks until the handler
+        // for that has been set.
+        if labels::requests_discovery_api_access(&starting.container.labels) {
+            driver.serve_discovery_client.wait()(&starting.container, sandbox);
+        }
+        if uses_netpipe_dns(ctx, record, &starting.container) {
+            container_using_netpipe_dns = Some(starting.container);
+        }
+    }
+
+    // Save the link's record and DNS settings under the endpoint's ID, which the request below
+    // names.
+    let endpoint = records::endpoint_id_of_attachment(record);
+    let dns_settings = container_using_netpipe_dns
+        .as_ref()
+        .map(initial_dns_settings);
+    driver
+        .sandboxes
+        .write_attachment(endpoint, record, dns_settings);
+
+    let request = DnsControlRequest::Endpoint(endpoint.into());
+    let Some(container_using_netpipe_dns) =
+        container_using_netpipe_dns.filter(|_| is_dns_enabled_on_host(ctx))
+    else {
+        // There is nothing to take over here, so only tell the server about the endpoint, without
+        // waiting for a reply.
+        agent::connect_and_write_dns_request(&ctx.state_dir, &request);
+        return Ok(());
+    };
+
+    let cookie = netns.cookie()?;
+    // With `Done` or `Pending`, netpipe's server answers at Docker's address now or later.
+    if start_dns_or_block_docker_dns(ctx, &request, cookie, sandbox) != DnsTakeover::Impossible {
+        return Ok(());
+    }
+    // netpipe's server runs, but cannot answer at Docker's address in this container. Docker's
+    // server has to keep working, and `resolv.conf` is the only way left.
+    FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).unblock_docker_dns(cookie);
+    list_netpipe_in_resolv_conf(ctx, record, &container_using_netpipe_dns, &netns)
+}
 
 /// Builds the DNS settings to store in the attachment record of a running container.
 pub(super) fn collect_container_names_and_servers(
@@ -110,52 +169,6 @@ pub fn block_embedded_dns_if_needed(
     bypass_guard::block_docker_dns_for_new_link(current.as_ref().unwrap_or(record), network, &netns)
 }
 
-/// Sets up a container's DNS during Docker's last call before the container's process starts.
-///
-/// Docker keeps the container locked meanwhile, so it cannot be inspected, and is identified by its
-/// process instead. If that fails, `refresh_container_nameserver` does the setup a moment later.
-pub fn set_up_after_join(
-    driver: &DockerDriver,
-    ctx: &Context,
-    record: &AttachmentRecord,
-    sandbox: &Path,
-) -> Result<()> {
-    let netns = Netns::open(sandbox)?;
-    let mut container = None;
-    if let Some(starting) = StartingContainer::find_by_netns_or_none(&netns) {
-        fix_mapped_ipv4_in_hosts_file(ctx, record, &starting.docker_hosts_file());
-        if labels::requests_discovery_api_access(&starting.container.labels) {
-            driver.serve_discovery_client.wait()(&starting.container, sandbox);
-        }
-        if uses_netpipe_dns(ctx, record, &starting.container) {
-            container = Some(starting.container);
-        }
-    }
-
-    let endpoint = records::endpoint_id_of_attachment(record);
-    let dns_settings = container.as_ref().map(initial_dns_settings);
-    driver
-        .sandboxes
-        .write_attachment(endpoint, record, dns_settings);
-
-    let request = DnsControlRequest::Endpoint(endpoint.into());
-    let Some(container) = container.filter(|_| is_dns_enabled_on_host(ctx)) else {
-        // There is nothing to take over here, so only tell the server about the endpoint, without
-        // waiting for a reply.
-        agent::connect_and_write_dns_request(&ctx.state_dir, &request);
-        return Ok(());
-    };
-
-    let cookie = netns.cookie()?;
-    if start_dns_or_block_docker_dns(ctx, &request, cookie, sandbox) != DnsTakeover::Impossible {
-        return Ok(());
-    }
-    // netpipe's server runs, but cannot answer at Docker's address in this container. Docker's
-    // server has to keep working, and `resolv.conf` is the only way left.
-    FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).unblock_docker_dns(cookie);
-    list_netpipe_in_resolv_conf(ctx, record, &container, &netns)
-}
-
 /// Returns `false` if a label disables netpipe's DNS, and the container's link can work without it.
 fn uses_netpipe_dns(ctx: &Context, record: &AttachmentRecord, container: &Container) -> bool {
     !is_disabled_by_label(&container.labels) || needs_netpipe_dns(ctx, record)
@@ -186,6 +199,7 @@ fn list_netpipe_in_resolv_conf(
     };
 
     edit_resolv_conf(file, |conf| {
+        // Edit only a file that still has just Docker's server, and no line of netpipe's.
         if conf.has_only_docker_nameserver() && conf.netpipe_server.is_none() {
             set_netpipe_nameserver(
                 conf,
@@ -242,9 +256,9 @@ fn fix_mapped_ipv4_in_hosts_file(ctx: &Context, record: &AttachmentRecord, file:
         IpAddr::V4(ip) => Some((ip.to_ipv6_mapped().into(), address.ip())),
         IpAddr::V6(_) => None,
     };
-    let pairs = Vec::from_iter(record.addresses.iter().filter_map(mapped_and_plain));
+    let replacements = Vec::from_iter(record.addresses.iter().filter_map(mapped_and_plain));
 
-    match hosts_file::rewrite_addresses(file, &pairs) {
+    match hosts_file::rewrite_addresses(file, &replacements) {
         Err(error) if !is_missing_or_invalid_file(&error) => {
             ctx.warn(format!("cannot change `{}`: {error}", file.display()));
         }
@@ -265,32 +279,33 @@ fn is_missing_or_invalid_file(error: &std::io::Error) -> bool {
 /// link, or loses the link to the listed server.
 pub fn refresh_container_nameserver(
     ctx: &Context,
-    container: &str,
+    container_id_or_name: &str,
     has_new_link: bool,
 ) -> Result<()> {
     if !is_dns_enabled_on_host(ctx) {
         return Ok(());
     }
 
-    let inspected = ctx
+    let container = ctx
         .connect_engine()?
-        .inspect_container(container, &ctx.interrupt)?;
-    if is_disabled_by_label(&inspected.labels) {
+        .inspect_container(container_id_or_name, &ctx.interrupt)?;
+    if is_disabled_by_label(&container.labels) {
         return Ok(());
     }
 
     let records = ctx
         .registry()?
-        .attachments_of_target(&Target::Container(inspected.name))?;
+        .attachments_of_target(&Target::Container(container.name))?;
+    // The links share one namespace, so a takeover through any of them is enough.
     let takes_over_docker_dns = records
         .iter()
         .any(|record| take_over_docker_dns(ctx, record) != DnsTakeover::Impossible);
 
     // Leave resolv.conf alone if the user chose DNS servers.
-    if !inspected.dns.is_empty() {
+    if !container.dns.is_empty() {
         return Ok(());
     }
-    let Some(file) = inspected.resolv_conf else {
+    let Some(file) = container.resolv_conf else {
         return Ok(());
     };
 
@@ -314,6 +329,7 @@ fn take_over_docker_dns(ctx: &Context, record: &AttachmentRecord) -> DnsTakeover
         .as_ref()
         .and_then(Target::netns_path)
         .unwrap_or_default();
+    // `Follow` asks for the takeover in the namespace with this cookie.
     start_dns_or_block_docker_dns(ctx, &DnsControlRequest::Follow(cookie), cookie, &sandbox)
 }
 

@@ -14,9 +14,18 @@
 //!
 //! The handlers differ for a *managed* network, whose gateway netpipe provides. That includes the
 //! networks of a *tenant*, an isolated group of networks with its own router. A Docker network can
-//! define a tenant's network with `-o tenant=acme`, and its record then has a `declaration`. Unless
-//! it also uses netpipe's IPAM driver (`gives_addresses`), Docker offers addresses without knowing
-//! which ones other hosts use, so netpipe may have to replace them.
+//! define a tenant's network with `-o tenant=acme`, and its record then has a `declaration`.
+//!
+//! An endpoint's addresses come about in one of three ways:
+//! - The Docker network uses netpipe's IPAM driver too (`gives_addresses`): they are reserved
+//!   already, and are used as they are.
+//! - It defines a tenant's network, but uses another IPAM driver: Docker offers addresses without
+//!   knowing which ones other hosts use, so netpipe may have to replace them.
+//! - Otherwise Docker's addresses are used as they are, and a conflict is an error.
+//!
+//! In the code, `network` is usually netpipe's record of the Docker network, and `spec` or
+//! `managed_network` is the netpipe network behind it. `sandbox` is Docker's word for the path of
+//! the container's network namespace, and the *agent* is netpipe's daemon.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -110,11 +119,12 @@ pub fn create(
         offered_addresses.retain(IpNetwork::is_ipv4);
     }
 
-    let link = EndpointLinkRequest {
+    let link_request = EndpointLinkRequest {
         network: &network,
         endpoint: &request.endpoint,
         mac: interface.mac()?,
     };
+    // The user has asked for an interface name. Save it until Docker has moved the link.
     if let Some(name) = &endpoint_options.ifname {
         // The container's namespace path is not known before `Join`.
         let unknown_sandbox = "";
@@ -122,8 +132,10 @@ pub fn create(
     }
 
     let attached = match &tenant_network {
-        Some((name, spec)) => link.attach_to_tenant(driver, ctx, name, spec, &offered_addresses),
-        None => link.attach_with_offered_addresses(ctx, &offered_addresses),
+        Some((name, spec)) => {
+            link_request.attach_to_tenant(driver, ctx, name, spec, &offered_addresses)
+        }
+        None => link_request.attach_with_offered_addresses(ctx, &offered_addresses),
     };
     let record =
         attached.inspect_err(|_| ifname::delete_requested_name_symlink(ctx, &request.endpoint))?;
@@ -164,9 +176,11 @@ fn wildcard_addresses(network: &DockerNetworkRecord, spec: &NetworkSpec) -> Vec<
 /// `requested`, because Docker rejects any others.
 fn build_create_response(record: &AttachmentRecord, requested: &EndpointInterface) -> Value {
     let mut response = json!({});
+    // Report no MAC for a link that shares its parent's, such as an ipvlan.
     if requested.mac_address.is_empty() && !record.shares_parent_mac() {
         response["Interface"]["MacAddress"] = json!(record.mac);
     }
+    // Docker has offered no address, so report those that netpipe has chosen.
     if requested.address.is_empty() && requested.address_v6.is_empty() {
         for ip in &record.addresses {
             let family = if ip.is_ipv4() { "" } else { "IPv6" };
@@ -224,7 +238,7 @@ impl EndpointLinkRequest<'_> {
         &self,
         driver: &DockerDriver,
         ctx: &Context,
-        name: &NetworkName,
+        network_name: &NetworkName,
         spec: &NetworkSpec,
         offered: &[IpNetwork],
     ) -> Result<AttachmentRecord> {
@@ -236,20 +250,25 @@ impl EndpointLinkRequest<'_> {
             delete_endpoints_of_exited_containers(driver, ctx)?;
         }
 
-        let mut conflicts = 0;
+        let mut conflict_count = 0;
         loop {
             let choose = || {
                 tenant::addresses::pick_offered_or_free_ips_with_gc(
-                    driver, ctx, name, spec, offered, conflicts,
+                    driver,
+                    ctx,
+                    network_name,
+                    spec,
+                    offered,
+                    conflict_count,
                 )
             };
             let chosen = retry_after_deleting_stale(driver, ctx, choose)?;
             match self.attach(ctx, &chosen, local_address) {
                 // Another container just took one of the chosen addresses, so choose again.
                 Err(error)
-                    if error.kind() == ErrorKind::Conflict && conflicts < MAX_CAS_ATTEMPTS =>
+                    if error.kind() == ErrorKind::Conflict && conflict_count < MAX_CAS_ATTEMPTS =>
                 {
-                    conflicts += 1;
+                    conflict_count += 1;
                 }
                 attached => return attached,
             }
@@ -270,11 +289,11 @@ impl EndpointLinkRequest<'_> {
         driver_call.network.internal = self.network.internal;
         driver_call.network.local_address = local_address;
 
-        let args = AttachLinkArgs {
+        let args_with_addresses = AttachLinkArgs {
             addresses: to_address_args(addresses)?,
             ..args
         };
-        let request = attach::build_request(ctx, driver_call.target.clone(), args)?;
+        let request = attach::build_request(ctx, driver_call.target.clone(), args_with_addresses)?;
         let ctx = &ctx.for_origin(RequestOrigin::Driver(driver_call));
         let wait_for_container = None;
         Ok(attach::attach_target(ctx, &request, wait_for_container)?.record)
@@ -408,6 +427,8 @@ pub fn handle_join(
     let gateways = choose_gateways(ctx, &mut network, managed_network.as_ref(), &record)?;
     dns::block_embedded_dns_if_needed(ctx, &record, managed_network.as_ref(), &sandbox)?;
 
+    // Docker names the interface with a prefix and a number. The endpoint's own prefix wins over
+    // the network's.
     let requested_prefix = ifname::choose_prefix_and_save_rename(ctx, &request.endpoint, &sandbox)?;
     let prefix = requested_prefix
         .as_deref()
@@ -439,6 +460,12 @@ fn apply_container_labels(
 }
 
 /// Returns the gateways that Docker routes through. May drop unconfirmed gateways from `network`.
+///
+/// There are three cases:
+/// - A managed network that is internal has none.
+/// - Any other managed network has netpipe's own, unless Docker's network is `--internal`.
+/// - Otherwise the Docker network's gateways are used, if they are reachable on the link and lead
+///   off this host.
 fn choose_gateways(
     ctx: &Context,
     network: &mut DockerNetworkRecord,
@@ -472,6 +499,8 @@ fn build_join_response(
     gateways: &[IpAddr],
 ) -> Result<Value> {
     let routes = build_join_routes(network, record, gateways);
+    // `DisableGatewayService` keeps Docker from connecting a container without a gateway to
+    // `docker_gwbridge`.
     let mut response = json!({
         "InterfaceName": { "SrcName": records::endpoint_link_name(endpoint)?, "DstPrefix": prefix },
         "StaticRoutes": routes,
@@ -534,14 +563,16 @@ fn list_reachable_off_host_gateways(
         return Ok(Vec::new());
     }
 
-    let mut host = ctx.open_host_netlink()?;
-    let host_addresses = links::list_addresses(&mut host)?;
+    let mut netlink = ctx.open_host_netlink()?;
+    let host_addresses = links::list_addresses(&mut netlink)?;
     let is_gateway = |ip: IpNetwork| network.gateways.contains(&ip.ip());
     let host_is_gateway = host_addresses.iter().any(|address| is_gateway(address.ip));
+    // A bridge leads off this host only through a suitable port. Any other kind of link is assumed
+    // to.
     let reaches_other_hosts = match record.kind {
         LinkKind::Bridge => {
-            let bridge = links::require_link(&mut host, &record.link)?;
-            neighbour_probe::has_ports_to_unrecorded_hosts(ctx, &mut host, &bridge)?
+            let bridge = links::require_link(&mut netlink, &record.link)?;
+            neighbour_probe::has_ports_to_unrecorded_hosts(ctx, &mut netlink, &bridge)?
         }
         _ => true,
     };
@@ -549,6 +580,7 @@ fn list_reachable_off_host_gateways(
         return Ok(Vec::new());
     }
 
+    // Keep the gateways that lie in a subnet of the link.
     let is_on_link = |gateway: &&IpAddr| {
         record
             .addresses
@@ -617,22 +649,25 @@ fn finish_link_name_routes_and_dns(
     may_replace_addresses: bool,
 ) -> Result<()> {
     // A failed rename does not stop the other steps. Its error is returned after them.
-    let renamed = ifname::apply_pending_rename(ctx, endpoint);
+    let rename_result = ifname::apply_pending_rename(ctx, endpoint);
     // The namespace is unknown before Docker 28. The agent then finishes the setup when it repairs
     // the container after its start.
     let Some(sandbox) = driver.sandboxes.netns_path_if_unconnected(endpoint) else {
-        return renamed;
+        return rename_result;
     };
 
     ifname::delete_requested_name_symlink(ctx, endpoint);
     let Some(record) = records::find_endpoint_attachment(ctx, endpoint)? else {
-        return renamed;
+        return rename_result;
     };
 
     let managed_network = records::managed_network_of_attachment(ctx, &record)?;
+    // Docker has put its own addresses on the link. Swap them for those that netpipe chose at
+    // `CreateEndpoint`.
     if may_replace_addresses && managed_network.is_some() {
         tenant::addresses::replace_docker_ips_with_recorded(ctx, &record, &sandbox)?;
     }
+    // `Join` reported no gateway for an internal network, so its default routes are added here.
     if managed_network.is_some_and(|spec| spec.internal) {
         add_internal_default_routes(
             ctx,
@@ -641,9 +676,9 @@ fn finish_link_name_routes_and_dns(
         )?;
     }
 
-    let routes_restored = service_labels::restore_service_routes(driver, ctx, &record, &sandbox);
-    let dns_set_up = dns::set_up_after_join(driver, ctx, &record, &sandbox);
-    renamed.and(routes_restored).and(dns_set_up)
+    let routes_result = service_labels::restore_service_routes(driver, ctx, &record, &sandbox);
+    let dns_result = dns::set_up_after_join(driver, ctx, &record, &sandbox);
+    rename_result.and(routes_result).and(dns_result)
 }
 
 /// Adds the default routes for the link of an internal network, if Docker has moved the link into
@@ -656,16 +691,17 @@ fn add_internal_default_routes(
     resolved_target: &ResolvedTarget,
 ) -> Result<()> {
     let mut open_target = OpenTarget::open(ctx, resolved_target, |_| Vec::new())?;
+    // Docker has renamed the link, so find it by its MAC.
     let Some(link) = open_target.netns_state.link_by_mac(record.mac) else {
         return Ok(());
     };
 
     let mut steps = Vec::new();
-    for default in default_routes::list_in_attachment_record(record) {
-        let route = default.to_route(default_routes::metrics_for_attachment(record))?;
-        let key = (route.destination, route.metric);
+    for next_hop in default_routes::list_in_attachment_record(record) {
+        let route = next_hop.to_route(default_routes::metrics_for_attachment(record))?;
+        let destination_and_metric = (route.destination, route.metric);
         let mut routes = open_target.netns_state.routes.iter();
-        if !routes.any(|other| (other.destination, other.metric) == key) {
+        if !routes.any(|other| (other.destination, other.metric) == destination_and_metric) {
             let dev = link.name.parse()?;
             steps.push(Step::AddRoute(RouteWithIfName { dev, route }));
         }
@@ -713,6 +749,7 @@ fn detach_recorded_link(ctx: &Context, endpoint: &str, record: AttachmentRecord)
         stray_links::delete_link_returned_by_docker(ctx, records::endpoint_link_name(endpoint)?)?;
     }
 
+    // `TargetState::Here` means that the container is running on this host.
     let is_running = matches!(
         target_state::query_for_record(ctx, &record),
         Ok(TargetState::Here(_))
@@ -742,6 +779,7 @@ fn detach_recorded_link(ctx: &Context, endpoint: &str, record: AttachmentRecord)
 fn delete_endpoints_of_exited_containers(driver: &DockerDriver, ctx: &Context) -> Result<()> {
     let _guard = lock_ignoring_poison(&driver.ended_endpoints_lock);
     for record in records::list_endpoint_attachments(ctx)? {
+        // A link that Docker has not moved yet may belong to a container that is just starting.
         if record.awaits_engine_move() {
             continue;
         }

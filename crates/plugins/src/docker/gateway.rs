@@ -15,6 +15,12 @@
 //! gateway, but does so before the subnet is known. And it never tells the driver whether the user
 //! chose the gateway, in which case it must stay. Docker's API reveals that once the network
 //! exists, but only before version 29.
+//!
+//! Two kinds of provisional gateway result:
+//! - A *placeholder* is handed out by netpipe's IPAM driver while the network is being created. It
+//!   is neither reserved nor recorded.
+//! - An *unconfirmed* gateway (`gateways_unconfirmed`) is in the network's record, but still has to
+//!   be checked when a container starts.
 
 use std::net::IpAddr;
 use std::sync::Mutex;
@@ -71,9 +77,9 @@ impl PlaceholderGateways {
             return None;
         }
 
-        let first = first_usable_ip_of_subnet(subnet)?;
-        creation.placeholders.push(first);
-        IpNetwork::new(first, subnet.prefix()).ok()
+        let first_ip = first_usable_ip_of_subnet(subnet)?;
+        creation.placeholders.push(first_ip);
+        IpNetwork::new(first_ip, subnet.prefix()).ok()
     }
 
     /// Forgets the placeholder gateways if one of them is in `subnet`, which Docker has released.
@@ -147,6 +153,7 @@ impl Family {
     }
 }
 
+/// Returns whether the options define a tenant's network, or name a managed network as their link.
 fn is_managed_network(ctx: &Context, options: &DockerNetworkOptions) -> Result<bool> {
     if options.tenant.is_some() {
         return Ok(true);
@@ -168,6 +175,7 @@ fn find_needed_gateways(ctx: &Context, options: &DockerNetworkOptions) -> Result
 
     let attach_options = &options.options;
     let mut resolved_link = network::resolve_attach_link_arg(ctx, link.parse()?)?;
+    // A VLAN in the options overrides that of the registered network.
     resolved_link.vlan = attach_options.vlan.or(resolved_link.vlan);
     Ok(NeededGateways {
         ipv4: is_first_subnet_ip_in_use(ctx, &resolved_link, Family::V4)?,
@@ -201,6 +209,7 @@ fn infer_first_subnet_ip_usage(
         Some(name) => network::find(ctx, name)?.unwrap_or_default(),
         None => NetworkSpec::default(),
     };
+    // A registered gateway settles the question.
     if let Some(&gateway) = spec.gateways.iter().find(|ip| Family::of(**ip) == family) {
         return Ok(if is_first_ip_of_any_subnet(gateway, &spec.subnets) {
             FirstSubnetIpUsage::Used
@@ -210,11 +219,12 @@ fn infer_first_subnet_ip_usage(
     }
 
     // Without a registered gateway, look at the host's own subnets on the link.
-    let mut host = ctx.open_host_netlink()?;
-    let Some(link) = links::find(&mut host, &resolved_link.link.name)? else {
+    let mut netlink = ctx.open_host_netlink()?;
+    let Some(link) = links::find(&mut netlink, &resolved_link.link.name)? else {
         return Ok(FirstSubnetIpUsage::Free);
     };
-    let mut addresses = links::list_addresses(&mut host)?;
+    let mut addresses = links::list_addresses(&mut netlink)?;
+    // Link-local addresses say nothing about the subnet, so they are left out.
     addresses.retain(|address| {
         address.link == link.index && !address.link_scope && Family::of(address.ip.ip()) == family
     });
@@ -223,6 +233,7 @@ fn infer_first_subnet_ip_usage(
         .filter_map(|address| first_usable_ip_of_subnet(address.ip))
         .collect();
 
+    // Without an explicit kind, any link other than a bridge counts as a NIC.
     let is_nic = match resolved_link.link.kind {
         Some(kind) => matches!(kind, LinkKind::Macvlan | LinkKind::Ipvlan),
         None => !link.is_bridge(),
@@ -255,8 +266,8 @@ fn is_first_subnet_ip_in_use(
         FirstSubnetIpUsage::Used | FirstSubnetIpUsage::AssumedRouter => Ok(true),
         FirstSubnetIpUsage::Free => Ok(false),
         FirstSubnetIpUsage::NeedsProbe(first_ips) => {
-            for first in first_ips {
-                if is_address_in_use(ctx, &resolved_link.link.name, first)? {
+            for first_ip in first_ips {
+                if is_address_in_use(ctx, &resolved_link.link.name, first_ip)? {
                     return Ok(true);
                 }
             }
@@ -302,8 +313,11 @@ enum GatewayOrigin {
 /// While Docker cannot be queried or the link is down, the gateways are kept, and the next
 /// container's start checks again.
 ///
-/// A gateway that may have been chosen by either Docker or the user is accepted once it answers a
-/// probe. Until then it is removed only from `network`, and the stored record stays unchanged.
+/// What happens to a gateway depends on who chose it:
+/// - The user, with `--gateway`: it stays, without a probe.
+/// - Docker: it stays if it answers, and is otherwise removed for good.
+/// - Either of them, because Docker 29 does not tell: it is accepted once it answers. Until then it
+///   is removed only from `network`, and the stored record stays unchanged.
 pub(super) fn drop_unanswering_gateways_from_record(
     ctx: &Context,
     network: &mut DockerNetworkRecord,
@@ -313,6 +327,7 @@ pub(super) fn drop_unanswering_gateways_from_record(
         return Ok(());
     }
 
+    // A probe on a link without carrier would prove nothing.
     let host_link = links::find(&mut ctx.open_host_netlink()?, link)?;
     if !host_link.is_some_and(|link| link.carrier) {
         return Ok(());
@@ -326,7 +341,7 @@ pub(super) fn drop_unanswering_gateways_from_record(
     drop(engine);
 
     // Keep the gateways that the user chose, and those that answer a probe.
-    let mut is_settled = true;
+    let mut can_save_as_confirmed = true;
     for ip in std::mem::take(&mut network.gateways) {
         // Before version 29, Docker's API lists only the gateways that the user chose. Later
         // versions list the automatic ones too, so the origin may be unknown.
@@ -347,12 +362,12 @@ pub(super) fn drop_unanswering_gateways_from_record(
                 "no router replies at {ip} on `{link}`, so the container does not get that \
                  gateway; without one, Docker connects it to external networks through this host"
             ));
-            is_settled = false;
+            can_save_as_confirmed = false;
         }
     }
 
     fall_back_to_registered_gateways(ctx, network)?;
-    if is_settled {
+    if can_save_as_confirmed {
         save_gateways_as_confirmed(ctx, network, link);
     }
     Ok(())

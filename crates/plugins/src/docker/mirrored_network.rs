@@ -49,116 +49,14 @@ const MIRROR_LOCK_CLASS: &str = "kept";
 const OUTDATED_MIRROR_HINT: &str =
     " (stop its containers, repeat the command that changed it on their host, and start them)";
 
-/// Formats the properties of a network that are passed to Docker at creation and cannot be changed
-/// later.
-fn format_subnets_and_gateways_label(spec: &NetworkSpec) -> String {
-    let internal = if spec.internal { ", internal" } else { "" };
-    let subnets = join_with_commas(&spec.subnets);
-    let gateways = join_with_commas(&spec.gateways);
-    format!("{subnets} via {gateways}{internal}")
-}
-
-/// Returns labels that make a mirror look like an outdated network of a Compose project.
-///
-/// A Compose file may declare a network with the mirror's name. Compose then recreates the network
-/// from that file, so that netpipe can check the `tenant` option declared there.
-///
-/// Compose 2 rejects a network without the key label, and Compose 5 uses another project's network
-/// unchecked. So both labels are derived from `name`: Compose names networks `PROJECT_KEY`.
-fn build_labels_forcing_compose_recreate(name: &NetworkName) -> Vec<(&'static str, &str)> {
-    // Any text that is not a real hash makes Compose see a changed configuration.
-    let mismatching_hash = (COMPOSE_HASH_LABEL, MIRROR_LABEL);
-    match name.as_str().rsplit_once('_') {
-        Some((project, key)) => vec![
-            (COMPOSE_NETWORK_KEY_LABEL, key),
-            mismatching_hash,
-            (COMPOSE_PROJECT_LABEL, project),
-        ],
-        None => vec![(COMPOSE_NETWORK_KEY_LABEL, name.as_str()), mismatching_hash],
-    }
-}
-
-/// Returns the network's spec if the network should have a mirror in Docker.
-fn spec_if_needs_mirror(record: NetworkRecord) -> Option<NetworkSpec> {
-    record.is_mirrored_to_engines().then_some(record.spec)
-}
-
-/// Returns whether a Docker network is netpipe's mirror of one of its own networks.
-///
-/// The label alone is no proof, because a network that a user copied from a mirror has the label
-/// too.
-fn is_mirrored_network(listed: &ListedNetwork) -> bool {
-    listed.labels.contains_key(MIRROR_LABEL)
-        && listed.registered_network.as_ref() == Some(&listed.name)
-}
-
-/// Returns the engine sockets among `engines` at which a Docker daemon may be running.
-pub fn running_docker_sockets(engines: &[PathBuf]) -> impl Iterator<Item = &PathBuf> {
-    engines.iter().filter(|socket| {
-        !engine_socket::is_default_podman_socket_path(socket)
-            && engine_status::is_engine_running(socket)
-    })
-}
-
-pub fn connect_to_engine(socket: &Path) -> Result<EngineClient> {
-    EngineClient::from_url(Some(&socket.display().to_string()))
-}
-
-/// Returns the names of the networks whose mirror in Docker is missing, outdated or no longer
-/// needed.
-pub fn list_out_of_sync_network_names(
-    ctx: &Context,
-    socket: &Path,
-) -> Result<BTreeSet<NetworkName>> {
-    let Some(docker_networks) =
-        connect_to_engine(socket)?.list_docker_networks(None, &ctx.interrupt)?
-    else {
-        return Ok(BTreeSet::new());
-    };
-    let registry = ctx.registry()?;
-    let mut desired: BTreeMap<_, _> = registry
-        .network_record_results()?
-        .into_iter()
-        .filter_map(|(name, record)| Some((name, spec_if_needs_mirror(record.ok()?)?)))
-        .collect();
-
-    let mut names = BTreeSet::new();
-    for listed in docker_networks
-        .iter()
-        .filter(|listed| is_mirrored_network(listed))
-    {
-        let Ok(name) = listed.name.parse() else {
-            continue;
-        };
-        if !is_up_to_date(ctx, listed, desired.remove(&name).as_ref())? {
-            names.insert(name);
-        }
-    }
-    // The networks that are still in `desired` have no mirror at all.
-    names.extend(desired.into_keys());
-    Ok(names)
-}
-
-/// Returns whether a mirror matches the `desired` network, which is `None` if there should be no
-/// mirror.
-///
-/// A mirror that was created while netpipe used another store counts as outdated. It has no record
-/// in this store, so it cannot start containers.
-fn is_up_to_date(
-    ctx: &Context,
-    mirror: &ListedNetwork,
-    desired: Option<&NetworkSpec>,
-) -> Result<bool> {
-    if mirror.labels.get(MIRROR_LABEL) != desired.map(format_subnets_and_gateways_label).as_ref() {
-        return Ok(false);
-    }
-    match super::records::load_network_record(ctx, &mirror.id) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-        result => result.map(|_| true),
-    }
-}
-
 /// Creates, replaces or deletes the Docker mirror of network `name`.
+///
+/// What happens depends on what Docker has under that name:
+/// - An up-to-date mirror: nothing.
+/// - An outdated mirror, as after a change of subnet: it is removed and created again.
+/// - A mirror of a network that no longer needs one: it is removed.
+/// - Nothing: the mirror is created, if the network needs one.
+/// - A network that is not a mirror: it is left alone.
 ///
 /// Returns a problem report if the mirror cannot have that name, because an unrelated Docker
 /// network has it or Docker reserves it. `None` means that there is nothing to report.
@@ -175,7 +73,7 @@ pub fn sync_mirrored_network(
         SUSPEND_LOCK_NAME,
         &ctx.interrupt,
     )?;
-    let _lock = lock::acquire_exclusive(
+    let _mirror_lock = lock::acquire_exclusive(
         &ctx.state_dir,
         MIRROR_LOCK_CLASS,
         name.as_str(),
@@ -215,6 +113,120 @@ pub fn sync_mirrored_network(
     }
 }
 
+/// Formats the properties of a network that are passed to Docker at creation and cannot be changed
+/// later.
+fn format_subnets_and_gateways_label(spec: &NetworkSpec) -> String {
+    let internal = if spec.internal { ", internal" } else { "" };
+    let subnets = join_with_commas(&spec.subnets);
+    let gateways = join_with_commas(&spec.gateways);
+    format!("{subnets} via {gateways}{internal}")
+}
+
+/// Returns labels that make a mirror look like an outdated network of a Compose project.
+///
+/// A Compose file may declare a network with the mirror's name. Compose then recreates the network
+/// from that file, so that netpipe can check the `tenant` option declared there.
+///
+/// Compose 2 rejects a network without the key label, and Compose 5 uses another project's network
+/// unchecked. So both labels are derived from `name`: Compose names networks `PROJECT_KEY`.
+fn build_labels_forcing_compose_recreate(name: &NetworkName) -> Vec<(&'static str, &str)> {
+    // Any text that is not a real hash makes Compose see a changed configuration.
+    let mismatching_hash = (COMPOSE_HASH_LABEL, MIRROR_LABEL);
+    match name.as_str().rsplit_once('_') {
+        Some((project, key)) => vec![
+            (COMPOSE_NETWORK_KEY_LABEL, key),
+            mismatching_hash,
+            (COMPOSE_PROJECT_LABEL, project),
+        ],
+        None => vec![(COMPOSE_NETWORK_KEY_LABEL, name.as_str()), mismatching_hash],
+    }
+}
+
+/// Returns the network's spec if the network should have a mirror in Docker.
+fn spec_if_needs_mirror(record: NetworkRecord) -> Option<NetworkSpec> {
+    record.is_mirrored_to_engines().then_some(record.spec)
+}
+
+/// Returns whether a Docker network is netpipe's mirror of one of its own networks.
+///
+/// The label alone is no proof, because a network that a user copied from a mirror has the label
+/// too.
+fn is_mirrored_network(listed: &ListedNetwork) -> bool {
+    // `registered_network` is the netpipe network that a Docker network's options refer to.
+    listed.labels.contains_key(MIRROR_LABEL)
+        && listed.registered_network.as_ref() == Some(&listed.name)
+}
+
+/// Returns the engine sockets among `engines` at which a Docker daemon may be running.
+pub fn running_docker_sockets(engines: &[PathBuf]) -> impl Iterator<Item = &PathBuf> {
+    engines.iter().filter(|socket| {
+        !engine_socket::is_default_podman_socket_path(socket)
+            && engine_status::is_engine_running(socket)
+    })
+}
+
+pub fn connect_to_engine(socket: &Path) -> Result<EngineClient> {
+    EngineClient::from_url(Some(&socket.display().to_string()))
+}
+
+/// Returns the names of the networks whose mirror in Docker is missing, outdated or no longer
+/// needed.
+pub fn list_out_of_sync_network_names(
+    ctx: &Context,
+    socket: &Path,
+) -> Result<BTreeSet<NetworkName>> {
+    // List all networks, without a name filter. The result is `None` for Podman.
+    let Some(docker_networks) =
+        connect_to_engine(socket)?.list_docker_networks(None, &ctx.interrupt)?
+    else {
+        return Ok(BTreeSet::new());
+    };
+    let registry = ctx.registry()?;
+    // Collect the networks that should have a mirror. Records that cannot be read are skipped.
+    let mut specs_needing_mirror: BTreeMap<_, _> = registry
+        .network_record_results()?
+        .into_iter()
+        .filter_map(|(name, record)| Some((name, spec_if_needs_mirror(record.ok()?)?)))
+        .collect();
+
+    let mut out_of_sync_names = BTreeSet::new();
+    for listed in docker_networks
+        .iter()
+        .filter(|listed| is_mirrored_network(listed))
+    {
+        let Ok(name) = listed.name.parse() else {
+            continue;
+        };
+        if !is_up_to_date(ctx, listed, specs_needing_mirror.remove(&name).as_ref())? {
+            out_of_sync_names.insert(name);
+        }
+    }
+    // The networks that are still in `specs_needing_mirror` have no mirror at all.
+    out_of_sync_names.extend(specs_needing_mirror.into_keys());
+    Ok(out_of_sync_names)
+}
+
+/// Returns whether a mirror matches the `desired` network, which is `None` if there should be no
+/// mirror.
+///
+/// A mirror that was created while netpipe used another store counts as outdated. It has no record
+/// in this store, so it cannot start containers.
+fn is_up_to_date(
+    ctx: &Context,
+    mirror: &ListedNetwork,
+    desired: Option<&NetworkSpec>,
+) -> Result<bool> {
+    // The label must match the current subnets and gateways. It never matches if no mirror is
+    // wanted.
+    if mirror.labels.get(MIRROR_LABEL) != desired.map(format_subnets_and_gateways_label).as_ref() {
+        return Ok(false);
+    }
+    match super::records::load_network_record(ctx, &mirror.id) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        result => result.map(|_| true),
+    }
+}
+
 /// Removes an outdated mirror, so that its stopped containers keep their addresses and join the
 /// next network of that name.
 fn remove_mirror_for_replacement(
@@ -231,6 +243,7 @@ fn remove_mirror_for_replacement(
     Ok(())
 }
 
+/// Removes a mirror that has no replacement, so nothing is preserved for its stopped containers.
 fn remove_unneeded_mirror(
     ctx: &Context,
     engine: &mut EngineClient,
@@ -270,15 +283,16 @@ fn create_mirror_if_name_is_free(
     Ok(None)
 }
 
+/// Creates the Docker network, with the label that marks it as a mirror and records its subnets.
 fn create_mirror(
     ctx: &Context,
     engine: &mut EngineClient,
     name: &NetworkName,
     spec: &NetworkSpec,
 ) -> Result<()> {
-    let definition = format_subnets_and_gateways_label(spec);
+    let mirror_label_value = format_subnets_and_gateways_label(spec);
     let mut labels = build_labels_forcing_compose_recreate(name);
-    labels.push((MIRROR_LABEL, &definition));
+    labels.push((MIRROR_LABEL, &mirror_label_value));
     let Err(error) = engine.create_network(name, spec, &labels, &ctx.interrupt) else {
         return Ok(());
     };
@@ -323,6 +337,7 @@ fn reconnect_stopped_containers(
 pub(super) fn recreate_if_pruned(ctx: &Context, deleted: &DockerNetworkRecord) -> Result<()> {
     let socket = engine_socket::find(ctx.engine.as_deref())?;
     let mut engine = connect_to_engine(&socket)?;
+    // A mirror names its netpipe network as its link, so any other Docker network is no mirror.
     let LinkArg::Network(name) = deleted.link_arg()? else {
         return Ok(());
     };

@@ -9,10 +9,15 @@
 //! the *sandbox*.
 //!
 //! Each handler needs netpipe's database, the *store*. In a *fabric*, a group of hosts that share
-//! one store, the store may be out of reach. Containers should start anyway, so their calls use
-//! this host's local copy of the records (the access mode `RESTORE`). Creating a network has to
-//! fail instead (the mode `Claim`). And since Docker never repeats a removal that has failed, the
-//! agent queues a `DockerCleanupTask` and retries by itself.
+//! one store, the store may be out of reach. So a handler runs through one of these wrappers, which
+//! all end in `run_with_context`:
+//! - `run_with_store_or_copy`, for calls about a container, which should start anyway. It falls
+//!   back on this host's local copy of the records (the access mode `RESTORE`).
+//! - `run_tracking_retries` does the same, for calls that reserve or create something, and so must
+//!   know of an earlier attempt.
+//! - `run_with_store`, for creating a network, which has to fail instead (the mode `Claim`).
+//! - `clean_up_or_queue_retry`, for removals. Docker never repeats one that has failed, so the
+//!   agent queues a `DockerCleanupTask` and retries by itself.
 //!
 //! Two kinds of network have their own modules. `tenant` handles the networks of a *tenant*, an
 //! isolated group of networks with its own router. `mirrored_network` handles the Docker networks
@@ -175,8 +180,8 @@ impl DockerDriver {
         body: &[u8],
         is_repeated: bool,
     ) -> (StatusCode, Value) {
-        let request = match serde_json::from_slice(body) {
-            Ok(request) => request,
+        let body_json = match serde_json::from_slice(body) {
+            Ok(body_json) => body_json,
             // The handshake and the `Get…` calls have no arguments, so their body does not matter.
             Err(_) if method == "Plugin.Activate" || method.contains("Driver.Get") => Value::Null,
             Err(_) if body.is_empty() => {
@@ -186,24 +191,25 @@ impl DockerDriver {
             Err(_) => return (StatusCode::BAD_REQUEST, error_response("invalid JSON")),
         };
 
-        let creates_network = method.ends_with("RequestPool") || method.ends_with("CreateNetwork");
+        let is_network_creation =
+            method.ends_with("RequestPool") || method.ends_with("CreateNetwork");
         // Most calls wait only as long as the store needs to elect a leader. A repeated call must see
         // the previous agent's writes, and a new network needs the store itself, so they wait longer.
-        let timeout = if is_repeated || creates_network {
+        let timeout = if is_repeated || is_network_creation {
             STORE_RESTART_TIMEOUT
         } else {
             ELECTION_TIMEOUT
         };
         self.wait_for_current_store_copy(timeout);
 
-        match self.dispatch_method(method, &request, is_repeated) {
+        match self.dispatch_method(method, &body_json, is_repeated) {
             Ok(Some(response)) => (StatusCode::OK, response),
             Ok(None) => (
                 StatusCode::NOT_FOUND,
                 error_response("netpipe has no such method"),
             ),
             Err(mut error) => {
-                if creates_network && self.may_have_missed_start_of_network_creation() {
+                if is_network_creation && self.may_have_missed_start_of_network_creation() {
                     error = error.with_hint(
                         "the agent has just started: if that interrupted this command, repeat it",
                     );
@@ -228,6 +234,7 @@ impl DockerDriver {
         if !self.api_responds.load(Ordering::Relaxed) {
             return;
         }
+        // `settings.cache` is the agent's cached view of the store, if it has one.
         let is_stale = self.settings.cache.iter().any(|cache| !cache.is_current());
         if is_stale
             && let Ok(ctx) = self
@@ -274,6 +281,7 @@ impl DockerDriver {
             "EndpointOperInfo" => self.report_endpoint_info(body)?,
             "ProgramExternalConnectivity" => self.publish_ports(body)?,
             "RevokeExternalConnectivity" => self.unpublish_ports(body)?,
+            // `Leave` and the discovery notifications need no action, but must succeed.
             "Leave" | "DiscoverNew" | "DiscoverDelete" => json!({}),
             "DeleteEndpoint" => self.delete_endpoint(body)?,
             "DeleteNetwork" => self.delete_network(parse_endpoint_request(body)?.network)?,
@@ -334,6 +342,7 @@ impl DockerDriver {
     fn join_endpoint(self: &Arc<Self>, body: &Value) -> Result<Value> {
         self.run_with_store_or_copy(|ctx| {
             let response = endpoint::handle_join(self, ctx, &parse_endpoint_request(body)?)?;
+            // If the container's namespace does not exist yet, a thread sets up DNS once it does.
             late_sandbox::spawn_dns_setup_if_needed(self, ctx, parse_endpoint_request(body)?)?;
             Ok(response)
         })
@@ -369,6 +378,7 @@ impl DockerDriver {
     fn request_pool(&self, body: &Value) -> Result<Value> {
         let result = self.run_with_store(|ctx| {
             let request = deserialize_request(body)?;
+            // `pending` tracks the tenant networks that Docker has begun to create.
             let is_creating_tenant_network = self.pending.expire_and_count() > 0;
             pool::handle_request_pool(ctx, &request, is_creating_tenant_network)
         });
@@ -435,6 +445,7 @@ impl DockerDriver {
         })
     }
 
+    /// Returns whether the store is one that several hosts share, as opposed to this host's own.
     fn uses_shared_store(&self) -> bool {
         self.settings
             .build_context(StoreAccessMode::Claim, Interrupt::default())
@@ -446,13 +457,16 @@ impl DockerDriver {
     /// If the agent had created the Docker network for a netpipe network, and the user has merely
     /// pruned it, this also tries to recreate it.
     fn delete_network(&self, id: String) -> Result<Value> {
-        let network = self.run_with_store_or_copy(|ctx| records::load_network_record(ctx, &id));
+        // Read the record before the cleanup deletes it.
+        let record_result =
+            self.run_with_store_or_copy(|ctx| records::load_network_record(ctx, &id));
         let response = self.clean_up_or_queue_retry(DockerCleanupTask::Network(id))?;
-        if let Ok(network) = network
+        if let Ok(deleted_network) = record_result
             && self.api_responds.load(Ordering::Relaxed)
         {
             // Ignore a failure: the agent retries on Docker's event, and reports the error then.
-            let _ = self.run_with_store(|ctx| mirrored_network::recreate_if_pruned(ctx, &network));
+            let _ = self
+                .run_with_store(|ctx| mirrored_network::recreate_if_pruned(ctx, &deleted_network));
         }
         Ok(response)
     }
@@ -476,6 +490,7 @@ impl DockerDriver {
         cleanup: &DockerCleanupTask,
         interrupt: Interrupt,
     ) -> Result<()> {
+        // Deleting an endpoint works with the local copy. The other tasks need the store itself.
         let access_mode = match cleanup {
             DockerCleanupTask::Endpoint(_) => StoreAccessMode::RESTORE,
             _ => StoreAccessMode::Claim,
@@ -560,6 +575,7 @@ impl DockerDriver {
     ) -> Result<T> {
         let mut is_retry = is_repeated;
         self.run_with_store_or_copy(|ctx| {
+            // `run_with_store_or_copy` may call this closure again, and any such call is a retry.
             let result = work(ctx, is_retry);
             is_retry = true;
             result

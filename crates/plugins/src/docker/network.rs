@@ -15,6 +15,14 @@
 //! A Docker network can also stand for a *managed* network, a netpipe network whose gateway netpipe
 //! provides. If it defines one itself with the option `tenant`, the module `tenant` creates it, and
 //! its record has a `declaration`. It is still deleted here.
+//!
+//! The network passes through several forms:
+//! - `CreateNetworkRequest` is Docker's call, with the subnets and the raw options.
+//! - `DockerNetworkOptions` has the parsed `-o` options. Its `args` are those for `netpipe attach`
+//!   as text, and its `options` are the same parsed.
+//! - `AttachLinkArgs` has the link and those options, as for attaching one container.
+//! - `DockerNetworkRecord` is what is stored. Its `gives_addresses` says that netpipe is the IPAM
+//!   driver too.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -88,6 +96,8 @@ pub(super) fn create(
     let mut network_options = parse_create_network_options(ctx, request)?;
     reject_pending_tenant_gateway(driver, request)?;
 
+    // Build the arguments with which a container would be attached. Its addresses come later, from
+    // Docker.
     let link_text = choose_link_arg(&network_options, &request.id)?;
     let attach_args = AttachLinkArgs {
         link: link_text.parse()?,
@@ -268,17 +278,20 @@ fn build_tunnel_spec(
     let TunnelIdentity {
         kind,
         name_prefix,
-        id,
+        id: vni_or_key,
     } = TunnelIdentity::of(&encap);
     let resolved_link = resolve_attach_link_arg(ctx, args.link.clone())?;
-    let spec = encap.into_spec(kind, format!("{name_prefix}{id}").parse()?);
+    let spec = encap.into_spec(kind, format!("{name_prefix}{vni_or_key}").parse()?);
     let mut spec = spec.with_network_vlan(args.options.vlan.or(resolved_link.vlan), trunk)?;
     spec.bridge = Some(resolved_link.link.name);
 
-    // Keep the default VLAN untagged on the tunnel, because other networks may share the tunnel.
+    // If the containers' ports are trunks, the tunnel must carry their VLANs too. The default VLAN
+    // stays untagged on it, because other networks may share the tunnel.
     if let Some(trunk) = &args.options.trunk {
         let vlan_ids = trunk.tagged().ids().chain(trunk.native());
-        spec.vlans.added.tagged = vlan_ids.filter(|id| *id != VlanId::DEFAULT).collect();
+        spec.vlans.added.tagged = vlan_ids
+            .filter(|vlan_id| *vlan_id != VlanId::DEFAULT)
+            .collect();
     }
     tunnel::reject_tagged_only_trunk(ctx, &spec)?;
     Ok(spec)
@@ -292,6 +305,7 @@ fn validate_by_dry_run_attach(ctx: &Context, id: &str, args: AttachLinkArgs) -> 
     attach::dry_run_attach(
         &ctx.for_origin(RequestOrigin::Driver(driver_call)),
         &request,
+        // `None` means that there is no container to wait for.
         None,
     )
     .map(drop)
@@ -315,6 +329,7 @@ fn record_and_create_host_links(
         // another owner.
         repair::recreate_if_missing(ctx, name)?;
         let is_missing = links::find(&mut ctx.open_host_netlink()?, name)?.is_none();
+        // The record names the bridge only if this network is the one to create it.
         network.bridge = is_missing.then(|| name.clone());
     }
 
@@ -435,6 +450,8 @@ impl CreateNetworkRequest {
             .filter_map(DockerIpamData::pool_subnet)
             .collect();
 
+        // If an option or the link names a registered network, Docker's subnets must fit into that
+        // network.
         let named_network = args
             .options
             .network
@@ -455,6 +472,8 @@ impl CreateNetworkRequest {
             reject_internal_or_gateway_mismatch(&name, &spec, &network_options, &docker_gateways)?;
             network_options.internal = spec.internal;
         } else if network_options.host_is_gateway.is_none() {
+            // Drop the gateways that netpipe's IPAM driver handed out merely to keep a subnet's
+            // first address free.
             driver
                 .placeholder_gateways
                 .remove_from_gateway_list(&mut docker_gateways);
@@ -573,8 +592,8 @@ fn reject_internal_or_gateway_mismatch(
     }
 
     let mut gateways = gateways.iter().map(IpNetwork::ip);
-    if let Some(other) = gateways.find(|ip| !spec.gateways.contains(ip)) {
-        let message = format!("{other} is not the gateway of network `{name}`");
+    if let Some(foreign_gateway) = gateways.find(|ip| !spec.gateways.contains(ip)) {
+        let message = format!("{foreign_gateway} is not the gateway of network `{name}`");
         return Err(Error::usage(message).with_hint("leave --gateway out"));
     }
     Ok(())
@@ -587,6 +606,7 @@ pub fn delete(ctx: &Context, id: &str) -> Result<()> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         result => result?,
     };
+    // Mark the record first, so that a crash from here on is cleaned up later.
     network.unfinished = true;
     records::write_network_record(ctx, &network)?;
 
@@ -632,6 +652,11 @@ fn release_bridge_tunnel_or_network(
 }
 
 /// Returns whether releasing `object` now would delete something that is still needed.
+///
+/// There are two such cases:
+/// - A bridge would be deleted, although it is in use, for example by a container that was attached
+///   by hand.
+/// - A tenant's network was declared by this Docker network, and may still have stopped containers.
 fn is_release_postponed(
     ctx: &Context,
     network: &DockerNetworkRecord,
@@ -668,6 +693,8 @@ fn is_bridge_in_use(
     is_creator: bool,
 ) -> Result<bool> {
     let recorded_config = bridge_record::find(ctx, name)?.and_then(|record| record.config);
+    // The addresses that do not count as use come from whoever created the bridge: its own record,
+    // or this network.
     match recorded_config {
         Some(config) if !is_creator => {
             Ok(!config.ovs && bridge::is_in_use(ctx, name, &config.addresses)?)

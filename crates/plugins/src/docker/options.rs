@@ -12,8 +12,13 @@
 //! error. An option that netpipe cannot honour is rejected as well, with a hint at what to do
 //! instead.
 //!
-//! If the options name no link, the network behaves like one of Docker's bridge driver: it gets a
-//! bridge of its own, on which the host is the gateway.
+//! The options make one of three kinds of network:
+//! - `PlainBridge`: they name no link. The network behaves like one of Docker's bridge driver, and
+//!   gets a bridge of its own, on which the host is the gateway.
+//! - `WithoutParent`: they give a mode such as `macvlan_mode=bridge`, but no NIC. The network
+//!   becomes an internal one on a bridge.
+//! - `Explicit`: they name a link such as `parent=eth0`, a registered network, a tunnel or a
+//!   tenant.
 
 use serde_json::Value;
 
@@ -127,6 +132,7 @@ pub(super) struct DockerNetworkOptions {
     /// The attach options as command-line arguments, the form in which the network's record stores
     /// them.
     pub args: Vec<String>,
+    /// The same attach options as `args`, parsed.
     pub options: AttachLinkOptions,
     /// The options of the network's tunnel to other hosts, or `None` if it has no tunnel.
     pub encap: Option<TunnelEncapOptions>,
@@ -168,10 +174,11 @@ impl DockerNetworkOptions {
     pub fn parse(mut options: DriverOptionMap, mut internal: bool) -> Result<Self> {
         reject_dhcp_options(&options)?;
         let bridge_name = builtin_driver_options::rewrite_as_netpipe_options(&mut options)?;
-        let selection = LinkSelection::read(&options, bridge_name);
-        let tenant = take_tenant_options(&mut options, &selection)?;
+        // Note what the options say about the link, before the steps below remove them.
+        let link_selection = LinkSelection::read(&options, bridge_name);
+        let tenant_options = take_tenant_options(&mut options, &link_selection)?;
 
-        let kind = selection.network_kind(tenant.name.as_ref());
+        let kind = link_selection.network_kind(tenant_options.name.as_ref());
         if let NetworkKind::WithoutParent(mode) = kind {
             drop_mode_without_parent(&mut options, mode)?;
             internal = true;
@@ -181,35 +188,40 @@ impl DockerNetworkOptions {
         let has_parent = options.contains_key("parent");
         let host_gateway_families = take_bridge_driver_options(&mut options, internal, has_parent)?;
         let ifname_prefix = take_ifname_prefix(&mut options)?;
-        if let Some(name) = &selection.bridge_name {
+        if let Some(name) = &link_selection.bridge_name {
             set_bridge_option(&mut options, name.as_str(), has_parent)?;
         }
 
         // A container's port cannot be both in one VLAN and a trunk. So with `vlan` and a tunnel,
         // `trunk` lists the VLANs that the tunnel carries.
-        let trunk_is_for_tunnel = selection.has_tunnel && options.contains_key("vlan");
+        let trunk_is_for_tunnel = link_selection.has_tunnel && options.contains_key("vlan");
         let tunnel_trunk = if trunk_is_for_tunnel {
             take_text_option(&mut options, "trunk")
         } else {
             None
         };
-        let netpipe = parse_netpipe_options(options, tenant.name.as_ref())?;
+        let netpipe_options = parse_netpipe_options(options, tenant_options.name.as_ref())?;
 
-        let has_vlans = netpipe.attach.vlan.is_some() || netpipe.attach.trunk.is_some();
+        // The host can be the gateway only on a plain bridge whose ports are in no VLAN.
+        let has_vlans =
+            netpipe_options.attach.vlan.is_some() || netpipe_options.attach.trunk.is_some();
         let acts_like_docker_bridge = matches!(kind, NetworkKind::PlainBridge) && !has_vlans;
         Ok(Self {
-            link: netpipe.link,
-            args: netpipe.attach_args,
-            options: netpipe.attach,
-            encap: netpipe.encap,
+            link: netpipe_options.link,
+            args: netpipe_options.attach_args,
+            options: netpipe_options.attach,
+            encap: netpipe_options.encap,
             trunk: tunnel_trunk.map(|text| text.parse()).transpose()?,
             internal,
             ifname_prefix,
             host_is_gateway: acts_like_docker_bridge.then_some(host_gateway_families),
-            tenant: tenant.name,
-            lists: tenant.lists,
-            exit: tenant.exit,
-            on_link: has_parent && selection.mode.is_some_and(NicSubinterfaceMode::is_routed),
+            tenant: tenant_options.name,
+            lists: tenant_options.lists,
+            exit: tenant_options.exit,
+            on_link: has_parent
+                && link_selection
+                    .mode
+                    .is_some_and(NicSubinterfaceMode::is_routed),
         })
     }
 }
@@ -253,6 +265,8 @@ impl LinkSelection {
             return NetworkKind::Explicit;
         }
         match self.mode {
+            // With Docker's bridge name option, a mode does not make the network a macvlan or
+            // ipvlan.
             Some(mode) if self.bridge_name.is_none() => NetworkKind::WithoutParent(mode),
             _ => NetworkKind::PlainBridge,
         }
@@ -266,6 +280,8 @@ struct TenantOptions {
     exit: Option<TenantExitSelector>,
 }
 
+/// Removes `tenant`, `in`, `out` and `exit`. Fails if `tenant` is combined with a link, or if one
+/// of the others is set without `tenant`.
 fn take_tenant_options(
     options: &mut DriverOptionMap,
     selection: &LinkSelection,
@@ -300,6 +316,7 @@ fn parse_netpipe_options(
     let mut driver_options = DriverOptions::new(options);
     reject_agent_or_docker_owned_options(&driver_options)?;
     let link = take_link_option(&mut driver_options)?;
+    // Copy the attach options as text first, because parsing them removes them.
     let attach_args = driver_options.to_args::<AttachLinkOptions>()?;
     let attach = take_attach_options(&mut driver_options)?;
 
@@ -307,6 +324,7 @@ fn parse_netpipe_options(
     let known_link_kind = tenant.is_some().then_some(netpipe_spec::LinkKind::Routed);
     attach.check_port_security(known_link_kind)?;
 
+    // The tunnel options parse even if none is set, so note first whether there are any.
     let has_encap_option = driver_options
         .first_present_key::<TunnelEncapOptions>()
         .is_some();
@@ -333,6 +351,7 @@ fn bridge_name_with_tenant_error() -> Error {
 fn take_ifname_prefix(options: &mut DriverOptionMap) -> Result<Option<String>> {
     let prefix =
         take_text_option(options, IFNAME_PREFIX_OPTION).filter(|prefix| !prefix.is_empty());
+    // Docker appends a number to the prefix, so test the first name that it would make.
     if let Some(prefix) = &prefix
         && let Err(error) = format!("{prefix}0").parse::<IfName>()
     {
@@ -352,9 +371,12 @@ fn set_bridge_option(options: &mut DriverOptionMap, name: &str, has_parent: bool
     Ok(())
 }
 
-/// Removes the `tenant` option, and parses it. `names_link` says whether another option selects a
-/// link, a mode or a tunnel, which is then an error.
-fn take_tenant_name(options: &mut DriverOptionMap, names_link: bool) -> Result<Option<TenantName>> {
+/// Removes the `tenant` option, and parses it. `selects_link_or_mode` says whether another option
+/// selects a link, a mode or a tunnel, which is then an error.
+fn take_tenant_name(
+    options: &mut DriverOptionMap,
+    selects_link_or_mode: bool,
+) -> Result<Option<TenantName>> {
     let Some(tenant) = take_text_option(options, TENANT_OPTION) else {
         return Ok(None);
     };
@@ -362,7 +384,7 @@ fn take_tenant_name(options: &mut DriverOptionMap, names_link: bool) -> Result<O
         .parse()
         .map_err(|error: Error| error.with_prefix("option `tenant`"))?;
 
-    if names_link
+    if selects_link_or_mode
         || ["vlan", "trunk"]
             .iter()
             .any(|key| options.contains_key(*key))
@@ -482,6 +504,7 @@ fn take_bridge_driver_options(
         );
     }
 
+    // `inhibit_ipv4` and the gateway mode `isolated` both keep the gateway address off the host.
     let inhibits_ipv4 = take_bool_option(options, INHIBIT_IPV4_OPTION)? == Some(true);
     let is_ipv4_isolated = take_is_isolated(options, GATEWAY_MODE_IPV4_OPTION, internal)?;
     let is_ipv6_isolated = take_is_isolated(options, GATEWAY_MODE_IPV6_OPTION, internal)?;
@@ -539,6 +562,7 @@ pub(super) struct EndpointOptions {
 }
 
 impl EndpointOptions {
+    /// Fails on an option that is not one of Docker's own, whose keys start with `com.docker.`.
     pub fn reject_unknown(options: &DriverOptionMap) -> Result<()> {
         if let Some(key) = options.keys().find(|key| !key.starts_with("com.docker.")) {
             let message = format!("`{}` is not an endpoint option", escape_and_truncate(key));
@@ -549,6 +573,7 @@ impl EndpointOptions {
 
     pub fn parse(options: &DriverOptionMap) -> Result<Self> {
         let get_text = |key: &str| options.get(key).and_then(Value::as_str).unwrap_or_default();
+        // `IFNAME` is literal text here: Docker replaces it with the interface's name.
         let disables_ipv6 =
             |sysctl: &str| sysctl.eq_ignore_ascii_case("net.ipv6.conf.IFNAME.disable_ipv6=1");
         let name = Some(get_text(ENDPOINT_IFNAME_OPTION)).filter(|name| !name.is_empty());

@@ -7,11 +7,13 @@
 //! `docker-10.0.0.0-24`. Docker networks on several hosts can then share one set of addresses.
 //!
 //! A network that netpipe has registered for a pool should go away again, whereas one that the user
-//! has added must stay. The list `users` in the network's record tells them apart. It is empty for
-//! a network that was not registered for a pool, and such a network is never removed here. In a new
-//! network, the list holds `NEW_NETWORK_PLACEHOLDER_USER`, and later the random *token* of each
-//! pool. When the last pool is released, `NetworkRecord::PLACEHOLDER_USER` takes its place, and the
-//! network is removed together with its last address.
+//! has added must stay. The list `users` in the network's record tells them apart:
+//! - Empty: the network was not registered for a pool, and is never removed here.
+//! - `NEW_NETWORK_PLACEHOLDER_USER`: the network has just been registered, and its first pool is
+//!   about to be recorded.
+//! - The random *token* of each pool: the network is in use.
+//! - `NetworkRecord::PLACEHOLDER_USER`: the last pool was released. The network is removed together
+//!   with its last address.
 //!
 //! The networks of a *tenant*, an isolated group of networks, may reuse other networks' subnets. So
 //! a subnet alone never selects one of them.
@@ -61,6 +63,7 @@ pub struct DockerPool {
 /// record of the pool.
 impl fmt::Display for DockerPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // An ID looks like `lan 10.0.0.0/24 - 1a2b3c4d`, where `-` stands for no range.
         let range = self.range.map_or("-".into(), |range| range.to_string());
         write!(f, "{} {} {range} {}", self.network, self.subnet, self.token)
     }
@@ -106,19 +109,19 @@ pub struct IpamPoolRequest {
 /// Handles `RequestPool`: uses the network named in the options, else the network that has the
 /// subnet, else a new network.
 ///
-/// `for_tenant` means that Docker is creating a tenant's network. A pool that names no network then
-/// gets its network later.
+/// `is_creating_tenant_network` means that Docker is creating a tenant's network. A pool that names
+/// no network then gets its network later.
 pub fn handle_request_pool(
     ctx: &Context,
     request: &IpamPoolRequest,
-    for_tenant: bool,
+    is_creating_tenant_network: bool,
 ) -> Result<Value> {
     let named_network = parse_network_option(request)?;
     let requested_subnet = parse_optional_subnet(&request.pool)?;
     let range = parse_optional_subnet(&request.sub_pool)?;
     let token = new_pool_token();
 
-    let pool = if for_tenant && named_network.is_none() {
+    let pool = if is_creating_tenant_network && named_network.is_none() {
         // The tenant's network is not known yet, so answer with a placeholder name.
         DockerPool {
             network: PLACEHOLDER_NETWORK_NAME.parse()?,
@@ -251,6 +254,7 @@ fn require_subnet_in_network(ctx: &Context, name: &NetworkName, subnet: IpNetwor
 fn add_pool_to_network_users(ctx: &Context, network: &NetworkName, token: &str) -> Result<()> {
     update_network_record(ctx, network, |NetworkRecord { users, .. }| {
         if !users.is_empty() {
+            // The pool's token replaces either placeholder.
             users.retain(|user| {
                 user != NEW_NETWORK_PLACEHOLDER_USER && user != NetworkRecord::PLACEHOLDER_USER
             });
@@ -322,6 +326,7 @@ fn reject_subnet_of_tenant(
         .with_hint(COMPOSE_IPAM_OPTION_HINT))
 }
 
+/// Fails if `subnet` overlaps a subnet of one of `networks`.
 fn reject_overlap(networks: &[(NetworkName, NetworkSpec)], subnet: IpNetwork) -> Result<()> {
     for (name, spec) in networks {
         if let Some(other) = spec
@@ -370,22 +375,24 @@ impl DockerPool {
     pub fn reserve_gateway(&self, ctx: &Context, requested: Option<IpAddr>) -> Result<IpNetwork> {
         let spec = ipam::get_network_spec_or_fail(ctx, &self.network)?;
         let mut gateways = spec.gateways.iter().copied();
-        let existing = gateways.find(|ip| self.subnet.contains(*ip));
-        let ip = match requested.or(existing) {
+        let existing_gateway = gateways.find(|ip| self.subnet.contains(*ip));
+        let ip = match requested.or(existing_gateway) {
             Some(ip) => ip,
             None => self.find_first_free_address(ctx, &spec)?,
         };
 
         // If netpipe itself provides the network's gateway, that address is reserved already.
-        let is_managed_gateway = spec.is_managed() && existing == Some(ip);
+        let is_managed_gateway = spec.is_managed() && existing_gateway == Some(ip);
         if !is_managed_gateway {
             // A subnet has one gateway, so a second one is only excluded from allocation.
-            let becomes_gateway = existing.is_none();
+            let becomes_gateway = existing_gateway.is_none();
             self.exclude_address(ctx, ip, becomes_gateway)?;
         }
         address_with_subnet_prefix(&spec, &self.network, ip)
     }
 
+    /// Returns the subnet's lowest address that an interface may have, and that is not in use, a
+    /// gateway or excluded.
     fn find_first_free_address(&self, ctx: &Context, spec: &NetworkSpec) -> Result<IpAddr> {
         let used = ctx.records.with_allocated_addresses(|allocated| {
             allocated
@@ -406,13 +413,21 @@ impl DockerPool {
     /// Excludes an address from allocation for as long as the pool exists. With `is_gateway`, also
     /// makes it a gateway of the network. Fails if the address is in use.
     pub fn exclude_address(&self, ctx: &Context, ip: IpAddr, is_gateway: bool) -> Result<()> {
-        let Some(before) = ctx.registry()?.network_record(&self.network)? else {
+        let Some(current_record) = ctx.registry()?.network_record(&self.network)? else {
             return Ok(());
         };
-        if !is_gateway_or_excluded(&before.spec, ip) {
-            network::reclaim_and_check_gateway_ips(ctx, &self.network, &before.spec, &[ip])?;
+        // A new exclusion must not take an address that is in use.
+        if !is_gateway_or_excluded(&current_record.spec, ip) {
+            network::reclaim_and_check_gateway_ips(
+                ctx,
+                &self.network,
+                &current_record.spec,
+                &[ip],
+            )?;
         }
 
+        // `engine_exclusions` notes which pool has asked for each exclusion, so that `unregister`
+        // can lift it.
         let user = self.token.clone();
         let exclusion = IpExcludedForEngineNetwork { ip, user };
         update_network_record(ctx, &self.network, |record| {
@@ -447,6 +462,7 @@ impl DockerPool {
         update_network_record(ctx, &self.network, |record| {
             let spec = &mut record.spec;
             let users = &mut record.users;
+            // Take out this pool's exclusions, and lift each in the network itself.
             let belongs_to_pool =
                 |exclusion: &mut IpExcludedForEngineNetwork| exclusion.user == self.token;
             let released: Vec<_> = record
@@ -492,8 +508,12 @@ pub fn set_network_bridge(
     vlan: Option<VlanId>,
 ) -> Result<()> {
     for (name, record) in ctx.registry()?.network_records()? {
-        let lacks_bridge = !record.users.is_empty() && record.spec.bridge.is_none();
-        if lacks_bridge && !record.spec.is_managed() && record.spec.subnets.contains(&subnet) {
+        let is_engine_network_without_bridge =
+            !record.users.is_empty() && record.spec.bridge.is_none();
+        if is_engine_network_without_bridge
+            && !record.spec.is_managed()
+            && record.spec.subnets.contains(&subnet)
+        {
             update_network_record(ctx, &name, |record| {
                 record.spec.bridge = Some(bridge.clone());
                 record.spec.vlan = vlan;
@@ -538,6 +558,7 @@ fn update_network_record(
     let read = || registry.network_record(name);
 
     let mut current = read()?;
+    // The update is a compare-and-swap (CAS): it fails if the record is no longer `before`.
     for attempts_left in (0..MAX_CAS_ATTEMPTS).rev() {
         let Some(before) = current else { return Ok(()) };
         let mut after = before.clone();
@@ -559,13 +580,13 @@ fn update_network_record(
 /// Names a new network after the host's link in `subnet` if that name is free, or else after the
 /// subnet itself.
 fn choose_network_name(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
-    let mut host = ctx.open_host_netlink()?;
-    let addresses = links::list_non_tenant_addresses(&mut host)?;
+    let mut netlink = ctx.open_host_netlink()?;
+    let addresses = links::list_non_tenant_addresses(&mut netlink)?;
     let host_address = addresses
         .iter()
         .find(|address| subnet.contains(address.ip.ip()));
     if let Some(host_address) = host_address {
-        let links = links::list(&mut host)?;
+        let links = links::list(&mut netlink)?;
         let link = links.iter().find(|link| link.index == host_address.link);
         if let Some(Ok(name)) = link.map(|link| link.name.parse())
             && ctx.registry()?.network(&name)?.is_none()

@@ -1,10 +1,13 @@
 //! Turns the `-p` options of `docker run` into the ports that netpipe publishes.
 //!
 //! Docker passes each option on as a *port binding*, and leaves it to the driver to pick the host
-//! port. `-p 8080:80` allows exactly one host port, `-p 8000-8010:80` any of a range, and `-p 80`
-//! any at all. `parse_requested_ports` reads the bindings, and `choose_host_ports_and_publish`
-//! makes the choice. It stores the result in the attachment record, netpipe's record of a
-//! container's link.
+//! port. There are three cases:
+//! - `-p 8080:80` is *fixed*: it allows exactly one host port.
+//! - `-p 8000-8010:80` allows any of a range, and gets the first that is free.
+//! - `-p 80` allows any at all, and gets one from `publish::AUTO_PORT_RANGE`.
+//!
+//! `parse_requested_ports` reads the bindings, and `choose_host_ports_and_publish` makes the
+//! choice. It stores the result in the attachment record, netpipe's record of a container's link.
 //!
 //! Docker may pass the same bindings again while the container runs. A port that was chosen before
 //! therefore keeps its number if possible.
@@ -71,6 +74,7 @@ impl RequestedPort {
             count: 1,
             protocol,
         };
+        // A binding without a range has no end above its one host port.
         let last = binding.host_port_end.max(host_port);
         Ok(Self { first, last })
     }
@@ -175,6 +179,7 @@ pub(super) fn restrict_to_ip_family(ports: &mut Vec<RequestedPort>, ipv6: bool) 
     } else {
         Ipv4Addr::UNSPECIFIED.into()
     };
+    // A port without a host address would cover both families, so pin it to this family's wildcard.
     for port in ports.iter_mut() {
         port.first.address = port.first.address.or(Some(wildcard));
     }
@@ -190,31 +195,42 @@ pub(super) fn choose_host_ports_and_publish(
     record: &AttachmentRecord,
     ports: &[RequestedPort],
 ) -> Result<AttachmentRecord> {
+    // There is nothing to publish, and nothing published to remove.
     if ports.is_empty() && record.publish.is_empty() {
         return Ok(record.clone());
     }
 
-    let mut fixed = PortMapping::merge_into_ranges(
+    // Ports with one possible host port need no choice. Neither do those from the container's
+    // label.
+    let mut fixed_mappings = PortMapping::merge_into_ranges(
         ports
             .iter()
             .filter_map(RequestedPort::fixed_mapping)
             .collect(),
     );
-    merge_published_ports(&mut fixed, &record.labelled_ports);
+    merge_published_ports(&mut fixed_mappings, &record.labelled_ports);
     let unassigned = Vec::from_iter(ports.iter().filter(|port| port.fixed_mapping().is_none()));
     if unassigned.is_empty() {
-        return publish::replace_published_ports(ctx, record, fixed);
+        return publish::replace_published_ports(ctx, record, fixed_mappings);
     }
 
-    let mut earlier = record.publish.as_slice();
+    let mut mappings_to_reuse = record.publish.as_slice();
     let mut attempts_left = MAX_PUBLISH_ATTEMPTS;
     loop {
-        let mappings = choose_host_ports(ctx, &record.owner, &fixed, &unassigned, earlier)?;
+        let mappings = choose_host_ports(
+            ctx,
+            &record.owner,
+            &fixed_mappings,
+            &unassigned,
+            mappings_to_reuse,
+        )?;
         attempts_left -= 1;
         match publish::replace_published_ports(ctx, record, mappings) {
             // A container that is starting concurrently may have chosen the same host port. Choose
             // all ports afresh.
-            Err(error) if error.kind() == ErrorKind::Conflict && attempts_left > 0 => earlier = &[],
+            Err(error) if error.kind() == ErrorKind::Conflict && attempts_left > 0 => {
+                mappings_to_reuse = &[]
+            }
             result => return result,
         }
     }
@@ -232,6 +248,7 @@ fn choose_host_ports(
     let mut allocator = HostPortAllocator::load(ctx)?;
     let mut mappings = fixed.to_vec();
     for port in unassigned {
+        // Reuse the previous host port if it is still available, and otherwise choose one.
         let mapping = match port.find_previous_mapping(earlier) {
             Some(previous) if has_no_port_conflict(&previous, &mappings) => previous,
             _ if port.accepts_any_host_port() => {
@@ -263,22 +280,20 @@ fn find_free_port_in_range(
     chosen: &[PortMapping],
 ) -> Result<PortMapping> {
     let RequestedPort { first, last } = *port;
-    let mut cause = Error::conflict(format!(
+    let mut last_conflict = Error::conflict(format!(
         "the host has no port left for port {}",
         first.container_port
     ));
 
-    let candidates = (first.host_port..=last).map(|host| PortMapping {
-        host_port: host,
-        ..first
-    });
+    let candidates = (first.host_port..=last).map(|host_port| PortMapping { host_port, ..first });
     for mapping in candidates.filter(|mapping| has_no_port_conflict(mapping, chosen)) {
+        // A port that is taken moves the search on. Success or any other error ends it.
         match publish::check_ports_free(ctx, owner, &[mapping]) {
-            Err(error) if error.kind() == ErrorKind::Conflict => cause = error,
+            Err(error) if error.kind() == ErrorKind::Conflict => last_conflict = error,
             result => return result.map(|()| mapping),
         }
     }
-    Err(cause.with_prefix(&format!(
+    Err(last_conflict.with_prefix(&format!(
         "no port from {} to {last} is free",
         first.host_port
     )))

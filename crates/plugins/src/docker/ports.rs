@@ -42,6 +42,12 @@ const NO_PROXY_6TO4_OPTION: &str = "com.docker.network.driver.private.no_proxy_6
 
 /// Handles `ProgramExternalConnectivity`: records the default routes, and publishes the ports of
 /// the address families in which this endpoint has the default route.
+///
+/// Some cases are special:
+/// - netpipe is not the network's gateway: any `-p` is an error.
+/// - A port is on an IPv6 address, and the endpoint has none: that is an error or a warning.
+/// - The container has exited: nothing is published.
+/// - A later network may make the container a service's backend: a port conflict is only a warning.
 pub(super) fn program_external_connectivity(
     driver: &DockerDriver,
     ctx: &Context,
@@ -49,12 +55,14 @@ pub(super) fn program_external_connectivity(
 ) -> Result<()> {
     let endpoint = &request.endpoint;
     let mut options = request.options.unwrap_or_default();
+    // Docker may send `null` or leave the option out if there are no ports.
     let bindings: Option<Vec<DockerPortBinding>> =
         deserialize_request(&options.remove(PORTMAP_OPTION).unwrap_or_default())?;
     let bindings = bindings.unwrap_or_default();
 
     // netpipe can forward ports only in a managed network, where it provides the gateway.
-    let Some((record, spec)) = records::find_attachment_and_managed_network(ctx, endpoint)? else {
+    let Some((record, network_spec)) = records::find_attachment_and_managed_network(ctx, endpoint)?
+    else {
         if bindings.is_empty() {
             return Ok(());
         }
@@ -66,9 +74,10 @@ pub(super) fn program_external_connectivity(
     let open_netns = || open_container_netns(driver, endpoint, &record);
 
     let is_flagged_ipv4_only = options.get(NO_PROXY_6TO4_OPTION) == Some(&Value::Bool(true));
-    let routes = EndpointDefaultRoutes::infer(&record, &spec, is_flagged_ipv4_only, open_netns);
-    let ports = select_ports_for_endpoint(&bindings, &record, &routes)?;
-    if let Some(port) = ports.needing_ipv6.first() {
+    let default_routes =
+        EndpointDefaultRoutes::infer(&record, &network_spec, is_flagged_ipv4_only, open_netns);
+    let endpoint_ports = select_ports_for_endpoint(&bindings, &record, &default_routes)?;
+    if let Some(port) = endpoint_ports.needing_ipv6.first() {
         let error = port_needs_ipv6_error(port);
         // The user has published a port on an IPv6 address, but this network has no IPv6. That
         // fails only if the container is starting, and no network that it joins later can take the
@@ -82,25 +91,31 @@ pub(super) fn program_external_connectivity(
         ctx.warn(error.to_string());
     }
 
-    let has_ports = !ports.publishable.is_empty();
+    let has_ports = !endpoint_ports.publishable.is_empty();
     if has_ports && has_container_exited(ctx, &record) {
         return Ok(());
     }
     if has_ports && let Some(netns) = open_netns() {
         // The services and ports from the container's labels follow the `-p` ports.
         service_labels::move_services_and_ports_to(ctx, &record, netns.cookie()?)?;
-        if service_labels::may_later_link_be_backend(ctx, &record, &spec, &netns)? {
+        if service_labels::may_later_link_be_backend(ctx, &record, &network_spec, &netns)? {
             return publish_or_warn_on_conflict(
                 ctx,
                 endpoint,
-                &ports.publishable,
-                &routes.gateways,
+                &endpoint_ports.publishable,
+                &default_routes.gateways,
             );
         }
     }
 
+    // A conflict may be with an exited container whose endpoint Docker has not deleted.
     retry_after_deleting_stale(driver, ctx, || {
-        publish_ports_and_record_gateways(ctx, endpoint, &ports.publishable, &routes.gateways)
+        publish_ports_and_record_gateways(
+            ctx,
+            endpoint,
+            &endpoint_ports.publishable,
+            &default_routes.gateways,
+        )
     })
 }
 
@@ -163,6 +178,7 @@ pub fn revoke_external_connectivity(ctx: &Context, endpoint: &str) -> Result<()>
     if records::find_attachment_and_managed_network(ctx, endpoint)?.is_none() {
         return Ok(());
     }
+    // Publishing no ports and no gateways removes the recorded ones.
     publish_ports_and_record_gateways(ctx, endpoint, &[], &[])
 }
 
@@ -209,6 +225,8 @@ fn find_unrecorded_default_routes(
     };
     let possible_gateways = records::gateways_for_attachment(&spec, record);
     let has_all_gateways = record.gateways.len() >= possible_gateways.len();
+    // Skip an endpoint whose record is complete, whose routes Docker does not set, or whose network
+    // has no outbound access.
     if has_all_gateways || !record.is_routed_by_docker() || !spec.has_outbound_nat() {
         return Ok(None);
     }
@@ -244,6 +262,7 @@ impl EndpointDefaultRoutes {
         open_netns: impl Fn() -> Option<Netns>,
     ) -> Self {
         let mut gateways = records::gateways_for_attachment(spec, record);
+        // The flag is believed only if the endpoint has an IPv4 gateway.
         if is_flagged_ipv4_only && gateways.iter().any(IpAddr::is_ipv4) {
             gateways.retain(IpAddr::is_ipv4);
             return Self {
@@ -252,6 +271,7 @@ impl EndpointDefaultRoutes {
             };
         }
 
+        // With gateways in both families, the container's real routes show which ones Docker uses.
         if gateways.len() > 1
             && let Some(netns) = open_netns()
             && let Some(actual) = Self::read(&netns, record, spec)
@@ -269,12 +289,13 @@ impl EndpointDefaultRoutes {
     /// the namespace cannot be read, or the endpoint's link is not in it.
     fn read(netns: &Netns, record: &AttachmentRecord, spec: &NetworkSpec) -> Option<Self> {
         let (netns_state, _) = NetnsSnapshot::read(netns, |_| Vec::new()).ok()?;
-        let link = netns_state.link_by_mac(record.mac)?.index;
+        let link_index = netns_state.link_by_mac(record.mac)?.index;
+        // The default routes of internal networks are recognised by their high metric.
         let (via_endpoint, via_other_links): (Vec<_>, Vec<_>) = netns_state
             .routes
             .iter()
             .filter(|route| route.is_default() && route.metric < INTERNAL_DEFAULT_ROUTE_METRIC)
-            .partition(|route| route.link == link);
+            .partition(|route| route.link == link_index);
 
         let mut gateways = records::gateways_for_attachment(spec, record);
         gateways.retain(|ip| via_endpoint.iter().any(|route| route.gateway == Some(*ip)));
@@ -341,6 +362,7 @@ fn port_needs_ipv6_error(RequestedPort { first, .. }: &RequestedPort) -> Error {
 fn may_later_join_ipv6_network(ctx: &Context, sandbox: Option<&Netns>) -> bool {
     let container = sandbox.and_then(StartingContainer::find_by_netns_or_none);
     let container = container.map(|starting| starting.container);
+    // A container with only one network joins no other.
     if container
         .as_ref()
         .is_some_and(|container| container.networks < 2)
@@ -365,12 +387,13 @@ fn publish_ports_and_record_gateways(
 ) -> Result<()> {
     // netpipe's daemon renames the record once it learns the container's name. That may happen
     // before the lock is taken, and the record then has to be looked up again.
-    while let Some(unlocked) = records::find_endpoint_attachment(ctx, endpoint)? {
-        let _lock = ctx.lock_target(&unlocked.owner.target)?;
-        let Some(record) = ctx.registry()?.attachment(&unlocked.owner)? else {
+    while let Some(record_before_lock) = records::find_endpoint_attachment(ctx, endpoint)? {
+        let _lock = ctx.lock_target(&record_before_lock.owner.target)?;
+        let Some(record) = ctx.registry()?.attachment(&record_before_lock.owner)? else {
             continue;
         };
-        if record.engine_network != unlocked.engine_network {
+        // The record under this name now belongs to another endpoint, so look again.
+        if record.engine_network != record_before_lock.engine_network {
             continue;
         }
 

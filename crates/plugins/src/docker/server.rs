@@ -9,6 +9,9 @@
 //! At shutdown it waits for the running calls. It also keeps each open connection in systemd's file
 //! descriptor store, so that a restarted agent can answer the calls that the previous one left
 //! unfinished.
+//!
+//! A call passes through `run_accept_loop`, `serve_connection`, `handle_http_request` and
+//! `run_handler`, which hands it to `DockerDriver::handle_request`.
 
 use std::fs;
 use std::io::{self, Read as _, Write as _};
@@ -33,6 +36,43 @@ use super::{DockerCleanupTask, DockerDriver, error_response};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::{HostGlobalOptions, ResolvedHostOptions};
 use netpipe_sys::{fd_store, fd_store_connection::ConnectionKeptAcrossRestart, watch, watchdog};
+
+/// Creates the Docker driver, and starts its server thread if a plugin socket is available.
+///
+/// That is the socket at `socket_path`, else one from systemd, else the default socket.
+/// `queue_cleanup` adds a cleanup to the agent's queue.
+pub fn start_plugin_server_thread(
+    options: &HostGlobalOptions,
+    settings: &ResolvedHostOptions,
+    socket_path: Option<&Path>,
+    queue_cleanup: impl Fn(DockerCleanupTask) + Send + Sync + 'static,
+    warn: impl Fn(&str) + Send + Sync + 'static,
+) -> Result<DockerPluginServer> {
+    let socket = choose_socket(settings, socket_path)?;
+    let is_serving = socket.is_some();
+    let driver = Arc::new(build_driver(
+        options,
+        settings,
+        is_serving,
+        Box::new(queue_cleanup),
+        Box::new(warn),
+    )?);
+
+    // Without a socket, the agent still needs the driver, to follow Docker's events.
+    let Some(socket) = socket else {
+        return Ok(DockerPluginServer {
+            driver,
+            socket_path: None,
+            shutdown: None,
+        });
+    };
+    let shutdown = spawn_server_thread(socket.listener, Arc::clone(&driver))?;
+    Ok(DockerPluginServer {
+        driver,
+        socket_path: socket.file_to_delete,
+        shutdown: Some(shutdown),
+    })
+}
 
 /// The name prefix of Docker's connections in systemd's file descriptor store.
 const FD_STORE_NAME_PREFIX: &str = "call.";
@@ -86,6 +126,8 @@ impl Drop for DockerPluginServer {
         if let Some(path) = &self.socket_path {
             let _ = fs::remove_file(path);
         }
+        // Tell the server thread to stop, and wait for its running calls. Sending fails if it has
+        // stopped already.
         if let Some(ShutdownChannels {
             stop_tx,
             stopped_rx,
@@ -123,6 +165,8 @@ fn listen_on_default_socket(settings: &ResolvedHostOptions) -> Option<PluginSock
     let path = Path::new(DEFAULT_SOCKET);
     let is_main_agent = settings.state_dir == HostGlobalOptions::default().state_dir_or_default()
         && !is_agent_in_docker_container();
+    // `/run/systemd/system` exists if systemd runs this machine. An existing socket is then taken
+    // to be systemd's.
     let is_owned_by_systemd = path.exists() && Path::new("/run/systemd/system").exists();
     if !is_main_agent || is_owned_by_systemd {
         return None;
@@ -137,48 +181,15 @@ fn listen_on_default_socket(settings: &ResolvedHostOptions) -> Option<PluginSock
     })
 }
 
-/// Creates the Docker driver, and starts its server thread if a plugin socket is available.
-///
-/// That is the socket at `socket_path`, else one from systemd, else the default socket.
-/// `queue_cleanup` adds a cleanup to the agent's queue.
-pub fn start_plugin_server_thread(
-    options: &HostGlobalOptions,
-    settings: &ResolvedHostOptions,
-    socket_path: Option<&Path>,
-    queue_cleanup: impl Fn(DockerCleanupTask) + Send + Sync + 'static,
-    warn: impl Fn(&str) + Send + Sync + 'static,
-) -> Result<DockerPluginServer> {
-    let socket = choose_socket(settings, socket_path)?;
-    let is_serving = socket.is_some();
-    let driver = Arc::new(build_driver(
-        options,
-        settings,
-        is_serving,
-        Box::new(queue_cleanup),
-        Box::new(warn),
-    )?);
-
-    let Some(socket) = socket else {
-        return Ok(DockerPluginServer {
-            driver,
-            socket_path: None,
-            shutdown: None,
-        });
-    };
-    let shutdown = spawn_server_thread(socket.listener, Arc::clone(&driver))?;
-    Ok(DockerPluginServer {
-        driver,
-        socket_path: socket.file_to_delete,
-        shutdown: Some(shutdown),
-    })
-}
-
+/// The listening socket on which Docker's calls arrive.
 struct PluginSocket {
     listener: UnixListener,
     /// The socket's file, unless it belongs to systemd.
     file_to_delete: Option<PathBuf>,
 }
 
+/// Returns the socket at `socket_path`, else systemd's, else the default one. `None` means that
+/// this agent is not Docker's plugin.
 fn choose_socket(
     settings: &ResolvedHostOptions,
     socket_path: Option<&Path>,
@@ -205,6 +216,8 @@ fn build_driver(
     queue_cleanup: Box<dyn Fn(DockerCleanupTask) + Send + Sync>,
     warn: Box<dyn Fn(&str) + Send + Sync>,
 ) -> Result<DockerDriver> {
+    // Prepare the settings for the case that the host leaves its fabric, its group of hosts, while
+    // the agent runs.
     let standalone_settings = ResolvedHostOptions {
         host_name: settings.host_name.clone(),
         ..options
@@ -240,8 +253,8 @@ fn spawn_server_thread(
     listener: UnixListener,
     driver: Arc<DockerDriver>,
 ) -> Result<ShutdownChannels> {
-    let context = || "cannot start the Docker plugin".to_owned();
-    listener.set_nonblocking(true).or_fail_with(context)?;
+    let error_message = || "cannot start the Docker plugin".to_owned();
+    listener.set_nonblocking(true).or_fail_with(error_message)?;
     let runtime = watch::new_current_thread_runtime()?;
 
     let (stop_tx, stop_rx) = oneshot::channel();
@@ -293,9 +306,9 @@ fn respond_with_server_error(mut stream: UnixStream, body: &str) {
 
 /// Listens at `path`, replacing a stale socket file. Fails if another program listens there.
 fn bind_unix_socket(path: &Path) -> Result<UnixListener> {
-    let context = || format!("cannot listen at `{}`", path.display());
+    let error_message = || format!("cannot listen at `{}`", path.display());
     if let Some(directory) = path.parent() {
-        fs::create_dir_all(directory).or_fail_with(context)?;
+        fs::create_dir_all(directory).or_fail_with(error_message)?;
     }
     if UnixStream::connect(path).is_ok() {
         let message = format!("another program listens at `{}`", path.display());
@@ -304,8 +317,8 @@ fn bind_unix_socket(path: &Path) -> Result<UnixListener> {
 
     // An agent that was killed leaves its socket behind.
     let _ = fs::remove_file(path);
-    let listener = UnixListener::bind(path).or_fail_with(context)?;
-    fs::set_permissions(path, fs::Permissions::from_mode(0o600)).or_fail_with(context)?;
+    let listener = UnixListener::bind(path).or_fail_with(error_message)?;
+    fs::set_permissions(path, fs::Permissions::from_mode(0o600)).or_fail_with(error_message)?;
     Ok(listener)
 }
 
@@ -331,6 +344,8 @@ async fn run_accept_loop(
     let mut connections = JoinSet::from_iter(inherited.map(serve_inherited));
 
     loop {
+        // Wait for a new connection, if there is room for one, or for the stop signal, or for a
+        // connection to finish.
         let accepted = tokio::select! {
             accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => accepted,
             _ = &mut stop_rx => break,
@@ -389,15 +404,17 @@ async fn serve_connection(
     }
 }
 
+/// Reads a call's body, and runs the method that its path names, such as `NetworkDriver.Join`.
 async fn handle_http_request(
     request: Request<Incoming>,
     driver: Arc<DockerDriver>,
     is_repeated: bool,
 ) -> hyper::Result<Response<Full<Bytes>>> {
     let method = request.uri().path().trim_start_matches('/').to_owned();
-    let body = Limited::new(request.into_body(), MAX_BODY_BYTES).collect();
+    let read_body = Limited::new(request.into_body(), MAX_BODY_BYTES).collect();
 
-    let (status, json) = match tokio::time::timeout(READ_TIMEOUT, body).await {
+    // The outer result is the timeout's, and the inner one is that of reading the body.
+    let (status, json) = match tokio::time::timeout(READ_TIMEOUT, read_body).await {
         Ok(Err(error)) if error.is::<LengthLimitError>() => (
             StatusCode::PAYLOAD_TOO_LARGE,
             error_response(
@@ -431,9 +448,9 @@ async fn run_handler(
     let permits = if is_removal { 1 } else { 0 };
     let work = move || {
         let started = Instant::now();
-        let json = driver.handle_request(&method, &body, is_repeated);
+        let status_and_response = driver.handle_request(&method, &body, is_repeated);
         tracing::debug!(method, spent = ?started.elapsed(), "for Docker");
-        json
+        status_and_response
     };
 
     // Spawn a task, so that the work continues if Docker abandons the call.
@@ -444,6 +461,7 @@ async fn run_handler(
     });
     match task.await.flatten() {
         Ok(reply) => reply,
+        // The handler has panicked, or its task was cancelled.
         Err(_) => (
             StatusCode::INTERNAL_SERVER_ERROR,
             error_response("netpipe failed"),

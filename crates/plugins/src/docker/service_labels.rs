@@ -11,10 +11,17 @@
 //! router does the load balancing. Docker connects the networks one by one and in any order, so a
 //! share sometimes has to move to a later link.
 //!
-//! From Docker 28 on, the labels are known at `Join`, and `apply_at_join` applies them. An invalid
-//! label then fails a backend's start, and a service is recorded before Docker passes the ports
-//! that its backends share. With an older Docker, `apply_to_running_container` applies the labels
-//! when Docker reports the start.
+//! The labels are applied at three moments:
+//! - `apply_at_join`: from Docker 28 on, the labels are known at `Join`. An invalid label then
+//!   fails a backend's start, and a service is recorded before Docker passes the ports that its
+//!   backends share.
+//! - `move_services_and_ports_to`: Docker gives the `-p` ports to another link, and the share
+//!   follows them.
+//! - `apply_to_running_container`: Docker reports the start of a container that `Join` did not
+//!   identify, as with an older Docker.
+//!
+//! In a link's record, `backend` is set if the link has services. `publish` has all its ports, and
+//! `labelled_ports` those among them that come from the label. The *agent* is netpipe's daemon.
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -55,17 +62,19 @@ pub(super) struct JoiningContainer {
     pub is_backend: bool,
 }
 
-/// Returns the records of the links of container `id`, other than `record`.
+/// Returns the records of the links of the container `container_id`, other than `record`.
 ///
-/// These are the links in the network namespace with the kernel ID `cookie`, and the links that
-/// Docker has yet to move there. Records from an earlier run of the container are left out.
+/// These are the links in the network namespace with the kernel ID `netns_cookie`, and the links
+/// that Docker has yet to move there. Records from an earlier run of the container are left out.
 fn list_other_attachments(
     ctx: &Context,
     record: &AttachmentRecord,
-    id: &str,
-    cookie: u64,
+    container_id: &str,
+    netns_cookie: u64,
 ) -> Result<Vec<AttachmentRecord>> {
-    let short_id = id.get(..runc_init::SHORT_ID_LEN).unwrap_or(id);
+    let short_id = container_id
+        .get(..runc_init::SHORT_ID_LEN)
+        .unwrap_or(container_id);
     let boot_id = ctx.boot_id()?;
     let mut other_links = ctx
         .registry()?
@@ -73,7 +82,7 @@ fn list_other_attachments(
 
     other_links.retain(|link| {
         let awaits_move = link.awaits_engine_move() && link.boot_id == boot_id;
-        link.owner != record.owner && (awaits_move || link.is_in_netns(boot_id, cookie))
+        link.owner != record.owner && (awaits_move || link.is_in_netns(boot_id, netns_cookie))
     });
     Ok(other_links)
 }
@@ -81,11 +90,12 @@ fn list_other_attachments(
 /// Returns whether Docker will connect the container to more networks, beyond those of
 /// `other_links` and the network that it is joining now.
 fn will_join_more_networks(starting: &StartingContainer, other_links: &[AttachmentRecord]) -> bool {
-    let other_networks = other_links
+    let other_network_count = other_links
         .iter()
         .filter(|link| link.is_docker_endpoint())
         .count();
-    other_networks + 1 < starting.network_aliases.user_defined_network_count()
+    // The `+ 1` is the network that is being joined now.
+    other_network_count + 1 < starting.network_aliases.user_defined_network_count()
 }
 
 /// Returns whether a joining link cannot be a service backend, but a later link of its container
@@ -171,18 +181,20 @@ fn add_offer_to_joining_link(
     let share = choose_share_of_joining_link(ctx, record, starting, &other_links, offer)?;
     remember_new_services(driver, ctx, record, &share)?;
 
-    let attempt =
+    let try_to_add_share =
         || add_services_and_ports(ctx, record, &other_links, &share, BackendHealth::Starting);
-    let updated = match attempt() {
+    let updated = match try_to_add_share() {
         // An exited container may still hold the port, so delete stale endpoints and retry.
         Err(error) if error.kind() == ErrorKind::Conflict => {
             delete_exited_endpoints()?;
-            attempt()?
+            try_to_add_share()?
         }
         updated => updated?,
     };
+    // Another link may have had these services until now.
     service_labels::deregister_other_links_as_backends(ctx, &updated, &other_links);
 
+    // A new backend gets connections only once Docker's API has reported on its container.
     if updated.backend.is_some() && !driver.api_responds.load(Ordering::Relaxed) {
         warn_if_docker_not_listening(ctx, &starting.container.name);
     }
@@ -199,11 +211,11 @@ fn choose_share_of_joining_link(
     offer: &ServicesAndPorts,
 ) -> Result<ServicesAndPorts> {
     let network = service_labels::read_network_with_internal_flag(ctx, record)?;
-    let competitors = OtherContainerLink::from_records(ctx, other_links)?;
+    let other_links_with_networks = OtherContainerLink::from_records(ctx, other_links)?;
     Ok(if will_join_more_networks(starting, other_links) {
-        service_labels::select_for_link(offer, &network, &competitors)
+        service_labels::select_for_link(offer, &network, &other_links_with_networks)
     } else {
-        service_labels::select_remainder_for_last_link(offer, &network, &competitors)
+        service_labels::select_remainder_for_last_link(offer, &network, &other_links_with_networks)
     })
 }
 
@@ -285,6 +297,8 @@ fn add_services_and_ports(
     let _lock = ctx.lock_target(&record.owner.target)?;
     let network = service_labels::read_network_with_internal_flag(ctx, record)?;
     let addresses = service_labels::list_service_addresses(ctx, &network, &share.services)?;
+    // Record the routes first: those that send replies back through this link, and those to the
+    // services' addresses.
     let mut updated = edit_stored_attachment_fields(ctx, record, |stored| {
         multihomed::add_reply_routes_to_record(stored, &network);
         if share.services != stored.service_names() {
@@ -323,6 +337,7 @@ fn publish_label_ports(
         return Ok(record.clone());
     }
 
+    // Swap the old labelled ports for the new ones, and leave the other published ports.
     let mut published = record.publish.clone();
     published.retain(|port| !record.labelled_ports.contains(port));
     merge_published_ports(&mut published, ports);
@@ -362,18 +377,21 @@ fn add_reply_and_service_routes(
         return Ok(());
     };
 
-    let mut moved = record.clone();
-    moved.owner.ifname = link.name.parse()?;
-    let steps =
-        policy_routing_step::plan_route_and_rule_additions(&moved, &open_target.netns_state)
-            .into_iter();
+    // Docker has renamed the link, and the record may not have the new name yet.
+    let mut record_with_current_name = record.clone();
+    record_with_current_name.owner.ifname = link.name.parse()?;
+    let steps = policy_routing_step::plan_route_and_rule_additions(
+        &record_with_current_name,
+        &open_target.netns_state,
+    )
+    .into_iter();
     let mut steps = Vec::from_iter(steps.map(Step::Policy));
     for spec in record
         .routes
         .iter()
         .filter(|route| multihomed::is_host_route_to_service_ip(route))
     {
-        let dev = moved.owner.ifname.clone();
+        let dev = record_with_current_name.owner.ifname.clone();
         let route = (*spec).into();
         if !open_target.netns_state.has_route(&dev, &route) {
             steps.push(Step::AddRoute(RouteWithIfName { dev, route }));
@@ -401,6 +419,8 @@ pub(super) fn remove_service_routes_during_join(
             metric: Some(route.metric),
             ..RouteSpec::new(route.destination, route.gateway)
         };
+        // The joining link will have its recorded addresses, and perhaps one more from Docker's own
+        // IPAM driver.
         let mut addresses = record
             .addresses
             .iter()
@@ -434,6 +454,7 @@ pub(super) fn restore_service_routes(
 ) -> Result<()> {
     let displaced = lock_ignoring_poison(&driver.displaced_routes)
         .remove(records::endpoint_id_of_attachment(record));
+    // No routes were removed, and the link has neither services nor labelled ports that need any.
     if displaced.is_none() && record.backend.is_none() && record.labelled_ports.is_empty() {
         return Ok(());
     }
@@ -455,6 +476,7 @@ pub(super) fn move_services_and_ports_to(
     record: &AttachmentRecord,
     cookie: u64,
 ) -> Result<()> {
+    // A link that is a backend already has the container's services.
     if record.backend.is_some() {
         return Ok(());
     }
@@ -478,6 +500,7 @@ pub(super) fn move_services_and_ports_to(
         _ => BackendHealth::Starting,
     };
 
+    // Take the labelled ports off the old link first, so that they do not conflict on the new one.
     let no_ports = [];
     publish_label_ports(ctx, source_link, &no_ports)?;
     let updated = add_services_and_ports(ctx, record, &other_links, &share, health)?;
@@ -526,6 +549,7 @@ pub(super) fn apply_to_running_container(ctx: &Context, container: &Container) -
         return Ok(());
     }
 
+    // Labels that the container has merely inherited from its image do not count.
     let mut labels = container.labels.clone();
     ctx.connect_engine()?
         .remove_image_labels(&mut labels, &ctx.interrupt)?;

@@ -95,25 +95,36 @@ fn has_container_details_filled_in(record: &AttachmentRecord) -> bool {
     !record.awaits_engine_move() && record.dns.is_some()
 }
 
+/// Compares each record with Docker's containers. A record is in one of these states:
+///
+/// - Current: a container has its endpoint, under the recorded name. Nothing is to do.
+/// - Just moved or renamed: a container has its endpoint, but the record lacks that name or the
+///   details. The container needs a sync.
+/// - Disconnected: no container has its endpoint, but one has the recorded name. That container
+///   needs a sync.
+/// - Never taken: no container has its endpoint, and the link awaits its move. The endpoint is
+///   unclaimed.
+/// - Removed: neither the endpoint nor the name is known. The record is left alone here.
 fn diff_records_and_containers(
     records: &[AttachmentRecord],
     listed: &[ListedContainer],
 ) -> UnsyncedContainersAndEndpoints {
-    let mut by_endpoint = HashMap::new();
-    let mut by_name = HashMap::new();
+    let mut containers_by_endpoint = HashMap::new();
+    let mut containers_by_name = HashMap::new();
     for container in listed {
-        by_name.insert(container.name.as_str(), container);
+        containers_by_name.insert(container.name.as_str(), container);
         for endpoint in &container.endpoints {
-            by_endpoint.insert(&*endpoint.id, container);
+            containers_by_endpoint.insert(&*endpoint.id, container);
         }
     }
 
     let mut diff = UnsyncedContainersAndEndpoints::default();
     for record in records {
-        let name = record.owner.target.to_string();
+        let recorded_name = record.owner.target.to_string();
         let endpoint = endpoint_id_of_attachment(record);
-        if let Some(container) = by_endpoint.get(endpoint) {
-            let is_current = has_container_details_filled_in(record) && container.name == name;
+        if let Some(container) = containers_by_endpoint.get(endpoint) {
+            let is_current =
+                has_container_details_filled_in(record) && container.name == recorded_name;
             if !is_current {
                 diff.containers.insert(container.id.clone());
             }
@@ -124,7 +135,7 @@ fn diff_records_and_containers(
         if record.awaits_engine_move() {
             diff.unclaimed.push(endpoint.to_owned());
         }
-        if let Some(container) = by_name.get(name.as_str()) {
+        if let Some(container) = containers_by_name.get(recorded_name.as_str()) {
             diff.containers.insert(container.id.clone());
         }
     }
@@ -152,16 +163,20 @@ impl DockerDriver {
             previous_check.take_if(|check| check.time.elapsed() >= UNCLAIMED_GRACE_PERIOD);
         let mut overdue = expired_check.map(|check| check.found).unwrap_or_default();
 
+        // Delete the endpoints that were unclaimed then and still are. The others stay in
+        // `endpoints`.
         for id in endpoints.extract_if(.., |id| overdue.endpoints.contains(id)) {
             self.delete_orphaned_endpoint(ctx, &id)?;
         }
         if !overdue.addresses.is_empty() && keeps_addresses() {
             overdue.addresses.clear();
         }
+        // The overdue addresses are freed if they are still unused. The call returns those that are
+        // unused for the first time.
         let at_once = false;
-        let addresses =
+        let unused_addresses =
             address_owner::free_or_retain_unused_addresses(ctx, &overdue.addresses, at_once)?;
-        if endpoints.is_empty() && addresses.is_empty() {
+        if endpoints.is_empty() && unused_addresses.is_empty() {
             return Ok(None);
         }
 
@@ -170,7 +185,7 @@ impl DockerDriver {
             time: Instant::now(),
             found: Unclaimed {
                 endpoints,
-                addresses,
+                addresses: unused_addresses,
             },
         });
         let remaining = UNCLAIMED_GRACE_PERIOD.saturating_sub(check.time.elapsed());
@@ -212,18 +227,20 @@ impl DockerDriver {
         };
 
         let sandbox: Target = format!("/proc/{pid}/ns/net").parse()?;
-        let ids = container
+        // Find the records of the container's current endpoints, and those that place a link in its
+        // namespace.
+        let endpoint_filters = container
             .endpoints
             .iter()
             .map(|endpoint| AttachmentFilter::EngineId(&endpoint.id));
-        let filters = Vec::from_iter(ids.chain([AttachmentFilter::Sandbox(&sandbox)]));
+        let filters = Vec::from_iter(endpoint_filters.chain([AttachmentFilter::Sandbox(&sandbox)]));
         let mut records = ctx.registry()?.find_attachments(&filters)?;
         records.retain(AttachmentRecord::is_docker_endpoint);
         if records.is_empty() {
             return Ok(Vec::new());
         }
 
-        let mut synced = Vec::new();
+        let mut outcomes = Vec::new();
         for record in records {
             let endpoint_id = endpoint_id_of_attachment(&record);
             let endpoint = container
@@ -237,22 +254,23 @@ impl DockerDriver {
                     ctx, &record, &container, endpoint, &sandbox,
                 );
                 if let Some(outcome) = outcome.transpose() {
-                    synced.push(outcome);
+                    outcomes.push(outcome);
                 }
             } else if record.sandbox.as_ref() == Some(&sandbox)
                 && let Err(error) = self.delete_orphaned_endpoint(ctx, endpoint_id)
             {
-                synced.push(Err(error));
+                outcomes.push(Err(error));
             }
         }
 
+        // The records have the container's name now, so its labels and ports can be applied.
         if let Err(error) = service_labels::apply_to_running_container(ctx, &container) {
-            synced.push(Err(error));
+            outcomes.push(Err(error));
         }
         if let Err(error) = ports::publish_on_new_default_route_link(ctx, &container, &sandbox) {
-            synced.push(Err(error));
+            outcomes.push(Err(error));
         }
-        Ok(synced)
+        Ok(outcomes)
     }
 }
 
@@ -266,10 +284,12 @@ fn sync_endpoint_record_from_container(
     sandbox: &Target,
 ) -> Result<Option<AttachmentRecord>> {
     let target = &Target::Container(container.name.clone());
+    // The record is complete and has the right name.
     if has_container_details_filled_in(record) && record.owner.target == *target {
         return Ok(None);
     }
 
+    // Lock the container under both its old and its new name.
     let locks = ctx.lock_targets([&record.owner.target, target])?;
     let registry = ctx.registry()?;
     if registry.attachment(&record.owner)?.as_ref() != Some(record) {
@@ -277,36 +297,53 @@ fn sync_endpoint_record_from_container(
         // its former name. Start again with the current record.
         drop(locks);
         return match records::find_endpoint_attachment(ctx, &endpoint.id)? {
-            Some(current) if current != *record => {
-                sync_endpoint_record_from_container(ctx, &current, container, endpoint, sandbox)
+            Some(current_record) if current_record != *record => {
+                sync_endpoint_record_from_container(
+                    ctx,
+                    &current_record,
+                    container,
+                    endpoint,
+                    sandbox,
+                )
             }
             _ => Ok(None),
         };
     }
 
     let record = &access::apply_access_lists_after_start(ctx, record, container)?;
-    let detailed = with_container_details(record, container, endpoint);
+    let record_with_details = with_container_details(record, container, endpoint);
     let is_move_recorded = !record.awaits_engine_move() && record.owner.target == *target;
     // The record already has the right name, and lacked only the details.
     if is_move_recorded {
-        registry.update_attachment(record, &detailed)?;
-        converge(ctx, ConvergeScope::Renamed(record, &detailed))?;
+        registry.update_attachment(record, &record_with_details)?;
+        converge(ctx, ConvergeScope::Renamed(record, &record_with_details))?;
         return Ok(None);
     }
 
+    // The link has moved, or the container was renamed. Look the link up inside the container, and
+    // store the record under the container's name.
     let resolved_target =
         ResolvedTarget::from_sandbox(target, sandbox, &ContainerWaitOptions::default())?;
     let mut open_target =
         OpenTarget::open(ctx, &resolved_target, |_| inspect::list_sysctl_keys(record))?;
-    let Some(mut moved) = build_record_for_moved_link(ctx, record, &mut open_target, endpoint)?
+    let Some(mut moved_record) =
+        build_record_for_moved_link(ctx, record, &mut open_target, endpoint)?
     else {
         return Ok(None);
     };
-    moved.dns = detailed.dns;
-    moved.compose = detailed.compose;
+    moved_record.dns = record_with_details.dns;
+    moved_record.compose = record_with_details.compose;
 
-    store_under_container_name(ctx, &registry, &mut open_target, record, &moved, container)?;
-    let repaired = add_what_docker_left_out(ctx, &registry, &mut open_target, target, moved)?;
+    store_under_container_name(
+        ctx,
+        &registry,
+        &mut open_target,
+        record,
+        &moved_record,
+        container,
+    )?;
+    let repaired =
+        add_what_docker_left_out(ctx, &registry, &mut open_target, target, moved_record)?;
     announce_addresses(ctx, &mut open_target, &repaired)?;
     Ok(Some(repaired))
 }
@@ -346,6 +383,7 @@ fn store_under_container_name(
     open_target
         .executor(ctx)
         .run_steps(&[owner_mark_step_after_rename(before, after)])?;
+    // Addresses from netpipe's IPAM driver have reservations, which get the container's name too.
     if let Some(network) = &after.network {
         for ip in &after.reserved {
             address_owner::record_container_as_owner(ctx, network, *ip, container)?;
@@ -435,6 +473,7 @@ fn build_record_for_moved_link(
             after.default_route = false;
         }
     }
+    // Note the name of the Docker network, and add the container's aliases in it.
     if let Some(membership) = &mut after.engine_network {
         membership.name = EngineNetworkName::Docker(Some(endpoint.network.clone()));
     }
@@ -461,9 +500,11 @@ fn rename_or_remove_conflicting_record(ctx: &Context, owner: &AttachmentId) -> R
 
     let is_docker_endpoint = conflicting_record.is_docker_endpoint();
     match target_state::query_for_record(ctx, &conflicting_record)? {
+        // A Docker endpoint of a container that still runs gives up the name.
         TargetState::Here(resolved_target) if is_docker_endpoint => {
             rename_record_to_placeholder(ctx, &conflicting_record, &resolved_target)
         }
+        // So does a link that another engine's plugin created.
         TargetState::Here(resolved_target) if conflicting_record.engine_network.is_some() => {
             engine_network::rename_record_to_id_with_alias(
                 ctx,
@@ -471,9 +512,11 @@ fn rename_or_remove_conflicting_record(ctx: &Context, owner: &AttachmentId) -> R
                 &resolved_target,
             )
         }
+        // Any other record of a container that still exists keeps the name.
         TargetState::Here(_) | TargetState::Stopped if !is_docker_endpoint => {
             Err(name_taken_by_container_error(owner))
         }
+        // The container is gone, or the record is the endpoint of a stopped one.
         _ => remove::remove_attachment(ctx, TargetPresence::Gone, &conflicting_record),
     }
 }

@@ -70,6 +70,7 @@ fn validate_and_fill_defaults(ctx: &Context, network: &mut NetavarkNetwork) -> R
     let link_choice = fill_link_option(ctx, network)?;
 
     let args = parse_as_attach_args(network)?;
+    // A registered network must contain the subnets that the user has given Podman.
     if let Some(name) = named_registered_network(&args) {
         let hint_prefix = "";
         builtin_driver_options::require_subnets_in_network(
@@ -130,9 +131,9 @@ fn fill_subnets_and_gateways(
     let is_registered = named_registered_network(args).is_some();
     let has_own_bridge = link_choice == LinkChoice::OwnBridge;
     let has_addresses = is_registered || !args.options.subnets.is_empty();
-    let driver = choose_ipam_driver(ctx, network, args, link_choice, has_addresses)?;
-    let mut ipam_options = BTreeMap::from([("driver".to_owned(), driver.to_owned())]);
-    if has_own_bridge && driver == "netpipe" {
+    let ipam_driver = choose_ipam_driver(ctx, network, args, link_choice, has_addresses)?;
+    let mut ipam_options = BTreeMap::from([("driver".to_owned(), ipam_driver.to_owned())]);
+    if has_own_bridge && ipam_driver == "netpipe" {
         fill_missing_subnets_at_random(ctx, network, has_addresses)?;
     }
 
@@ -146,6 +147,8 @@ fn fill_subnets_and_gateways(
 
     // Guess the missing gateways as Podman's built-in drivers do, unless a registered network or an
     // option supplies them.
+    // A gateway in the attach options that is not among the subnets' own comes from netpipe's
+    // `gateway` option.
     let has_gateway_option = args
         .options
         .gateways
@@ -183,6 +186,7 @@ fn choose_ipam_driver(
     Ok(match network.ipam_driver() {
         Some("dhcp") => "dhcp",
         Some("none") => "none",
+        // DHCP is the default on a LAN, unless netpipe has a network registered for that link.
         None if may_need_dhcp && !link_has_registered_network(ctx, args)? => "dhcp",
         // Podman allocates no addresses for an IPAM driver that it does not know, which leaves that
         // to netpipe.
@@ -231,9 +235,12 @@ fn check_ipam_driver(network: &NetavarkNetwork) -> Result<()> {
 /// Writes the chosen link into the network's options, so that every container's start uses the same
 /// link.
 fn fill_link_option(ctx: &Context, network: &mut NetavarkNetwork) -> Result<LinkChoice> {
+    // `translated` has Podman's options under netpipe's names. The choice is written into the
+    // original `options`.
     let translated = network.translated_options()?;
     let mut options = network.options.take().unwrap_or_default();
 
+    // The options may name the link already, as with `parent=eth0` or `network=shop`.
     let link_choice = if has_attach_point_option(&translated.options) {
         // The user has given Podman an interface name, and also named another link with one of
         // netpipe's options.
@@ -272,24 +279,26 @@ fn fill_default_bridge_or_parent(
     let has_nic_mode = builtin_driver_options::get_nic_mode(&translated.options).is_some();
     let wants_nic = has_nic_mode || network.ipam_driver() == Some("dhcp");
     let has_vlan = translated.options.contains_key("vlan");
-    let host = HostLinks::read(ctx, network, translated)?;
+    let host_links = HostLinks::read(ctx, network, translated)?;
 
+    // Podman's bridge driver would make the host the gateway of such a network.
     let expects_host_as_gateway =
         !wants_nic && !translated.is_unmanaged && !has_vlan && !network.internal;
     if expects_host_as_gateway {
-        warn_if_existing_bridge_gets_no_gateway(ctx, network, &host);
+        warn_if_existing_bridge_gets_no_gateway(ctx, network, &host_links);
     }
 
-    let (key, name, link_choice) = match choose_default_link(network, translated, &host, wants_nic)?
-    {
-        DefaultLink::UnmanagedBridge(name) => ("bridge", name, LinkChoice::Lan),
-        DefaultLink::Parent(name) => ("parent", name, LinkChoice::Lan),
-        DefaultLink::OwnBridge(name) => ("bridge", name, LinkChoice::OwnBridge),
-        // Set no link option. The network is validated later, which reports the missing link.
-        DefaultLink::Unknown => return Ok(LinkChoice::Named),
-    };
+    let (key, name, link_choice) =
+        match choose_default_link(network, translated, &host_links, wants_nic)? {
+            DefaultLink::UnmanagedBridge(name) => ("bridge", name, LinkChoice::Lan),
+            DefaultLink::Parent(name) => ("parent", name, LinkChoice::Lan),
+            DefaultLink::OwnBridge(name) => ("bridge", name, LinkChoice::OwnBridge),
+            // Set no link option. The network is validated later, which reports the missing link.
+            DefaultLink::Unknown => return Ok(LinkChoice::Named),
+        };
     options.insert(key.into(), name.as_str().into());
-    if has_vlan && !has_nic_mode && host.existing_bridge().is_some() {
+    // A VLAN on an existing bridge needs that bridge to filter by VLAN.
+    if has_vlan && !has_nic_mode && host_links.existing_bridge().is_some() {
         options.insert("vlan-filtering".into(), "true".into());
     }
     Ok(link_choice)
@@ -348,10 +357,10 @@ impl HostLinks {
 fn warn_if_existing_bridge_gets_no_gateway(
     ctx: &Context,
     network: &NetavarkNetwork,
-    host: &HostLinks,
+    host_links: &HostLinks,
 ) {
-    let has_subnet_new_to_host = network.subnets().next().is_some() && host.overlap.is_none();
-    if has_subnet_new_to_host && let Some(bridge) = host.existing_bridge() {
+    let has_subnet_new_to_host = network.subnets().next().is_some() && host_links.overlap.is_none();
+    if has_subnet_new_to_host && let Some(bridge) = host_links.existing_bridge() {
         let name = escape_and_truncate(&bridge.name);
         ctx.warn(format!(
             "the bridge `{name}` keeps its addresses, so the host is not the gateway; for that, \
@@ -360,6 +369,7 @@ fn warn_if_existing_bridge_gets_no_gateway(
     }
 }
 
+/// The link that a network gets if its options name none.
 enum DefaultLink {
     /// An existing bridge that the network uses as it is.
     UnmanagedBridge(IfName),
@@ -372,21 +382,31 @@ enum DefaultLink {
 }
 
 /// Chooses the link. `wants_nic` says that the options are those of a macvlan or ipvlan.
+///
+/// If the user has given Podman an interface name:
+/// - With the mode `unmanaged`, that is an existing bridge.
+/// - If a NIC is wanted, or a link of that name exists, that is the parent.
+/// - Otherwise it names a new bridge.
+///
+/// Without an interface name:
+/// - If a NIC is wanted, or the subnet is that of the host's default route's interface, that
+///   interface is the parent.
+/// - Otherwise a new bridge is named after the network's ID.
 fn choose_default_link(
     network: &NetavarkNetwork,
     translated: &TranslatedOptions,
-    host: &HostLinks,
+    host_links: &HostLinks,
     wants_nic: bool,
 ) -> Result<DefaultLink> {
     if let Some(name) = &translated.interface {
         if translated.is_unmanaged {
             return Ok(DefaultLink::UnmanagedBridge(name.clone()));
         }
-        if wants_nic || host.named_link.is_some() {
+        if wants_nic || host_links.named_link.is_some() {
             return Ok(DefaultLink::Parent(name.clone()));
         }
-    } else if wants_nic || host.overlaps_uplink() {
-        let Some(uplink) = &host.uplink else {
+    } else if wants_nic || host_links.overlaps_uplink() {
+        let Some(uplink) = &host_links.uplink else {
             let error =
                 Error::usage("the network specifies no parent, and the host has no default route");
             return Err(error.with_hint("name one: -o parent=eth0"));
@@ -394,7 +414,8 @@ fn choose_default_link(
         return Ok(DefaultLink::Parent(uplink.clone()));
     }
 
-    if let Some((subnet, link)) = &host.overlap {
+    // The network needs a new bridge, which cannot have a subnet that the host uses already.
+    if let Some((subnet, link)) = &host_links.overlap {
         return Err(builtin_driver_options::subnet_used_by_host_link_error(
             *subnet, link,
         ));
@@ -445,6 +466,7 @@ fn fill_missing_subnets_at_random(
         subnet_builders.push(private_ipv6_subnet);
     }
 
+    // Avoid the host's routes, and the subnets of netpipe's registered networks.
     let routes = list_host_routes(ctx)?
         .into_iter()
         .filter(|route| !route.is_default());
@@ -474,6 +496,7 @@ type SubnetBuilder = fn(u64) -> Option<IpNetwork>;
 
 /// Picks a random private subnet that overlaps nothing in `used`.
 fn pick_free_private_subnet(build_subnet: SubnetBuilder, used: &[IpNetwork]) -> Result<IpNetwork> {
+    // Hashing the attempt's number with random keys gives new random bits each time.
     let random = RandomState::new();
     (0..MAX_RANDOM_SUBNET_ATTEMPTS)
         .filter_map(|attempt| build_subnet(random.hash_one(attempt)))

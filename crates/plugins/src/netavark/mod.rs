@@ -12,6 +12,12 @@
 //! networks, so `setup` also has to look at what the earlier networks have done. Normally the first
 //! network with outbound access gets the default route and the ports.
 //!
+//! Two pairs of things have similar names:
+//! - The `ContainerRequest` (`netavark_request`) is netavark's input, and the `AttachRequest` is
+//!   what netpipe carries out.
+//! - The `podman_network` is the network as Podman stores it. The `netpipe_network` is the one in
+//!   netpipe's database from which the addresses come.
+//!
 //! Containers should start even while netpipe's database is unreachable. The access mode `RESTORE`
 //! therefore falls back on a local copy.
 
@@ -67,6 +73,7 @@ pub(super) fn is_netavark_invocation(args: &[OsString]) -> bool {
     }
 }
 
+/// Runs the plugin command, and returns the JSON to print: its result, or an object with `error`.
 pub(super) fn run_plugin(args: &[OsString], warn: WarningPrinter<'_>) -> PluginReply {
     let result = dispatch_command(args, warn);
     let is_error = result.is_err();
@@ -150,18 +157,18 @@ impl PerContainerOptions {
             set_or_fail_if_present("mac", &mut options.mac, mac.parse()?)?;
         }
 
-        let mut remaining = self.options.clone().unwrap_or_default();
-        if let Some(name) = take_text_option(&mut remaining, "host_interface_name") {
+        let mut remaining_options = self.options.clone().unwrap_or_default();
+        if let Some(name) = take_text_option(&mut remaining_options, "host_interface_name") {
             set_or_fail_if_present("host-ifname", &mut options.host_ifname, name.parse()?)?;
         }
-        let lists = take_access_list_options(&mut remaining)?
+        let lists = take_access_list_options(&mut remaining_options)?
             .with_defaults(label_lists)
             .with_defaults(options.access_lists());
         (options.inbound, options.outbound) = (lists.inbound, lists.outbound);
 
         // Only warn about other options: Podman's built-in drivers ignore them, so the container
         // must still start.
-        for key in remaining.keys() {
+        for key in remaining_options.keys() {
             warn(&format!(
                 "`{}` has no effect on a container's connection: netpipe's options apply to the \
                  network",
@@ -178,6 +185,7 @@ fn take_access_list_options(options: &mut DriverOptionMap) -> Result<AccessLists
     // The options are parsed like the container labels `netpipe.in` and `netpipe.out`.
     let mut labels = BTreeMap::new();
     for key in Vec::from_iter(options.keys().cloned()) {
+        // Other options are left in place. A near miss, such as a typo in `out`, is an error.
         let label = format!("netpipe.{}", key.trim_start_matches("netpipe."));
         let Some(known_label) = guess_access_label_from_typo(&label) else {
             continue;
@@ -193,6 +201,8 @@ fn take_access_list_options(options: &mut DriverOptionMap) -> Result<AccessLists
 }
 
 impl ContainerRequest {
+    /// Describes this call for the attach code: the container, its namespace, and its Podman
+    /// network.
     fn to_driver_call(&self, netns: &str) -> Result<NetworkDriverCall> {
         Ok(NetworkDriverCall {
             target: self.container_name.parse()?,
@@ -203,6 +213,7 @@ impl ContainerRequest {
                 container: self.container_id.clone(),
                 internal: self.network.internal,
             },
+            // Podman binds the published ports itself.
             binds_ports: true,
         })
     }
@@ -210,62 +221,80 @@ impl ContainerRequest {
 
 /// Handles `setup`: connects the container whose network namespace is at the path `netns`.
 fn handle_setup(
-    mut request: ContainerRequest,
+    mut netavark_request: ContainerRequest,
     netns: &str,
     warn: WarningPrinter<'_>,
 ) -> Result<Value> {
-    let driver_call = request.to_driver_call(netns)?;
+    let driver_call = netavark_request.to_driver_call(netns)?;
     let target = driver_call.target.clone();
-    let host = request.network.parse_options()?.host;
-    let ctx = host.build_context(StoreAccessMode::RESTORE, Interrupt::install_handlers()?)?;
+    let global_options = netavark_request.network.parse_options()?.host;
+    let ctx =
+        global_options.build_context(StoreAccessMode::RESTORE, Interrupt::install_handlers()?)?;
 
-    let work = |ctx: &Context| {
+    let connect = |ctx: &Context| {
         // Podman passes a requested address without its prefix length, which has to come from the
         // network's subnets.
-        if request
+        if netavark_request
             .network_options
             .static_ips
             .as_ref()
             .is_some_and(|ips| !ips.is_empty())
         {
-            request.network.fill_subnets_from_registry(ctx)?;
+            netavark_request.network.fill_subnets_from_registry(ctx)?;
         }
-        connect_and_apply_labels(ctx, &request, &target, warn)
+        connect_and_apply_labels(ctx, &netavark_request, &target, warn)
     };
     ctx.for_origin(RequestOrigin::Driver(driver_call))
-        .run_final_operation(warn, |ctx| ctx.retry_after_store_outage(work))
+        .run_final_operation(warn, |ctx| ctx.retry_after_store_outage(connect))
 }
 
 /// Connects the container, applies its labels, and returns the `setup` response.
 fn connect_and_apply_labels(
     ctx: &Context,
-    request: &ContainerRequest,
+    netavark_request: &ContainerRequest,
     target: &Target,
     warn: WarningPrinter<'_>,
 ) -> Result<Value> {
-    let network = &request.network;
+    let podman_network = &netavark_request.network;
     let warn_once = |text: &str| {
         ctx.warn_once(text.into());
     };
-    let container = match find_container_if_podman_calls(&request.container_id, &warn_once) {
+    // Read the container's labels from Podman. If the caller is not Podman, continue with a
+    // placeholder.
+    let container = match find_container_if_podman_calls(&netavark_request.container_id, &warn_once)
+    {
         Some(container) => container?,
-        None => Container::placeholder_for_unreadable(&request.container_id),
+        None => Container::placeholder_for_unreadable(&netavark_request.container_id),
     };
 
+    // The closure creates the link. It may be called a second time, without ports.
     let record = service_labels::connect_or_retry_without_ports(
         ctx,
         target,
         &container.labels.parse().services_and_ports?,
-        |offer| create_link(ctx, request, target.clone(), &container, offer, warn),
+        |offer| {
+            create_link(
+                ctx,
+                netavark_request,
+                target.clone(),
+                &container,
+                offer,
+                warn,
+            )
+        },
     );
     // The bridge may have been created just now for this container, and must not stay behind if the
     // start fails.
-    let mut record = record.inspect_err(|_| delete_bridge_if_unused(ctx, network))?;
+    let mut record = record.inspect_err(|_| delete_bridge_if_unused(ctx, podman_network))?;
     save_compose_identity(ctx, &mut record, container.compose_identity());
     save_labels_unreadable_flag(ctx, &mut record, container.labels_unknown)?;
 
     if requests_discovery_api_access(&container.labels) {
-        crate::discovery_client::grant_api_access_or_warn(ctx, &request.container_id, &record);
+        crate::discovery_client::grant_api_access_or_warn(
+            ctx,
+            &netavark_request.container_id,
+            &record,
+        );
     }
     // A service's backend with a health check depends on netpipe's daemon, which learns the check's
     // results from Podman.
@@ -278,7 +307,7 @@ fn connect_and_apply_labels(
         ctx.warn(warning);
     }
 
-    let dns_servers = set_up_dns(ctx, network, &record, container.dns);
+    let dns_servers = set_up_dns(ctx, podman_network, &record, container.dns);
     Ok(build_setup_response_json(&record, dns_servers))
 }
 
@@ -295,13 +324,13 @@ enum DnsServers {
 /// Chooses the container's DNS servers.
 fn set_up_dns(
     ctx: &Context,
-    network: &NetavarkNetwork,
+    podman_network: &NetavarkNetwork,
     record: &AttachmentRecord,
     container_servers: Vec<IpAddr>,
 ) -> DnsServers {
     // The container's own servers take precedence over the network's. Podman itself writes the
     // container's servers to resolv.conf only if no network returns any.
-    let network_servers = network
+    let network_servers = podman_network
         .ips_in_ipam_option(DNS_SERVERS_KEY)
         .unwrap_or_default();
     let has_network_servers = !network_servers.is_empty();
@@ -342,27 +371,29 @@ fn create_link(
         bridge::create_if_missing(ctx, &name, &args.options, &addresses)?;
     }
 
-    let mut request = attach::build_request(ctx, target, args)?;
-    request.ranges = podman_network.lease_ranges();
-    request.exclude = podman_network.gateway_exclusions();
-    let (_name, mut netpipe_network) = engine_host::load_ipam_network_for_request(ctx, &request)?;
-    add_aliases_routes_and_ports(ctx, netavark_request, &netpipe_network, &mut request)?;
+    let mut attach_request = attach::build_request(ctx, target, args)?;
+    // Limit netpipe's allocation to the Podman network's ranges, without its gateways.
+    attach_request.ranges = podman_network.lease_ranges();
+    attach_request.exclude = podman_network.gateway_exclusions();
+    let (_name, mut netpipe_network) =
+        engine_host::load_ipam_network_for_request(ctx, &attach_request)?;
+    add_aliases_routes_and_ports(ctx, netavark_request, &netpipe_network, &mut attach_request)?;
 
     // For the labelled services and ports, the network is internal if either definition says so.
     netpipe_network.internal |= podman_network.internal;
     // The container's last network takes all the services and ports that no earlier network has
     // taken.
     let is_last_network = offer.is_empty()
-        || count_connected_links(ctx, &request.target)? + 1 >= container.networks as usize;
+        || count_connected_links(ctx, &attach_request.target)? + 1 >= container.networks as usize;
     let other_links = service_labels::add_services_and_ports_to_request(
         ctx,
         offer,
-        &mut request,
+        &mut attach_request,
         &netpipe_network,
         is_last_network,
     )?;
 
-    let record = engine_network::attach_for_plugin_call(ctx, &request.validated()?)?.record;
+    let record = engine_network::attach_for_plugin_call(ctx, &attach_request.validated()?)?.record;
     service_labels::deregister_other_links_as_backends(ctx, &record, &other_links);
     Ok(record)
 }
@@ -381,6 +412,7 @@ fn build_container_attach_args(
     let label_lists = container.labels.parse().lists?;
     container_options.merge_into_link_config(&mut args.options, label_lists, warn)?;
 
+    // Unless the user has chosen a name, a DHCP server is told the container's host name.
     let needs_dhcp_hostname =
         args.addresses.contains(&AddressSpec::Dhcp) && args.options.dhcp_hostname.is_none();
     if needs_dhcp_hostname && let Some(hostname) = container.hostname.as_deref() {
@@ -412,6 +444,7 @@ fn add_aliases_routes_and_ports(
             podman_network.is_default_route_disabled()? && !netpipe_network.internal;
     }
 
+    // Ports can be published only on a network with NAT to the outside.
     if netpipe_network.has_outbound_nat() && !podman_network.internal {
         return add_ports_and_route_to_request(ctx, netavark_request, netpipe_network, request);
     }
@@ -447,6 +480,8 @@ fn add_accept_ra_to_request(
     ifname: &IfName,
 ) -> Result<()> {
     let parent = links::find(&mut ctx.open_host_netlink()?, &request.link.name)?;
+    // Without an explicit kind, an existing link that is no Linux or Open vSwitch bridge counts as
+    // a NIC.
     let is_on_nic = match request.link.kind {
         Some(kind) => matches!(kind, LinkKind::Macvlan | LinkKind::Ipvlan),
         None => {
@@ -455,6 +490,7 @@ fn add_accept_ra_to_request(
         }
     };
 
+    // The sysctls exist only if the kernel has IPv6, and the link's MTU is large enough for it.
     let mtu = request.mtu.map(|mtu| mtu.0).or(parent.map(|link| link.mtu));
     let has_ipv6 = mtu.is_some_and(|mtu| mtu >= IPV6_MIN_MTU)
         && sysctl::get("net/ipv6/conf/default/accept_ra").is_some();
@@ -463,8 +499,13 @@ fn add_accept_ra_to_request(
         .iter()
         .any(|address| matches!(address, AddressSpec::Slaac | AddressSpec::Dhcp6));
 
-    let key = |name| format!("net/ipv6/conf/{ifname}/{name}");
-    let is_set = |name| request.sysctls.iter().any(|sysctl| sysctl.key == key(name));
+    let sysctl_key = |name| format!("net/ipv6/conf/{ifname}/{name}");
+    let is_set = |name| {
+        request
+            .sysctls
+            .iter()
+            .any(|sysctl| sysctl.key == sysctl_key(name))
+    };
     let is_configured_by_user = uses_ra_addressing || is_set("accept_ra");
     let can_receive_ra = is_on_nic && has_ipv6;
     if !can_receive_ra || is_configured_by_user {
@@ -472,9 +513,13 @@ fn add_accept_ra_to_request(
     }
 
     if !is_set("autoconf") {
-        request.sysctls.push(Sysctl::new(key("autoconf"), "0"));
+        request
+            .sysctls
+            .push(Sysctl::new(sysctl_key("autoconf"), "0"));
     }
-    request.sysctls.push(Sysctl::new(key("accept_ra"), "1"));
+    request
+        .sysctls
+        .push(Sysctl::new(sysctl_key("accept_ra"), "1"));
     Ok(())
 }
 
@@ -500,6 +545,7 @@ fn add_ports_and_route_to_request(
         publish::select_ports_for_network(ctx, &request.target, ifname, netpipe_network, ports)?;
     request.publish.extend(ports);
 
+    // The metric is `None` if the container has no default route yet.
     let fallback_metric = multihomed::metric_after_default_routes(
         &engine_network::read_container_netns_snapshot(ctx, &request.target)?,
     );
@@ -571,7 +617,7 @@ fn build_setup_response_json(record: &AttachmentRecord, dns_servers: DnsServers)
 /// Handles `teardown`: detaches the container, and deletes the network's own bridge if it is
 /// unused.
 fn handle_teardown(
-    request: &ContainerRequest,
+    netavark_request: &ContainerRequest,
     netns: &str,
     warn: WarningPrinter<'_>,
 ) -> Result<()> {
@@ -581,20 +627,20 @@ fn handle_teardown(
         return Ok(());
     }
 
-    let driver_call = request.to_driver_call(netns)?;
-    let network = request.network.parse_options()?;
-    let ctx = network
+    let driver_call = netavark_request.to_driver_call(netns)?;
+    let network_options = netavark_request.network.parse_options()?;
+    let ctx = network_options
         .host
         .build_context(StoreAccessMode::RESTORE, Interrupt::install_handlers()?)?;
     let target = driver_call.target.clone();
 
     ctx.for_origin(RequestOrigin::Driver(driver_call))
         .run_final_operation(warn, |ctx| {
-            let ifname = &request.network_options.interface_name;
+            let ifname = &netavark_request.network_options.interface_name;
             ctx.retry_after_store_outage(|ctx| {
                 engine_network::detach_for_plugin_call(ctx, &target, ifname)
             })?;
-            delete_bridge_if_unused(ctx, &request.network);
+            delete_bridge_if_unused(ctx, &netavark_request.network);
             Ok(())
         })
 }

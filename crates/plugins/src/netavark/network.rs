@@ -1,15 +1,18 @@
 //! A Podman network as netavark passes it, and the arguments of `netpipe attach` that it implies
 //! for each container. Start at `build_attach_args`.
 //!
-//! A network that was created with `-o bridge=br0 --subnet 10.0.0.0/24 --gateway
-//! 10.0.0.1` attaches each container to `bridge:br0`, with a free address of that subnet and a
+//! A network that was created with `-o bridge=br0`, the subnet `10.0.0.0/24` and the gateway
+//! `10.0.0.1` attaches each container to `bridge:br0`, with a free address of that subnet and a
 //! default route via `10.0.0.1`.
 //!
 //! Gateways need care, because Podman fills one in for every subnet, whether or not a router has
-//! that address. So a subnet's gateway has one of three origins. The user specified it, or netpipe
-//! assumed it when the network was created, or Podman invented it later. Only the first two are
-//! used, and a default route via an assumed gateway gets a high metric. netpipe remembers the
-//! origins in the network's `ipam_options`, which Podman stores for it.
+//! that address. So a subnet's gateway has one of three origins:
+//! - The user specified it with `--gateway`. It is used.
+//! - netpipe assumed it when the network was created. It is used, but its default route gets a high
+//!   metric.
+//! - Podman invented it later. It is ignored.
+//!
+//! netpipe remembers the origins in the network's `ipam_options`, which Podman stores for it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -71,6 +74,7 @@ const FIXED_VALUE_OPTIONS: [(&str, &str, &str); 5] = [
     ),
 ];
 
+/// A Podman network in netavark's JSON format. `options` has the user's `-o` options.
 #[derive(Debug, Deserialize, Serialize)]
 pub(super) struct NetavarkNetwork {
     pub name: String,
@@ -102,12 +106,14 @@ pub(super) struct NetavarkSubnet {
     pub lease_range: Option<LeaseRange>,
 }
 
+/// The part of a subnet from which addresses are allocated. A missing end is that of the subnet.
 #[derive(Debug, Deserialize, Serialize)]
 pub(super) struct LeaseRange {
     start_ip: Option<IpAddr>,
     end_ip: Option<IpAddr>,
 }
 
+/// A route from `podman network create --route`.
 #[derive(Debug, Deserialize, Serialize)]
 struct NetavarkRoute {
     destination: IpNetwork,
@@ -157,6 +163,7 @@ impl NetavarkNetwork {
         }
 
         let no_default_route = take_bool_option(&mut options, "no_default_route")? == Some(true);
+        // Docker's bridge name option wins over Podman's own interface name.
         let interface = match (bridge, self.network_interface.as_deref()) {
             (Some(bridge), _) => Some(bridge),
             (None, None | Some("")) => None,
@@ -177,6 +184,7 @@ impl NetavarkNetwork {
             interface,
             ..
         } = self.translated_options()?;
+        // The interface name serves as the link, unless an option names one.
         if let Some(name) = interface
             && !has_attach_point_option(&options)
         {
@@ -284,27 +292,31 @@ impl NetavarkNetwork {
             .collect()
     }
 
-    /// Builds the attach arguments for a container with the static `ips`. Also returns the
-    /// network's global options.
+    /// Builds the attach arguments for a container with `static_ips`. Also returns the network's
+    /// global options.
     ///
     /// An address family without a static address gets one allocated, unless the IPAM driver is
     /// `dhcp` or `none`.
     pub fn build_attach_args(
         &self,
-        ips: &[IpAddr],
+        static_ips: &[IpAddr],
         ifname: &IfName,
     ) -> Result<(HostGlobalOptions, AttachLinkArgs)> {
         let auto_subnets: Vec<_> = self
             .subnets()
             .map(|entry| entry.subnet)
-            .filter(|subnet| has_no_ip_of_family(ips, *subnet))
+            .filter(|subnet| has_no_ip_of_family(static_ips, *subnet))
             .collect();
-        let addresses = self.choose_addresses(ips, &auto_subnets)?;
+        let addresses = self.choose_addresses(static_ips, &auto_subnets)?;
 
         let network_options = self.parse_options()?;
         let hint = "create it with `-o bridge=br0`, or with `network`, `parent` or `ovs`";
         let mut args = network_options.build_attach_args(addresses, hint)?;
-        self.add_routes_to_link_config(&mut args.options, self.choose_gateways(ips), ifname)?;
+        self.add_routes_to_link_config(
+            &mut args.options,
+            self.choose_gateways(static_ips),
+            ifname,
+        )?;
         // Podman's subnets go before those from netpipe's `subnet` option.
         args.options.subnets.splice(..0, auto_subnets);
         Ok((network_options.host, args))
@@ -337,6 +349,7 @@ impl NetavarkNetwork {
     fn choose_gateways(&self, static_ips: &[IpAddr]) -> Vec<IpAddr> {
         let mut gateways = Vec::new();
         for entry in self.subnets() {
+            // The container gets an address in the subnet by allocation, or has a static one there.
             let gets_address = has_no_ip_of_family(static_ips, entry.subnet)
                 || static_ips.iter().any(|ip| entry.subnet.contains(*ip));
             if gets_address
@@ -360,9 +373,9 @@ impl NetavarkNetwork {
         mut gateways: Vec<IpAddr>,
         ifname: &IfName,
     ) -> Result<()> {
-        let is_leased = self.ipam_driver() == Some("dhcp");
+        let uses_dhcp = self.ipam_driver() == Some("dhcp");
         if self.is_default_route_disabled()? {
-            if is_leased {
+            if uses_dhcp {
                 let message =
                     "`no_default_route` and --internal cannot refuse a DHCP server's router";
                 return Err(Error::usage(message).with_hint("pass --subnet, or a high `metric`"));
@@ -372,6 +385,8 @@ impl NetavarkNetwork {
 
         for route in self.routes.iter().flatten() {
             let route = route.to_route_spec()?;
+            // A default route via a gateway goes ahead of the subnets' gateways, and so wins in its
+            // family.
             if route.is_default()
                 && let Some(via) = route.via
             {
@@ -390,7 +405,7 @@ impl NetavarkNetwork {
         }
 
         options.gateways.splice(..0, gateways);
-        if options.gateways.is_empty() && !options.default_route && !is_leased {
+        if options.gateways.is_empty() && !options.default_route && !uses_dhcp {
             // Drop the metric, because this container gets no default route to apply it to.
             options.metric = None;
         }
@@ -432,6 +447,7 @@ fn first_of_each_family(ips: Vec<IpAddr>) -> Vec<IpAddr> {
 /// Returns the metric for a default route whose gateway may lead nowhere. It is derived from the
 /// interface's number, because each of a container's networks needs a different metric.
 fn fallback_metric_for_interface(ifname: &IfName) -> u32 {
+    // For `eth2`, the metric is the base plus 2. A name without a number counts as 0.
     let digits = ifname
         .as_str()
         .trim_start_matches(|c: char| !c.is_ascii_digit());

@@ -2,9 +2,10 @@
 //! names of other containers. Start at `set_agent_as_first_nameserver`.
 //!
 //! The idea is simple: put a line for netpipe's server, also called the *agent's nameserver*, at
-//! the top of the container's `resolv.conf`. If the user has chosen DNS servers, the file is
-//! normally left alone. The engine does not always say whether that is so, and the hook then
-//! compares the file with the host's own.
+//! the top of the container's `resolv.conf`. If the user has chosen DNS servers, as with `--dns`,
+//! these are the container's *own* servers, and the file is normally left alone. The engine (Docker
+//! or Podman) does not always say whether that is so, and the hook then compares the file with the
+//! host's own.
 //!
 //! The timing is harder, because the engine may not have written the file yet. Docker 26 and later
 //! write their embedded server to it after the hook, and only if the file is unmodified
@@ -56,9 +57,11 @@ pub fn set_agent_as_first_nameserver(
     starting: &StartingContainer,
     records: &[&AttachmentRecord],
 ) {
+    // `records` describes the container's links. Find out whether one of them cannot work without
+    // netpipe's DNS.
     let record_needing_dns = records.iter().find(|record| needs_netpipe_dns(ctx, record));
-    let is_only_server = record_needing_dns.is_some();
-    if is_disabled_by_label(&starting.container.labels) && !is_only_server {
+    let must_be_only_server = record_needing_dns.is_some();
+    if is_disabled_by_label(&starting.container.labels) && !must_be_only_server {
         return;
     }
 
@@ -66,15 +69,16 @@ pub fn set_agent_as_first_nameserver(
 
     let has_own_servers = !starting.container.dns.is_empty();
     // With Docker's embedded server, netpipe answers in its place, so the file can stay.
-    let must_replace_own_servers = is_only_server && !starting.uses_docker_dns;
+    let must_replace_own_servers = must_be_only_server && !starting.uses_docker_dns;
     if has_own_servers && !must_replace_own_servers {
         return;
     }
     let Some(file) = starting.container.resolv_conf.clone() else {
         return;
     };
-    let records = sort_by_dns_preference(records);
-    let Some(server) = records
+    // Use the server of the best link that has one.
+    let sorted_records = sort_by_dns_preference(records);
+    let Some(server) = sorted_records
         .iter()
         .find_map(|record| find_usable_netpipe_nameserver(ctx, record))
     else {
@@ -82,17 +86,17 @@ pub fn set_agent_as_first_nameserver(
     };
 
     // A server was found, so there is a record. All records have the same network namespace.
-    let cookie = records[0].netns_cookie;
-    agent::make_dns_server_reload_container(&ctx.state_dir, cookie);
+    let netns_cookie = sorted_records[0].netns_cookie;
+    agent::make_dns_server_reload_container(&ctx.state_dir, netns_cookie);
     let edit = PrependAgentNameserverEdit {
         file,
         listed: NetpipeNameserver {
             server,
             process: starting.container.pid,
         },
-        is_alone: is_only_server,
+        is_alone: must_be_only_server,
         hides_fallback: FallbackDnsBlockSymlinkDir::new(&ctx.state_dir)
-            .are_other_nameservers_hidden(cookie),
+            .are_other_nameservers_hidden(netns_cookie),
         source: ResolvConfSource::of(starting),
     };
     if let Err(error) = edit.apply_now_or_in_background() {
@@ -157,21 +161,25 @@ fn has_only_inherited_nameservers(text: &str, host_files: &[String]) -> bool {
         return true;
     }
 
+    // Compare with each host file, and with the public servers that an engine falls back on.
     let defaults = format!("{PUBLIC_NAMESERVERS_IPV4}{PUBLIC_NAMESERVERS_IPV6}");
-    host_files.iter().chain([&defaults]).any(|source| {
-        let servers = resolv_conf::parse_nameservers(source);
-        let non_loopback: Vec<_> = servers
-            .iter()
-            .copied()
-            .filter(|server| !server.is_loopback())
-            .collect();
-        let ipv4_only: Vec<_> = non_loopback
-            .iter()
-            .copied()
-            .filter(IpAddr::is_ipv4)
-            .collect();
-        listed == servers || listed == non_loopback || listed == ipv4_only
-    })
+    host_files
+        .iter()
+        .chain([&defaults])
+        .any(|resolv_conf_text| {
+            let servers = resolv_conf::parse_nameservers(resolv_conf_text);
+            let non_loopback: Vec<_> = servers
+                .iter()
+                .copied()
+                .filter(|server| !server.is_loopback())
+                .collect();
+            let ipv4_only: Vec<_> = non_loopback
+                .iter()
+                .copied()
+                .filter(IpAddr::is_ipv4)
+                .collect();
+            listed == servers || listed == non_loopback || listed == ipv4_only
+        })
 }
 
 /// Removes loopback nameservers, as Docker 28 does to an unmodified resolv.conf after the hook
@@ -239,6 +247,8 @@ impl PrependAgentNameserverEdit {
     /// The option of `netpipe hook` that passes this edit, as JSON, to the background process.
     pub const CLI_OPTION_NAME: &str = "listing";
 
+    /// Applies the edit if the file is ready, and otherwise starts `netpipe hook` as a detached
+    /// process that waits for the file.
     fn apply_now_or_in_background(&self) -> io::Result<()> {
         if self.apply_if_file_ready()? {
             return Ok(());
@@ -257,6 +267,8 @@ impl PrependAgentNameserverEdit {
         // Open the file read-only first: closing a writable file would trigger the inotify watch
         // again.
         let conf = ResolvConf::read(&self.file)?;
+        // Docker's copy is there before the hook. In the other two cases, look for what the engine
+        // will write.
         let is_written = match self.source {
             ResolvConfSource::DockersServer => conf.has_only_docker_nameserver(),
             ResolvConfSource::DockersCopy => true,
@@ -289,6 +301,8 @@ impl PrependAgentNameserverEdit {
             conf.netpipe_server = Some(self.listed);
             conf.is_only_server = self.is_alone;
             conf.hides_fallback = self.hides_fallback && !conf.has_only_docker_nameserver();
+            // Docker does not touch a modified file, so remove the loopback servers as it would
+            // have.
             if self.source == ResolvConfSource::DockersCopy {
                 conf.engine_lines = without_loopback_nameservers(&conf.engine_lines);
             }
@@ -298,13 +312,16 @@ impl PrependAgentNameserverEdit {
     /// Waits until the engine has written its nameservers, then applies the edit.
     pub fn wait_and_apply(&self) -> io::Result<()> {
         let deadline = Instant::now() + RESOLV_CONF_WAIT_TIMEOUT;
-        let changes = watch::open_directory_watch(self.file.parent().unwrap_or(&self.file))?;
+        let directory_watch =
+            watch::open_directory_watch(self.file.parent().unwrap_or(&self.file))?;
 
         while Instant::now() < deadline {
-            watch::discard_inotify_events(&changes);
+            // Discard old events before each check, so that the wait ends only on a later change.
+            watch::discard_inotify_events(&directory_watch);
             match self.apply_if_file_ready() {
                 Ok(false) => {
-                    Interrupt::default().wait_any_readable(&[changes.as_fd()], Some(deadline))?;
+                    Interrupt::default()
+                        .wait_any_readable(&[directory_watch.as_fd()], Some(deadline))?;
                 }
                 // The container has been removed.
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),

@@ -2,9 +2,9 @@
 //! attach requests. Start at `OciHookLabels::parse`.
 //!
 //! Each line of the label `netpipe.attach`, such as `br0 10.0.0.5/24`, has the arguments of one
-//! `netpipe attach` command, and is parsed by the same code. A device such as
-//! `--device netpipe/net=lan` counts as the line `net:lan auto`, unless the label `netpipe.address`
-//! supplies the address.
+//! `netpipe attach` command, and is parsed by the same code. A container can also select a network
+//! as a device of the Container Device Interface (CDI). `--device netpipe/net=lan` counts as the
+//! line `net:lan auto`, unless the label `netpipe.address` supplies the address.
 //!
 //! The labels `netpipe.service` and `netpipe.publish` make the container a *backend* of a
 //! *service*, a load-balanced name, and publish ports. Together they are the container's *offer*.
@@ -44,10 +44,13 @@ pub(super) struct OciHookLabels<'l> {
     addresses: Vec<StaticAddress>,
     /// The services and ports in `netpipe.service` and `netpipe.publish`.
     pub offer: ServicesAndPorts,
+    /// The container's access lists, its firewall rules for inbound and outbound traffic.
     pub lists: AccessLists,
 }
 
 impl<'l> OciHookLabels<'l> {
+    /// Parses and validates the labels. Fails on an unknown netpipe label, and on one that is too
+    /// long.
     pub fn parse(labels: &'l BTreeMap<String, String>) -> Result<Self> {
         let ContainerLabels {
             lists,
@@ -64,16 +67,16 @@ impl<'l> OciHookLabels<'l> {
             }
         }
 
-        let text = |name: &str| labels.get(name).map_or("", |value| value.trim());
-        let attach = labels.get(ATTACH_LABEL).map_or("", String::as_str);
-        let lines: Vec<_> = non_comment_lines(attach).collect();
+        let trimmed_label = |name: &str| labels.get(name).map_or("", |value| value.trim());
+        let attach_text = labels.get(ATTACH_LABEL).map_or("", String::as_str);
+        let lines: Vec<_> = non_comment_lines(attach_text).collect();
         if lines.len() > MAX_ATTACH_LINES {
             return Err(Error::usage(format!(
                 "label {ATTACH_LABEL}: more than {MAX_ATTACH_LINES} lines"
             )));
         }
 
-        let addresses: Result<_> = text(ADDRESS_LABEL)
+        let addresses: Result<_> = trimmed_label(ADDRESS_LABEL)
             .split([',', ' '])
             .filter(|word| !word.is_empty())
             .map(|word| word.parse::<StaticAddress>())
@@ -121,7 +124,7 @@ impl<'l> OciHookLabels<'l> {
         target: &Target,
         networks: &[String],
     ) -> Result<Vec<AttachRequest>> {
-        let mut unassigned = self.addresses.clone();
+        let mut unassigned_addresses = self.addresses.clone();
         let mut requests = Vec::with_capacity(networks.len());
         for name in networks {
             let name: NetworkName = name.parse()?;
@@ -136,14 +139,14 @@ impl<'l> OciHookLabels<'l> {
                         .iter()
                         .any(|subnet| subnet.contains(address.ip.ip()))
             };
-            let addresses: Vec<_> = unassigned
+            let addresses: Vec<_> = unassigned_addresses
                 .extract_if(.., |address| is_in_network(address))
                 .collect();
 
             requests.push(build_network_request(ctx, target, name, addresses)?);
         }
 
-        match unassigned.first() {
+        match unassigned_addresses.first() {
             None => Ok(requests),
             Some(address) => Err(prefix_error_with_label(
                 ADDRESS_LABEL,
@@ -200,6 +203,8 @@ pub(super) fn add_services_and_ports_to_requests(
     // A container with several links needs extra routes, so that replies from a published port
     // leave through the link on which the request arrived.
     let is_multihomed = requests.len() > 1 || starting.container.networks > 0;
+    // `served_links` starts with the links that the container has already. Each new link takes what
+    // those have not, and then joins them.
     let mut served_links = list_links_from_engine(ctx, starting)?;
     let mut new_links = order_by_preference(ctx, requests)?;
     for link in &mut new_links {
@@ -216,6 +221,7 @@ pub(super) fn add_services_and_ports_to_requests(
         return Ok(());
     }
 
+    // This is the last chance, so anything that no link has taken is an error.
     let unassigned = service_labels::find_unassigned_services_and_ports(offer, &served_links);
     if !unassigned.services.is_empty()
         && let Some(link) = new_links.first_mut()
@@ -261,6 +267,7 @@ impl NewLink<'_> {
         self.request.publish.extend(share.ports);
         PortMapping::validate_list(&self.request.publish)
             .map_err(|error| prefix_error_with_label(PUBLISH_LABEL, error))?;
+        // A link that publishes ports without being a backend gets the routes for its replies here.
         if is_multihomed && self.request.services.is_empty() {
             multihomed::add_reply_routes_to_request(self.request, &self.network);
         }
@@ -318,6 +325,8 @@ fn parse_label_as_attach_args(line: &str) -> Result<AttachLinkArgs> {
     let syntax_error = |message: &str| Error::usage(message).with_hint(ATTACH_SYNTAX_HINT);
 
     let args = shlex::split(line).ok_or_else(|| syntax_error("a quote is not closed"))?;
+    // Some options of `netpipe attach` are for the command line only, and get an error of their
+    // own.
     let mut keys = args
         .iter()
         .filter_map(|arg| arg.strip_prefix("--")?.split('=').next());

@@ -48,17 +48,21 @@ const RUN_TIMEOUT_SECS: u32 = HOOK_TIMEOUT_SECS - 10;
 /// How long to wait for the runtime to write the container's state to standard input.
 const STDIN_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Connects the container whose OCI state is on standard input. `network` is the network of the
-/// device that triggered the hook.
+/// Connects the container whose OCI state is on standard input. `triggering_network` is the network
+/// of the device that triggered the hook.
 ///
-/// A returned error fails the container's start. So a failure is normally only logged if the
-/// container requests no link, or marks its links as optional.
+/// A returned error fails the container's start. What happens to a failure depends on the
+/// container, in this order:
+/// - It has access lists, and the error is a usage error, such as an invalid list: the start fails.
+/// - It requests links, and has not marked them as optional: the start fails.
+/// - Otherwise the failure is only logged, and the container starts without the links.
 pub fn connect_starting_container(
-    host: &HostGlobalOptions,
-    network: Option<&NetworkName>,
+    global_options: &HostGlobalOptions,
+    triggering_network: Option<&NetworkName>,
     warn: WarningPrinter<'_>,
 ) -> Result<Vec<AttachOutcome>> {
     let interrupt = Interrupt::install_handlers()?;
+    // After the timeout, `SIGALRM` interrupts the work, which then fails with its own message.
     interrupt.set_alarm(RUN_TIMEOUT_SECS)?;
     let starting =
         StartingContainer::from_oci_state_json(&read_oci_state_bytes_from_stdin(&interrupt)?)?;
@@ -75,12 +79,19 @@ pub fn connect_starting_container(
         Ok(labels) => labels.has_link_requests(),
         Err(_) => true,
     };
-    let has_devices = network.is_some() || !starting.devices.is_empty();
+    let has_devices = triggering_network.is_some() || !starting.devices.is_empty();
     let wants_links =
         labels_want_links || has_devices || starting.container.labels.has_access_lists();
 
     let result = labels.and_then(|labels| {
-        run_attach_operation(host, interrupt, &starting, &labels, network, &warn)
+        run_attach_operation(
+            global_options,
+            interrupt,
+            &starting,
+            &labels,
+            triggering_network,
+            &warn,
+        )
     });
     let Err(error) = result else { return result };
 
@@ -118,11 +129,11 @@ fn explain_failed_start(error: Error) -> Error {
 
 /// Builds the hook's context, and attaches the container in it.
 fn run_attach_operation(
-    host: &HostGlobalOptions,
+    global_options: &HostGlobalOptions,
     interrupt: Interrupt,
     starting: &StartingContainer,
     labels: &OciHookLabels<'_>,
-    network: Option<&NetworkName>,
+    triggering_network: Option<&NetworkName>,
     warn: WarningPrinter<'_>,
 ) -> Result<Vec<AttachOutcome>> {
     // An access list may have an entry that parses, but is probably a mistake. Only a container's
@@ -131,7 +142,8 @@ fn run_attach_operation(
         labels.lists.clone().reject_misleading()?;
     }
 
-    let mut settings = host.load_settings()?;
+    let mut settings = global_options.load_settings()?;
+    // Talk to the engine that is starting this container.
     settings.engine = Some(starting.engine_url(settings.engine.take()));
     let ctx = settings.build_context(StoreAccessMode::RESTORE, interrupt)?;
 
@@ -140,18 +152,22 @@ fn run_attach_operation(
     let _ = recount_networks_without_own_links(&ctx, &mut starting);
     let starting = Rc::new(starting);
 
+    // The origin tells the attach code that it runs inside the hook of this container.
     let ctx = ctx.for_origin(RequestOrigin::Hook(Rc::clone(&starting)));
     ctx.run_final_operation(warn, |ctx| {
-        ctx.retry_after_store_outage(|ctx| attach_requested_links(ctx, &starting, labels, network))
+        ctx.retry_after_store_outage(|ctx| {
+            attach_requested_links(ctx, &starting, labels, triggering_network)
+        })
     })
 }
 
 /// Runs the background process that the hook leaves behind to edit a container's resolv.conf.
 /// Errors go to syslog, because nothing reads its output.
 pub fn run_deferred_resolv_conf_edit(json: &str) -> Result<()> {
-    let context = || "cannot set the agent as a container's DNS server".to_owned();
-    let edit: PrependAgentNameserverEdit = serde_json::from_str(json).or_fail_with(context)?;
-    let result = edit.wait_and_apply().or_fail_with(context);
+    let error_message = || "cannot set the agent as a container's DNS server".to_owned();
+    let edit: PrependAgentNameserverEdit =
+        serde_json::from_str(json).or_fail_with(error_message)?;
+    let result = edit.wait_and_apply().or_fail_with(error_message);
     result.inspect_err(|error| syslog::send_warning(&format!("{error}: {json}")))
 }
 
@@ -177,6 +193,7 @@ fn recount_networks_without_own_links(
     ctx: &Context,
     starting: &mut StartingContainer,
 ) -> Result<()> {
+    // Only Podman's count can be wrong, and only if netpipe may have records.
     if starting.is_docker() || starting.container.networks == 0 || !ctx.records.store_exists() {
         return Ok(());
     }
@@ -187,6 +204,8 @@ fn recount_networks_without_own_links(
     let cookie = PinnedProcDir::open(pid)?.open_netns()?.cookie()?;
 
     let mut attachments = ctx.registry()?.attachments_of_target(&target)?;
+    // Keep the links that are in the container's current namespace, and that no engine's plugin
+    // created.
     attachments
         .retain(|record| record.engine_network.is_none() && record.is_in_netns(boot_id, cookie));
     starting.recount_networks_excluding(&Vec::from_iter(
@@ -203,11 +222,11 @@ fn attach_requested_links(
     ctx: &Context,
     starting: &StartingContainer,
     labels: &OciHookLabels<'_>,
-    network: Option<&NetworkName>,
+    triggering_network: Option<&NetworkName>,
 ) -> Result<Vec<AttachOutcome>> {
     let target: Target = starting.container.name.parse()?;
     let mut requests = labels.build_attach_requests(ctx, &target)?;
-    let networks = list_device_networks(starting, network);
+    let networks = list_device_networks(starting, triggering_network);
     requests.extend(labels.build_device_network_requests(ctx, &target, &networks)?);
 
     let attach = |offer: &ServicesAndPorts| {
@@ -218,6 +237,7 @@ fn attach_requested_links(
     } else {
         connect_or_retry_without_ports(ctx, &target, &labels.offer, attach)?
     };
+    // Note in each record whether the container's labels could not be read.
     for outcome in &mut outcomes {
         save_labels_unreadable_flag(ctx, &mut outcome.record, starting.container.labels_unknown)?;
     }
@@ -283,6 +303,7 @@ fn read_oci_state_bytes_from_stdin(interrupt: &Interrupt) -> Result<Vec<u8>> {
     let mut state = Vec::new();
     let mut buffer = [0; 16 << 10];
     loop {
+        // Wait before each read, so that a runtime that sends nothing cannot block the hook.
         if !interrupt.wait_readable(&input, STDIN_READ_TIMEOUT)? {
             return Err(no_state().with_hint(CALLED_BY_ENGINES_HINT));
         }

@@ -1,10 +1,10 @@
 //! Docker networks that belong to a *tenant*, an isolated group of networks with its own router.
 //!
-//! `docker network create -d netpipe -o tenant=acme
+//! The command `docker network create -d netpipe -o tenant=acme
 //! vault` gives the tenant `acme` a network called `vault`. If another host has created that
 //! network already, this host's containers join it. The options and subnets that the user has asked
 //! for are stored in the Docker network's record, as its *declaration*. They may include access
-//! lists, and an *exit*, the tenant's own path to external networks.
+//! lists, which are firewall rules, and an *exit*, the tenant's own path to external networks.
 //!
 //! The catch is that Docker does not pass a network's name to the driver. So `CreateNetwork` only
 //! records the declaration, under a placeholder name. netpipe reads the name from Docker's API once
@@ -35,6 +35,7 @@ pub(super) fn handle_create_network(
     driver: &DockerDriver,
     request: &network::CreateNetworkRequest,
 ) -> Result<()> {
+    // A tenant's network is *pending* from Docker's `GwAllocCheck` call until this one.
     let pending_count = driver.pending.expire_and_count();
     let result =
         driver.run_with_store(|ctx| record_declaration(driver, ctx, request, pending_count));
@@ -78,6 +79,7 @@ fn record_declaration(
         exit: options.exit.clone(),
         ..build_declaration_taking_pool_tokens(driver, ctx, tenant, request, other_pending)?
     };
+    // The record stores the arguments of `netpipe attach`. The first is the link, `net:<NAME>`.
     let mut attach_args = vec![format!("net:{PLACEHOLDER_NETWORK_NAME}")];
     attach_args.extend_from_slice(&options.args);
     let network = DockerNetworkRecord {
@@ -91,14 +93,14 @@ fn record_declaration(
 /// Builds the declaration of a tenant's network from the subnets in `CreateNetwork`.
 ///
 /// The declaration takes over the tokens (IDs) of the pools that netpipe's IPAM driver issued for
-/// those subnets. `other_pending` is the number of other networks that Docker is creating
+/// those subnets. `other_pending_count` is the number of other networks that Docker is creating
 /// concurrently.
 fn build_declaration_taking_pool_tokens(
     driver: &DockerDriver,
     ctx: &Context,
     tenant: TenantName,
     request: &network::CreateNetworkRequest,
-    other_pending: usize,
+    other_pending_count: usize,
 ) -> Result<TenantNetworkDeclaration> {
     let mut declaration = TenantNetworkDeclaration {
         tenant,
@@ -122,6 +124,8 @@ fn build_declaration_taking_pool_tokens(
         } else {
             declaration.ipv4 = true;
         }
+        // A pool of netpipe's IPAM driver is noted by its token, and a pool of another driver by
+        // its subnet.
         if ipam_data.is_from_netpipe_ipam() {
             declaration
                 .tokens
@@ -133,14 +137,14 @@ fn build_declaration_taking_pool_tokens(
         // Only a subnet that the user chose becomes part of the tenant's network. One that Docker
         // has picked by itself is free only on this host.
         if let Some(subnet) = subnet
-            && is_chosen_by_user(ctx, ipam_data, subnet, other_pending)?
+            && is_chosen_by_user(ctx, ipam_data, subnet, other_pending_count)?
         {
-            let auxiliary = ipam_data.parse_aux_addresses()?.into_iter();
+            let auxiliary_addresses = ipam_data.parse_aux_addresses()?.into_iter();
             declaration.subnets.push(subnet);
             declaration.gateways.extend(gateway);
             declaration
                 .exclude
-                .extend(auxiliary.map(AddressRange::from));
+                .extend(auxiliary_addresses.map(AddressRange::from));
         }
     }
 
@@ -183,6 +187,7 @@ pub(super) fn create_or_join_network(
         return Ok(None);
     }
 
+    // The record still has the placeholder name, so ask Docker for the real one.
     if network.tenant_network_name().is_none() {
         *network = record_name_from_docker(ctx, &network.id)?;
     }
@@ -191,6 +196,7 @@ pub(super) fn create_or_join_network(
     };
 
     let spec = docker_declared::create_or_join_network(ctx, &name, network)?;
+    // The call above has applied the declared lists and exit. Note that, if it was the first time.
     if network
         .declaration
         .as_ref()
@@ -219,6 +225,7 @@ fn record_name_from_docker(ctx: &Context, id: &str) -> Result<DockerNetworkRecor
     })
 }
 
+/// Returns whether the declaration has access lists or an exit, and they have not been applied yet.
 fn has_unapplied_lists_or_exit(declaration: &TenantNetworkDeclaration) -> bool {
     (!declaration.lists.is_empty() || declaration.exit.is_some()) && !declaration.has_had_lists
 }
@@ -255,21 +262,23 @@ pub fn join_new_and_delete_gone_networks(ctx: &Context) -> Result<Vec<Unrepaired
     // Read the records before listing Docker's networks. A record gets its network name only after
     // Docker has listed the network. So if a record has a name but Docker's list lacks the network,
     // it was deleted.
-    let mut recorded = ctx.registry()?.docker_networks()?;
-    recorded.retain(|network| network.declaration.is_some());
-    if recorded.is_empty() || ctx.records.up_to_date_registry()?.is_none() {
+    let mut tenant_network_records = ctx.registry()?.docker_networks()?;
+    tenant_network_records.retain(|network| network.declaration.is_some());
+    // Skip the comparison while only a local copy of the records is available.
+    if tenant_network_records.is_empty() || ctx.records.up_to_date_registry()?.is_none() {
         return Ok(problems);
     }
 
-    let Some(listed) = ctx
+    // The list is `None` if the engine is Podman.
+    let Some(docker_networks) = ctx
         .connect_engine()?
         .list_docker_networks(None, &ctx.interrupt)?
     else {
         return Ok(problems);
     };
 
-    for mut network in recorded {
-        let docker_network = listed
+    for mut network in tenant_network_records {
+        let docker_network = docker_networks
             .iter()
             .find(|docker_network| docker_network.id == network.id);
         let has_name = network.tenant_network_name().is_some();
@@ -280,6 +289,7 @@ pub fn join_new_and_delete_gone_networks(ctx: &Context) -> Result<Vec<Unrepaired
                 problems.push(report_failed_join(&docker_network.name, error));
             }
         } else if has_name {
+            // Docker listed this network once, and no longer does.
             let _lock = network::lock_networks_and_delete_unfinished(ctx)?;
             network::delete(ctx, &network.id)?;
         }
