@@ -2,14 +2,17 @@
 //!
 //! `netpipe attach web br0 10.0.0.5/24` gives a *target*, here the container `web`, an interface.
 //! That is an *attachment*, and netpipe keeps a record of it. Later the host may differ from the
-//! record, which is called *drift*, and the remedy depends on the cause. If `web` has restarted and
-//! lost the interface, a *repair* creates it again. If `web` is stopped, the user has to start it,
-//! and the record waits with its address. If `web` has been removed, the attachment is *pruned*,
-//! which frees the address.
+//! record, which is called *drift*, and the remedy depends on the cause:
+//! - `web` has restarted and lost the interface: a *repair* creates it again.
+//! - `web` is stopped: the user has to start it, and the record waits with its address.
+//! - `web` has been removed: the attachment is *pruned*, which frees the address.
 //!
 //! A record is *unfinished* while a command changes it, and stays so if that command is killed.
 //! Pruning then completes the change or rolls it back. If the attachment is a veth pair between two
 //! targets, the other end is its *peer*, and trouble at either end counts.
+//!
+//! A *watch key* names something whose change makes the agent compare an object again, such as a
+//! link or a file.
 //!
 //! The firewall rules that all attachments of a bridge share are here too, as one object for each
 //! bridge. Start at `impl ReconciledObject for AttachmentObject`.
@@ -55,6 +58,7 @@ pub(super) fn attachments_to_reconciled_objects(list: AttachmentList) -> Reconci
         objects.push(Box::new(AttachmentObject { record }));
     }
 
+    // A record that cannot be parsed is still reported, with whatever is known of its owner.
     for UnreadableAttachment { key, owner, error } in list.unreadable {
         let owner = owner.as_ref();
         let fields = json!({
@@ -92,6 +96,8 @@ impl ReconciledObject for AttachmentObject {
         Ok(ObjectDiff {
             lines: drift.iter().map(ToString::to_string).collect(),
             remedy: choose_remedy(record, &drift),
+            // `rebuild` says that the link must be created anew, because it cannot be fixed in
+            // place.
             rebuild: needs_new_link(record, &drift),
             restarted: has_either_end_restarted(&drift),
             may_be_intentional: is_drift_from_chained_plugin(record, &drift)
@@ -109,6 +115,7 @@ impl ReconciledObject for AttachmentObject {
     }
 
     fn prune(self: Box<Self>, ctx: &Context) -> Result<Option<PruneOutcome>> {
+        // Take the lock, and read the record and the target's state under it.
         let Some(locked) = target_state::query_and_lock_attachment(ctx, &self.record)? else {
             return Ok(None);
         };
@@ -142,6 +149,7 @@ impl ReconciledObject for AttachmentObject {
         let record = &self.record;
         let mut watch_keys = host_side_watch_keys(record);
         watch_keys.extend(target_watch_keys(record));
+        // `peer_view` is the same attachment as seen from the other end of a veth pair.
         if let Some(peer_end) = record.peer_view() {
             watch_keys.extend(target_watch_keys(&peer_end));
         }
@@ -315,6 +323,7 @@ fn host_side_watch_keys(record: &AttachmentRecord) -> Vec<WatchKey> {
 fn target_watch_keys(end: &AttachmentRecord) -> Vec<WatchKey> {
     let target = &end.owner.target;
     let mut watch_keys = Vec::new();
+    // A named namespace is a file that can be watched. A path through a PID is left out.
     if !target.is_pid_based()
         && let Some(netns_file) = target.netns_path()
     {
@@ -353,6 +362,7 @@ pub(super) fn list_port_security_and_bridge_rules(ctx: &Context) -> Result<Recon
         if record.is_unfinished() {
             continue;
         }
+        // `record.firewall` says that netpipe adds accept rules for this attachment's bridge.
         if record.kind == LinkKind::Bridge && record.firewall {
             bridges.insert(record.link.clone());
         }
@@ -414,6 +424,7 @@ impl ReconciledObject for BridgeFirewallRules {
         let _lock = ctx.lock_bridge(&self.bridge)?;
         let steps = [Step::AddRules(self.find_missing(ctx)?)];
         run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)?;
+        // Accept rules may not be enough, so warn about other rules that still block the bridge.
         netpipe_host::firewall_check::warn_of_blocking_rules(ctx, |collector| {
             collector.check_bridge(self.bridge.as_str(), &[])
         });

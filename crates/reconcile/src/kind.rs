@@ -8,9 +8,11 @@
 //! *tenant*, an isolated group of networks. A *fabric*, a group of hosts that share tunnels and a
 //! store, adds objects of its own.
 //!
-//! `netpipe gc` goes through the kinds backwards. It *prunes* the objects that are abandoned, such
-//! as the attachment of a removed container. It also removes *orphans*, which have no record but
-//! carry netpipe's *owner mark*, a text in the kernel such as a link's alias.
+//! `netpipe gc` goes through the kinds backwards, and removes two sorts of things:
+//! - It *prunes* objects that have a record but are abandoned, such as the attachment of a removed
+//!   container.
+//! - It removes *orphans*, which have no record but carry netpipe's *owner mark*, a text in the
+//!   kernel such as a link's alias.
 
 use crate::bridge_defaults::SnoopingAndConntrackObject;
 use crate::object::{PruneReport, ReconciledObject, ReconciledObjects, box_as_reconciled_objects};
@@ -191,6 +193,8 @@ impl ObjectKind {
 /// Lists the objects of `ObjectKind::Rules`.
 fn list_shared_rule_objects(ctx: &Context) -> Result<ReconciledObjects> {
     let mut objects = attachment::list_port_security_and_bridge_rules(ctx)?;
+    // One more object covers the bridges' multicast snooping and connection tracking, if any bridge
+    // needs that.
     if let Some(bridge_settings) = SnoopingAndConntrackObject::new_if_needed(ctx)? {
         objects.push(Box::new(bridge_settings));
     }
@@ -211,6 +215,8 @@ fn remove_orphan_links_rules_and_addresses(
     // while it has attachments.
     orphans::remove_orphan_firewall_rules(ctx, report)?;
     crate::port_security::remove_unused_tables(ctx, report)?;
+    // Update the table that exempts bridged VLANs from connection tracking. A failure is reported,
+    // and does not stop the last step.
     if let Err(error) = vlan_notrack::sync_nft_table_with_bridges(&mut ctx.open_host_netlink()?) {
         report.errors.push(error);
     }
@@ -238,6 +244,7 @@ impl ObjectId {
     pub fn for_host_member() -> Self {
         Self {
             kind: ObjectKind::Nat,
+            // This object has the same kind as the host's NAT, and differs from it by its key.
             key: ConvergeComponentId::Member.unique_key(),
         }
     }
@@ -245,6 +252,8 @@ impl ObjectId {
     /// Loads the object from its current record, or returns `None` if it no longer exists. For an
     /// attachment or a link without a record, reads only the objects of its own target.
     pub fn load_object(&self, ctx: &Context) -> Result<Option<Box<dyn ReconciledObject>>> {
+        // Narrow the search by what the key reveals, and then pick the object with exactly this
+        // key.
         let candidates = match ParsedKey::parse(&self.key) {
             ParsedKey::Attachment(attachment_id) => {
                 let list = ctx

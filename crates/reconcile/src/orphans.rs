@@ -1,12 +1,18 @@
 //! The part of `netpipe gc` that removes *orphans*: links, bridges, firewall rules and addresses
 //! that netpipe has created, but that no record accounts for.
 //!
-//! netpipe recognises its own links by the *owner mark* in their alias. The link of an
-//! *attachment*, an interface that netpipe has given to a target such as a container, has the mark
-//! `netpipe:STORE/HOST/TARGET/IFNAME`, and `owner` in this file is the `TARGET/IFNAME` part. A NIC
-//! that was moved into a target has ` was NAME` appended, so that it can get its name back. Other
-//! marks identify an *automatic* bridge or VLAN, which netpipe created because an attachment needed
-//! it, and a *shim*, the link through which the host reaches its containers on a NIC.
+//! netpipe recognises its own links by the *owner mark* in their alias. The mark tells what a link
+//! is:
+//! - The link of an *attachment*, an interface that netpipe has given to a target such as a
+//!   container, has the mark `netpipe:STORE/HOST/TARGET/IFNAME`. `STORE` is the ID of netpipe's
+//!   database, and `owner` in this file is the `TARGET/IFNAME` part. Without a record, the link is
+//!   deleted.
+//! - A NIC that was moved into a target has ` was NAME` appended. Without a record, it gets its
+//!   name back.
+//! - An *automatic* bridge or VLAN is one that netpipe created because an attachment needed it. It
+//!   is deleted once it is unused.
+//! - A *shim* is the link through which the host reaches its containers on a NIC. It is deleted
+//!   once no attachment needs it.
 //!
 //! A missing record does not prove that a link is garbage. A `netpipe attach` may be creating it at
 //! this moment, so the records are checked again under the lock that `attach` holds. Or the record
@@ -176,6 +182,7 @@ impl LinkClassifier {
             return Some(CandidateKind::Shim);
         }
 
+        // Any other link of this host and store has an attachment's or a tunnel's mark.
         let owner = mark.strip_prefix(self.host_mark_prefix.as_str())?;
         if self.recorded_links.contains(name, mark) {
             return None;
@@ -255,6 +262,7 @@ fn strip_original_nic_name(text: &str) -> &str {
 /// Parses the target from `owner`, the `TARGET/IFNAME` part of a link's owner mark. The target may
 /// itself be a path.
 fn parse_target_from_mark(name: &IfName, mark: &str, owner: &str) -> Result<Target> {
+    // An alias has a limited length, and a mark that was cut off could name the wrong target.
     let target = if mark_may_be_truncated(mark) {
         None
     } else {
@@ -315,9 +323,11 @@ impl<'a> OrphanCandidate<'a> {
         let _target_lock = self.lock_target(owner)?;
         let _bridge_lock = self.lock_parent(master)?;
 
+        // The other end is in a live namespace, so a container may be using the link.
         if stray_links::is_cross_netns_veth(port) && !force {
             return Ok(false);
         }
+        // Check again under the lock, because a concurrent `attach` may have written the record.
         if self.is_recorded()? {
             return Ok(false);
         }
@@ -341,6 +351,8 @@ impl<'a> OrphanCandidate<'a> {
             return Ok(false);
         };
 
+        // Take the NIC's present state as its original one, so that only its name and its mark
+        // change.
         let nic = NicMovedIntoTarget {
             name: original_name,
             ifname: self.name.clone(),
@@ -386,6 +398,7 @@ impl<'a> OrphanCandidate<'a> {
 
     /// Deletes an automatic VLAN link, if nothing uses it.
     fn delete_unused_vlan(&self, netlink: &mut NetlinkSocket) -> Result<bool> {
+        // The VLAN may only look unused, because it is an attachment's parent under another name.
         if is_any_parent_link_missing(self.ctx, netlink)? {
             return Ok(false);
         }
@@ -443,6 +456,7 @@ impl<'a> OrphanCandidate<'a> {
         self.run_delete_step(netlink, &step)
     }
 
+    /// Runs a step that deletes the link, and returns whether the link is gone.
     fn run_delete_step(&self, netlink: &mut NetlinkSocket, step: &Step) -> Result<bool> {
         let was_deleted =
             Executor::new(netlink, None, &self.ctx.interrupt).run_step_without_undo(step)?;
@@ -475,6 +489,7 @@ fn is_shim_needed(ctx: &Context, name: &IfName) -> Result<bool> {
 
 /// Returns the link on which the link `name` sits, or `None` if either does not exist.
 fn find_parent_link(netlink: &mut NetlinkSocket, name: &IfName) -> Result<Option<Link>> {
+    // For a link such as a macvlan, `peer` is the index of its parent.
     let Some(parent_index) = links::find(netlink, name)?.and_then(|link| link.peer) else {
         return Ok(None);
     };
@@ -535,6 +550,8 @@ fn is_link_used_by_containers(ctx: &Context, name: &str) -> Result<bool> {
         return Ok(false);
     };
 
+    // A container is attached if the link's bridge also has a veth into another namespace, or if a
+    // link in another namespace sits on this one.
     let mut sibling_ports = host_links
         .iter()
         .filter(|link| link.master == host_link.master);
@@ -563,6 +580,7 @@ pub fn remove_orphan_tunnels(ctx: &Context, force: bool, report: &mut PruneRepor
 /// Removes firewall rules of bridges that no attachment uses.
 pub fn remove_orphan_firewall_rules(ctx: &Context, report: &mut PruneReport) -> Result<()> {
     let mut netlink = ctx.open_host_netlink()?;
+    // `None` lists the rules of all bridges.
     let rules = firewall::list_own_bridge_accept_rules(None)?;
     let bridges: BTreeSet<_> = rules.into_iter().map(|rule| rule.bridge).collect();
 
@@ -627,6 +645,7 @@ pub fn free_orphan_addresses(ctx: &Context, report: &mut PruneReport) -> Result<
             }
         };
 
+        // An address belongs either to one of the host's own links, or to an attachment.
         if let Some(link_id) = address_record.host_link
             && link_id.host == ctx.host
         {

@@ -46,6 +46,7 @@ pub struct ObjectReconcileOutcome {
     pub kind: ObjectKind,
     pub object: Box<dyn ReconciledObject>,
     pub diff: ObjectDiff,
+    /// The result of the repair, or `None` if none was attempted.
     pub repair: Option<Result<()>>,
 }
 
@@ -56,6 +57,7 @@ impl ObjectReconcileOutcome {
     /// Docker deletes the attachment when it stops a container. So if the container is not running
     /// or the record is unfinished, Docker is still working on it.
     pub fn is_docker_starting_or_stopping(&self) -> bool {
+        // The remedy is `Start` if the container is stopped, and `Prune` if it is gone.
         let is_absent = matches!(
             self.diff.remedy,
             Some(DriftRemedy::Start(_) | DriftRemedy::Prune)
@@ -82,10 +84,13 @@ pub fn check_or_repair_scope(
     should_repair: bool,
     progress: impl Fn(usize, usize),
 ) -> Result<Vec<ObjectReconcileOutcome>> {
+    // First add the ownership entries that earlier releases did not write for the addresses of the
+    // host's links.
     migration::backfill_host_addresses(ctx)?;
     let mut objects = list_objects_in_scope(ctx, scope)?;
     let mut checker = DriftChecker::new(ctx);
 
+    // Duplicate addresses are found among the listed attachments, and are checked after them.
     let records = attachment_records_of(&objects);
     let conflicts = list_address_conflicts(ctx, scope, &records)?;
     if matches!(scope, ReconcileScope::All) {
@@ -125,6 +130,7 @@ pub fn check_or_repair_object(
 ) -> Result<ObjectReconcileOutcome> {
     ctx.interrupt.fail_if_interrupted()?;
     let diff = compare_object_with_host(checker, &*object)?;
+    // No remedy means that the object matches its record.
     let is_repairable = !matches!(diff.remedy, None | Some(DriftRemedy::Unreadable));
 
     let mut outcome = ObjectReconcileOutcome {
@@ -134,6 +140,7 @@ pub fn check_or_repair_object(
         repair: None,
     };
     if should_repair && is_repairable {
+        // The repair changes the host, so whatever the checker has cached becomes outdated.
         checker.clear_cache();
         let result = outcome.object.repair(ctx, &outcome.diff);
         outcome.repair = Some(propagate_interrupt(result)?);
@@ -195,6 +202,8 @@ fn list_record_problems(ctx: &Context, scope: ReconcileScope<'_>) -> Result<Reco
         return Ok(problems);
     }
 
+    // For one target, keep the problems that concern it. A problem's watch keys, the things whose
+    // changes affect it, name its targets.
     if let ReconcileScope::Target(target) = scope {
         let target_key = WatchKey::Target(ctx.recorded_target_name(target)?);
         problems.retain(|object| object.watch_keys(ctx).contains(&target_key));
@@ -225,11 +234,14 @@ fn list_objects_of_target(ctx: &Context, target: &Target) -> Result<Vec<ObjectWi
         .iter()
         .filter_map(|record| managed_networks.get(record.network.as_ref()?))
         .collect();
+    // NAT matters if a network of the target has outbound access, or if the target is the host
+    // itself.
     if *target == Target::Host || networks.iter().any(|spec| spec.has_outbound_nat()) {
         let nat_objects = ObjectKind::Nat.list_objects(ctx)?;
         objects.extend(with_kind(ObjectKind::Nat, nat_objects));
     }
 
+    // Add the routers of the tenants that those networks belong to.
     let tenants: Vec<_> = networks
         .iter()
         .filter_map(|spec| Some(spec.tenant.as_ref()?.to_string()))
@@ -337,6 +349,8 @@ fn check_or_repair_bridge_settings(
     checker: &mut DriftChecker<'_>,
     should_repair: bool,
 ) -> Result<Option<ObjectReconcileOutcome>> {
+    // Earlier releases left other settings on the bridges. A repair corrects them, but a plain
+    // check accepts them.
     let legacy_defaults = if should_repair {
         LegacyDefaults::ReportAsDrift
     } else {
@@ -446,6 +460,7 @@ fn prune_object(
         return Ok(());
     };
 
+    // `Released` means that the record was removed, so the report lists the attachment as well.
     if matches!(outcome, PruneOutcome::Released(_))
         && let Some(attachment_id) = attachment_id
     {

@@ -7,12 +7,17 @@
 //! repair writes the missing record.
 //!
 //! Addresses can be disputed too (`DisputedAddress`). Suppose that `web` has `10.0.0.5`, the store
-//! forgets this, and `db` is given the same address. While the address's record does not name the
-//! *attachment* of `web`, the interface that netpipe gave it, that attachment is an *unlisted
-//! owner*. Once the record names both, the first owner keeps the address, and the later owners are
-//! its *rivals*. In a *fabric*, a group of hosts that share a store, the repair disconnects an
-//! attachment that loses its address. No other repair here touches a link that is in use, so
-//! elsewhere the user must choose between two containers.
+//! forgets this, and `db` is given the same address. An *attachment*, an interface that netpipe
+//! gave to a container, can then have three roles:
+//! - The *first owner* is the first in the address's record, here that of `db`. It keeps the
+//!   address.
+//! - An *unlisted owner* uses the address, but the record does not name it, here that of `web`. A
+//!   repair adds it to the record.
+//! - A *rival* is any later owner in the record.
+//!
+//! In a *fabric*, a group of hosts that share a store, the repair disconnects an attachment that
+//! loses its address. No other repair here touches a link that is in use, so elsewhere the user
+//! must choose between two containers.
 //!
 //! Start at `list_store_inconsistencies`. Each kind of problem is a `ReconciledObject`.
 
@@ -86,9 +91,11 @@ fn find_disputed_addresses(ctx: &Context) -> Result<Vec<DisputedAddress>> {
 /// Returns whether a bridge took the address over while the attachment's container was down. The
 /// bridge keeps such an address.
 fn is_taken_over_by_bridge(registry: &Registry<'_>, dispute: &DisputedAddress) -> Result<bool> {
+    // A takeover by a bridge leaves the address without a recorded owner in its own network.
     if !dispute.owners.is_empty() {
         return Ok(false);
     }
+    // Another network on the same layer 2 segment may record the address, for a link of the host.
     match registry.find_owner_on_segment(&dispute.network, dispute.ip)? {
         Some((_network, address_record)) => Ok(address_record.host_link.is_some()),
         None => Ok(false),
@@ -136,6 +143,7 @@ impl ReconciledObject for StrayLink {
 
     fn unique_key(&self) -> Vec<u8> {
         // `ObjectId::load_object` parses this pair to find the link's namespace.
+        // `cookie` is the kernel's ID of the namespace, or `None` for the host.
         json!([self.cookie, self.mark]).to_string().into()
     }
 
@@ -161,6 +169,7 @@ impl ReconciledObject for StrayLink {
             return Ok(());
         }
 
+        // Write a record for the link as it is.
         let record = self.adopt_into_registry(ctx)?;
         // Check for conflicts: the store may have given the link's addresses to other owners
         // meanwhile.
@@ -238,6 +247,7 @@ impl ReconciledObject for DisputedAddress {
             return Ok(ObjectDiff::default());
         }
 
+        // Describe the problem according to what a repair would do about it.
         let conflict = describe_address_conflict(self);
         Ok(match choose_resolution(ctx, self)? {
             Resolution::Evict(evictions) => {
@@ -265,6 +275,8 @@ impl ReconciledObject for DisputedAddress {
             }
             Resolution::RegisterOwner(attachment_id) => {
                 register_unlisted_owner(ctx, &registry, attachment_id)?;
+                // Registering is all that a repair can do. If the address now has two owners,
+                // report that.
                 fail_if_several_owners(self)
             }
             Resolution::DropReservations => {
@@ -415,6 +427,7 @@ fn recorded_and_unlisted_owners(dispute: &DisputedAddress) -> Vec<AddressRecord>
     owners
 }
 
+/// Fails with a conflict if the address has more than one owner, counting an unlisted one.
 fn fail_if_several_owners(dispute: &DisputedAddress) -> Result<()> {
     match describe_address_conflict(dispute) {
         Some(message) => Err(Error::conflict(message)),
