@@ -7,10 +7,12 @@
 //! the owner when `db` releases the address, so the address is never free while anyone uses it.
 //! `find_disputed_addresses` finds such cases so that they can be reported.
 //!
-//! Each owner is one `AddressRecord`. It can stand for an *attachment* (an interface that netpipe
-//! gave to a container), in which case its field `owner` is set. It can also stand for a host's own
-//! link, or for a *reservation*, such as `netpipe ip reserve` makes. An attachment may borrow a
-//! reserved address, and gives it back when it is detached.
+//! Each owner is one `AddressRecord`, which stands for one of three things:
+//! - An *attachment*, an interface that netpipe gave to a container. The field `owner` is then set.
+//! - A host's own link, such as a bridge. The field `host_link` is then set.
+//! - A *reservation*, such as `netpipe ip reserve` or a container engine's driver makes. Its `note`
+//!   says whom it is for. An attachment may borrow a reserved address, and gives it back when it is
+//!   detached.
 //!
 //! Several networks can share one layer 2 *segment*, such as `lan` and `lab` on the bridge `br0`.
 //! Each has its own keys, called an *address space*, so the search for owners has to look in all of
@@ -47,6 +49,7 @@ impl AddressRecord {
     /// Chains the `owners` into one record, reversing [`AddressRecord::into_owners`]. Returns
     /// `None` if there are no owners.
     pub(super) fn from_owners(owners: Vec<Self>) -> Option<Self> {
+        // Start with the last owner, and make each result the `rival` of the owner before it.
         owners.into_iter().rev().fold(None, |rival, owner| {
             let rival = rival.map(Box::new);
             Some(Self { rival, ..owner })
@@ -66,6 +69,7 @@ impl AddressRecord {
     /// Returns the host whose container engine reserved the address, as named in the record's note.
     fn host_in_note(&self) -> Option<&str> {
         let note = self.note.as_deref()?;
+        // In netpipe's own notes, the host comes first, up to the first `/`.
         let owner_path = match ReservationNote::from(note) {
             ReservationNote::Compose(service) => service,
             _ => note.strip_prefix(OWNER_MARK_PREFIX)?,
@@ -111,6 +115,7 @@ impl AddressRecord {
         if self.owner_host() != Some(host) {
             return Some(self);
         }
+        // `reserved` means that the owner has borrowed a reservation.
         let keeps_reservation = self.reserved && self.host_in_note() != Some(host);
         keeps_reservation.then(|| Self::new_reservation(self.note))
     }
@@ -230,6 +235,7 @@ impl Registry<'_> {
                 return Ok(());
             }
 
+            // Write only if nobody has changed the key since it was read. Otherwise read it again.
             let guard = Compare::mod_revision_equals(key, revision);
             let txn = Txn::when([guard]).then([build_set_owners_op(key, after)?]);
             if self.kv.txn(&txn)?.succeeded {
@@ -247,13 +253,13 @@ impl Registry<'_> {
         let Some(network) = &record.network else {
             return Ok(());
         };
-        let owner = &record.owner;
+        let attachment_id = &record.owner;
 
         for ip in record.all_addresses().map(ipnetwork::IpNetwork::ip) {
             self.update_address_owners(&keys::address_key(network, ip), |owners| {
                 let is_listed = owners
                     .iter()
-                    .any(|entry| entry.owner.as_ref() == Some(owner));
+                    .any(|entry| entry.owner.as_ref() == Some(attachment_id));
                 if is_listed {
                     return;
                 }
@@ -261,8 +267,10 @@ impl Registry<'_> {
                 let is_borrowable =
                     |entry: &AddressRecord| record.reserved.contains(&ip) && entry.owner.is_none();
                 match owners.iter_mut().find(|entry| is_borrowable(entry)) {
-                    Some(reservation) => *reservation = reservation.clone().with_borrower(owner),
-                    None => owners.push(AddressRecord::new_owned_by(owner)),
+                    Some(reservation) => {
+                        *reservation = reservation.clone().with_borrower(attachment_id)
+                    }
+                    None => owners.push(AddressRecord::new_owned_by(attachment_id)),
                 }
             })?;
         }
@@ -273,6 +281,8 @@ impl Registry<'_> {
     /// have other owners. Fails if the attachment already has a record.
     pub fn adopt_attachment(&self, record: &AttachmentRecord) -> Result<()> {
         let key = keys::attachment_key(&record.owner);
+        // Write the record together with its index entries. `None` says that there is no earlier
+        // record.
         let mut ops = veth_index::build_update_ops(None, record)?;
         ops.push(Op::put(key.clone(), encode(record)?));
         ops.push(crate::build_link_user_put_op(record));
@@ -302,6 +312,7 @@ impl Registry<'_> {
         let stored = self.read_stored_addresses(used_keys().chain(&other_keys))?;
 
         let mut disputes = Vec::new();
+        // Two attachments that share an address can yield the same dispute, which is reported once.
         for address in &used_addresses {
             if let Some(dispute) = stored.find_dispute_of_attachment(address)
                 && !disputes.contains(&dispute)
@@ -337,6 +348,7 @@ impl Registry<'_> {
         &self,
         records: &'r [AttachmentRecord],
     ) -> Result<Vec<AddressInUse<'r>>> {
+        // Look up each network's address spaces only once.
         let mut spaces_by_network: BTreeMap<&NetworkName, Vec<NetworkName>> = BTreeMap::new();
         let mut addresses = Vec::new();
         for record in records.iter().filter(|record| !record.is_unfinished()) {
@@ -374,6 +386,7 @@ enum StoredAddress {
     Unreadable,
 }
 
+/// The address records that were read for one search, by their store keys.
 #[derive(Default)]
 struct StoredAddresses {
     by_key: BTreeMap<Vec<u8>, StoredAddress>,
@@ -439,6 +452,7 @@ fn detect_address_dispute(
     let is_listed = distinct_owners
         .iter()
         .any(|entry| entry.owner.as_ref() == Some(&record.owner));
+    // There is no dispute if the attachment is the one and only owner.
     if is_listed && distinct_owners.len() == 1 {
         return None;
     }

@@ -59,6 +59,7 @@ pub struct AttachmentRecord {
     /// Whether the user chose the interface's name. `None` in records of earlier releases.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub named: Option<bool>,
+    /// `Pending` or `Active`. Together with the progress fields below, this gives the `phase`.
     pub state: RecordState,
     /// The kernel's ID of the boot in which the link was last created.
     pub boot_id: String,
@@ -105,6 +106,7 @@ pub struct AttachmentRecord {
     pub store: Option<StoreId>,
 
     // --- The link: its kind, what it is plugged into, and its ends ---
+    /// The kind of link, such as a bridge port or a macvlan.
     pub kind: LinkKind,
     /// The name of the host link that the user attached to, such as a bridge or a NIC. See also
     /// `parent_link`.
@@ -126,12 +128,15 @@ pub struct AttachmentRecord {
         default
     )]
     pub enabled_vlan_filtering: bool,
+    /// The flags that were requested for the bridge or for this attachment's port, such as hairpin
+    /// mode.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub bridge_flags: Vec<BridgeOrPortFlag>,
     /// Whether port security is on. `Some(false)` if the attachment opted out of its network's
     /// default.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub port_security: Option<bool>,
+    /// The settings of an IP over InfiniBand link.
     #[serde(skip_serializing_if = "IpoibOptions::is_default", default)]
     pub ipoib: IpoibOptions,
     /// For a veth pair between two targets, the other end.
@@ -175,12 +180,14 @@ pub struct AttachmentRecord {
     /// For a routed link, the name of the veth peer in the tenant's router.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub router_port: Option<IfName>,
+    /// The container's ports that are published on the host.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub publish: Vec<PortMapping>,
     /// On a Docker network, the ports from the label `netpipe.publish`. These ports stay published
     /// when Docker revokes the ports that it published.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub labelled_ports: Vec<PortMapping>,
+    /// The container's additional DNS names in its network.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub aliases: Vec<DnsAlias>,
     /// The attachment's inbound access list, which replaces the network's default list, or only
@@ -252,6 +259,7 @@ pub struct AttachmentRecord {
     pub routes: Vec<RouteSpec>,
     #[serde(default)]
     pub sysctls: Vec<Sysctl>,
+    /// The traffic shaping of the interface, such as a rate limit or a delay.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub shape: Option<TrafficShape>,
     /// Whether netpipe may add firewall rules that accept the bridge's traffic (no
@@ -277,6 +285,7 @@ pub struct AttachmentRecord {
     /// In an active record, this is the state before an unfinished in-place update.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub replaces: Option<Box<AttachmentRecord>>,
+    /// The routes and sysctls that the attachment has replaced in the target.
     #[serde(default)]
     pub saved: SavedRoutesAndSysctls,
 
@@ -378,6 +387,7 @@ impl AttachmentRecord {
             ipoib: request.ipoib_options(),
             publish: request.publish.clone(),
             aliases: request.aliases.clone(),
+            // The host as a target denies inbound traffic by default.
             inbound: request
                 .access_lists()
                 .with_host_default_deny(&request.target)
@@ -507,6 +517,8 @@ impl AttachmentRecord {
             network: self.network.clone(),
             no_register: self.network.is_none(),
             same_subnet: self.same_subnet,
+            // An IPoIB link never announces, so there the flag says nothing about the user's
+            // options.
             no_announce: !self.announce && self.kind != LinkKind::Ipoib,
             no_firewall: !self.firewall,
             // These options only affect how the command runs, and are not stored.
@@ -574,12 +586,23 @@ impl AttachmentRecord {
     pub fn owner_mark(&self) -> String {
         let mark = format_owner_mark(self.store, &self.owner.to_string());
         match self.kind {
+            // A moved NIC's mark includes its name on the host, so that the NIC can get that name
+            // back.
             LinkKind::Phys => format_alias_with_owner_and_old_name(&mark, &self.link),
             _ => mark,
         }
     }
 
     /// Returns the attachment's lifecycle phase, derived from its state and its progress fields.
+    ///
+    /// The first case that applies decides:
+    /// - `Leaving`: the link is being removed, as by `netpipe detach`.
+    /// - `Updating`: the link is being changed in place, and `replaces` has its earlier record.
+    /// - `Active`: no change is under way.
+    /// - `Replacing`: a new link is taking the place of the one in `replaces`.
+    /// - `Restoring`: a repair is recreating the link.
+    /// - `Extending`: an existing link is getting further addresses.
+    /// - `Pending`: the link is being created.
     pub fn phase(&self) -> LifecyclePhase {
         if self.detaching {
             return LifecyclePhase::Leaving;

@@ -2,9 +2,11 @@
 //!
 //! The records live in a key-value database, the *store*. `KvCache` holds a raw copy of them, which
 //! it keeps current with a watch. `RecordCache` wraps that copy, dereferences to it, and decodes
-//! each change once for all subscribers. Besides changes, subscribers get the events `Listed` (all
-//! keys have been read afresh), `Lost` (the watch has disconnected) and `Resumed` (it has
-//! reconnected).
+//! each change once for all subscribers. A subscriber gets four kinds of event:
+//! - `Changed`: one record was written or deleted.
+//! - `Listed`: all keys have been read afresh.
+//! - `Lost`: the watch has disconnected.
+//! - `Resumed`: the watch has reconnected.
 //!
 //! One subscriber is built in. It maintains `UsedIpsByNetwork`, which can tell which addresses of
 //! the network `lab` are taken without asking the store. The addresses that are recorded under one
@@ -43,6 +45,7 @@ pub struct RecordCache {
     subscribers: Arc<Mutex<Vec<Subscriber>>>,
 }
 
+/// A callback that gets each event, together with the cache's contents.
 type Subscriber = Box<dyn FnMut(&RecordCacheEvent<'_>, &CacheContents) + Send>;
 
 impl RecordCache {
@@ -133,6 +136,8 @@ impl RecordCache {
     ) -> Option<T> {
         let is_listed = self.cache.has_initial_list();
         let index = lock_ignoring_poison(&self.addresses);
+        // The index has only its own host's reservations, and its note prefix shows which host that
+        // is.
         let is_for_host = index.note_prefix == reservation_comment_prefix_for_host(host);
         if !is_listed || !is_for_host {
             return None;
@@ -144,15 +149,16 @@ impl RecordCache {
 /// Decodes an event of the raw cache, and passes it to each of `subscribers`.
 fn notify_subscribers(
     own_host: &str,
-    change: KvCacheEvent<'_>,
+    raw_event: KvCacheEvent<'_>,
     contents: &CacheContents,
     subscribers: &mut [Subscriber],
 ) {
-    let record;
-    let event = match change {
+    // The decoded change is declared out here, so that the event can borrow it beyond the `match`.
+    let decoded_change;
+    let event = match raw_event {
         KvCacheEvent::Key { key, before, after } => {
-            record = RecordChange::new(own_host, key, before, after);
-            RecordCacheEvent::Changed(key, &record)
+            decoded_change = RecordChange::new(own_host, key, before, after);
+            RecordCacheEvent::Changed(key, &decoded_change)
         }
         KvCacheEvent::Listed => RecordCacheEvent::Listed,
         KvCacheEvent::Lost => RecordCacheEvent::Lost,
@@ -209,6 +215,7 @@ impl UsedIpsByNetwork {
     fn apply_cache_event(&mut self, event: &RecordCacheEvent<'_>, contents: &CacheContents) {
         match event {
             RecordCacheEvent::Changed(_, change) => self.apply_change(change),
+            // After a full read, rebuild the index from scratch.
             RecordCacheEvent::Listed => {
                 self.spaces.clear();
                 for (key, value) in contents.iter_prefix(&keys::all_addresses_prefix()) {
@@ -219,6 +226,7 @@ impl UsedIpsByNetwork {
         }
     }
 
+    /// Indexes a stored address record, as if it had just been created.
     fn add_existing_address(&mut self, key: &[u8], value: &[u8]) {
         let before = None;
         self.apply_change(&RecordChange::new(
@@ -230,11 +238,13 @@ impl UsedIpsByNetwork {
     }
 
     fn apply_change(&mut self, change: &RecordChange<'_>) {
+        // Only address records matter, and only their state after the change.
         let RecordChange::Address(name, ip, RecordBeforeAndAfter { now, .. }) = change else {
             return;
         };
 
         let space = self.spaces.entry(name.clone()).or_default();
+        // Forget any earlier reservation. It is added again below if it still applies.
         space.own_reservations.remove(ip);
         if !now.exists() {
             space.used.remove(ip);
@@ -244,6 +254,7 @@ impl UsedIpsByNetwork {
             return;
         }
 
+        // A record that exists takes its address, even if it cannot be decoded.
         space.used.insert(*ip);
         // The address is reserved by a container engine of this host if no interface owns it, and
         // its note has this host's prefix.

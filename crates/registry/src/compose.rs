@@ -44,6 +44,8 @@ pub struct ComposeServiceRecord {
     /// resources.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub leaving: bool,
+    /// The kernel's ID of the host's boot, within which `host_cookie` and a bridge's `index` are
+    /// valid.
     pub boot_id: String,
     /// The cookie of the host's network namespace, which is the kernel's ID for it within one boot.
     /// Zero if unknown.
@@ -67,6 +69,7 @@ pub struct ComposeServiceRecord {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BridgeClaim {
     pub name: IfName,
+    /// Whether the bridge is an Open vSwitch bridge.
     #[serde(default)]
     pub ovs: bool,
     /// Whether the bridge was created for this service.
@@ -148,6 +151,8 @@ impl ComposeServiceRecord {
         address_record: &'a AddressRecord,
     ) -> Option<Option<&'a str>> {
         let note = address_record.note.as_deref()?;
+        // The service's note without a label is a prefix of its notes with one. Requiring a space
+        // after it keeps the service `net` from matching `net2`.
         match note.strip_prefix(&self.reservation_note(None))? {
             "" => Some(None),
             rest => rest.strip_prefix(' ').map(Some),
@@ -160,6 +165,7 @@ impl ComposeServiceRecord {
     }
 }
 
+/// An address, with the network in which it is reserved.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetworkAndIp {
     pub network: NetworkName,
@@ -251,6 +257,8 @@ impl Registry<'_> {
         to_reserve: &[(NetworkAndIp, String)],
         to_free: &[NetworkAndIp],
     ) -> Result<bool> {
+        // The transaction starts as a plain write of the record. Each call below adds operations to
+        // its `success` list, or conditions to its `compares`.
         let guard = RecordGuard::new(before.key(), before)?;
         let mut txn = Txn::unconditional([Op::put(after.key(), encode(after)?)]);
         let new_ips = self.add_compose_reserve_ops(after, to_reserve, &mut txn)?;
@@ -280,13 +288,14 @@ impl Registry<'_> {
         let mut new_ips = IpsByNetwork::new();
         for (address, note) in to_reserve {
             let key = address.key();
-            let existing = self.read_compose_reservation(service, &key)?;
-            let reservation = build_ip_reservation_record(note, existing.as_ref());
+            let own_reservation = self.read_compose_reservation(service, &key)?;
+            let reservation = build_ip_reservation_record(note, own_reservation.as_ref());
             txn.success
                 .push(Op::put(key.clone(), encode(&reservation)?));
 
-            if let Some(existing) = existing {
-                txn.compares.push(existing.unchanged_guard());
+            // Either the service's reservation must be unchanged, or the address must be free.
+            if let Some(own_reservation) = own_reservation {
+                txn.compares.push(own_reservation.unchanged_guard());
             } else {
                 txn.compares.push(Compare::key_missing(key));
                 new_ips
@@ -362,6 +371,7 @@ fn build_ip_reservation_record(
 ) -> AddressRecord {
     let address_record = AddressRecord::new_reservation(Some(note.to_owned()));
     match existing.and_then(|existing| existing.record.owner.as_ref()) {
+        // An attachment is using the reserved address, and goes on doing so.
         Some(owner) => address_record.with_borrower(owner),
         None => address_record,
     }

@@ -9,8 +9,11 @@
 //! two hosts may each have a `br0` with `10.0.0.1`, which is fine while nothing connects the
 //! bridges. `are_connected_by_tunnel` helps to tell whether something does.
 //!
-//! Earlier releases know nothing of these entries. So this file can also add the ones that are
-//! missing, and find those whose link is gone.
+//! Earlier releases know nothing of these entries, so an entry and its link's record can disagree
+//! in two ways:
+//! - The record lists an address that has no entry. `add_missing_host_addresses` writes the entry.
+//! - An entry is *stale*: its link's record is gone, or no longer lists the address.
+//!   `find_or_free_stale_address` finds and deletes it.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -87,6 +90,7 @@ impl HostLinkId {
         }
     }
 
+    /// Pairs each of `ips` with this link, without prefix lengths.
     pub(super) fn to_host_addresses(
         &self,
         ips: impl IntoIterator<Item = IpNetwork>,
@@ -138,10 +142,11 @@ pub struct HostAddress {
 }
 
 impl HostAddress {
+    /// Returns the store key of the address's entry.
     pub fn key(&self) -> Vec<u8> {
         let HostLinkId { host, name, .. } = &self.owner;
-        let space = NetworkName::for_host_addresses(&self.owner.link);
-        keys::host_own_interface_ip_key(&space, self.ip, host, name)
+        let address_space = NetworkName::for_host_addresses(&self.owner.link);
+        keys::host_own_interface_ip_key(&address_space, self.ip, host, name)
     }
 
     /// Builds the address's entry. Its `actual_network` is the network in which the address counts
@@ -179,13 +184,14 @@ pub(super) fn ips_in_bridge_port_or_tunnel_record(pair: &KeyValue) -> Vec<HostAd
 }
 
 impl Registry<'_> {
+    /// Reads the raw bridge, port and tunnel records of this host.
     fn read_host_link_records(&self) -> Result<Vec<KeyValue>> {
-        let kinds = [
+        let prefix_builders = [
             keys::one_host_bridges_prefix,
             keys::host_nic_ports_prefix,
             keys::one_host_tunnels_prefix,
         ];
-        self.read_ranges(kinds.map(|prefix| RangeRequest::for_prefix(prefix(self.host))))
+        self.read_ranges(prefix_builders.map(|prefix| RangeRequest::for_prefix(prefix(self.host))))
     }
 
     /// Returns the addresses that this host's bridge, port and tunnel records list.
@@ -208,6 +214,7 @@ impl Registry<'_> {
             self.read_host_link_records()?
         };
 
+        // Read the entries of all listed addresses at once, to see which exist.
         let listed_addresses = link_records
             .iter()
             .flat_map(ips_in_bridge_port_or_tunnel_record);
@@ -224,6 +231,7 @@ impl Registry<'_> {
         Ok(())
     }
 
+    /// Reads the raw bridge, port and tunnel records of every host in the store.
     fn read_link_records_of_all_hosts(&self) -> Result<Vec<KeyValue>> {
         let prefixes = [
             keys::all_bridges_prefix(),
@@ -268,6 +276,7 @@ impl Registry<'_> {
             return Ok(true);
         }
 
+        // Delete the entry only if the link's record is still as it was found.
         let txn = Txn::when([still_stale]).then([Op::delete(entry.key())]);
         Ok(self.kv.txn(&txn)?.succeeded)
     }
@@ -298,10 +307,12 @@ impl Registry<'_> {
         let records =
             self.list_records::<TunnelRecord>(&keys::one_host_tunnels_prefix(&link_id.host))?;
         let is_on_segment = |tunnel: &TunnelRecord| {
+            // A tunnel without a bridge is its own segment.
             let link = tunnel.bridge.as_ref().unwrap_or(&tunnel.name);
             self.canonical_segment(&Segment::new(link, tunnel.vlan))
                 == self.canonical_segment(&link_id.segment())
         };
+        // `flatten` skips the records that cannot be read.
         Ok(records
             .into_iter()
             .flatten()
