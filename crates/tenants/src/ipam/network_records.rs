@@ -85,8 +85,14 @@ impl<'a> RecordChange<'a> {
 /// Resolves `request` to a spec, stores a copy of `template` with that spec in place of `before`,
 /// and converges the host. The tenant's other networks get the same exit.
 ///
-/// The transaction requires that no network has changed since `validate` ran. `update_members` runs
-/// after the host has converged, and again if the change is rolled back.
+/// The network appears in several forms:
+/// - `request` is what the user asked for, perhaps without a subnet.
+/// - `before` is the record that the caller has read, or `None` to create the network.
+/// - `template` supplies the fields of the new record that are not derived here.
+///
+/// The transaction requires that no network has changed since `validate` ran. `update_members`
+/// updates the network's containers. It runs after the host has converged, and again if the change
+/// is rolled back.
 pub(super) fn store_network_and_converge_host(
     ctx: &Context,
     name: &NetworkName,
@@ -98,10 +104,13 @@ pub(super) fn store_network_and_converge_host(
 ) -> Result<NetworkWriteOutcome> {
     let registry = ctx.registry()?;
     for _ in 0..MAX_CAS_ATTEMPTS {
+        // Read all networks, and fill in what the request leaves open. `revision` lets the write
+        // below detect a concurrent change.
         let (revision, networks) = registry.networks_with_revision()?;
         let mut spec =
             resolve_request::complete_network_spec(ctx, name, request.clone(), &networks)?;
 
+        // Someone else may have created or changed this network since the caller read it.
         let stored = registry.network_record(name)?;
         if !is_record_unchanged(stored.as_ref(), before, &spec) {
             return match stored {
@@ -118,11 +127,14 @@ pub(super) fn store_network_and_converge_host(
             };
         }
 
+        // Changing a network that is or was managed changes the host, which needs privileges.
         if spec.is_managed() || before.is_some_and(|previous| previous.spec.is_managed()) {
             require_net_admin()?;
         }
         validate(&spec)?;
 
+        // The tenant's networks must agree on the exit. `siblings` are those that have to be
+        // rewritten for that.
         let siblings =
             exit::validate::inherit_exit_find_stale_networks(name, &mut spec, before, &networks);
         let numbering = choose_tenant_number(ctx, spec.tenant.as_ref(), &networks)?;
@@ -139,6 +151,7 @@ pub(super) fn store_network_and_converge_host(
             continue;
         }
 
+        // The records are written. Now make the host follow them.
         let change = RecordChange {
             old: &Vec::from_iter(stored.map(|previous| (name.clone(), previous))),
             new: &[(name.clone(), record.clone())],
@@ -237,6 +250,7 @@ fn choose_tenant_number(
     let Some(tenant) = tenant else {
         return Ok(TenantNumbering::default());
     };
+    // Outside a fabric, no other host can still have a removed tenant, so no number is retired.
     if ctx.fabric_overlay().is_none() {
         let no_retired_numbers = UsedOrRetiredTenantNumbers::default();
         let number = allocation::choose_tenant_number(tenant, networks, &no_retired_numbers)?;
@@ -248,16 +262,18 @@ fn choose_tenant_number(
 
     let registry = ctx.registry()?;
     let kv = ctx.records.kv()?;
-    let used = networks
+    let numbers_in_use = networks
         .iter()
         .filter_map(|(_, record)| record.router)
         .collect();
     let recycle = |numbers: &mut UsedOrRetiredTenantNumbers| {
-        numbers.free_removed_tenant_numbers(&used, unix_now_secs(), || do_all_hosts_run_agents(kv))
+        numbers.free_removed_tenant_numbers(&numbers_in_use, unix_now_secs(), || {
+            do_all_hosts_run_agents(kv)
+        })
     };
 
-    let before = registry.used_tenant_numbers()?;
-    let mut numbers = before.clone();
+    let stored_numbers = registry.used_tenant_numbers()?;
+    let mut numbers = stored_numbers.clone();
     recycle(&mut numbers)?;
     // If no number is free, still store the recycling state, so that the waiting period for a
     // retired number starts now.
@@ -271,7 +287,7 @@ fn choose_tenant_number(
     numbers.mark_used([number]);
     Ok(TenantNumbering {
         number: Some(number),
-        used_numbers_to_store: (numbers != before).then_some(numbers),
+        used_numbers_to_store: (numbers != stored_numbers).then_some(numbers),
     })
 }
 
@@ -294,6 +310,7 @@ pub(super) fn delete_networks(ctx: &Context, networks: &[NamedNetworkRecord]) ->
     ctx.interrupt.fail_if_interrupted()?;
 
     let names: Vec<_> = networks.iter().map(|(name, _)| name).collect();
+    // Whatever is released through `undo_log` is put back if a later step fails.
     idle_reservations::with_reservation_rollback(ctx, |undo_log| {
         if networks.iter().all(|(_, record)| record.spec.is_managed()) {
             undo_log.release_idle_addresses(&names, |_| true)?;
@@ -339,6 +356,8 @@ pub(super) fn mark_network_permanent(ctx: &Context, name: &NetworkName) -> Resul
     };
 
     let after = NetworkRecord {
+        // A network without `users` is one that no engine's network keeps alive, and so is never
+        // removed automatically.
         users: Vec::new(),
         ..before.clone()
     };
@@ -412,6 +431,7 @@ fn converge_or_roll_back(
         return Ok(());
     }
 
+    // The same steps apply the change, and with the records swapped, undo it.
     let apply = |ctx: &Context, from: &[NamedNetworkRecord], to: &[NamedNetworkRecord]| {
         converge_network_change(ctx, from, to)?;
         update_members(ctx)?;
@@ -420,6 +440,7 @@ fn converge_or_roll_back(
             None => Ok(()),
         }
     };
+    // Tests can inject a failure here, right after the records are written.
     let result = fault_injection::inject_if_due("the record")
         .and_then(|()| apply(ctx, change.old, change.new));
     let Err(error) = result else {
@@ -463,6 +484,7 @@ fn restore_network_record(ctx: &Context, (name, record): &NamedNetworkRecord) ->
             &networks,
             &registry.used_tenant_numbers()?,
         )?;
+        // `None` leaves the stored list of used tenant numbers as it is.
         if registry.put_networks(&[(name.clone(), record)], None, revision)? {
             return Ok(());
         }

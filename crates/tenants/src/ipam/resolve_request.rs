@@ -51,28 +51,33 @@ pub fn complete_network_spec(
         ipv6,
         ipv4,
     } = request.validated()?;
+    // The user may have named the bridge by an alternative name, so store its canonical one.
     if let Some(bridge) = &mut spec.bridge {
         *bridge = ctx.canonical_link_name(bridge)?;
     }
 
+    // Separate the network of this name, if it is registered, from all others.
     let specs = || networks.iter().map(|(name, record)| (name, &record.spec));
     let existing = specs()
-        .find(|(other, _)| *other == name)
+        .find(|(other_name, _)| *other_name == name)
         .map(|(_, spec)| spec);
     let resolver = RequestResolver {
         ctx,
         name,
         existing,
-        others: specs().filter(|(other, _)| *other != name).collect(),
+        others: specs()
+            .filter(|(other_name, _)| *other_name != name)
+            .collect(),
     };
 
-    let mut host = ctx.open_host_netlink()?;
+    let mut netlink = ctx.open_host_netlink()?;
     if auto_vlan && let Some(bridge) = &spec.bridge {
-        spec.vlan = Some(resolver.choose_vlan(&mut host, bridge)?);
+        spec.vlan = Some(resolver.choose_vlan(&mut netlink, bridge)?);
     }
 
     // An unmanaged network, whose gateway netpipe does not provide, gets no subnet or gateway.
     if !spec.is_managed() {
+        // Repeating an existing network unchanged needs no check.
         if existing != Some(&spec) {
             allocation::reject_subnet_or_vlan_conflict(&spec, resolver.others.iter().copied())?;
         }
@@ -80,7 +85,7 @@ pub fn complete_network_spec(
     }
 
     let missing_families = list_families_needing_subnet(&spec, ipv4, ipv6);
-    resolver.complete_managed_network(&mut host, spec, &missing_families)
+    resolver.complete_managed_network(&mut netlink, spec, &missing_families)
 }
 
 /// Returns the IP families for which a subnet must be chosen. A network without subnets gets IPv4.
@@ -119,34 +124,35 @@ impl RequestResolver<'_> {
     /// checks for conflicts, unless the request only repeats the existing network.
     fn complete_managed_network(
         &self,
-        host: &mut NetlinkSocket,
+        netlink: &mut NetlinkSocket,
         mut spec: NetworkSpec,
         missing_families: &[IpFamily],
     ) -> Result<NetworkSpec> {
-        let mut host_usage = HostAddressUsage::read(host, &spec, missing_families)?;
+        let mut host_usage = HostAddressUsage::read(netlink, &spec, missing_families)?;
         if let Some(existing) = self.existing {
             carry_over_gateways_on_subnet_resize(self.ctx, self.name, existing, &mut spec)?;
             host_usage.ignore_nat_gateways_of(existing);
         }
 
         for &family in missing_families {
-            let subnet = self.choose_subnet(host, &host_usage, family == IpFamily::V6)?;
+            let subnet = self.choose_subnet(netlink, &host_usage, family == IpFamily::V6)?;
             spec.subnets.push(subnet);
         }
         self.add_missing_gateways(&mut spec, &host_usage);
 
         let spec = spec.validated()?;
+        // A request that differs at most in its access lists or its exit counts as a repeat.
         let is_repeat = self
             .existing
             .is_some_and(|existing| existing.eq_ignoring_access_and_exit(&spec));
         if !is_repeat {
-            self.reject_conflicts(host, &host_usage, &spec)?;
+            self.reject_conflicts(netlink, &host_usage, &spec)?;
         }
         Ok(spec)
     }
 
     /// Returns the existing network's VLAN on `bridge`, or else a free VLAN.
-    fn choose_vlan(&self, host: &mut NetlinkSocket, bridge: &IfName) -> Result<VlanId> {
+    fn choose_vlan(&self, netlink: &mut NetlinkSocket, bridge: &IfName) -> Result<VlanId> {
         let vlan_on_bridge = |spec: &NetworkSpec| {
             if spec.bridge.as_ref() == Some(bridge) {
                 spec.vlan
@@ -158,17 +164,17 @@ impl RequestResolver<'_> {
             return Ok(id);
         }
 
-        let used = self
+        let vlans_of_other_networks = self
             .others
             .iter()
             .filter_map(|(_, spec)| vlan_on_bridge(spec));
-        find_free_vlan(self.ctx, host, bridge, used.collect())
+        find_free_vlan(self.ctx, netlink, bridge, vlans_of_other_networks.collect())
     }
 
     /// Returns the existing network's subnet of this IP family, or else a free subnet.
     fn choose_subnet(
         &self,
-        host: &mut NetlinkSocket,
+        netlink: &mut NetlinkSocket,
         host_usage: &HostAddressUsage,
         ipv6: bool,
     ) -> Result<IpNetwork> {
@@ -182,7 +188,7 @@ impl RequestResolver<'_> {
             .iter()
             .flat_map(|(_, spec)| spec.subnets.iter().copied());
         let lan_subnets = read_lan_subnets_of_fabric_hosts(self.ctx)?;
-        host_usage.find_free_subnet(host, ipv6, other_subnets.chain(lan_subnets))
+        host_usage.find_free_subnet(netlink, ipv6, other_subnets.chain(lan_subnets))
     }
 
     /// Gives each subnet without a gateway its previous gateway, or else the bridge's address, or
@@ -205,7 +211,7 @@ impl RequestResolver<'_> {
     /// Rejects a managed network that conflicts with another network or with the host.
     fn reject_conflicts(
         &self,
-        host: &mut NetlinkSocket,
+        netlink: &mut NetlinkSocket,
         host_usage: &HostAddressUsage,
         spec: &NetworkSpec,
     ) -> Result<()> {
@@ -218,10 +224,10 @@ impl RequestResolver<'_> {
                 .existing
                 .is_some_and(|existing| existing.nat && existing.subnets.contains(subnet));
             if !is_existing_nat_subnet {
-                host_usage.reject_overlapping_subnet(host, *subnet)?;
+                host_usage.reject_overlapping_subnet(netlink, *subnet)?;
             }
         }
-        reject_vlan_used_by_host_or_container(self.ctx, host, self.name, spec)
+        reject_vlan_used_by_host_or_container(self.ctx, netlink, self.name, spec)
     }
 }
 
@@ -278,6 +284,7 @@ fn read_lan_subnets_of_fabric_hosts(ctx: &Context) -> Result<Vec<IpNetwork>> {
         return Ok(Vec::new());
     }
     let hosts = FabricHosts::read(ctx.records.kv()?)?.0.into_values();
+    // `vtep` describes a host's tunnel endpoint, and lists the subnets of its LANs.
     Ok(hosts.flat_map(|(_, vtep)| vtep.subnets).collect())
 }
 
@@ -294,12 +301,12 @@ impl HostAddressUsage {
     /// Reads the host's addresses and routes for each IP family in which the network has a subnet,
     /// and for the `missing_families`.
     fn read(
-        host: &mut NetlinkSocket,
+        netlink: &mut NetlinkSocket,
         spec: &NetworkSpec,
         missing_families: &[IpFamily],
     ) -> Result<Self> {
         let bridge = match &spec.bridge {
-            Some(name) if spec.nat => links::find(host, name)?,
+            Some(name) if spec.nat => links::find(netlink, name)?,
             _ => None,
         };
         let mut usage = Self {
@@ -311,7 +318,7 @@ impl HostAddressUsage {
         for family in [IpFamily::V4, IpFamily::V6] {
             if missing_families.contains(&family) || has_subnet_of(spec, family) {
                 let (addresses, routes) =
-                    links::list_addresses_and_routes(host, family == IpFamily::V6)?;
+                    links::list_addresses_and_routes(netlink, family == IpFamily::V6)?;
                 usage.addresses.extend(addresses);
                 usage.routes.extend(routes);
             }
@@ -320,7 +327,7 @@ impl HostAddressUsage {
         // The host may be connected to a tenant itself. That address does not count, because
         // tenants may use the same subnets.
         if spec.tenant.is_some() {
-            links::filter_out_host_ips_in_tenants(host, &mut usage.addresses)?;
+            links::filter_out_host_ips_in_tenants(netlink, &mut usage.addresses)?;
         }
         Ok(usage)
     }
@@ -340,11 +347,13 @@ impl HostAddressUsage {
     /// Reads all routing tables, because VPNs keep their routes outside the main table.
     fn find_free_subnet(
         &self,
-        host: &mut NetlinkSocket,
+        netlink: &mut NetlinkSocket,
         ipv6: bool,
         taken: impl Iterator<Item = IpNetwork>,
     ) -> Result<IpNetwork> {
-        let routed = route::list_destinations_in_all_tables(host)
+        // Collect what to avoid: routed destinations, DNS servers, routers and the host's own
+        // addresses.
+        let route_destinations = route::list_destinations_in_all_tables(netlink)
             .or_fail_with(|| "cannot read the host's routes".into())?
             .into_iter()
             .filter(|destination| destination.prefix() >= MIN_NON_DEFAULT_PREFIX_LEN);
@@ -354,12 +363,14 @@ impl HostAddressUsage {
             .iter()
             .filter_map(|route| route.gateway.map(IpNetwork::from));
         let host_addresses = self.addresses.iter().map(|address| address.ip);
-        let used: Vec<_> = routed
+        let used: Vec<_> = route_destinations
             .chain(routers)
             .chain(host_addresses)
             .chain(taken)
             .collect();
 
+        // The seed is for an IPv6 subnet, which is derived from it. A `StoreId` merely serves as a
+        // random value.
         let random_seed = StoreId::random().to_string();
         allocation::find_free_subnet_for_new_network(ipv6, &used, &random_seed).ok_or_else(|| {
             Error::conflict("the host or other networks use all subnets that netpipe chooses from")
@@ -383,7 +394,11 @@ impl HostAddressUsage {
 
     /// Rejects a subnet that overlaps an address or a default gateway of the host. Containers would
     /// take the machines in that subnet for members of their own network, and could not reach them.
-    fn reject_overlapping_subnet(&self, host: &mut NetlinkSocket, subnet: IpNetwork) -> Result<()> {
+    fn reject_overlapping_subnet(
+        &self,
+        netlink: &mut NetlinkSocket,
+        subnet: IpNetwork,
+    ) -> Result<()> {
         for address in &self.addresses {
             // The bridge of a NAT network may already have an address in the subnet. That is no
             // conflict, because it can serve as the gateway.
@@ -391,7 +406,7 @@ impl HostAddressUsage {
                 && netpipe_spec::subnets_overlap(address.ip, subnet)
             {
                 return Err(overlap_error(
-                    host,
+                    netlink,
                     subnet,
                     "address",
                     address.ip,
@@ -403,7 +418,9 @@ impl HostAddressUsage {
             if let Some(gateway) = route.gateway
                 && netpipe_spec::subnets_overlap(gateway.into(), subnet)
             {
-                return Err(overlap_error(host, subnet, "router", gateway, route.link));
+                return Err(overlap_error(
+                    netlink, subnet, "router", gateway, route.link,
+                ));
             }
         }
         Ok(())
@@ -412,13 +429,13 @@ impl HostAddressUsage {
 
 /// Returns the error for a subnet that overlaps `ip`, which the noun `kind` describes.
 fn overlap_error(
-    host: &mut NetlinkSocket,
+    netlink: &mut NetlinkSocket,
     subnet: IpNetwork,
     kind: &str,
     ip: impl std::fmt::Display,
     link_index: u32,
 ) -> Error {
-    let link = link::get_by_index(host, link_index).ok().flatten();
+    let link = link::get_by_index(netlink, link_index).ok().flatten();
     let link = netpipe_spec::escape_and_truncate(&link.map(|link| link.name).unwrap_or_default());
     Error::conflict(format!(
         "subnet {subnet} overlaps a network of the host, which has the {kind} {ip} on `{link}`"
@@ -446,14 +463,14 @@ impl BridgePort {
 /// Returns the ports of a Linux or Open vSwitch bridge, which need not exist yet.
 fn read_bridge_ports(
     ctx: &Context,
-    host: &mut NetlinkSocket,
+    netlink: &mut NetlinkSocket,
     bridge: &IfName,
 ) -> Result<Vec<BridgePort>> {
-    let link = links::find(host, bridge)?;
+    let link = links::find(netlink, bridge)?;
     if let Some(link) = &link
         && link.is_bridge()
     {
-        return read_linux_bridge_ports(host, link);
+        return read_linux_bridge_ports(netlink, link);
     }
 
     let is_ovs = ovs_bridge::name_refers_to_ovs(ctx, bridge)?;
@@ -461,16 +478,18 @@ fn read_bridge_ports(
         Some(_) if is_ovs => read_ovs_bridge_ports(ctx, bridge),
         // The kernel puts a new Linux bridge and its ports into VLAN 1.
         None if !is_ovs => Ok(vec![BridgePort::for_default_vlan(VlanId::new(1))]),
+        // An Open vSwitch bridge that does not exist yet has no ports, and neither has a link that
+        // is no bridge.
         _ => Ok(Vec::new()),
     }
 }
 
 fn read_linux_bridge_ports(
-    host: &mut NetlinkSocket,
+    netlink: &mut NetlinkSocket,
     bridge: &link::Link,
 ) -> Result<Vec<BridgePort>> {
     let mut ports = Vec::new();
-    for membership in vlan_filtering::list_vlan_memberships(host)? {
+    for membership in vlan_filtering::list_vlan_memberships(netlink)? {
         if membership.bridge == bridge.index {
             ports.push(BridgePort {
                 is_host_port: membership.is_bridge_itself(),
@@ -478,6 +497,7 @@ fn read_linux_bridge_ports(
             });
         }
     }
+    // Count the bridge's default VLAN as the host's.
     ports.push(BridgePort::for_default_vlan(bridge.default_pvid));
     Ok(ports)
 }
@@ -502,15 +522,17 @@ fn read_ovs_bridge_ports(ctx: &Context, bridge: &IfName) -> Result<Vec<BridgePor
 /// If there is none, returns the lowest ID that is used only as a tagged VLAN of a trunk port.
 fn find_free_vlan(
     ctx: &Context,
-    host: &mut NetlinkSocket,
+    netlink: &mut NetlinkSocket,
     bridge: &IfName,
     mut used: VlanSet,
 ) -> Result<VlanId> {
+    // Sort the ports' VLANs into two sets. Untagged VLANs and the host's own are `used`. Those that
+    // a trunk merely carries are a second choice.
     let mut trunk_vlans = used.clone();
     for BridgePort {
         is_host_port,
         vlans,
-    } in read_bridge_ports(ctx, host, bridge)?
+    } in read_bridge_ports(ctx, netlink, bridge)?
     {
         used.insert_all(&vlans.untagged);
         if is_host_port {
@@ -521,18 +543,18 @@ fn find_free_vlan(
     }
 
     // Read the records too, because a stopped container has no port on the bridge.
-    let users = ctx.registry()?.attachments_on_link(bridge)?;
-    for id in users.iter().filter_map(AttachmentRecord::access_vlan) {
+    let attachments = ctx.registry()?.attachments_on_link(bridge)?;
+    for id in attachments.iter().filter_map(AttachmentRecord::access_vlan) {
         used.insert(id);
     }
 
-    let mut free = AUTO_VLAN_IDS
+    let mut unused_vlans = AUTO_VLAN_IDS
         .filter_map(VlanId::new)
         .filter(|id| !used.contains(*id));
-    let vlan = free
+    let vlan = unused_vlans
         .clone()
         .find(|id| !trunk_vlans.contains(*id))
-        .or_else(|| free.next());
+        .or_else(|| unused_vlans.next());
     vlan.ok_or_else(|| {
         Error::conflict(format!("`{bridge}` has no free VLAN")).with_hint("pass another --bridge")
     })
@@ -541,7 +563,7 @@ fn find_free_vlan(
 /// Rejects a VLAN that the host itself or a container of another network is already in.
 fn reject_vlan_used_by_host_or_container(
     ctx: &Context,
-    host: &mut NetlinkSocket,
+    netlink: &mut NetlinkSocket,
     name: &NetworkName,
     spec: &NetworkSpec,
 ) -> Result<()> {
@@ -555,7 +577,7 @@ fn reject_vlan_used_by_host_or_container(
         )
     };
 
-    let ports = read_bridge_ports(ctx, host, bridge)?;
+    let ports = read_bridge_ports(ctx, netlink, bridge)?;
     if ports
         .iter()
         .any(|port| port.is_host_port && port.vlans.contains(vlan))
@@ -563,12 +585,12 @@ fn reject_vlan_used_by_host_or_container(
         return conflict("the host itself".into());
     }
 
-    let is_other = |record: &AttachmentRecord| {
+    let is_in_vlan_for_other_network = |record: &AttachmentRecord| {
         record.vlan == Some(PortVlanMode::Access(vlan)) && record.network.as_ref() != Some(name)
     };
     match ctx
         .registry()?
-        .find_attachments_on_link(bridge, is_other)?
+        .find_attachments_on_link(bridge, is_in_vlan_for_other_network)?
         .first()
     {
         Some(other) => conflict(format!("`{}`", other.owner.target)),
