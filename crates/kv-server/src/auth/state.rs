@@ -7,8 +7,13 @@
 //! Suppose that the role `reader` is granted to `alice`. The command is validated first, so that a
 //! rejected command changes nothing. Then `finish_change` merges the permissions of her roles for
 //! quick lookup, and increments the *auth revision*, the counter by which requests that were
-//! authenticated before the change are recognised. It returns the database rows that the caller has
-//! to write.
+//! authenticated before the change are recognised.
+//!
+//! Nothing here writes to the database. A command that succeeds returns an
+//! `IssuedTokenAndAuthRowUpdates`, which has one of three shapes:
+//! - A login has a token and no rows.
+//! - A change, such as the grant above, has the rows that the caller has to write.
+//! - A command with nothing to do, such as the same grant again, has neither: `NO_CHANGE`.
 //!
 //! The rules and the order of the errors follow etcd's `server/auth/store.go`.
 
@@ -61,6 +66,7 @@ pub struct AuthState {
     /// The auth revision: incremented when a user or role changes, or authentication is disabled.
     pub(super) revision: u64,
     pub(super) users: BTreeMap<String, AuthUser>,
+    /// Each role's permissions, by the role's name.
     pub(super) roles: BTreeMap<String, Vec<Permission>>,
     /// Each user's permitted key ranges, derived from `users` and `roles`.
     pub(super) permitted_ranges: HashMap<String, UserPermittedRanges>,
@@ -102,7 +108,8 @@ impl AuthState {
         identity: &UserIdentity,
         command: &AuthCommand,
     ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
-        // Anybody may log in, but the other commands are for administrators.
+        // Anybody may log in, but the other commands are for administrators. While authentication
+        // is off, `check_admin` lets everybody pass.
         if !matches!(command, AuthCommand::Authenticate { .. }) {
             self.check_admin(identity)?;
         }
@@ -131,6 +138,8 @@ impl AuthState {
         }
     }
 
+    /// Turns authentication on, which requires a user `root` with the role `root`. Unlike
+    /// `disable`, leaves the auth revision as it is.
     fn enable(&mut self) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         if self.enabled {
             return Ok(NO_CHANGE);
@@ -157,13 +166,19 @@ impl AuthState {
             return NO_CHANGE;
         }
         self.enabled = false;
+        // No user or role has changed, but the auth revision advances and the settings row is
+        // rewritten.
         self.finish_change(&ChangedNames::default())
     }
 
-    /// Builds the token `prefix.index` for `user`, who must exist and have a password.
+    /// Builds the login token `prefix.index` for the user `name`, who must exist and have a
+    /// password.
+    ///
+    /// The server that proposed the command has already checked the password. `prefix` is random,
+    /// and `index` is the command's position in the Raft log.
     fn build_simple_token(
         &self,
-        user: &str,
+        name: &str,
         prefix: &str,
         index: u64,
     ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
@@ -171,7 +186,7 @@ impl AuthState {
             return Err(EtcdError::AuthNotEnabled);
         }
 
-        match self.users.get(user) {
+        match self.users.get(name) {
             Some(user) if !user.no_password => Ok(IssuedTokenAndAuthRowUpdates {
                 token: Some(format!("{prefix}.{index}")),
                 rows: Vec::new(),
@@ -180,6 +195,8 @@ impl AuthState {
         }
     }
 
+    /// Adds a user without roles. `hash` is the password's hash, or `None` for a user without a
+    /// password.
     fn add_user(
         &mut self,
         name: &str,
@@ -225,10 +242,14 @@ impl AuthState {
         Ok(self.finish_user_change(name))
     }
 
-    fn grant_role(&mut self, name: &str, role: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
+    fn grant_role(
+        &mut self,
+        user_name: &str,
+        role: &str,
+    ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         // The role `root` can be granted without having been added.
         let role_exists = role == ROOT_NAME || self.roles.contains_key(role);
-        let user = self.user_mut(name)?;
+        let user = self.user_mut(user_name)?;
         if !role_exists {
             return Err(EtcdError::RoleNotFound);
         }
@@ -238,21 +259,25 @@ impl AuthState {
 
         user.roles.push(role.to_owned());
         user.roles.sort_unstable();
-        Ok(self.finish_user_change(name))
+        Ok(self.finish_user_change(user_name))
     }
 
-    fn revoke_role(&mut self, name: &str, role: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
+    fn revoke_role(
+        &mut self,
+        user_name: &str,
+        role: &str,
+    ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         // The user `root` has to remain an administrator for as long as authentication is on.
-        if self.enabled && name == ROOT_NAME && role == ROOT_NAME {
+        if self.enabled && user_name == ROOT_NAME && role == ROOT_NAME {
             return Err(EtcdError::InvalidAuthMgmt);
         }
 
-        let user = self.user_mut(name)?;
+        let user = self.user_mut(user_name)?;
         if !user.has_role(role) {
             return Err(EtcdError::RoleNotGranted);
         }
         user.roles.retain(|role_name| role_name != role);
-        Ok(self.finish_user_change(name))
+        Ok(self.finish_user_change(user_name))
     }
 
     fn add_role(&mut self, name: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
@@ -269,6 +294,7 @@ impl AuthState {
         }))
     }
 
+    /// Deletes `role`, and takes it away from the users who have it.
     fn delete_role(&mut self, role: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         // Deleting the role `root` would take it from every administrator.
         if self.enabled && role == ROOT_NAME {
@@ -276,12 +302,14 @@ impl AuthState {
         }
 
         self.roles.remove(role).ok_or(EtcdError::RoleNotFound)?;
+
         let affected_users = self.users_with_role(role);
         for name in &affected_users {
             self.user_mut(name)?
                 .roles
                 .retain(|role_name| role_name != role);
         }
+
         let affected_users: Vec<_> = affected_users.iter().map(String::as_str).collect();
         Ok(self.finish_change(&ChangedNames {
             users: &affected_users,
@@ -289,6 +317,7 @@ impl AuthState {
         }))
     }
 
+    /// Gives `role` access to a range of keys, within the limit of `MAX_ROLE_PERMISSION_BYTES`.
     fn grant_permission(
         &mut self,
         role: &str,
@@ -320,15 +349,17 @@ impl AuthState {
         Ok(self.finish_role_change(role))
     }
 
+    /// Removes the permission of `role` for exactly this range. Permissions for ranges that merely
+    /// overlap it stay.
     fn revoke_permission(
         &mut self,
         role: &str,
         key: &[u8],
-        end: &[u8],
+        range_end: &[u8],
     ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         let permissions = self.role_mut(role)?;
         let count_before = permissions.len();
-        permissions.retain(|granted| granted.key != key || granted.range_end != end);
+        permissions.retain(|granted| granted.key != key || granted.range_end != range_end);
         if permissions.len() == count_before {
             return Err(EtcdError::PermissionNotGranted);
         }
@@ -352,8 +383,10 @@ impl AuthState {
             .collect()
     }
 
-    /// Completes a change of a role's permissions: recomputes the permitted ranges of the role's
-    /// users, increments the auth revision, and returns the changed rows.
+    /// Calls `finish_change` after a change of the permissions of `role`.
+    ///
+    /// The role's users get new permitted ranges. Their rows are not rewritten, because a user's
+    /// row has just the names of the user's roles.
     fn finish_role_change(&mut self, role: &str) -> IssuedTokenAndAuthRowUpdates {
         for name in self.users_with_role(role) {
             self.rebuild_user_permissions(&name);
@@ -364,6 +397,7 @@ impl AuthState {
         })
     }
 
+    /// Calls `finish_change` after one user was added, changed or deleted.
     fn finish_user_change(&mut self, user: &str) -> IssuedTokenAndAuthRowUpdates {
         self.finish_change(&ChangedNames {
             users: &[user],
@@ -372,7 +406,11 @@ impl AuthState {
     }
 
     /// Completes a change: increments the auth revision, and recomputes the permitted ranges of the
-    /// changed users. Returns the changed rows, and the settings row.
+    /// changed users.
+    ///
+    /// Returns the rows of the changed users and roles, and the settings row, which stores
+    /// `enabled` and the auth revision. For a user or role that no longer exists, the row is a
+    /// deletion.
     fn finish_change(&mut self, changed: &ChangedNames<'_>) -> IssuedTokenAndAuthRowUpdates {
         let ChangedNames { users, roles } = *changed;
         self.revision += 1;
@@ -380,12 +418,12 @@ impl AuthState {
             self.rebuild_user_permissions(name);
         }
 
-        let users = users.iter().map(|name| rows::encode_user_row(self, name));
-        let roles = roles.iter().map(|name| rows::encode_role_row(self, name));
+        let user_rows = users.iter().map(|name| rows::encode_user_row(self, name));
+        let role_rows = roles.iter().map(|name| rows::encode_role_row(self, name));
         IssuedTokenAndAuthRowUpdates {
             token: None,
-            rows: users
-                .chain(roles)
+            rows: user_rows
+                .chain(role_rows)
                 .chain([rows::encode_enabled_and_revision_row(self)])
                 .collect(),
         }

@@ -1,10 +1,12 @@
 //! Creates the TLS certificates of a cluster, for `netpipe kv certs`.
 //!
 //! `netpipe kv certs tls --host 10.0.0.1 --host 10.0.0.2` fills the directory `tls` with a
-//! certificate authority (CA) and three certificates that the CA signs, the *leaves*. The cluster's
-//! servers, called *members*, present `server.crt` to clients and `peer.crt` to each other.
-//! `client.crt` identifies the administrator `root`. A certificate for a further user, such as
-//! `client-alice.crt`, can be added later.
+//! certificate authority (CA) and three certificates that the CA signs, the *leaves*:
+//! - `server.crt`, which the cluster's servers, called *members*, present to clients.
+//! - `peer.crt`, which the members present to each other.
+//! - `client.crt`, which identifies the administrator `root`.
+//!
+//! A certificate for a further user, such as `client-alice.crt`, can be added later.
 //!
 //! Only their owner can read the keys. The CA is created once and never replaced: renewed
 //! certificates come from that CA, so that clients need no new files.
@@ -100,11 +102,13 @@ struct LeafCertSpec {
 /// already exists, fails before creating anything unless `force` is set; renewing the server and
 /// peer certificates also requires `hosts`.
 pub fn create_certificates(options: &CertGenerationOptions) -> Result<Vec<CertSummary>> {
+    // The options are validated first, so that a mistyped host or user name leaves no files behind.
     let alt_names = build_subject_alt_names(&options.hosts)?;
     let leaves = build_leaf_specs(options)?;
     check_validity_days(options.days)?;
 
     let directory = CertDirectory::open_or_create(&options.directory)?;
+    // One existing file makes this run a renewal, which the user has to ask for.
     if let Some(path) = find_existing_file(&directory, &leaves) {
         check_overwrite_allowed(options, &path)?;
     }
@@ -150,6 +154,7 @@ pub fn ensure_self_signed(
     Ok((cert_path, key_path))
 }
 
+/// Fails unless `days` is at least 1 and at most the validity of a new CA.
 fn check_validity_days(days: u32) -> Result<()> {
     let max_days = authority::CA_VALIDITY_DAYS;
     if !(1..=max_days).contains(&days) {
@@ -220,6 +225,8 @@ fn build_member_leaf_specs() -> Vec<LeafCertSpec> {
     ]
 }
 
+/// Describes the certificate `client-<USER>.crt`. Fails unless `user` is fit to be both a common
+/// name and part of a file name.
 fn build_client_leaf_spec(user: &str) -> Result<LeafCertSpec> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
     let has_valid_length = (1..=MAX_COMMON_NAME_LEN).contains(&user.len());
@@ -254,6 +261,8 @@ fn build_subject_alt_names(hosts: &[String]) -> Result<Vec<SanType>> {
     names.push(SanType::IpAddress(Ipv4Addr::LOCALHOST.into()));
     names.push(SanType::IpAddress(Ipv6Addr::LOCALHOST.into()));
 
+    // `hosts` may repeat a name, or include a loopback name. The first occurrence of each name
+    // stays.
     let mut unique: Vec<SanType> = Vec::new();
     for san in names {
         if !unique.contains(&san) {
@@ -275,6 +284,8 @@ fn parse_dns_name(host: &str) -> Result<rcgen::string::Ia5String> {
         .with_hint("specify --host as 10.0.0.1, fd00::1 or db1.example.net, without a port")
     };
 
+    // rustls checks the syntax of the name without its wildcard. The certificate gets the whole of
+    // `host`.
     DnsName::try_from(name).map_err(|_| invalid_host_error())?;
     host.try_into().map_err(|_| invalid_host_error())
 }
@@ -341,6 +352,7 @@ impl LeafCertSpec {
     }
 }
 
+/// Returns a certificate subject that consists of the common name `name`.
 fn build_distinguished_name(name: &str) -> DistinguishedName {
     let mut distinguished_name = DistinguishedName::new();
     distinguished_name.push(DnType::CommonName, name);
@@ -351,6 +363,7 @@ fn format_subject_alt_name(san: &SanType) -> String {
     match san {
         SanType::DnsName(name) => name.as_str().to_owned(),
         SanType::IpAddress(address) => address.to_string(),
+        // `build_subject_alt_names` produces no other kind of name.
         _ => String::new(),
     }
 }

@@ -7,8 +7,14 @@
 //! and waits until there are three. The three oldest registrations are the founders, so all members
 //! arrive at the same list (etcd 3.6: `v3discovery`).
 //!
-//! With `--discovery-srv`, the list comes from DNS SRV records instead. Either way, discovery is
-//! skipped once a member has been bootstrapped. Start at `register_and_discover_members`.
+//! The *token* is the name of the new cluster in the discovery store. The flags offer three ways to
+//! find the founders, of which the first that is given applies:
+//! - `--discovery <URLS>/<TOKEN>` names the discovery store and the token in one value.
+//! - `--discovery-endpoints` and `--discovery-token` name them separately.
+//! - `--discovery-srv <DOMAIN>` takes the list from DNS SRV records, and nobody registers.
+//!
+//! Discovery is skipped once a member has been bootstrapped, because its data directory then names
+//! its cluster. Start at `register_and_discover_members`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -28,6 +34,7 @@ use netpipe_store::types::prefix_range_end;
 use netpipe_store::{Kv as _, RangeRequest, RangeResponse, SortOrder, SortTarget};
 use xxhash_rust::xxh3::xxh3_64;
 
+/// For each member's name, the URLs at which the other members reach that member.
 type PeerUrlsByName = BTreeMap<String, Vec<MemberUrl>>;
 
 /// Returns the key prefix under which the members of the cluster `token` register.
@@ -58,8 +65,10 @@ struct DiscoveryStore {
 
 impl RawFlagValueParser<'_> {
     /// Returns the founding members, from the discovery store (after registering this member there)
-    /// or from DNS. Returns `None` if discovery is not configured, or this member has already been
-    /// bootstrapped.
+    /// or from DNS.
+    ///
+    /// `name` and `own_urls` describe this member. Returns `None` if discovery is not configured,
+    /// or this member has already been bootstrapped.
     pub(super) fn register_and_discover_members(
         &self,
         name: &str,
@@ -92,6 +101,8 @@ impl RawFlagValueParser<'_> {
     /// Parses `--discovery URLS/TOKEN`, or else `--discovery-endpoints` and `--discovery-token`.
     /// Returns `None` if the flags give neither URLs nor a token.
     fn parse_discovery_flags(&self) -> Result<Option<DiscoveryStore>> {
+        // The value of a flag that was not given is empty. In `--discovery`, the token follows the
+        // last `/`; without a `/`, the token is empty and is rejected below.
         let (urls, token) = match self.value_or_default("discovery") {
             "" => (
                 self.value_or_default("discovery-endpoints"),
@@ -151,6 +162,7 @@ impl RawFlagValueParser<'_> {
             if own_urls.iter().all(|own_url| own_url.tls != url.tls) {
                 continue;
             }
+            // An SRV record carries no member name, so this member recognises itself by its URL.
             let member_name = if own_urls.contains(&url) {
                 name.to_owned()
             } else {
@@ -163,6 +175,7 @@ impl RawFlagValueParser<'_> {
             return Ok(cluster);
         }
 
+        // No record matched this member. The error lists the URLs that DNS does have.
         let urls: Vec<_> = cluster
             .values()
             .flatten()
@@ -201,6 +214,7 @@ impl ClusterDiscoveryClient {
     /// token.
     fn read_cluster_size(&self) -> Result<usize> {
         let size = self.kv.get(cluster_size_key(&self.token).as_bytes())?;
+        // The size is stored as decimal text. A value that is not a number counts as a missing key.
         let size = size.and_then(|kv| std::str::from_utf8(&kv.value).ok()?.trim().parse().ok());
         size.filter(|size| *size > 0).ok_or_else(|| {
             Error::not_found("there is no cluster of that --discovery token")
@@ -217,8 +231,8 @@ impl ClusterDiscoveryClient {
     ) -> Result<PeerUrlsByName> {
         let size = self.read_cluster_size()?;
         let prefix = format!("{}/members/", cluster_key_prefix(&self.token));
-        let key = self.register(&prefix, name, own_urls)?;
-        self.wait_for_founders(&prefix, &key, size)
+        let own_key = self.register(&prefix, name, own_urls)?;
+        self.wait_for_founders(&prefix, &own_key, size)
     }
 
     /// Writes this member's name and URLs under `prefix`, unless they are already there. Returns
@@ -231,37 +245,46 @@ impl ClusterDiscoveryClient {
             .join(",");
         // The key is a hash of the registration, so a member that is restarted while waiting finds
         // its own earlier entry.
-        let key = format!("{prefix}{:x}", xxh3_64(registration.as_bytes()));
+        let own_key = format!("{prefix}{:x}", xxh3_64(registration.as_bytes()));
 
         let registered = self
             .kv
             .range(&RangeRequest::for_prefix(prefix.to_owned()))?
             .kvs;
         let name_prefix = format!("{name}=");
+        // A registration with this member's name under another key has different URLs, as when two
+        // hosts were given the same `--name`.
         let is_name_taken = registered
             .iter()
-            .any(|kv| kv.key != key.as_bytes() && kv.value.starts_with(name_prefix.as_bytes()));
+            .any(|kv| kv.key != own_key.as_bytes() && kv.value.starts_with(name_prefix.as_bytes()));
         if is_name_taken {
             let text = format!("another member of the new cluster is called {name}");
             return Err(Error::conflict(text).with_hint("pass another --name to this member"));
         }
 
-        let is_already_registered = registered.iter().any(|kv| kv.key == key.as_bytes());
+        let is_already_registered = registered.iter().any(|kv| kv.key == own_key.as_bytes());
         if !is_already_registered {
-            self.kv.put(key.as_bytes(), registration.as_bytes())?;
+            self.kv.put(own_key.as_bytes(), registration.as_bytes())?;
         }
-        Ok(key)
+        Ok(own_key)
     }
 
     /// Waits until `size` members have registered under `prefix`, and returns the founders: the
     /// first `size`. Fails if this member, which registered as `key`, is not among them.
     #[allow(clippy::print_stderr)]
-    fn wait_for_founders(&self, prefix: &str, key: &str, size: usize) -> Result<PeerUrlsByName> {
+    fn wait_for_founders(
+        &self,
+        prefix: &str,
+        own_key: &str,
+        size: usize,
+    ) -> Result<PeerUrlsByName> {
         loop {
+            // Each round reads the whole list again. The founders so far are the oldest
+            // registrations, up to `size` of them.
             let response = self.list_registrations(prefix)?;
             let founders = &response.kvs[..size.min(response.kvs.len())];
 
-            let is_founder = founders.iter().any(|kv| kv.key == key.as_bytes());
+            let is_founder = founders.iter().any(|kv| kv.key == own_key.as_bytes());
             // Enough other members registered earlier, so this member is one too many.
             if !is_founder {
                 return Err(
@@ -297,8 +320,11 @@ impl ClusterDiscoveryClient {
         }
     }
 
-    /// Waits until a member registers after `revision`. May also return after a timeout or a
-    /// connection error.
+    /// Waits until a member registers after `revision`, the version of the store at which the
+    /// caller last read the list.
+    ///
+    /// Also returns `Ok` after a timeout or a connection error, so the caller has to read the list
+    /// again to learn whether anything has changed.
     fn wait_for_registration(&self, prefix: &str, revision: i64) -> Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -316,6 +342,8 @@ impl ClusterDiscoveryClient {
                 }
                 Err(_) => WatchOutcome::Failed,
             };
+            // Pause after a failure, so that the caller's loop does not spin while watches keep
+            // failing.
             if outcome == WatchOutcome::Failed {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
@@ -346,16 +374,19 @@ async fn wait_for_prefix_event(
         start_revision: revision + 1,
         ..pb::WatchCreateRequest::default()
     };
-    let create = pb::WatchRequest {
+    let first_request = pb::WatchRequest {
         request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)),
     };
-    let (_sender, requests) = new_channel_with_first_request(create);
+    // A watch is a stream in both directions. `_sender` keeps the stream of requests open until
+    // this function returns.
+    let (_sender, requests) = new_channel_with_first_request(first_request);
 
     let Ok(responses) = connection.watch().watch(requests).await else {
         return WatchOutcome::Failed;
     };
 
     let mut responses = responses.into_inner();
+    // A response without events, such as the confirmation that the watch exists, is not a change.
     while let Some(Ok(response)) = responses.next().await {
         if !response.events.is_empty() {
             return WatchOutcome::Changed;
@@ -376,6 +407,7 @@ fn parse_registered_member_urls<'a>(
         let text = std::str::from_utf8(text)
             .or_fail_with(|| "a member sent an invalid response".into())?;
         for part in text.split(',') {
+            // A part without `=` yields an empty name and an empty URL.
             let (name, url) = part.split_once('=').unwrap_or_default();
             let tls_by_default = false;
             let urls = url::parse_url_list(url, tls_by_default)?;

@@ -6,10 +6,12 @@
 //! *listens* on one list of URLs and *advertises* another, at which others are to reach it. The
 //! server can also run "as etcd", with etcd's defaults and log format.
 //!
-//! Parsing has three steps. The member's own name, directory and URLs come first, because the
-//! second step may need them: finding the cluster's founding members, either in `--initial-cluster`
-//! or through *discovery*. The remaining flags come last. Start at
-//! `MemberConfig::load_and_discover`.
+//! Start at `MemberConfig::load_and_discover`. Parsing has three steps, followed by `validate`:
+//! - `LocalMember::parse` reads the member's own name, directory and URLs, which the next step
+//!   needs.
+//! - `find_initial_cluster` finds the cluster's founding members, either in `--initial-cluster` or
+//!   through *discovery*, which asks DNS or a store that already runs.
+//! - `parse_remaining_flags` reads everything else.
 
 mod discovery;
 pub mod file;
@@ -59,6 +61,7 @@ pub enum InitialClusterState {
     Existing,
 }
 
+/// Which old revisions of the keys the store discards by itself, which etcd calls compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AutoCompactionPolicy {
     Off,
@@ -95,12 +98,15 @@ pub struct MemberTlsConfig {
 #[derive(Debug, Clone)]
 pub struct MemberConfig {
     pub name: String,
+    /// The directory of this member's database.
     pub data_dir: PathBuf,
     /// The Raft log's directory (`--wal-dir`); `None` keeps the log in `data_dir`.
     pub log_dir: Option<PathBuf>,
-    /// The same as `state_dir`, but `None` if `--data-dir` is set. With it, the server takes over
-    /// as this host's store: it imports the embedded store (the database file that netpipe uses
-    /// without a server), and local netpipe commands look there to find the server.
+    /// The same as `state_dir`, but `None` if `--data-dir` is set.
+    ///
+    /// If this is `Some`, the server takes over as this host's store. It imports the embedded store
+    /// (the database file that netpipe uses without a server), and local netpipe commands look in
+    /// this directory to find the server.
     pub local_state_dir: Option<PathBuf>,
     /// The directory of netpipe's files on this host; `None` when running as etcd.
     pub state_dir: Option<PathBuf>,
@@ -109,6 +115,7 @@ pub struct MemberConfig {
     pub advertise_client: Vec<MemberUrl>,
     pub listen_peer: Vec<MemberUrl>,
     pub advertise_peer: Vec<MemberUrl>,
+    /// Further URLs on which the member serves its metrics.
     pub listen_metrics: Vec<MemberUrl>,
 
     /// The peer URLs of the cluster's initial members, by member name.
@@ -137,6 +144,7 @@ pub struct MemberConfig {
     pub heartbeat_interval: Duration,
     /// The minimum time without a heartbeat before a follower starts an election.
     pub election_timeout: Duration,
+    /// Whether a member checks that it could win an election before starting one (Raft's pre-vote).
     pub pre_vote: bool,
     /// The number of Raft log entries after which a snapshot is taken and the log is purged.
     pub snapshot_count: u64,
@@ -170,6 +178,7 @@ pub struct MemberConfig {
 
     /// Whether to reject membership changes that would lose the quorum.
     pub strict_reconfig: bool,
+    /// The maximum number of learners: members that receive the log but do not vote.
     pub max_learners: usize,
 
     /// Whether to serve only clients whose certificate names an existing user. The user must exist
@@ -214,18 +223,20 @@ impl MemberConfig {
         }
     }
 
+    /// Runs the three steps of parsing on `flags`, which come from the command line or a
+    /// configuration file, and validates the result.
     fn parse_flags_and_discover(flags: &RawFlags, profile: &FlagDefaultsProfile) -> Result<Self> {
         let parser = RawFlagValueParser { flags };
-        let member = LocalMember::parse(&parser, profile)?;
-        let initial_cluster = member.find_initial_cluster(&parser)?;
-        Self::parse_remaining_flags(&parser, profile, member, initial_cluster)?.validate()
+        let local_member = LocalMember::parse(&parser, profile)?;
+        let initial_cluster = local_member.find_initial_cluster(&parser)?;
+        Self::parse_remaining_flags(&parser, profile, local_member, initial_cluster)?.validate()
     }
 
     /// Completes the configuration with the flags that discovery does not need.
     fn parse_remaining_flags(
         parser: &RawFlagValueParser<'_>,
         profile: &FlagDefaultsProfile,
-        member: LocalMember,
+        local_member: LocalMember,
         initial_cluster: BTreeMap<String, Vec<MemberUrl>>,
     ) -> Result<Self> {
         // A user who passes `--data-dir` runs a separate server, which must not take over this
@@ -238,18 +249,18 @@ impl MemberConfig {
         };
 
         Ok(Self {
-            name: member.name,
-            data_dir: member.data_dir,
+            name: local_member.name,
+            data_dir: local_member.data_dir,
             log_dir: parser.parse_path("wal-dir"),
             local_state_dir,
             state_dir: profile.state_dir(),
 
-            listen_client: member.listen_client,
-            advertise_client: member.advertise_client,
-            listen_peer: member.listen_peer,
-            advertise_peer: member.advertise_peer,
+            listen_client: local_member.listen_client,
+            advertise_client: local_member.advertise_client,
+            listen_peer: local_member.listen_peer,
+            advertise_peer: local_member.advertise_peer,
             listen_metrics: parser
-                .parse_urls("listen-metrics-urls", member.client_tls.is_enabled())?,
+                .parse_urls("listen-metrics-urls", local_member.client_tls.is_enabled())?,
 
             initial_cluster,
             discovered_by_srv: !parser.value_or_default("discovery-srv").is_empty(),
@@ -259,8 +270,8 @@ impl MemberConfig {
             insecure: parser.parse_bool("insecure")?,
             force_new_cluster: parser.parse_bool("force-new-cluster")?,
 
-            client_tls: member.client_tls,
-            peer_tls: member.peer_tls,
+            client_tls: local_member.client_tls,
+            peer_tls: local_member.peer_tls,
             tls_policy: parser.parse_tls_policy()?,
             cors_origins: parser.cors_origins(profile),
             host_whitelist: parser.parse_list("host-whitelist"),
@@ -302,6 +313,9 @@ impl MemberConfig {
 
     /// Replaces port 0 in the advertised URLs, and in this member's `initial_cluster` entry, with
     /// the ports that the kernel chose for the listeners.
+    ///
+    /// The chosen ports are taken from `listen_client` and `listen_peer`, so those have to be
+    /// updated first.
     pub(super) fn fill_in_bound_ports(&mut self) {
         fill_in_zero_ports(&mut self.advertise_client, &self.listen_client);
         fill_in_zero_ports(&mut self.advertise_peer, &self.listen_peer);
@@ -310,16 +324,19 @@ impl MemberConfig {
         }
     }
 
+    /// Rejects values that parse but are out of range, or that do not fit each other.
     fn validate(self) -> Result<Self> {
-        let heartbeat = self.heartbeat_interval.as_millis();
-        let election = self.election_timeout.as_millis();
-        let min_election = MIN_HEARTBEATS_PER_ELECTION_TIMEOUT * heartbeat;
+        let heartbeat_ms = self.heartbeat_interval.as_millis();
+        let election_ms = self.election_timeout.as_millis();
+        let min_election_ms = MIN_HEARTBEATS_PER_ELECTION_TIMEOUT * heartbeat_ms;
         // The election timeout has to span several heartbeats, or one late heartbeat would start an
         // election.
-        if heartbeat == 0 || !(min_election..=MAX_ELECTION_TIMEOUT_MILLIS).contains(&election) {
+        if heartbeat_ms == 0
+            || !(min_election_ms..=MAX_ELECTION_TIMEOUT_MILLIS).contains(&election_ms)
+        {
             return Err(Error::usage(format!(
-                "--election-timeout[{election}ms] should be at least as 5 times as \
-                 --heartbeat-interval[{heartbeat}ms], which is not 0, and at most 50000ms"
+                "--election-timeout[{election_ms}ms] should be at least as 5 times as \
+                 --heartbeat-interval[{heartbeat_ms}ms], which is not 0, and at most 50000ms"
             )));
         }
 
@@ -351,6 +368,7 @@ fn read_config_file(path: &str) -> Result<RawFlags> {
 
     let mut flags =
         file::parse_etcd_yaml_to_flags(&text).map_err(|error| error.with_prefix(&read_error()))?;
+    // A configuration file cannot refer to another configuration file.
     flags.remove("config-file");
     Ok(flags)
 }
@@ -374,6 +392,8 @@ impl LocalMember {
         let client_tls = parser.parse_tls_config(CLIENT_TLS_FLAG_PREFIX, self_signed_days)?;
         let peer_tls = parser.parse_tls_config(PEER_TLS_FLAG_PREFIX, self_signed_days)?;
 
+        // The listen URLs and the name come before the advertised URLs and the data directory,
+        // whose defaults are derived from them.
         let listen_client =
             parser.parse_client_urls("listen-client-urls", client_tls.is_enabled())?;
         let listen_peer = parser.parse_urls("listen-peer-urls", peer_tls.is_enabled())?;
@@ -396,7 +416,8 @@ impl LocalMember {
     }
 
     /// Returns the initial members' peer URLs by name, from discovery or else `--initial-cluster`.
-    /// Discovery blocks until all of them have registered.
+    ///
+    /// Discovery through another store blocks until all of these members have registered there.
     fn find_initial_cluster(
         &self,
         parser: &RawFlagValueParser<'_>,

@@ -1,10 +1,16 @@
 //! Assigns new records to positions in the Raft log's files, and writes them in batches.
 //!
 //! `netpipe kv serve` has to sync each log entry to disk before acknowledging it. Syncs are slow,
-//! so records are collected in memory and written together. `queue_record` gives a record its
-//! place, and `take_batch` hands over everything queued so far. `LogWriteBatch::write` then does
-//! the I/O without needing the `Appender`, so that more records can be queued meanwhile, and
-//! `mark_written` notes the result.
+//! so records are collected in memory and written together. A record is thus in one of three
+//! stages, each of which reaches up to a position in the log:
+//! - *Queued*, up to `end_position`: `queue_record` has given the record its place, but its bytes
+//!   are still in memory.
+//! - *Written*, up to `written_position`: the record is in its file, but a power cut may lose it.
+//! - *Durable*, up to `durable_position`: the file has been synced.
+//!
+//! `take_batch` hands over everything queued so far. `LogWriteBatch::write` then does the I/O
+//! without needing the `Appender`, so that more records can be queued meanwhile, and `mark_written`
+//! notes the result.
 //!
 //! Each file of the log, called a *segment*, has a fixed size. When a record does not fit in the
 //! current segment, the log continues in a *spare*, a file that was allocated in advance. One batch
@@ -46,11 +52,14 @@ struct SegmentWrite {
 /// Queues records for appending to the log.
 #[derive(Debug)]
 pub(super) struct Appender {
+    /// The log's segments by number, including `current`.
     segments: BTreeMap<u32, Arc<LogSegment>>,
+    /// The segment to which records are being appended.
     current: Arc<LogSegment>,
     /// The offset of the next record in the current segment.
     tail: u64,
     pub(super) spares: Vec<PreallocatedSegment>,
+    /// The records that wait for the next batch, as one write per segment, oldest first.
     queue: Vec<SegmentWrite>,
     /// The checksum of the last record written.
     last_checksum: u64,
@@ -58,6 +67,7 @@ pub(super) struct Appender {
     pub(super) durable_position: LogPosition,
     /// The log position up to which all records are written, though perhaps not synced.
     pub(super) written_position: LogPosition,
+    /// The size of a new segment, unless a single record needs more.
     segment_size: u64,
 }
 
@@ -67,7 +77,10 @@ pub(super) struct LogWriteBatch {
     writes: Vec<SegmentWrite>,
     /// The checksum to which the next record is chained. `write` advances it record by record.
     last_checksum: u64,
+    /// How far the log is synced. `write` stores this position in each record's header, so that
+    /// recovery can tell lost data from an interrupted write.
     durable_position: LogPosition,
+    /// The log position just after the batch's last record.
     end_position: LogPosition,
 }
 
@@ -101,12 +114,13 @@ impl Appender {
     pub(super) fn needed_preallocation_size(
         &self,
         kind: LogRecordKind,
-        lens: impl IntoIterator<Item = usize>,
+        record_lens: impl IntoIterator<Item = usize>,
     ) -> Option<u64> {
+        // This is a dry run on copies of the sizes, so the appender does not change.
         let mut free_bytes = self.free_bytes_in_current_segment();
         let mut spare_sizes: Vec<u64> = self.spares.iter().map(|spare| spare.size).collect();
 
-        for len in lens {
+        for len in record_lens {
             let record_bytes = len as u64;
             let needed_bytes = record_bytes + segment_tail_reserve_bytes(kind);
 
@@ -175,9 +189,10 @@ impl Appender {
         }
     }
 
-    /// Switches to a spare segment that has space for a record of `len` bytes.
-    fn start_next_segment(&mut self, len: u64, metadata: &LogMetadata) -> io::Result<()> {
-        let min_size = SEGMENT_OVERHEAD_BYTES + len;
+    /// Switches to a spare segment that has `needed_bytes` free after its header and metadata
+    /// record. Fails with `StorageFull` if no spare is large enough.
+    fn start_next_segment(&mut self, needed_bytes: u64, metadata: &LogMetadata) -> io::Result<()> {
+        let min_size = SEGMENT_OVERHEAD_BYTES + needed_bytes;
         let index = self
             .spares
             .iter()
@@ -188,24 +203,28 @@ impl Appender {
         // segment starts.
         self.queue_write_for_current_segment();
 
+        // The spare becomes the current segment at once, although its file keeps the spare's name
+        // until the batch is written.
         let spare = self.spares.remove(index);
-        let name = spare.name.clone();
+        let spare_name = spare.name.clone();
         let segment = Arc::new(LogSegment::from_preallocated(
             spare,
             self.current.number + 1,
         ));
 
-        let bytes =
+        // Each segment opens with a metadata record. Like every queued record, it gets its checksum
+        // when the batch is written.
+        let metadata_record =
             record::encode_without_checksum(LogRecordKind::Metadata, &metadata.with_new_salt())?;
-        self.tail = FIRST_RECORD_OFFSET + bytes.len() as u64;
+        self.tail = FIRST_RECORD_OFFSET + metadata_record.len() as u64;
         self.segments.insert(segment.number, segment.clone());
         self.current = segment.clone();
 
         self.queue.push(SegmentWrite {
             segment,
             offset: FIRST_RECORD_OFFSET,
-            bytes,
-            spare_name: Some(name),
+            bytes: metadata_record,
+            spare_name: Some(spare_name),
         });
         Ok(())
     }
@@ -245,6 +264,8 @@ impl Appender {
     /// is `None`.
     pub(super) fn take_segments_before(&mut self, oldest: Option<u32>) -> Vec<Arc<LogSegment>> {
         let oldest = oldest.unwrap_or(self.current.number);
+        // `split_off` returns the segments to keep and leaves the older ones in the map, so the two
+        // sets are then swapped.
         let kept = self.segments.split_off(&oldest);
         std::mem::replace(&mut self.segments, kept)
             .into_values()
@@ -279,6 +300,8 @@ impl Appender {
 }
 
 /// Returns how many bytes must stay free in a segment after a record of `kind`.
+///
+/// Entries leave the reserve untouched, while other records, such as a vote, may use it up.
 fn segment_tail_reserve_bytes(kind: LogRecordKind) -> u64 {
     if kind == LogRecordKind::Entry {
         METADATA_RESERVE_BYTES
@@ -289,6 +312,9 @@ fn segment_tail_reserve_bytes(kind: LogRecordKind) -> u64 {
 
 impl LogWriteBatch {
     /// Writes the batch. Syncs it if `sync` is set or the batch starts a new segment.
+    ///
+    /// `owner`, the cluster and member to which the log belongs, goes into the header of a new
+    /// segment.
     pub(super) fn write(
         &mut self,
         files: &dyn LogFileSystem,
@@ -299,6 +325,8 @@ impl LogWriteBatch {
         // sync.
         let sync = sync || self.has_new_segment();
 
+        // Each segment is finished before the next is started, so that a new segment does not
+        // appear while the end of the previous one could still be lost.
         for write in &mut self.writes {
             self.last_checksum = write.fill_checksums(self.last_checksum, self.durable_position)?;
             write.write_to_segment(owner)?;
@@ -323,6 +351,8 @@ impl LogWriteBatch {
         let Some(write) = self.writes.first() else {
             return;
         };
+        // The first write is empty if the batch's first record did not fit in the existing segment.
+        // That write is there just to sync the segment.
         let extends_existing_segment = !write.starts_new_segment() && !write.bytes.is_empty();
         if !extends_existing_segment {
             return;
@@ -358,6 +388,7 @@ impl SegmentWrite {
     fn rename_spare_to_segment(&self, files: &dyn LogFileSystem) -> io::Result<()> {
         if let Some(spare_name) = &self.spare_name {
             files.rename(spare_name, &LogSegment::file_name(self.segment.number))?;
+            // Syncing the directory makes the new name survive a power cut.
             files.sync()?;
         }
         Ok(())
@@ -374,7 +405,10 @@ impl SegmentWrite {
         let mut offset = self.offset;
         let mut rest = self.bytes.as_mut_slice();
 
+        // The records lie back to back, and each one's header gives its length.
         while !rest.is_empty() {
+            // The seed ties the checksum to this segment and offset, so that leftovers from an
+            // earlier use of the file do not pass as records.
             let seed = segment.checksum_seed(offset);
             let (checksum, len) = record::fill_header_and_checksum(
                 rest,

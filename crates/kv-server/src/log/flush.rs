@@ -10,13 +10,16 @@
 //! task, which first yields to all runnable tasks. If few entries are then queued and the disk is
 //! fast, the task syncs inline. Otherwise a blocking thread flushes until the queue is empty.
 //!
-//! These flags of `RaftLogState` ensure that only one flush runs at a time:
+//! Only one flush runs at a time. Two flags of `RaftLogState` say where it stands:
 //!
-//! - A flush goes from idle to `flush_scheduled` to `flushing`. It repeats while `dirty` says that
-//!   more records were queued, and then returns to idle.
-//! - The commit hint, a record with the committed index, schedules no flush. While it is
-//!   `commit_hint_pending`, any flush includes it. If none comes, a timer
-//!   (`commit_hint_timer_running`) goes straight from idle to `flushing`.
+//! - Idle, with neither flag set: `schedule_flush` starts a flush.
+//! - `flush_scheduled`: a task is about to flush, and will take along any record queued until then.
+//! - `flushing`: a batch is being written. A record queued meanwhile sets `dirty`, which makes the
+//!   flush go round again.
+//!
+//! The *commit hint*, a record with the committed index, is not urgent and schedules no flush.
+//! While it is `commit_hint_pending`, any flush includes it. If none comes, a timer
+//! (`commit_hint_timer_running`) goes straight from idle to `flushing`.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -72,6 +75,8 @@ impl RaftLog {
         change: impl FnOnce(&mut RaftLogState) -> io::Result<()>,
     ) -> io::Result<()> {
         let (sender, receiver) = TypeConfig::oneshot();
+        // A *waiter* is a callback that learns the result of the flush that writes the records
+        // queued so far. This waiter passes the result on to `receiver`.
         self.update_and_schedule_flush(|state| {
             change(state)?;
             state.waiters.push(IOFlushed::signal(sender));
@@ -89,6 +94,8 @@ impl RaftLog {
         &self,
         change: impl FnOnce(&mut RaftLogState) -> io::Result<bool>,
     ) -> io::Result<()> {
+        // Room is made before `change` runs, for the largest records that it may queue. `Metadata`
+        // stands for any kind of record other than an entry.
         let record_lens = [MAX_NON_ENTRY_RECORD_BYTES; MAX_RECORDS_PER_CHANGE];
         let mut state = self
             .0
@@ -139,11 +146,12 @@ impl RaftLogInner {
 
         match Handle::try_current() {
             Ok(handle) if !self.settings.run_inline => {
-                let flush = RunOnDrop {
+                let flush_guard = RunOnDrop {
                     log: self.clone(),
                     action: Self::flush_all_blocking,
                 };
-                drop(handle.spawn(yield_then_flush(flush)));
+                // Dropping the join handle leaves the task running.
+                drop(handle.spawn(yield_then_flush(flush_guard)));
             }
             // There is no Tokio runtime, or the log is configured not to use one, so the calling
             // thread flushes.
@@ -154,6 +162,8 @@ impl RaftLogInner {
     /// Returns whether flushing inline is cheaper than handing the flush to another thread.
     fn can_flush_inline(&self) -> bool {
         let state = self.lock_state();
+        // A batch that starts a new segment file takes several syncs, so it is slow even on a fast
+        // disk.
         let sync_is_fast = state.average_sync_time <= MAX_INLINE_SYNC_LATENCY
             && !state.appender.has_queued_new_segment();
         state.queued_entries <= MAX_INLINE_SYNC_ENTRIES && sync_is_fast
@@ -169,10 +179,15 @@ impl RaftLogInner {
         }
 
         while self.flush_once(SyncPolicy::Always) == FlushOutcome::MoreQueued {}
+        // With the queue empty, start recycling old segment files and allocating the next one, if
+        // either is due.
         self.schedule_segment_maintenance();
     }
 
-    /// Writes the queued records, and notifies their waiters.
+    /// Writes the records that are queued now, and notifies their waiters. The caller must have set
+    /// `flushing`.
+    ///
+    /// The state is unlocked during the I/O, so that more records can be queued.
     fn flush_once(&self, policy: SyncPolicy) -> FlushOutcome {
         let mut flush = self.lock_state().take_pending_flush();
         let result = match self.write_batch(&mut flush, policy) {
@@ -197,6 +212,8 @@ impl RaftLogInner {
         let sync = policy == SyncPolicy::Always || flush.needs_sync();
         let start = Instant::now();
         let result = flush.batch.write(&*self.files, flush.metadata.owner, sync);
+        // A batch that starts a new segment is synced even if `sync` is false. `None` tells
+        // `mark_written` that the batch is not durable yet.
         let sync_duration = (sync || flush.batch.has_new_segment()).then(|| start.elapsed());
         if let Some(duration) = sync_duration {
             stats::LOG_SYNC_LATENCY.observe(duration);
@@ -211,6 +228,8 @@ impl RaftLogInner {
     /// Rolls back `flush` after the write error `cause`, and marks the log as failed. Moves all
     /// later waiters to `flush`, and returns the error to report to them.
     fn fail_log(&self, flush: &mut FlushBatchWithWaiters, cause: &io::Error) -> io::Error {
+        // The waiters are about to be told that the write failed, so a restart should not find the
+        // batch in the log.
         flush.batch.zero_first_record_header();
         let error = self.cannot_write_error(cause);
         tracing::error!("{error}");
@@ -225,6 +244,7 @@ impl RaftLogInner {
     /// after a failed write is rolled back.
     fn reload_last_log_id(&self) {
         let state = self.lock_state();
+        // The log has entries, but the id of the last one is unknown.
         let is_missing = state.entries.last_log_id().is_none() && state.entries.len() > 0;
         if !is_missing {
             return;
@@ -245,6 +265,7 @@ impl RaftLogInner {
     /// Returns a disk error with the log's path added. Running out of file descriptors, which is
     /// temporary, becomes [`io::ErrorKind::WouldBlock`].
     pub(super) fn cannot_write_error(&self, error: &io::Error) -> io::Error {
+        // The path of an empty file name is the log's directory.
         let path = self.files.path("");
         let path = path.trim_end_matches('/');
         let text = match error.kind() {
@@ -264,6 +285,8 @@ impl RaftLogInner {
     /// Starts a timer that writes the commit hint (a record with the committed index), unless
     /// another flush writes the hint first.
     pub(super) fn schedule_commit_hint(self: &Arc<Self>) {
+        // In inline mode there are no timers, so the hint waits for the next flush or for the log
+        // to close.
         if self.settings.run_inline {
             return;
         }
@@ -274,6 +297,7 @@ impl RaftLogInner {
 
         match Handle::try_current() {
             Ok(handle) => drop(handle.spawn(write_commit_hint_after_delay(Arc::downgrade(self)))),
+            // Without a Tokio runtime no timer can start, so the flag is cleared again.
             Err(_) => self.lock_state().commit_hint_timer_running = false,
         }
     }
@@ -293,12 +317,15 @@ impl RaftLogInner {
             if state.flushing || state.flush_scheduled {
                 return ControlFlow::Continue(());
             }
+            // The log is idle, so the timer takes the right to flush.
             state.flushing = true;
             state.commit_hint_timer_running = false;
         }
 
         // Do not force a sync for the commit hint: losing it in a power cut is acceptable.
         if self.flush_once(SyncPolicy::IfNeeded) == FlushOutcome::MoreQueued {
+            // Records were queued while the hint was written. `schedule_flush` saw `flushing` and
+            // left them to this thread.
             self.flush_all_blocking();
         }
         ControlFlow::Break(())
@@ -326,19 +353,21 @@ impl Drop for RunOnDrop {
 }
 
 /// Yields to all runnable tasks, so that their appends join this flush, and then flushes.
-async fn yield_then_flush(flush: RunOnDrop) {
+async fn yield_then_flush(flush_guard: RunOnDrop) {
     // The first yield lets incoming requests be read, and the second lets them be handled.
     for _ in 0..2 {
         tokio::task::yield_now().await;
     }
 
-    if flush.log.can_flush_inline() {
-        flush.run();
+    if flush_guard.log.can_flush_inline() {
+        flush_guard.run();
     } else {
-        tokio::task::spawn_blocking(move || flush.run());
+        tokio::task::spawn_blocking(move || flush_guard.run());
     }
 }
 
+/// The commit hint's timer: tries to write the hint every `COMMIT_HINT_DELAY`, until that is done
+/// or no longer needed. The weak reference lets the log close meanwhile.
 async fn write_commit_hint_after_delay(log: Weak<RaftLogInner>) {
     loop {
         tokio::time::sleep(COMMIT_HINT_DELAY).await;

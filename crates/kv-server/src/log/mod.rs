@@ -5,10 +5,14 @@
 //! log entry, and waits until a majority of the servers (*members*) have it on disk. This module is
 //! that disk storage. Start at `RaftLog::open`.
 //!
-//! Everything that openraft asks for is appended as a *record*: an entry, a vote, a *truncation*
-//! that drops the newest entries, or a *purge* that drops the oldest. Records are in the order in
-//! which openraft requested them, so a vote is never reordered with entries. A *commit hint* is one
-//! more kind of record, which notes how far the log is committed.
+//! Everything that openraft asks for is appended as a *record*. Records are in the order in which
+//! openraft requested them, so a vote is never reordered with entries. The kinds of record are:
+//! - An *entry* is one step of the cluster's history, such as the put above.
+//! - A *vote* names the member that this one supports as leader.
+//! - A *truncation* drops the newest entries, as when a new leader overrules them.
+//! - A *purge* drops the oldest entries, which a snapshot has made unnecessary.
+//! - A *commit hint* notes how far the log is committed, that is, safely stored on a majority.
+//! - A *metadata* record starts each file, and has the log's state other than its entries.
 //!
 //! The records fill files called *segments*, such as `0000000001.log`, and a segment's number and
 //! an offset in it are packed into a `u64` *position*. The next file is allocated ahead of time, as
@@ -69,6 +73,7 @@ type Vote = VoteOf<TypeConfig>;
 #[derive(Debug, Clone)]
 pub struct RaftLog(Arc<RaftLogInner>);
 
+/// The open log, which the clones of a `RaftLog` and their background tasks share.
 #[derive(Debug)]
 struct RaftLogInner {
     state: Mutex<RaftLogState>,
@@ -114,16 +119,20 @@ impl RaftLog {
             None => {}
         }
 
-        let synced = self.update_and_sync(|state| {
+        // The log has no owner yet. The owner is part of the metadata, so a new metadata record
+        // stores it.
+        let write_and_sync = self.update_and_sync(|state| {
             state.metadata.owner = Some(owner);
             let metadata = state.metadata.with_new_salt();
             state.queue_record(LogRecordKind::Metadata, &metadata)
         });
-        synced
+        write_and_sync
             .await
             .or_fail_with(|| format!("cannot write the Raft log `{}`", self.path()))
     }
 
+    /// Returns the error for a log whose `recorded` owner is not the member that is starting, as
+    /// when a server is given another member's data directory.
     fn wrong_owner_error(
         &self,
         recorded: ClusterAndMemberId,
@@ -146,6 +155,8 @@ impl RaftLog {
     pub fn is_new(&self) -> bool {
         let state = self.0.lock_state();
         let metadata = &state.metadata;
+        // An empty log is not enough: a member whose entries were all purged, or that has voted,
+        // has a history.
         state.entries.len() == 0 && metadata.purged.is_none() && metadata.vote.is_none()
     }
 
@@ -270,7 +281,10 @@ struct LogMetadata {
     salt: u64,
     /// The member and cluster that the log belongs to; `None` until `persist_owner` is called.
     owner: Option<ClusterAndMemberId>,
+    /// This member's latest vote; `None` if it has not voted.
     vote: Option<Vote>,
+    /// The id of the last entry known to be committed. After a restart, this id may lag behind,
+    /// because commit hints are written late.
     committed: Option<LogId>,
     /// The id of the last entry that was purged from the start of the log.
     purged: Option<LogId>,

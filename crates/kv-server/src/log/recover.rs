@@ -4,10 +4,14 @@
 //! stores the checksum of the previous one, also across segments, and the log ends where this
 //! *chain* breaks. A file such as `spare-3` was allocated for later use, and is not replayed.
 //!
-//! The hard part is to decide what a break means. Suppose that record 7 has a wrong checksum. If
-//! the power failed while it was being written (a *torn write*), it was never synced or
-//! acknowledged, and may be discarded. But if record 8 is intact and says that the log had been
-//! synced beyond 7, the disk has lost acknowledged data, and the server refuses to start.
+//! The hard part is to decide what a break means. Suppose that record 7 has a wrong checksum:
+//! - It is in the newest segment, and no later record says that it had been synced. Then it counts
+//!   as a *torn write*: the power failed while it was being written. It was never acknowledged, and
+//!   is discarded.
+//! - Record 8 is intact and says that the log had been synced beyond 7. Then the disk has lost
+//!   acknowledged data, and the server refuses to start.
+//! - It is in an older segment, which was synced before the next one began. That too is lost data,
+//!   and the server refuses to start.
 //!
 //! Discarded records stay in the file. So that they cannot rejoin the chain later, the first new
 //! record contains a random number, the *salt*. Start at `replay_or_create_log`.
@@ -37,11 +41,11 @@ pub(super) fn replay_or_create_log(
     files: &dyn LogFileSystem,
     settings: &RaftLogSizeConfig,
 ) -> netpipe_base::Result<RaftLogState> {
-    let names = files
+    let file_names = files
         .list_file_names()
         .map_err(|error| cannot_read_error(files, "", error))?;
-    let mut segment_numbers = sorted_segment_numbers(&names);
-    let mut last_spare_number = highest_spare_number(&names);
+    let mut segment_numbers = sorted_segment_numbers(&file_names);
+    let mut last_spare_number = highest_spare_number(&file_names);
 
     // The member is new, or its directory has been wiped.
     if segment_numbers.is_empty() {
@@ -59,8 +63,10 @@ pub(super) fn replay_or_create_log(
     }
     replay.finish_replay()?;
     let mut state = replay.into_log_state(settings.segment_bytes, last_spare_number)?;
-    let spare = keep_one_spare(files, &names, settings.segment_bytes);
-    state.appender.spares = spare.into_iter().collect();
+
+    // A spare left by the previous run saves allocating a new one.
+    let kept_spare = keep_one_spare(files, &file_names, settings.segment_bytes);
+    state.appender.spares = kept_spare.into_iter().collect();
 
     queue_newly_salted_metadata(files, &mut state)
         .map_err(|error| cannot_write_error(files, error))?;
@@ -95,6 +101,7 @@ fn queue_newly_salted_metadata(
     let kind = LogRecordKind::Metadata;
     let bytes = record::encode_without_checksum(kind, &state.metadata.with_new_salt())?;
 
+    // The last segment may be full. If no spare has room for the record either, allocate one now.
     if let Some(size) = state
         .appender
         .needed_preallocation_size(kind, [bytes.len()])
@@ -114,6 +121,7 @@ fn create_first_segment(files: &dyn LogFileSystem, spare_name: &str, size: u64) 
 
     let metadata = LogMetadata::default().with_new_salt();
     let mut metadata_record = record::encode_without_checksum(LogRecordKind::Metadata, &metadata)?;
+    // The log's very first record has no predecessor, and nothing was synced before it.
     let previous_checksum = 0;
     let durable_position = 0;
     record::fill_header_and_checksum(
@@ -124,6 +132,7 @@ fn create_first_segment(files: &dyn LogFileSystem, spare_name: &str, size: u64) 
         segment.checksum_seed(FIRST_RECORD_OFFSET),
     );
 
+    // The header names no owner (`None`), because a new log does not belong to a member yet.
     segment.write_header(None)?;
     segment.disk.write(FIRST_RECORD_OFFSET, &metadata_record)?;
     segment.disk.sync()?;
@@ -150,15 +159,17 @@ fn cannot_write_error(files: &dyn LogFileSystem, error: io::Error) -> Error {
 /// files.
 fn keep_one_spare(
     files: &dyn LogFileSystem,
-    names: &[String],
+    file_names: &[String],
     size: u64,
 ) -> Option<PreallocatedSegment> {
-    let spare_names = names
+    let spare_names = file_names
         .iter()
         .filter(|name| parse_preallocated_file_name(name).is_some());
 
     let mut kept = None;
     for name in spare_names {
+        // The first spare that opens and has the right size is kept. A failure to delete another
+        // spare is ignored.
         if let Ok(disk) = files.open(name)
             && kept.is_none()
             && disk.len().is_ok_and(|len| len == size)
@@ -283,6 +294,8 @@ impl<'f> ReplayState<'f> {
     /// chain.
     fn replay_records(&mut self, segment: &LogSegment, bytes: &[u8]) -> netpipe_base::Result<()> {
         self.tail = FIRST_RECORD_OFFSET as usize;
+        // A record counts if its own checksum is right and it names the record before it. The
+        // second test stops at an intact leftover from a write that an earlier recovery discarded.
         while let Some(record) = parse_record_at(bytes, segment, self.tail)
             && self.last_checksum == Some(record.previous_checksum)
         {
@@ -291,6 +304,8 @@ impl<'f> ReplayState<'f> {
                 offset: u32::try_from(self.tail).unwrap_or(u32::MAX),
                 len: u32::try_from(record.len).unwrap_or(u32::MAX),
             };
+            // From here on the record is known to be intact, so a record that cannot be understood
+            // or applied is an error rather than the end of the log.
             if record.kind == LogRecordKind::Unknown {
                 return Err(unknown_record_kind_error(
                     self.files,
@@ -319,6 +334,8 @@ impl<'f> ReplayState<'f> {
         match record.kind {
             LogRecordKind::Metadata => {
                 self.metadata = postcard::from_bytes(body).ok()?;
+                // The record of an earlier purge may be in a segment that has been deleted, so the
+                // purge is taken from the metadata.
                 if let Some(purged) = self.metadata.purged {
                     self.entries.purge(purged);
                 }
@@ -340,14 +357,16 @@ impl<'f> ReplayState<'f> {
                 self.metadata.committed = postcard::from_bytes(body).ok()?;
             }
             LogRecordKind::Truncated => {
-                let last: Option<LogId> = postcard::from_bytes(body).ok()?;
+                // The body is the id of the last entry to keep, or `None` if every entry is
+                // dropped.
+                let last_kept: Option<LogId> = postcard::from_bytes(body).ok()?;
                 self.entries
-                    .truncate(last.map_or(0, |id| id.index + 1), last);
+                    .truncate(last_kept.map_or(0, |id| id.index + 1), last_kept);
             }
             LogRecordKind::Purged => {
-                let until = postcard::from_bytes(body).ok()?;
-                self.metadata.purged = Some(until);
-                self.entries.purge(until);
+                let last_purged = postcard::from_bytes(body).ok()?;
+                self.metadata.purged = Some(last_purged);
+                self.entries.purge(last_purged);
             }
             LogRecordKind::Unknown => return None,
         }
@@ -383,7 +402,8 @@ impl<'f> ReplayState<'f> {
         segment_size: u64,
         last_spare_number: u64,
     ) -> netpipe_base::Result<RaftLogState> {
-        // The committed log id must not point beyond the recovered entries.
+        // The committed log id must not point beyond the recovered entries. If no entry is left,
+        // the last purged entry marks the log's end.
         let last_id = self.entries.last_log_id().or(self.metadata.purged);
         if self.metadata.committed > last_id {
             self.metadata.committed = last_id;
@@ -414,25 +434,29 @@ impl<'f> ReplayState<'f> {
             .ok_or_else(|| self.missing_segment_error(FIRST_SEGMENT_NUMBER))
     }
 
-    /// Fails if a segment file is missing from the start of the log. That is the case if the oldest
-    /// entries are absent without having been purged, and the oldest file is not the log's first
-    /// segment.
+    /// Fails if a segment file is missing from the start of the log.
+    ///
+    /// Old segments are deleted after a purge, so the log need not start at segment 1. But if
+    /// entries up to 100 were purged and the oldest entry found is 150, the file before the oldest
+    /// segment has been lost.
     fn check_first_segment_present(&self) -> netpipe_base::Result<()> {
-        let expected = self.metadata.purged.map_or(0, |id| id.index + 1);
-        let oldest = self
+        let expected_first_index = self.metadata.purged.map_or(0, |id| id.index + 1);
+        let oldest_segment = self
             .segments
             .keys()
             .next()
             .copied()
             .unwrap_or(FIRST_SEGMENT_NUMBER);
-        let first_index = self.entries.first_index().unwrap_or(expected);
-        if first_index > expected && oldest > FIRST_SEGMENT_NUMBER {
-            return Err(self.missing_segment_error(oldest - 1));
+        let first_index = self.entries.first_index().unwrap_or(expected_first_index);
+        if first_index > expected_first_index && oldest_segment > FIRST_SEGMENT_NUMBER {
+            return Err(self.missing_segment_error(oldest_segment - 1));
         }
         Ok(())
     }
 }
 
+/// Returns the record at `offset` in `bytes`, the contents of `segment`. Returns `None` unless a
+/// whole record with a valid checksum starts there.
 fn parse_record_at<'b>(
     bytes: &'b [u8],
     segment: &LogSegment,
@@ -471,6 +495,8 @@ fn possible_record_offsets(bytes: &[u8], from: usize) -> impl Iterator<Item = us
         .flat_map(move |(index, block)| {
             let block_start = index * BLOCK_BYTES;
             let block_end = block_start + block.len();
+            // In the first block, the search starts at `first_offset` rather than at the block's
+            // start.
             (block_start.max(first_offset)..block_end).step_by(record::RECORD_ALIGNMENT)
         })
 }

@@ -6,8 +6,15 @@
 //! `mark_failed_and_roll_back` takes back what was not written, and the log refuses further writes.
 //!
 //! The records go into files called *segments*, and a *spare* is a preallocated file that will
-//! become the next one. The committed index is not worth a sync of its own, so it is written
-//! lazily, in a record called the *commit hint*.
+//! become the next one. A *position* is a segment's number and an offset, packed into a `u64`. The
+//! committed index is not worth a sync of its own, so it is written lazily, in a record called the
+//! *commit hint*.
+//!
+//! Entries leave the log in three ways:
+//! - `truncate` drops the newest, as when a new leader overrules them.
+//! - `purge` drops the oldest, which a snapshot has made unnecessary. A segment that is left
+//!   without entries is *retired*: its file waits until the purge is on disk.
+//! - `mark_failed_and_roll_back` drops those that were not synced when a write failed.
 
 use std::collections::VecDeque;
 use std::io;
@@ -28,10 +35,14 @@ use super::{Entry, FsyncStats, LogId, LogMetadata, TypeConfig, clone_io_error};
 /// the commit hint, segment maintenance, failure, and statistics.
 #[derive(Debug)]
 pub(super) struct RaftLogState {
+    /// The vote, the committed and purged ids and the owner, including changes that are not on disk
+    /// yet.
     pub(super) metadata: LogMetadata,
     /// The metadata as of the last successful write; restored if a write fails.
     written_metadata: LogMetadata,
+    /// Where each entry is on disk, and a cache of the newest entries.
     pub(super) entries: EntryIndex,
+    /// The segment files, and the queue of records for them.
     pub(super) appender: Appender,
 
     /// The callbacks to run once the records queued so far are durable.
@@ -130,7 +141,7 @@ impl RaftLogState {
         metadata: LogMetadata,
         entries: EntryIndex,
         appender: Appender,
-        spare_number: u64,
+        last_spare_number: u64,
     ) -> Self {
         Self {
             written_metadata: metadata.clone(),
@@ -147,7 +158,7 @@ impl RaftLogState {
             retired: VecDeque::new(),
             deletion_failed: false,
             maintenance_running: false,
-            last_spare_number: spare_number,
+            last_spare_number,
             allocation_error: None,
             stopped: false,
             failed: None,
@@ -171,7 +182,8 @@ impl RaftLogState {
         }
     }
 
-    /// Queues a record. The caller must have checked that there is space.
+    /// Queues a record other than an entry, with `value` as its body. The caller must have checked
+    /// that there is space.
     pub(super) fn queue_record(
         &mut self,
         kind: LogRecordKind,
@@ -179,6 +191,8 @@ impl RaftLogState {
     ) -> io::Result<()> {
         let bytes = record::encode_without_checksum(kind, value)?;
         self.dirty = true;
+        // The metadata is passed in case the record starts a new segment, which opens with a copy
+        // of it.
         self.appender
             .queue_record(kind, &bytes, &self.metadata)
             .map(drop)
@@ -188,6 +202,8 @@ impl RaftLogState {
     pub(super) fn queue_entries(&mut self, entries: Vec<(Entry, Vec<u8>)>) -> io::Result<()> {
         for (entry, bytes) in entries {
             let id = entry.log_id();
+            // The log has no gaps: an entry follows the last one or, in an empty log, the last
+            // purged one.
             if !self.entries.is_next_index(id.index, self.metadata.purged) {
                 let text = format!(
                     "entry {} does not follow the last one of the Raft log, {}",
@@ -207,16 +223,17 @@ impl RaftLogState {
         Ok(())
     }
 
-    /// Deletes the entries after `last`, or all entries if `last` is `None`. Returns whether any
-    /// were deleted.
-    pub(super) fn truncate(&mut self, last: Option<LogId>) -> io::Result<bool> {
-        let end = last.map_or(0, |id| id.index + 1);
-        if self.entries.len() == 0 || self.entries.next_index() <= end {
+    /// Deletes the entries after `last_kept`, or all entries if `last_kept` is `None`. Returns
+    /// whether any were deleted.
+    pub(super) fn truncate(&mut self, last_kept: Option<LogId>) -> io::Result<bool> {
+        let first_deleted_index = last_kept.map_or(0, |id| id.index + 1);
+        // The log is empty, or ends at or before `last_kept`, so there is nothing to record.
+        if self.entries.len() == 0 || self.entries.next_index() <= first_deleted_index {
             return Ok(false);
         }
 
-        self.queue_record(LogRecordKind::Truncated, &last)?;
-        self.entries.truncate(end, last);
+        self.queue_record(LogRecordKind::Truncated, &last_kept)?;
+        self.entries.truncate(first_deleted_index, last_kept);
         Ok(true)
     }
 
@@ -240,14 +257,19 @@ impl RaftLogState {
             return;
         }
 
-        let oldest = self
+        let oldest_needed_segment = self
             .entries
             .oldest_location()
             .map(|location| location.segment);
-        let end = self.appender.end_position();
-        let retired = self.appender.take_segments_before(oldest);
-        self.retired
-            .extend(retired.into_iter().map(|segment| (end, segment)));
+        // If a file vanished before the purge record was durable, recovery after a power cut would
+        // find entries missing.
+        let deletable_at = self.appender.end_position();
+        let unused_segments = self.appender.take_segments_before(oldest_needed_segment);
+        self.retired.extend(
+            unused_segments
+                .into_iter()
+                .map(|segment| (deletable_at, segment)),
+        );
     }
 
     /// Queues a record with the committed index, if it fits. Otherwise the hint is skipped, because
@@ -257,6 +279,7 @@ impl RaftLogState {
         let Ok(bytes) = record::encode_without_checksum(kind, &self.metadata.committed) else {
             return;
         };
+        // `None` means that the record fits without allocating another segment.
         let needed_size = self.appender.needed_preallocation_size(kind, [bytes.len()]);
         if needed_size.is_none() {
             let _ = self.appender.queue_record(kind, &bytes, &self.metadata);
@@ -282,6 +305,9 @@ impl RaftLogState {
 
     /// Records a successful flush, and updates the sync statistics. `sync_duration` is `None` if
     /// the flush was not synced.
+    ///
+    /// The written entries can now be read from disk, so the entry cache shrinks towards
+    /// `cache_bytes`.
     pub(super) fn mark_written(
         &mut self,
         flush: &FlushBatchWithWaiters,
@@ -324,6 +350,7 @@ impl RaftLogState {
             self.entries
                 .set_last_log_id(self.entries.last_cached_log_id());
         }
+        // The purge that retired these segments may not be on disk, so their files stay.
         self.retired.clear();
         pending.waiters
     }
@@ -336,6 +363,8 @@ impl FsyncStats {
         self.entries += entry_count;
         self.time += duration;
 
+        // Bucket `power` counts syncs of up to 2 to the `power` milliseconds. A sync that is too
+        // slow for the last bucket is in none.
         for (power, count) in self.buckets.iter_mut().enumerate() {
             if duration <= Duration::from_millis(1 << power) {
                 *count += 1;

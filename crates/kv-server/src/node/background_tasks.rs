@@ -10,9 +10,15 @@
 //! expire leases when this member becomes the leader.
 //!
 //! Another loop looks after the member list. It publishes this member's name and client URLs, and
-//! on the leader promotes new members that have caught up. It also notices when the user has run
-//! `netpipe kv member remove` for this member: if most of the peers that respond no longer list it,
-//! it stops.
+//! on the leader promotes new members that have caught up.
+//!
+//! A member also has to notice when the user has run `netpipe kv member remove` for it.
+//! `stop_if_removed` asks the peers, and stops the member if most of those that respond no longer
+//! list it. These signs prompt that check:
+//! - A peer reports the removal (`notify_removed_member`), or this member has removed itself as
+//!   leader. Both lead to `spawn_removal_check`.
+//! - A peer rejects this member as unknown to its cluster.
+//! - This member has had no leader for `REMOVAL_CHECK_DELAY`.
 
 use std::time::Duration;
 
@@ -51,6 +57,7 @@ const NO_TERM: u64 = 0;
 struct Leadership {
     is_this_member: bool,
     leader: Option<MemberId>,
+    /// Raft's election counter. Each term has at most one leader.
     term: u64,
 }
 
@@ -58,10 +65,13 @@ impl RaftNode {
     pub(super) fn spawn_background_tasks(&self) {
         tokio::spawn(self.clone().track_leader_changes());
         tokio::spawn(self.clone().run_membership_loop());
+        // These three loops shorten the Raft log, discard old revisions of the keys, and compare
+        // the members' data.
         tokio::spawn(self.clone().run_log_compaction());
         tokio::spawn(self.clone().run_auto_compaction());
         tokio::spawn(self.clone().run_corruption_checks());
 
+        // The last loop revokes leases, which give keys a time to live, as their timers run out.
         let node = self.clone();
         tokio::spawn(async move {
             let revoke = |id| {
@@ -87,14 +97,16 @@ impl RaftNode {
     /// timers while this member leads.
     async fn track_leader_changes(self) {
         let mut metrics = self.inner.raft.server_metrics();
+        // The term for which this member has started the lease timers, so that it starts them once
+        // per term.
         let mut lease_timer_term = NO_TERM;
         loop {
             let leadership = {
-                let current = metrics.borrow_watched();
+                let raft_state = metrics.borrow_watched();
                 Leadership {
-                    is_this_member: current.state == ServerState::Leader,
-                    leader: current.current_leader,
-                    term: current.vote.leader_id.term,
+                    is_this_member: raft_state.state == ServerState::Leader,
+                    leader: raft_state.current_leader,
+                    term: raft_state.vote.leader_id.term,
                 }
             };
 
@@ -103,6 +115,8 @@ impl RaftNode {
             lease_timer_term = self.update_lease_timers(&leadership, lease_timer_term);
             self.publish_leader(live_leader);
 
+            // Wake up when Raft's state changes, but also periodically, because a leader that falls
+            // silent changes nothing in that state.
             let _ = tokio::time::timeout(POLL_INTERVAL, metrics.changed()).await;
             if let Err(fatal) = &self.inner.raft.metrics().borrow_watched().running_state {
                 self.signal_stop(NodeStopReason::Failed(fatal.to_string()));
@@ -187,10 +201,13 @@ impl RaftNode {
     async fn start_leases_once_confirmed(&self, term: u64) {
         let raft = &self.inner.raft;
         while self.is_leader() && self.term() == term {
-            let read = raft.ensure_linearizable(openraft::ReadPolicy::ReadIndex);
+            // A linearizable read succeeds once a majority has confirmed this leader and the
+            // committed entries are applied. Nothing is actually read.
+            let confirmation = raft.ensure_linearizable(openraft::ReadPolicy::ReadIndex);
             // Check the leadership again, because it may have been lost while the majority was
             // being asked.
-            if read.await.is_ok() && self.is_leader() && self.term() == term {
+            if confirmation.await.is_ok() && self.is_leader() && self.term() == term {
+                // Each lease gets one election timeout on top of its time to live.
                 self.inner
                     .state_machine
                     .start_lease_timers(self.inner.config.election_timeout);
@@ -224,6 +241,8 @@ impl RaftNode {
             return true;
         }
 
+        // The entry is out of date, as on a member that was just added and has no name yet. A
+        // failed request is ignored, because the membership loop calls again.
         if self.leader().is_some() {
             let change = MemberChange::Started {
                 id,
@@ -260,7 +279,8 @@ impl RaftNode {
         }
     }
 
-    /// Spawns a task that repeatedly checks whether this member has been removed.
+    /// Spawns a task that calls `stop_if_removed` until this member stops, at most
+    /// `REMOVAL_CHECK_ATTEMPTS` times.
     pub(super) fn spawn_removal_check(&self) {
         let node = self.clone();
         tokio::spawn(async move {
@@ -276,21 +296,21 @@ impl RaftNode {
 
     /// Stops this member if most of the responding peers no longer list it as a member.
     async fn stop_if_removed(&self) {
-        let mut peers_without_us = 0;
-        let mut peers_with_us = 0;
+        let mut not_listed_count = 0;
+        let mut listed_count = 0;
 
         for (id, member) in self.members() {
             if id == self.inner.id {
                 continue;
             }
             match self.peer_lists_this_member(&member).await {
-                Some(true) => peers_with_us += 1,
-                Some(false) => peers_without_us += 1,
+                Some(true) => listed_count += 1,
+                Some(false) => not_listed_count += 1,
                 None => {}
             }
         }
 
-        if peers_without_us > peers_with_us {
+        if not_listed_count > listed_count {
             self.signal_stop(NodeStopReason::Removed);
         }
     }

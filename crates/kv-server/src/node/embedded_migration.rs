@@ -39,10 +39,18 @@ const SWAP_FILE_NAME: &str = "note";
 const EXPORT_DIR: &str = "kv.back";
 
 /// Replaces the host's embedded store with a placeholder, and imports the store's data, if any, as
-/// the state of the cluster's first member. Does nothing without `config.local_state_dir`.
+/// the state of the cluster's first member.
+///
+/// What happens depends on the host:
+/// - It has no store: the placeholder is installed, and there is nothing to import.
+/// - It has a store, and this member founds a cluster alone: the store is swapped out and imported.
+/// - It has a store, and this member joins a cluster or founds one with others: a store without
+///   lasting records is deleted, and any other is an error.
+///
+/// Does nothing without `config.local_state_dir`, as when the user passed `--data-dir`.
 pub(super) fn migrate_store_to_first_member(
     config: &MemberConfig,
-    identity: &MemberBootstrapRecord,
+    bootstrap_record: &MemberBootstrapRecord,
 ) -> Result<()> {
     let Some(state_dir) = &config.local_state_dir else {
         return Ok(());
@@ -52,8 +60,8 @@ pub(super) fn migrate_store_to_first_member(
     if !is_taken_over_by_member(state_dir) {
         // A member that joins a cluster, or founds one together with others, must start with the
         // same data as they do, so it cannot bring records of its own.
-        let is_sole_founder =
-            config.bootstrap == InitialClusterState::New && identity.initial_members.len() == 1;
+        let is_sole_founder = config.bootstrap == InitialClusterState::New
+            && bootstrap_record.initial_members.len() == 1;
         if !is_sole_founder {
             discard_store_or_refuse(state_dir)?;
         }
@@ -68,10 +76,12 @@ pub(super) fn migrate_store_to_first_member(
         install_placeholder(state_dir, rename_flags)?;
     }
 
+    // The remaining steps go by the files that exist, so they also finish a migration that a crash
+    // has interrupted.
     let migrated_dir = state_dir.join(MIGRATED_STORE_DIR);
     rename_swapped_store(&migrated_dir).or_fail_with(|| cannot_take_over_message(state_dir))?;
     if migrated_dir.join(STORE_FILE_NAME).exists() {
-        import_store(&migrated_dir, &config.data_dir, identity)?;
+        import_store(&migrated_dir, &config.data_dir, bootstrap_record)?;
     }
     Ok(())
 }
@@ -92,9 +102,12 @@ fn discard_store_or_refuse(state_dir: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Returns whether every key in the embedded store has a lease, and so expires unless it is
+/// renewed. An empty store counts too.
 fn has_only_leased_keys(state_dir: &Path) -> Result<bool> {
     // The empty prefix selects all keys.
     let pairs = LocalKv::open_read_only(state_dir).get_prefix(b"")?;
+    // The lease id 0 means that the key has no lease.
     Ok(pairs.iter().all(|pair| pair.lease != 0))
 }
 
@@ -110,6 +123,7 @@ fn install_placeholder(state_dir: &Path, rename_flags: RenameFlags) -> Result<()
     let store_path = state_dir.join(STORE_FILE_NAME);
     renameat2(AT_FDCWD, &swap_path, AT_FDCWD, &store_path, rename_flags)
         .or_fail_with(error_message)?;
+    // The rename has changed both directories, so both are synced.
     sync_dir(&migrated_dir)
         .and_then(|()| sync_dir(state_dir))
         .or_fail_with(error_message)
@@ -129,20 +143,23 @@ fn rename_swapped_store(migrated_dir: &Path) -> std::io::Result<()> {
 fn import_store(
     migrated_dir: &Path,
     data_dir: &Path,
-    identity: &MemberBootstrapRecord,
+    bootstrap_record: &MemberBootstrapRecord,
 ) -> Result<()> {
     // Delete any state file left by an import that was interrupted.
     file::remove_if_exists(&data_dir.join(state_machine::STATE_FILE))?;
 
     let store = LocalKv::open(migrated_dir)?;
-    let position = recover::initial_applied_position(&identity.initial_members);
-    state_machine::import_embedded_store(&store, data_dir, &position)
+    // The imported state starts at the same place in the Raft log as that of any new cluster.
+    let applied_position = recover::initial_applied_position(&bootstrap_record.initial_members);
+    state_machine::import_embedded_store(&store, data_dir, &applied_position)
 }
 
 fn cannot_take_over_message(state_dir: &Path) -> String {
     format!("cannot take over the store in {}", state_dir.display())
 }
 
+/// Returns the error for a host whose embedded store has lasting records that its member cannot
+/// import.
 fn second_store_error(state_dir: &Path, store_path: &Path) -> Error {
     Error::conflict(format!(
         "this host has a store of its own in {}, and a cluster can start with the store of \
@@ -168,6 +185,8 @@ pub async fn migrate_to_embedded_store(state_dir: &Path, data_dir: &Path) -> Res
         )));
     }
 
+    // A running member holds this lock. A stopped member's state file may lag behind its log, so
+    // the file is brought up to date before it is exported.
     let lock = DataDirLock::acquire(data_dir)?;
     update_state_file_from_log(state_dir, data_dir).await?;
 
@@ -198,18 +217,22 @@ pub async fn migrate_to_embedded_store(state_dir: &Path, data_dir: &Path) -> Res
 /// Applies the rest of a member's log, and writes the result to its state file.
 async fn update_state_file_from_log(state_dir: &Path, data_dir: &Path) -> Result<()> {
     let error_message = || cannot_create_message(state_dir);
-    let machine = StateMachine::open(data_dir, &QuotaAndAuthConfig::default())?;
+    let state_machine = StateMachine::open(data_dir, &QuotaAndAuthConfig::default())?;
     let mut log = crate::log::RaftLog::open(&log_dir::resolve_log_dir(data_dir)?)?;
-    recover::apply_remaining_log_entries(&machine, &mut log)
+    recover::apply_remaining_log_entries(&state_machine, &mut log)
         .await
         .or_fail_with(error_message)?;
-    machine.write_checkpoint().await.or_fail_with(error_message)
+    state_machine
+        .write_checkpoint()
+        .await
+        .or_fail_with(error_message)
 }
 
 /// Builds the embedded store in `EXPORT_DIR` and moves it into place, so that it appears atomically.
 fn export_store(state_dir: &Path, data_dir: &Path) -> Result<()> {
     let error_message = || cannot_create_message(state_dir);
     let export_dir = state_dir.join(EXPORT_DIR);
+    // An interrupted attempt may have left a partial export behind.
     file::none_if_not_found(fs::remove_dir_all(&export_dir)).or_fail_with(error_message)?;
     fs::create_dir_all(&export_dir).or_fail_with(error_message)?;
 

@@ -4,13 +4,17 @@
 //! they can be *purged*. Purging has a price, though: a server of the cluster (a *member*) that
 //! lags behind can then no longer catch up from the log, and needs a whole snapshot.
 //!
-//! So `run_log_compaction` gets stricter as the log grows. Normally it takes a snapshot every
-//! `--snapshot-count` entries, and the newest entries are kept. Above 64 MiB, it purges all that
-//! the snapshot covers, but waits while a member is receiving a snapshot. Above 1 GiB, or on a full
-//! disk, it waits for nobody.
+//! So `run_log_compaction` gets stricter as the log grows. There are three levels of `LogPressure`:
+//! - `Normal`: it takes a snapshot every `--snapshot-count` entries, and the newest entries are
+//!   kept.
+//! - `Large`, above 64 MiB: it takes a snapshot as soon as there are new entries, and purges all
+//!   that the snapshot covers.
+//! - `Urgent`, above 1 GiB or on a full disk: as for `Large`, but it waits for nobody. At the other
+//!   levels, it pauses while a member is receiving a snapshot.
 //!
 //! The same loop watches the *quota*, the database's maximum size. Exceeding the quota compacts the
-//! history of the keys, which is unrelated to the log, or raises an alarm.
+//! history of the keys, which is unrelated to the log, or raises the `NoSpace` *alarm*: a flag that
+//! makes the whole cluster reject writes that need space.
 
 use std::time::Duration;
 
@@ -60,9 +64,11 @@ enum LogPressure {
 /// What the loop remembers from one poll to the next.
 struct LogCompactor {
     node: RaftNode,
+    /// When this loop last requested a snapshot.
     last_snapshot: Instant,
     /// The log index up to which this loop last requested a purge.
     purged_index: u64,
+    /// When this loop last had the log retry an allocation on a full disk.
     last_space_check: Instant,
     /// The revision at which the quota was last checked.
     checked_revision: Revision,
@@ -98,8 +104,11 @@ impl RaftNode {
     /// Rejects a change that a full disk has no space for (etcd: `quotaAlarmer`). Requests that
     /// free space are accepted while the preallocated log still has room.
     pub(super) fn check_disk_space(&self, change: &StateMachineOperation) -> EtcdResult {
+        // The log and the state machine write separate files, and either may have run out of space.
         let disk_full = self.inner.log.bytes_left_if_disk_full().is_some()
             || self.inner.state_machine.is_disk_full();
+        // On a full disk, a put is rejected, while a delete passes until the log is down to its
+        // reserve.
         let lacks_space = disk_full && needs_storage_space(change);
         if lacks_space || self.is_log_full() {
             return Err(EtcdError::NoSpace);
@@ -117,13 +126,13 @@ impl RaftNode {
 
     /// Raises a `NoSpace` alarm for this member, so that all members reject writes that need space.
     pub async fn raise_no_space_alarm(&self) -> EtcdResult {
-        let raise = AlarmRequest::Raise(MemberAlarm {
+        let alarm_request = AlarmRequest::Raise(MemberAlarm {
             kind: AlarmKind::NoSpace,
             member: self.inner.id,
         });
         let command = RaftCommand {
             identity: UserIdentity::internal(),
-            change: StateMachineOperation::Alarm(raise).into(),
+            change: StateMachineOperation::Alarm(alarm_request).into(),
         };
         self.propose(command).await.map(drop)
     }
@@ -137,20 +146,23 @@ impl LogCompactor {
     /// Does nothing unless the data has grown since `checked_revision`. A disarmed alarm therefore
     /// stays off until the data grows again.
     async fn enforce_quota(&mut self) {
-        let machine = &self.node.inner.state_machine;
-        let revision = machine.last_growth_revision();
-        if revision == self.checked_revision {
+        let state_machine = &self.node.inner.state_machine;
+        // The *revision* is the store's change counter. This one is from the last put or lease
+        // grant.
+        let growth_revision = state_machine.last_growth_revision();
+        if growth_revision == self.checked_revision {
             return;
         }
-        self.checked_revision = revision;
+        self.checked_revision = growth_revision;
 
+        // No write is waiting here: the question is whether the data fits as it is.
         let additional_bytes = 0;
         self.node.compact_if_over_quota(additional_bytes).await;
-        if machine.fits_quota(additional_bytes) {
+        if state_machine.fits_quota(additional_bytes) {
             return;
         }
 
-        let has_alarm = machine
+        let has_alarm = state_machine
             .alarms()
             .iter()
             .any(|alarm| alarm.kind == AlarmKind::NoSpace);
@@ -175,6 +187,8 @@ impl LogCompactor {
     async fn shrink_log(&mut self) {
         let progress = self.read_progress();
         let pressure = self.read_pressure();
+
+        // `catch_up` tracks how this member, as leader, brings lagging members up to date.
         let catch_up = &self.node.inner.peers.catch_up;
 
         // Do not purge while a member receives a snapshot, because it will need the entries that
@@ -183,15 +197,18 @@ impl LogCompactor {
             return;
         }
 
-        // The purge was already requested, so lagging members may be holding it up. Stop sending
-        // them entries; they get a snapshot instead.
+        // The purge up to the snapshot was already requested, yet space is still short, so lagging
+        // members may be holding it up. Stop sending them entries; they get a snapshot instead.
         if pressure == LogPressure::Urgent && progress.snapshot_index == self.purged_index {
             catch_up.force_snapshot_below(progress.snapshot_index);
         }
 
+        // Under normal pressure, openraft purges by itself after each snapshot, and keeps the
+        // newest entries.
         if pressure != LogPressure::Normal {
             self.purge_up_to(progress.snapshot_index).await;
         }
+
         if self.is_snapshot_due(&progress, pressure) {
             self.last_snapshot = Instant::now();
             let _ = self.node.inner.raft.trigger().snapshot().await;
@@ -213,6 +230,7 @@ impl LogCompactor {
             .saturating_sub(progress.snapshot_index);
         let is_due_by_count = new_entries >= self.node.inner.config.snapshot_count
             && self.last_snapshot.elapsed() >= MIN_SNAPSHOT_INTERVAL;
+        // Under pressure, a single new entry is reason enough for a snapshot.
         new_entries > 0 && (pressure != LogPressure::Normal || is_due_by_count)
     }
 

@@ -5,14 +5,20 @@
 //! losing the majority. If a cluster of one gained a second voter that is not running yet, it would
 //! need both for every write, and would be stuck.
 //!
-//! So a new member begins as a *learner*, which receives the log but does not vote. If the user
-//! asked for a voter, that is the member's *intended* role (`RaftMember::learner` is false), while
-//! its *actual* role in Raft (`voter_ids`) is still learner. Once the member has *started*, which
-//! shows in its having a name, and has caught up, `promote_caught_up_members` makes it an actual
-//! voter.
+//! So a new member begins as a *learner*, which receives the log but does not vote. A member thus
+//! has an *intended* role, which the user chose (`RaftMember::learner`), and an *actual* role in
+//! Raft (`voter_ids`). It is in one of three states:
+//! - Added as a learner: it stays one until the user promotes it (`promote_learner`).
+//! - Added as a voter, but still a learner in Raft: `promote_caught_up_members` promotes it once it
+//!   has started and caught up.
+//! - A voter, both as intended and in Raft.
 //!
-//! The checks of the quorum count intended voters. They and the error messages follow etcd
-//! (`server/etcdserver/server.go`).
+//! A member counts as *started* if its entry has a name, even if it is down now. An added member
+//! publishes its name when it first runs. A member is *connected* if it has recently answered the
+//! leader's heartbeat.
+//!
+//! The checks of the quorum, which `--strict-reconfig-check` switches on, count intended voters.
+//! They and the error messages follow etcd (`server/etcdserver/server.go`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -68,6 +74,8 @@ impl RaftNode {
             MemberChange::Promote(id) => self.promote_learner(id).await,
             MemberChange::Update { id, peer_urls } => self.update_peer_urls(id, peer_urls).await,
             MemberChange::Remove(id) => self.remove_member(id).await,
+            // Unlike the other changes, `Started` comes from the member itself, which publishes its
+            // name and client URLs.
             MemberChange::Started {
                 id,
                 name,
@@ -97,23 +105,28 @@ impl RaftNode {
         if self.inner.config.strict_reconfig {
             self.check_addition_keeps_quorum(&members, as_learner)?;
         }
+
         if members
             .iter()
             .any(|(_, member)| has_any_peer_url(member, &peer_urls))
         {
             return Err(EtcdError::PeerUrlExists);
         }
-        let learners = members.iter().filter(|(_, member)| member.learner).count();
-        if as_learner && learners >= self.inner.config.max_learners {
+
+        let learner_count = members.iter().filter(|(_, member)| member.learner).count();
+        if as_learner && learner_count >= self.inner.config.max_learners {
             return Err(EtcdError::TooManyLearners);
         }
 
+        // The new id is derived from the URLs and the cluster's token, and must not collide with an
+        // existing id.
         let token = &self.inner.config.token;
         let id = ids::generate_added_member_id(peer_urls.iter().map(String::as_str), token);
         if members.iter().any(|(member_id, _)| *member_id == id) {
             return Err(EtcdError::MemberExists);
         }
 
+        // The name stays empty until the member starts.
         let member = RaftMember {
             peer_urls,
             learner: as_learner,
@@ -133,13 +146,13 @@ impl RaftNode {
     /// new member is a learner or only the second voter.
     fn check_addition_keeps_quorum(&self, members: &MemberList, as_learner: bool) -> EtcdResult {
         let voters = intended_voters(members);
-        let started = count_started_members(&voters);
+        let started_count = count_started_members(&voters);
         let voters_after = voters.len() + 1;
         // A cluster of one has to be able to grow, although one started member is no majority of
         // two.
-        let is_single_member = started == 1 && voters.len() == 1;
+        let is_single_member = started_count == 1 && voters.len() == 1;
         let is_exempt = as_learner || is_single_member;
-        if !is_exempt && started < quorum_size(voters_after) {
+        if !is_exempt && started_count < quorum_size(voters_after) {
             return Err(EtcdError::MemberNotEnoughStarted);
         }
 
@@ -167,6 +180,8 @@ impl RaftNode {
             return Err(EtcdError::LearnerNotReady);
         }
 
+        // The promoted member counts as a started voter. With it, the started voters have to be a
+        // majority.
         if self.inner.config.strict_reconfig {
             let voters = intended_voters(&members);
             let started_after = count_started_members(&voters) + 1;
@@ -178,7 +193,8 @@ impl RaftNode {
         self.add_to_voters(id, member).await
     }
 
-    /// Makes a member that has caught up a Raft voter.
+    /// Makes a member a voter, both as intended and in Raft. The caller has checked that the member
+    /// has caught up.
     async fn add_to_voters(&self, id: MemberId, mut member: RaftMember) -> EtcdResult<MemberId> {
         member.learner = false;
         let changes = ChangeMembers::Batch(vec![
@@ -189,9 +205,12 @@ impl RaftNode {
         Ok(id)
     }
 
+    /// Changes the URLs at which the other members reach the member `id`. Fails if another member
+    /// has one of them.
     async fn update_peer_urls(&self, id: MemberId, peer_urls: Vec<String>) -> EtcdResult<MemberId> {
         let peer_urls = normalize_peer_urls(&peer_urls)?;
         let members = self.members();
+        // An unknown member is reported before a URL conflict is.
         find_member_or_fail(&members, id)?;
         let is_url_in_use = members
             .iter()
@@ -203,6 +222,7 @@ impl RaftNode {
             .await
     }
 
+    /// Removes the member `id` from the cluster, and sees to it that the member stops.
     async fn remove_member(&self, id: MemberId) -> EtcdResult<MemberId> {
         let members = self.members();
         let member = find_member_or_fail(&members, id)?;
@@ -211,6 +231,7 @@ impl RaftNode {
         }
 
         let ids = BTreeSet::from([id]);
+        // openraft removes voters and learners in different ways, so the actual role decides here.
         let change = if self.voter_ids().contains(&id) {
             ChangeMembers::RemoveVoters(ids)
         } else {
@@ -237,6 +258,7 @@ impl RaftNode {
             .filter(|(voter, _)| *voter != id)
             .cloned()
             .collect();
+        // First check: a majority of the remaining voters must have started.
         if count_started_members(&remaining_voters) < quorum_size(remaining_voters.len()) {
             return Err(EtcdError::MemberNotEnoughStarted);
         }
@@ -246,6 +268,8 @@ impl RaftNode {
             return Ok(());
         }
 
+        // Second check: a majority of the remaining voters must be connected now. The member `id`
+        // is among the connected ones, hence the subtraction.
         let connected_after = self.count_connected(&voters).saturating_sub(1);
         let voters_after = voters.len() - 1;
         if connected_after < quorum_size(voters_after) {
@@ -254,6 +278,8 @@ impl RaftNode {
         Ok(())
     }
 
+    /// Applies `change` to the name or URLs in the entry of the member `id`, and commits the entry
+    /// through Raft.
     async fn update_member_info(
         &self,
         id: MemberId,
@@ -319,13 +345,15 @@ impl RaftNode {
         let own_id = self.inner.id;
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        let members = &metrics.membership_config;
-        let is_learner = members
+        let membership = &metrics.membership_config;
+        let is_intended_learner = membership
             .get_node(&own_id)
             .is_some_and(|member| member.learner);
-        is_learner || members.voter_ids().any(|voter| voter == own_id)
+        is_intended_learner || membership.voter_ids().any(|voter| voter == own_id)
     }
 
+    /// Returns how far the member `id` has caught up with this leader. A member with no known
+    /// progress is at index 0.
     fn replication_progress(&self, id: MemberId) -> ReplicationProgress {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -372,6 +400,8 @@ fn quorum_size(voter_count: usize) -> usize {
     voter_count / 2 + 1
 }
 
+/// Returns the members that the user added as voters or has promoted, including those that do not
+/// vote in Raft yet.
 fn intended_voters(members: &MemberList) -> MemberList {
     members
         .iter()
@@ -380,6 +410,8 @@ fn intended_voters(members: &MemberList) -> MemberList {
         .collect()
 }
 
+/// Returns whether `member` has a name. `add_member` leaves the name empty, and the member
+/// publishes it on its first start.
 fn has_started(member: &RaftMember) -> bool {
     !member.name.is_empty()
 }

@@ -6,10 +6,14 @@
 //! `b` then waits until it has applied the entry itself, so that the client can read its own write
 //! from `b`.
 //!
-//! The leader can change or fail at any moment, so `send_to_leader` retries. It must not repeat a
-//! put that the old leader may have received, because the put could then take effect twice. In that
-//! case the client gets a timeout error. Requests that are harmless to repeat, such as renewing a
-//! lease, are simply sent again.
+//! The leader can change or fail at any moment, so `send_to_leader` retries until its deadline.
+//! What it does depends on how far the request got:
+//! - No leader is known, the request could not be sent, or its receiver answers `NotLeader`:
+//!   nothing has happened, so it tries again.
+//! - The leader may have received the request, which is *idempotent* (harmless to repeat), such as
+//!   renewing a lease: it tries again.
+//! - The leader may have received the request, which could take effect twice, such as a put: it
+//!   gives up, and the client gets a timeout error.
 
 mod auto_compaction;
 mod background_tasks;
@@ -60,14 +64,19 @@ pub struct RaftNode {
 }
 
 struct RaftNodeInner {
+    /// The openraft library's instance, which holds the elections and replicates the log.
     raft: Raft<TypeConfig, StateMachine>,
+    /// The store's data: the result of the log entries that this member has applied.
     state_machine: StateMachine,
     log: RaftLog,
     id: MemberId,
     cluster_id: u64,
     config: MemberConfig,
+    /// Opens connections to other members, given their URLs.
     connector: PeerConnector,
+    /// The connections to the other members, by member id.
     peers: Arc<PeerConnectionPool>,
+    /// The reads that wait until this member has every change that the cluster has acknowledged.
     read_index_queue: ReadIndexQueue,
     /// Serialises membership changes.
     membership_change_lock: tokio::sync::Mutex<()>,
@@ -89,6 +98,8 @@ struct RaftNodeInner {
     _lock: DataDirLock,
 }
 
+/// Why a member stops of its own accord: the cluster has removed it, or an error keeps it from
+/// going on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NodeStopReason {
     Removed,
@@ -129,6 +140,8 @@ impl RaftNode {
         let _pending = stats::PENDING_PROPOSALS.increment_until_drop();
 
         let result = match self.send_to_leader(PeerRequest::Propose(command)).await {
+            // The leader has applied the command as the log entry `index`, but this member may not
+            // have got that far yet.
             Ok(PeerResponse::Proposed(index, outcome)) => {
                 self.wait_until_applied(index).await.map(|()| outcome)
             }
@@ -209,6 +222,7 @@ impl RaftNode {
         *self.inner.leader.borrow()
     }
 
+    /// Returns a receiver that is woken whenever the value of `leader()` changes.
     pub fn watch_leader(&self) -> watch::Receiver<Option<MemberId>> {
         self.inner.leader.subscribe()
     }
@@ -222,6 +236,8 @@ impl RaftNode {
         let mut leader_changes = self.watch_leader();
         async move {
             loop {
+                // Wait until there is no leader. The wait fails if the channel's sender, which the
+                // member owns, is gone.
                 let is_member_dropped = leader_changes.wait_for(Option::is_none).await.is_err();
                 if is_member_dropped {
                     return;
@@ -253,6 +269,7 @@ impl RaftNode {
         }
     }
 
+    /// Returns the voters and learners as this member knows them, without asking the leader.
     pub fn members(&self) -> Vec<(MemberId, RaftMember)> {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -297,6 +314,7 @@ impl RaftNode {
 
 /// The outcome of one attempt to reach the leader.
 enum LeaderAttempt {
+    /// The request is finished, successfully or not, and must not be sent again.
     Done(EtcdResult<PeerResponse>),
     /// No leader has handled the request, or it is safe to repeat.
     RetryAfterPause,
@@ -325,6 +343,7 @@ impl RaftNode {
         let mut progress = self.inner.raft.watch_apply_progress();
         let reached =
             progress.wait_until(|applied| applied.is_some_and(|applied| applied.index >= index));
+        // The outer error is the timeout, and the inner one means that Raft has shut down.
         match tokio::time::timeout(self.request_timeout(), reached).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(EtcdError::Stopped),
@@ -344,31 +363,37 @@ impl RaftNode {
         let mut leader_changes = self.inner.leader.subscribe();
 
         loop {
-            let in_flight = self.inner.requests_in_flight.read().await;
+            let in_flight_guard = self.inner.requests_in_flight.read().await;
+            // Marking the value as seen makes `leader_changes.changed()` wait for the next change
+            // of leader.
             let leader = *leader_changes.borrow_and_update();
-            let remaining = deadline.saturating_duration_since(Instant::now());
+            let time_left = deadline.saturating_duration_since(Instant::now());
 
             let attempt = match leader {
-                Some(id) if id == self.inner.id => self.handle_locally(&request, remaining).await,
+                Some(id) if id == self.inner.id => self.handle_locally(&request, time_left).await,
                 Some(id) => {
-                    self.forward_to_leader(id, &request, remaining, &mut leader_changes)
+                    self.forward_to_leader(id, &request, time_left, &mut leader_changes)
                         .await
                 }
                 None => LeaderAttempt::RetryAfterPause,
             };
-            drop(in_flight);
+            drop(in_flight_guard);
 
             match attempt {
                 LeaderAttempt::Done(result) => return result,
                 LeaderAttempt::RetryNow => continue,
                 LeaderAttempt::RetryAfterPause => {}
             }
+
+            // Another attempt is due. If the time is up, the error says whether there was a leader
+            // to ask.
             if Instant::now() >= deadline {
                 return Err(match leader {
                     Some(_) => EtcdError::Timeout,
                     None => EtcdError::NoLeader,
                 });
             }
+            // Pause before the next attempt, but cut the pause short if the leader changes.
             let _ = tokio::time::timeout(LEADER_RETRY_INTERVAL, leader_changes.changed()).await;
         }
     }
@@ -399,6 +424,7 @@ impl RaftNode {
         };
 
         match result {
+            // The request never left this member, so even a put can be sent again.
             Err(PeerCallError::NotSent(_)) => LeaderAttempt::RetryAfterPause,
             // The request may have reached the leader. Do not pass on the leader's `Stopped` error:
             // the client would think that this member has stopped.

@@ -1,9 +1,12 @@
 //! Starts a *member*, the server of `netpipe kv serve`. `RaftNode::start` lists the steps.
 //!
-//! The first job is to find the member's *identity*, its member and cluster id. A member that has
-//! run before reads them from `member.json`. The *founders*, which bootstrap a new cluster
-//! together, derive them from `--initial-cluster`. A member that joins later, with
-//! `--initial-cluster-state existing`, asks the others, which know it from `netpipe kv member add`.
+//! The first job is to find the member's *identity*, its member and cluster id. There are three
+//! cases:
+//! - A member that has run before reads them from `member.json`.
+//! - The *founders*, which bootstrap a new cluster together, derive them from `--initial-cluster`.
+//! - A member that joins later, with `--initial-cluster-state existing`, asks the others, which
+//!   know it from `netpipe kv member add`.
+//!
 //! On its first start, a member may also take over the host's *embedded store*, the database file
 //! that netpipe uses without a server.
 //!
@@ -66,11 +69,17 @@ impl RaftNode {
         let node =
             Self::open_storage_and_start_raft(config, connector, &identity, lock, read_index_queue)
                 .await?;
+
+        // Serve the other members before Raft gets going, so that their vote requests and entries
+        // arrive.
         for listener in listeners {
             tokio::spawn(peer::serve_peers(node.clone(), listener));
         }
 
         node.resume_or_bootstrap(identity.initial_members).await?;
+
+        // This task serves the reads that have to confirm with the leader that this member is up to
+        // date.
         tokio::spawn(read_index::run_read_index_rounds(
             node.clone(),
             read_waiters,
@@ -90,21 +99,21 @@ impl RaftNode {
         let id = identity.member;
         let cluster = identity.cluster;
         let peers = Arc::new(PeerConnectionPool::new(connector.clone(), cluster, id));
-        let (machine, log) = open_storage(config, identity).await?;
+        let (state_machine, log) = open_storage(config, identity).await?;
         if config.initial_corrupt_check {
-            check_kv_hash_matches_peers(&machine, &peers, id).await?;
+            check_kv_hash_matches_peers(&state_machine, &peers, id).await?;
         }
 
         let raft_config = Arc::new(build_raft_config(config)?);
         let network = RaftClientFactory(Arc::clone(&peers));
-        let raft = Raft::new(id, raft_config, network, log.clone(), machine.clone())
+        let raft = Raft::new(id, raft_config, network, log.clone(), state_machine.clone())
             .await
             .map_err(|error| start_failed_error(&error))?;
 
         Ok(Self {
             inner: Arc::new(RaftNodeInner {
                 raft,
-                state_machine: machine,
+                state_machine,
                 log,
                 id,
                 cluster_id: cluster,
@@ -133,6 +142,7 @@ impl RaftNode {
             .map_err(|error| start_failed_error(&error))?;
 
         if is_initialized {
+            // Raft already has a log or a vote, as after a restart.
             self.elect_if_sole_voter().await
         } else if founders.is_empty() {
             // This member is joining, and waits for the leader to send it the log.
@@ -184,6 +194,8 @@ impl RaftNode {
         loop {
             tokio::time::sleep(self.inner.config.heartbeat_interval).await;
             let vote = raft.with_raft_state(|state| *state.vote_ref()).await;
+            // A vote is `committed` once a majority has granted it. An uncommitted vote in term 1
+            // means that nobody has won yet.
             let is_split_vote = vote.is_ok_and(|vote| vote.leader_id.term == 1 && !vote.committed);
             if !is_split_vote {
                 return;
@@ -200,11 +212,11 @@ impl RaftNode {
     /// member's name and URLs are published, and it is a voter unless it was added as a learner.
     pub async fn publish_and_wait_ready(&self) -> std::result::Result<(), NodeStopReason> {
         loop {
-            let ready = tokio::select! {
+            let is_up_to_date = tokio::select! {
                 ready = self.wait_for_linearizable_state() => ready.is_ok(),
                 reason = self.wait_until_stopped() => return Err(reason),
             };
-            if ready {
+            if is_up_to_date {
                 // Publishing the client URLs marks this member as started, which
                 // `reject_repeated_bootstrap` relies on.
                 let is_published = self.publish_name_and_urls().await;
@@ -233,6 +245,8 @@ async fn load_identity_or_init_data_dir(
     let identity = resolve_new_identity(config, connector, listeners).await?;
     ensure_external_log_dir_if_set(config)?;
     embedded_migration::migrate_store_to_first_member(config, &identity)?;
+    // The identity file comes last. After a crash before this point, the next start counts as the
+    // first again.
     identity.write(&config.data_dir)?;
     Ok(identity)
 }
@@ -244,6 +258,8 @@ async fn resolve_new_identity(
     connector: &PeerConnector,
     listeners: &[ConnectionListener],
 ) -> Result<MemberBootstrapRecord> {
+    // This call also checks `--initial-cluster` against this member's flags, so it comes first even
+    // for a joining member, which does not use the result.
     let (own_id, members) = own_id_and_initial_members(config)?;
     if config.bootstrap == InitialClusterState::Existing {
         return fetch_identity_from_peers(config, connector).await;
@@ -270,11 +286,11 @@ pub(super) fn own_id_and_initial_members(
     config: &MemberConfig,
 ) -> Result<(MemberId, BTreeMap<MemberId, RaftMember>)> {
     let members = build_initial_members(config);
-    let urls = urls_to_sorted_strings(&config.advertise_peer);
-    let is_own = |member: &RaftMember| {
+    let advertised_urls = urls_to_sorted_strings(&config.advertise_peer);
+    let is_this_member = |member: &RaftMember| {
         // DNS has no member names, so this member recognises itself by its URLs.
         if config.discovered_by_srv {
-            member.peer_urls == urls
+            member.peer_urls == advertised_urls
         } else {
             member.name == config.name
         }
@@ -282,7 +298,7 @@ pub(super) fn own_id_and_initial_members(
 
     let (own_id, member) = members
         .iter()
-        .find(|(_, member)| is_own(member))
+        .find(|(_, member)| is_this_member(member))
         .ok_or_else(|| {
             Error::usage(format!(
                 "couldn't find local name \"{}\" in the initial cluster configuration",
@@ -291,18 +307,20 @@ pub(super) fn own_id_and_initial_members(
             .with_hint("use the same name for this member in --initial-cluster and in --name")
         })?;
 
-    if member.peer_urls != urls {
+    if member.peer_urls != advertised_urls {
         return Err(Error::usage(format!(
             "--initial-cluster has {} for {}, and --advertise-peer is {}",
             member.peer_urls.join(","),
             config.name,
-            urls.join(",")
+            advertised_urls.join(",")
         ))
         .with_hint("both are the URLs that other members use for this one: make them equal"));
     }
     Ok((*own_id, members))
 }
 
+/// Returns the founders in `--initial-cluster` by id. An id is derived from the founder's URLs and
+/// the cluster's token, so all founders compute the same ids.
 fn build_initial_members(config: &MemberConfig) -> BTreeMap<MemberId, RaftMember> {
     let mut members = BTreeMap::new();
     for (name, urls) in &config.initial_cluster {
@@ -334,6 +352,7 @@ fn urls_to_sorted_strings(urls: &[MemberUrl]) -> Vec<String> {
     urls
 }
 
+/// Returns the peer URLs of the members in `--initial-cluster` other than this one.
 fn list_other_peer_urls(config: &MemberConfig) -> impl Iterator<Item = &MemberUrl> {
     config
         .initial_cluster
@@ -407,6 +426,7 @@ async fn fetch_identity_from_peers(
     let deadline = Instant::now() + JOIN_TIMEOUT;
     let mut last_error = Error::usage("there is no other member in --initial-cluster to ask");
 
+    // Keep asking, because a peer may be down, or may not have applied the `member add` yet.
     loop {
         for url in list_other_peer_urls(config) {
             match ask_peer_for_identity(config, connector, url).await {
@@ -435,6 +455,8 @@ enum JoinAnswer {
     Unexpected,
 }
 
+/// Fetches the member list from the peer at `url`, and looks for the entry that
+/// `netpipe kv member add` made for this member.
 async fn ask_peer_for_identity(
     config: &MemberConfig,
     connector: &PeerConnector,
@@ -451,6 +473,7 @@ async fn ask_peer_for_identity(
     };
 
     let own_urls = urls_to_sorted_strings(&config.advertise_peer);
+    // The entry has no name yet, so it is recognised by its URLs.
     let own_entry = members
         .iter()
         .find(|(_, member)| member.peer_urls == own_urls);
@@ -484,15 +507,15 @@ async fn open_storage(
     // Use a blocking thread. Repairing a large database here would stall the runtime, and the
     // watchdog would take the process for hung.
     let owned_config = config.clone();
-    let machine = tokio::task::spawn_blocking(move || open_state_machine(&owned_config))
+    let state_machine = tokio::task::spawn_blocking(move || open_state_machine(&owned_config))
         .await
         .map_err(|error| start_failed_error(&error))??;
 
     let mut log = open_and_claim_raft_log(config, identity).await?;
     if config.force_new_cluster {
-        recover::force_single_member_cluster(config, identity, &machine, &mut log).await?;
+        recover::force_single_member_cluster(config, identity, &state_machine, &mut log).await?;
     }
-    Ok((machine, log))
+    Ok((state_machine, log))
 }
 
 fn open_state_machine(config: &MemberConfig) -> Result<StateMachine> {
@@ -558,7 +581,10 @@ fn build_raft_config(config: &MemberConfig) -> Result<openraft::Config> {
         // Resend entries to a member whose disk was restored from an older image. Otherwise the
         // leader would count entries that the member no longer has, and never repair it.
         allow_log_reversion: Some(true),
+        // A leader that has removed itself from the cluster steps down after one heartbeat
+        // interval.
         removed_leader_step_down: StepDownPolicy::After(millis(config.heartbeat_interval)),
+        // The growing pauses between attempts to reach a member that is unreachable.
         backoff: "50ms 100ms 200ms ..500ms".into(),
         ..openraft::Config::default()
     };

@@ -2,13 +2,18 @@
 //!
 //! `PeerConnectionPool` keeps one `PeerConnection` for each member and purpose, so that a heartbeat
 //! does not wait behind a large snapshot. A connection is opened on first use, and replaced when it
-//! breaks or falls silent. It carries many requests at once: each gets a frame id, and the response
-//! with that id is passed to the waiting caller. Start at `send_request`.
+//! breaks or becomes *stale*, which means that it stays silent after a request. Start at
+//! `send_request`.
+//!
+//! Messages travel as *frames*, each with an id, so a connection carries many exchanges at once.
+//! `PendingResponses` passes each incoming frame to the caller that waits for its id. A *call* is
+//! one request and one response, and a *stream* is many of both under one id.
 //!
 //! A failed call says how far it got, because a follower that forwards a client's put may repeat it
-//! only if the leader cannot have received it. `PeerCallError::NotSent` never left this member,
-//! `Unknown` may have arrived but got no response, and `Failed` got an error or an invalid
-//! response.
+//! only if the leader cannot have received it. The cases of `PeerCallError` are:
+//! - `NotSent`: the request never left this member, as when the connection is refused.
+//! - `Unknown`: the request may have arrived, but the connection broke or the time ran out.
+//! - `Failed`: the peer answered with an error or an invalid response.
 
 use std::collections::HashMap;
 use std::io;
@@ -53,6 +58,8 @@ pub(in super::super) struct PeerConnectionPool {
     connector: PeerConnector,
     cluster_id: u64,
     own_id: MemberId,
+    /// The place of the connection for each member and purpose. Each slot has its own lock, so that
+    /// connecting to one member does not hold up calls to the others.
     slots: Mutex<HashMap<(MemberId, PeerConnectionPurpose), Arc<ConnectionSlotMutex>>>,
     /// The known peer URLs of each member.
     peer_urls: Mutex<HashMap<MemberId, Vec<String>>>,
@@ -93,16 +100,16 @@ impl PeerConnectionPool {
             .collect()
     }
 
-    /// Returns the connection to member `to`, and opens it if needed. The connection attempt
+    /// Returns the connection to the member `peer`, and opens it if needed. The connection attempt
     /// continues even if the caller times out, which happens quickly for a heartbeat.
     pub(super) async fn get_or_connect(
         self: &Arc<Self>,
-        to: MemberId,
+        peer: MemberId,
         purpose: PeerConnectionPurpose,
     ) -> Result<Arc<PeerConnection>, PeerCallError> {
         let slot_mutex = {
             let mut slots = lock_ignoring_poison(&self.slots);
-            Arc::clone(slots.entry((to, purpose)).or_default())
+            Arc::clone(slots.entry((peer, purpose)).or_default())
         };
 
         // Usually the connection is open already, and no task has to be spawned.
@@ -112,22 +119,24 @@ impl PeerConnectionPool {
             return Ok(connection);
         }
 
+        // Connect in a separate task, which runs on if this future is dropped.
         let pool = Arc::clone(self);
         let connect_task =
-            tokio::spawn(async move { pool.connect_if_needed(to, &slot_mutex).await });
+            tokio::spawn(async move { pool.connect_if_needed(peer, &slot_mutex).await });
         connect_task
             .await
             .unwrap_or_else(|error| Err(PeerCallError::NotSent(error.to_string())))
     }
 
-    /// Returns the live connection to member `to` from `slot_mutex`, or else opens one. Fails at
-    /// once if the last attempt failed less than `RECONNECT_DELAY` ago.
+    /// Returns the live connection to the member `peer` from `slot_mutex`, or else opens one. Fails
+    /// at once if the last attempt failed less than `RECONNECT_DELAY` ago.
     async fn connect_if_needed(
         &self,
-        to: MemberId,
+        peer: MemberId,
         slot_mutex: &ConnectionSlotMutex,
     ) -> Result<Arc<PeerConnection>, PeerCallError> {
         let mut slot = slot_mutex.lock().await;
+        // Another task may have connected, or failed to, while this one waited for the lock.
         if let Some(connection) = slot.live_connection() {
             return Ok(connection);
         }
@@ -137,37 +146,39 @@ impl PeerConnectionPool {
             return Err(PeerCallError::NotSent(error.to_string()));
         }
 
-        let result = self.connect_to_member(to).await;
+        let result = self.connect_to_member(peer).await;
         slot.store_connect_result(result)
     }
 
-    /// Tries the peer URLs of member `to` in order, and records whether it rejects this member as
+    /// Tries the URLs of the member `peer` in order, and records whether it rejects this member as
     /// unknown.
-    async fn connect_to_member(&self, to: MemberId) -> Result<PeerConnection, ConnectError> {
+    async fn connect_to_member(&self, peer: MemberId) -> Result<PeerConnection, ConnectError> {
         let urls = {
             let peer_urls = lock_ignoring_poison(&self.peer_urls);
-            peer_urls.get(&to).cloned().unwrap_or_default()
+            peer_urls.get(&peer).cloned().unwrap_or_default()
         };
-        let hello = PeerHello::new(self.cluster_id, self.own_id, to);
+        let hello = PeerHello::new(self.cluster_id, self.own_id, peer);
         let mut last_error =
-            ConnectError::Failed(format!("the address of member {to:x} is unknown"));
+            ConnectError::Failed(format!("the address of member {peer:x} is unknown"));
 
         for url in urls.iter().filter_map(|url| url.parse().ok()) {
             match connect_with_timeout(&self.connector, &url, &hello).await {
                 Ok(connection) => {
-                    self.forget_rejection(to);
+                    self.forget_rejection(peer);
                     return Ok(connection);
                 }
                 Err(error) => last_error = error,
             }
         }
 
+        // No URL worked. `Stranger` means that the peer does not have this member in its member
+        // list. Any other refusal clears that record, and a network error leaves it as it is.
         if let ConnectError::Refused(reason) = &last_error {
-            tracing::warn!("member {to:x} refuses the connection: {reason}");
+            tracing::warn!("member {peer:x} refuses the connection: {reason}");
             if *reason == HandshakeRejectionReason::Stranger {
-                self.record_rejection(to);
+                self.record_rejection(peer);
             } else {
-                self.forget_rejection(to);
+                self.forget_rejection(peer);
             }
         }
         Err(last_error)
@@ -182,15 +193,15 @@ impl PeerConnectionPool {
         lock_ignoring_poison(&self.rejected_by).remove(&peer);
     }
 
-    /// Sends `request` to member `to`, and waits up to `limit` for its response.
+    /// Sends `request` to the member `peer`, and waits up to `limit` for its response.
     pub(in super::super) async fn send_request(
         self: &Arc<Self>,
-        to: MemberId,
+        peer: MemberId,
         request: &super::PeerRequest,
         limit: Duration,
     ) -> Result<super::PeerResponse, PeerCallError> {
         let connection = self
-            .get_or_connect(to, PeerConnectionPurpose::Control)
+            .get_or_connect(peer, PeerConnectionPurpose::Control)
             .await?;
         connection
             .call(PeerFrameKind::Request, request, limit)
@@ -248,6 +259,7 @@ type ConnectionSlotMutex = tokio::sync::Mutex<ConnectionSlot>;
 #[derive(Debug, Default)]
 struct ConnectionSlot {
     connection: Option<Arc<PeerConnection>>,
+    /// When and why the latest connection attempt failed; `None` after a success.
     last_failure: Option<(Instant, ConnectError)>,
 }
 
@@ -300,6 +312,7 @@ impl std::fmt::Display for ConnectError {
 /// A connection to one member, on which many requests and streams can be in flight at once.
 #[derive(Debug)]
 pub(super) struct PeerConnection {
+    /// The queue of encoded frames, which the sending task writes to the socket.
     outgoing: mpsc::Sender<Vec<u8>>,
     pending: Arc<PendingResponses>,
     next_id: AtomicU32,
@@ -321,6 +334,9 @@ impl PeerConnection {
 
         let (mut reader, writer) = tokio::io::split(stream);
         let (outgoing, outgoing_frames) = mpsc::channel(MAX_QUEUED_FRAMES);
+
+        // The sending task starts first, because the handshake goes through its queue too. When the
+        // task ends, the waiting callers are failed.
         let pending = Arc::new(PendingResponses::default());
         let pending_for_sender = Arc::clone(&pending);
         let send_task = tokio::spawn(async move {
@@ -334,6 +350,8 @@ impl PeerConnection {
         let _ = outgoing.send(hello_frame).await;
         receive_hello_response(&mut reader, url).await?;
 
+        // The receiving task gets the reader now that the handshake's response has been read from
+        // it.
         let receive_task = tokio::spawn(dispatch_incoming_frames(reader, Arc::clone(&pending)));
         Ok(Self {
             outgoing,
@@ -387,6 +405,8 @@ impl PeerConnection {
             .map_err(|error| PeerCallError::NotSent(error.to_string()))?;
         self.pending.start_stale_timer();
 
+        // Failing to queue the frame means that it was never sent. Once it is queued, the peer may
+        // have received it.
         let exchange = async {
             if self.outgoing.send(bytes).await.is_err() {
                 return Err(PeerCallError::NotSent("the connection was lost".into()));
@@ -482,6 +502,7 @@ impl PendingResponses {
 
     /// Passes `frame` to the caller that waits for it.
     fn deliver_response(&self, frame: PeerFrame) {
+        // Any frame shows that the connection is alive, even a response that nobody waits for.
         *lock_ignoring_poison(&self.unanswered_since) = None;
 
         let mut senders = lock_ignoring_poison(&self.senders);
@@ -499,6 +520,7 @@ impl PendingResponses {
         }
     }
 
+    /// Marks the connection as ended, so that the pool replaces it, and fails the waiting callers.
     fn close(&self) {
         self.closed.store(true, Ordering::Relaxed);
         self.fail_all();
@@ -519,6 +541,7 @@ impl MultiplexedRequestStream {
         self.queue_frame(frame::encode(kind, self.id, body)?).await
     }
 
+    /// Like `send`, but takes the frame's body as it is instead of serialising a value.
     pub(super) async fn send_raw(&self, kind: PeerFrameKind, body: &[u8]) -> io::Result<()> {
         self.queue_frame(frame::encode_raw(kind, self.id, body)?)
             .await
@@ -544,6 +567,7 @@ impl Drop for MultiplexedRequestStream {
     }
 }
 
+/// Decodes the body of a response frame. A `Failed` frame becomes an error with the peer's message.
 fn decode_response<T: DeserializeOwned>(frame: &PeerFrame) -> io::Result<T> {
     match frame.kind {
         PeerFrameKind::Response => frame.decode_body(),

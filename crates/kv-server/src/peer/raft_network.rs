@@ -5,10 +5,12 @@
 //! Log entries, heartbeats and snapshots use separate connections, so that a large snapshot cannot
 //! delay a heartbeat and cause an election.
 //!
-//! A vote is a simple request and response, and a snapshot is a series of chunks. Entries and
-//! heartbeats go through an `AppendPipeline`. If the leader waited for each batch of entries to
-//! reach the follower's disk before sending the next, replication would be slow, so the pipeline
-//! keeps up to 32 requests under way.
+//! The messages travel in three ways:
+//! - A vote, a pre-vote or a handover of the leadership is one request and one response: `call`.
+//! - A snapshot is a series of chunks with one response at the end: `send_snapshot`.
+//! - Entries and heartbeats are both *append requests*, with or without entries, and go through an
+//!   `AppendPipeline`. Waiting for each batch of entries to reach the follower's disk would be
+//!   slow, so the pipeline keeps up to 32 requests under way.
 
 use std::future::Future;
 use std::io;
@@ -93,6 +95,7 @@ impl RaftNetworkFactory<TypeConfig> for RaftClientFactory {
 
 impl From<PeerCallError> for RPCError<TypeConfig> {
     fn from(error: PeerCallError) -> Self {
+        // openraft tells a member that it cannot connect to from a call that failed on the way.
         match error {
             PeerCallError::NotSent(_) => Unreachable::new(&error).into(),
             PeerCallError::Unknown(_) | PeerCallError::Failed(_) => {
@@ -106,6 +109,8 @@ fn io_error_to_rpc_error(error: &io::Error) -> RPCError<TypeConfig> {
     NetworkError::new(error).into()
 }
 
+/// The answer to one append request. The outer error is a network failure, and the inner result
+/// says whether the follower has accepted the entries.
 type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 impl RaftPeerClient {
@@ -136,8 +141,9 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let request = Box::pin(futures_util::stream::once(std::future::ready(rpc)));
-        let mut responses = self.stream_append(request, option).await?;
+        // A single request goes through the pipeline too, as a stream of one item.
+        let single_request = Box::pin(futures_util::stream::once(std::future::ready(rpc)));
+        let mut responses = self.stream_append(single_request, option).await?;
         match responses.next().await {
             Some(response) => Ok(response?.into()),
             None => Err(io_error_to_rpc_error(&io::ErrorKind::UnexpectedEof.into())),
@@ -154,6 +160,8 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
     {
         Box::pin(async move {
             let connection = self.peers.get_or_connect(self.target, self.purpose).await?;
+            // openraft feeds requests into `input`, and reads the responses from the returned
+            // stream. Polling that stream is what makes the pipeline send.
             let pipeline = AppendPipeline {
                 peers: Arc::clone(&self.peers),
                 requests: Some(input),
@@ -177,6 +185,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        // `hard_ttl` is the time that openraft allows for the call.
         self.call(PeerFrameKind::Vote, &rpc, option.hard_ttl())
             .await
     }
@@ -197,6 +206,8 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        // While this guard lives, log compaction knows that a snapshot is being sent, and spares
+        // the entries that the member will need after it, unless space is running out.
         let _sending = self.peers.catch_up.track_snapshot_transfer();
         let connection = self
             .peers
@@ -204,6 +215,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
             .await
             .map_err(RPCError::from)?;
         let transfer = send_snapshot(connection.open_stream(), vote, snapshot);
+        // `cancel` completes if openraft no longer wants the transfer.
         tokio::select! {
             response = transfer => response.map_err(|error| NetworkError::new(&error).into()),
             closed = cancel => Err(closed.into()),
@@ -256,23 +268,29 @@ struct AppendPipeline<S> {
     heartbeat_peer: Option<MemberId>,
 }
 
+/// What a pipeline can be woken by.
 enum PipelineEvent {
+    /// The follower has answered a request, or the connection has failed.
     Response(io::Result<StreamAppendResult<TypeConfig>>),
+    /// openraft has another request, and fewer than `MAX_IN_FLIGHT_APPENDS` are unanswered.
     Request(AppendEntriesRequest<TypeConfig>),
+    /// openraft has ended its stream of requests. Responses may still be outstanding.
     NoMoreRequests,
+    /// A response is due, but there has been no progress for `APPEND_RESPONSE_TIMEOUT`.
     TimedOut,
 }
 
 impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<S> {
-    /// Returns the next response, and the pipeline unless the stream ends there. An error or a
-    /// conflict ends it, because later responses would be meaningless.
+    /// Returns the next response, together with the pipeline if it can go on. Returns `None` once
+    /// all requests are answered.
+    ///
+    /// A network error ends the pipeline, and so does a follower that rejects the entries, because
+    /// later responses would be meaningless.
     async fn step(mut self) -> Option<(AppendResult, Option<Self>)> {
         let response = self.send_until_next_response().await?;
-        // The outer result is the network's. The inner one says whether the follower has accepted
-        // the entries.
         let is_accepted = response.as_ref().is_ok_and(Result::is_ok);
-        let rest = if is_accepted { Some(self) } else { None };
-        Some((response, rest))
+        let next_state = if is_accepted { Some(self) } else { None };
+        Some((response, next_state))
     }
 
     /// Returns the next response, and sends further requests while waiting. Returns `None` once all
@@ -328,9 +346,11 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
         response.map_err(|error| io_error_to_rpc_error(&error))
     }
 
-    /// Sends a request. Fails with a timeout instead if the request has entries and the member must
-    /// get a snapshot. That ends the stream, so that the entries can be purged; openraft then has
-    /// only the snapshot to send.
+    /// Sends a request, unless it has entries and log compaction has decided that the member must
+    /// get a snapshot instead.
+    ///
+    /// In that case, fails with a made-up timeout. The failure ends the stream, so that the entries
+    /// can be purged; openraft then has only the snapshot to send.
     async fn send_request(&mut self, request: AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
         // The pipeline was idle, so the timeout for a response starts now.
         if self.in_flight == 0 {
@@ -338,6 +358,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
         }
         self.in_flight += 1;
 
+        // The entry just before the request's entries shows how far behind the member is.
         // Heartbeats, which have no entries, are still sent to a member that needs a snapshot.
         let prev_index = request.prev_log_id.as_ref().map_or(0, |id| id.index);
         if !request.entries.is_empty() && self.peers.catch_up.needs_snapshot(prev_index) {

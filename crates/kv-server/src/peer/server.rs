@@ -2,13 +2,19 @@
 //!
 //! `netpipe kv serve` runs `serve_peers` on each `--listen-peer` address. A connection begins with
 //! a handshake, the *hello*, in which the caller names its cluster, itself and the member that it
-//! wants to reach. If that is acceptable, a `PeerSession` handles the connection's frames. Log
-//! entries go to Raft in order, and the chunks of a snapshot are collected until it is complete.
-//! Votes and other requests each run in a task of their own, so that a slow one holds up nothing
-//! else.
+//! wants to reach. If that is acceptable, a `PeerSession` handles the connection's messages, its
+//! *frames*. A response carries the id of the frame that it answers. The frames are of three sorts:
+//! - *Append requests* bring log entries or a heartbeat. Those with the same id form a stream, and
+//!   go to Raft in order.
+//! - The start and the chunks of a snapshot share an id too, and are collected until the snapshot
+//!   is complete.
+//! - Votes, handovers of the leadership, and netpipe's own `PeerRequest`s each run in a task of
+//!   their own, so that a slow one holds up nothing else.
 //!
 //! A server that starts for the first time needs the member list before it has an identity. Such a
-//! *joining* peer sends the cluster id 0, and may ask for that list but nothing else.
+//! *joining* peer sends the cluster id 0, and may ask for that list but nothing else. While this
+//! server is itself founding a cluster and has not started Raft,
+//! `tell_joining_peers_no_members_yet` answers in place of `serve_peers`.
 
 use std::future::Future;
 use std::io;
@@ -73,6 +79,8 @@ pub(in super::super) trait PeerRequestHandler:
     /// Records that a message from a leader has just arrived.
     fn record_leader_contact(&self);
 
+    /// Answers a request from the member `from` that is not part of the Raft protocol, such as a
+    /// forwarded write.
     fn handle_request(
         &self,
         from: MemberId,
@@ -89,6 +97,8 @@ pub(in super::super) async fn serve_peers(
     let mut incoming = listener.start_accepting();
     while let Some(connection) = incoming.next().await {
         let Ok(connection) = connection else { continue };
+        // A connection over the limit gets no permit, but is still answered, so that its caller
+        // learns that this member is busy.
         let permit = Arc::clone(&permits).try_acquire_owned().ok();
         let handler = handler.clone();
         tokio::spawn(async move {
@@ -113,6 +123,8 @@ async fn serve_connection(
         return Ok(());
     };
 
+    // One task writes to the socket, so that concurrent handlers can queue their responses on
+    // `outgoing`.
     let (outgoing, outgoing_frames) = mpsc::channel(MAX_QUEUED_FRAMES);
     let mut writer_task = tokio::spawn(frame::send_queued_frames(writer, outgoing_frames));
 
@@ -149,6 +161,7 @@ fn is_from_joining_peer(hello: &PeerHello) -> bool {
 /// Receives the handshake. Returns `None` if the connection closes first, or the first frame has
 /// the wrong kind or magic. Fails on a timeout or a malformed frame.
 async fn receive_hello(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<PeerHello>> {
+    // The two `?`s are for the timeout and for the read.
     let frame = timeout(
         HANDSHAKE_TIMEOUT,
         frame::receive(reader, frame::MAX_HANDSHAKE_BODY_BYTES),
@@ -189,11 +202,12 @@ fn find_handshake_rejection(
 }
 
 async fn queue_hello_response(
-    out: &mpsc::Sender<Vec<u8>>,
+    outgoing: &mpsc::Sender<Vec<u8>>,
     response: &PeerHelloResponse,
 ) -> io::Result<()> {
     let frame = frame::encode(PeerFrameKind::Hello, 0, response)?;
-    out.send(frame)
+    outgoing
+        .send(frame)
         .await
         .map_err(|_| io::ErrorKind::BrokenPipe.into())
 }
@@ -249,6 +263,8 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
     /// Handles frames until the connection closes, or the peer sends a frame that it must not.
     async fn handle_frames(mut self, reader: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
         while let Some(frame) = frame::receive(reader, self.max_body_bytes()).await? {
+            // A joining peer has no part in Raft. Hang up on anything but a `PeerRequest`, which
+            // `handle_request` narrows down to the member list.
             if self.is_joining && frame.kind != PeerFrameKind::Request {
                 return Ok(());
             }
@@ -269,6 +285,8 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
         Ok(())
     }
 
+    /// Returns the size limit for this peer's frames. A joining peer has not been checked, and
+    /// keeps the handshake's limit.
     fn max_body_bytes(&self) -> usize {
         if self.is_joining {
             frame::MAX_HANDSHAKE_BODY_BYTES
@@ -277,10 +295,14 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
         }
     }
 
-    /// Runs `work` in a separate task, and sends its result as the response to request `id`.
+    /// Runs `work` in a separate task, and sends its result as the response to the frame
+    /// `frame_id`.
+    ///
+    /// If `MAX_CONCURRENT_CALLS` tasks are running, waits for one of them to end, and no further
+    /// frames are read meanwhile.
     async fn spawn_and_respond<T, E>(
         &self,
-        id: u32,
+        frame_id: u32,
         work: impl Future<Output = Result<T, E>> + Send + 'static,
     ) -> io::Result<()>
     where
@@ -291,9 +313,9 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
             .acquire_owned()
             .await
             .map_err(io::Error::other)?;
-        let out = self.outgoing.clone();
+        let outgoing = self.outgoing.clone();
         tokio::spawn(async move {
-            queue_response_or_error_frame(&out, id, work.await).await;
+            queue_response_or_error_frame(&outgoing, frame_id, work.await).await;
             drop(permit);
         });
         Ok(())
@@ -313,6 +335,7 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
         .await
     }
 
+    /// Handles a leader's announcement that it hands the leadership to another member.
     async fn handle_leader_transfer(&self, frame: &PeerFrame) -> io::Result<()> {
         let request: TransferLeaderRequest<TypeConfig> = frame.decode_body()?;
         let raft = self.handler.raft().clone();
@@ -322,6 +345,8 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
         .await
     }
 
+    /// Handles a `PeerRequest`, one of netpipe's own requests rather than a message of the Raft
+    /// protocol.
     async fn handle_request(&self, frame: &PeerFrame) -> io::Result<()> {
         let request: PeerRequest = frame.decode_body()?;
         if self.is_joining && !matches!(request, PeerRequest::ListMembers) {
@@ -346,6 +371,8 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
             return Err(io::ErrorKind::StorageFull.into());
         }
 
+        // A new id means that the leader has started over. Replacing the old stream drops its
+        // sender, which ends that stream in Raft.
         let stream = match &self.append_stream {
             Some(stream) if stream.id == frame.id => stream,
             _ => {
@@ -378,6 +405,7 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
         }
     }
 
+    /// Prepares to receive a snapshot's chunks. Abandons any transfer that is still incomplete.
     fn handle_snapshot_start(&mut self, frame: &PeerFrame) -> io::Result<()> {
         let incoming = self.handler.state_machine().start_receiving_snapshot()?;
         self.snapshot_transfer = Some(SnapshotTransfer {
@@ -418,7 +446,7 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
             incoming,
         } = transfer;
         let raft = self.handler.raft().clone();
-        let out = self.outgoing.clone();
+        let outgoing = self.outgoing.clone();
 
         tokio::spawn(async move {
             let snapshot = Snapshot {
@@ -428,7 +456,7 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
             let result = raft
                 .install_full_snapshot(start_message.vote, snapshot)
                 .await;
-            queue_response_or_error_frame(&out, stream_id, result).await;
+            queue_response_or_error_frame(&outgoing, stream_id, result).await;
         });
     }
 }
@@ -437,10 +465,10 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
 async fn send_append_responses<T: Serialize, E: std::fmt::Display>(
     mut responses: impl futures_util::Stream<Item = Result<T, E>> + Unpin,
     id: u32,
-    out: mpsc::Sender<Vec<u8>>,
+    outgoing: mpsc::Sender<Vec<u8>>,
 ) {
     while let Some(response) = responses.next().await {
-        if !queue_response_or_error_frame(&out, id, response).await {
+        if !queue_response_or_error_frame(&outgoing, id, response).await {
             return;
         }
     }
@@ -458,6 +486,8 @@ pub(in super::super) async fn tell_joining_peers_no_members_yet(
             tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
+        // Each connection gets its own task with a time limit, so that a silent caller holds up no
+        // other.
         let responder = answer_with_empty_member_list(own_id, cluster, connection);
         tokio::spawn(timeout(HANDSHAKE_TIMEOUT, responder));
     }
@@ -501,7 +531,7 @@ async fn answer_with_empty_member_list(
 /// Queues the response or error frame for request `id`. Returns false if it cannot be encoded, or
 /// the connection has closed.
 async fn queue_response_or_error_frame<T: Serialize, E: std::fmt::Display>(
-    out: &mpsc::Sender<Vec<u8>>,
+    outgoing: &mpsc::Sender<Vec<u8>>,
     id: u32,
     outcome: Result<T, E>,
 ) -> bool {
@@ -510,7 +540,7 @@ async fn queue_response_or_error_frame<T: Serialize, E: std::fmt::Display>(
         Err(error) => frame::encode_raw(PeerFrameKind::Failed, id, error.to_string().as_bytes()),
     };
     match frame {
-        Ok(frame) => out.send(frame).await.is_ok(),
+        Ok(frame) => outgoing.send(frame).await.is_ok(),
         Err(_) => false,
     }
 }

@@ -2,10 +2,14 @@
 //! *members*.
 //!
 //! The request is forwarded as bytes, and the method's path says how to treat it. The difficult
-//! part is what to do when a member fails. A read can simply be sent to the next member. A put
-//! cannot: if the connection broke after the put was sent, the put may have taken effect, and would
-//! then be applied twice. So a write is retried only if the error shows that it was not executed,
-//! as with `etcdserver: no leader`. Otherwise the client gets the error.
+//! part is what to do when a member fails:
+//! - A *read*, one of `RETRYABLE_READ_METHODS`, can simply be sent to the next member.
+//! - Any other request counts as a write. If the connection broke after a put was sent, the put may
+//!   have taken effect, and would then be applied twice. So a write is retried only if the error
+//!   shows that it was not executed, as with `etcdserver: no leader`. Otherwise the client gets the
+//!   error.
+//! - The stream that keeps leases alive is not buffered, so it stays with the first member that
+//!   accepts a connection.
 //!
 //! A member that fails or is slow is marked as unreachable, so that later requests avoid it. Start
 //! at `RequestForwarder::forward`.
@@ -83,8 +87,12 @@ impl RequestForwarder {
         }
     }
 
+    /// Forwards one gRPC call, and returns the member's response. A failure is returned as a
+    /// response with a gRPC error status.
     async fn forward(self, request: http::Request<Body>) -> RouterHttpResponse {
         let (mut head, body) = request.into_parts();
+        // The extensions are what the proxy's own server attached to the request, and are not meant
+        // for the connection to the member.
         head.extensions.clear();
         // The proxy's own server enforces the client's deadline.
         head.headers.remove("grpc-timeout");
@@ -96,6 +104,9 @@ impl RequestForwarder {
         } else {
             self.forward_buffered(&head, body).await
         };
+
+        // The member's connection may still break while the body streams, so the body is wrapped to
+        // report that in gRPC's terms.
         match response {
             Ok(response) => response.map(|body| {
                 Body::new(ForwardedResponseBody {
@@ -127,30 +138,32 @@ impl RequestForwarder {
     async fn send_with_failover(
         &self,
         head: &http::request::Parts,
-        body: &Bytes,
+        body_copy: &Bytes,
     ) -> Result<RouterHttpResponse, Status> {
         let path = head.uri.path();
         let is_read = RETRYABLE_READ_METHODS.contains(&path);
-        let policy = choose_policy(path, body, is_read);
+        let policy = choose_policy(path, body_copy, is_read);
 
-        let mut tried = Vec::new();
+        let mut tried_members = Vec::new();
         let mut last_result = Err(Status::unavailable("no member of the store responds"));
-        while let Some(member) = self.members.pick_next_member(&tried, policy) {
-            let body = Body::new(Full::new(body.clone()));
-            let request = http::Request::from_parts(head.clone(), body);
+        while let Some(member) = self.members.pick_next_member(&tried_members, policy) {
+            let body_copy = Body::new(Full::new(body_copy.clone()));
+            let request = http::Request::from_parts(head.clone(), body_copy);
             last_result = self.send_to_member(&member, request, is_read).await;
 
-            // The call has succeeded.
+            // Without a failure status, the response goes to the client as it is.
             let Some(failure) = failure_status(&last_result) else {
                 break;
             };
+            // Two separate questions follow: whether later requests should avoid this member, and
+            // whether this request may go to another.
             if should_avoid_member(&failure) {
                 self.members.mark_unreachable(&member);
             }
             if !is_safe_to_retry(&failure, is_read) {
                 break;
             }
-            tried.push(member);
+            tried_members.push(member);
         }
 
         last_result.map_err(explain_if_not_sent)
@@ -168,11 +181,16 @@ impl RequestForwarder {
         let is_long_running = is_streaming_or_blocking_rpc(request.uri().path());
         let mut transport = member.transport();
         let mut exchange = transport.call(request);
+        // A slow answer to a long-running call, such as a snapshot download, says nothing about the
+        // member's health.
         if is_long_running {
             return exchange.await;
         }
 
+        // While this guard lives, the member does not count as idle for
+        // `MemberSelectionPolicy::IdleLeader`.
         let _in_flight = member.track_in_flight_request();
+        // The timeout borrows `exchange`, so the call stays under way if the time runs out.
         if let Ok(response) = timeout(SLOW_MEMBER_TIMEOUT, &mut exchange).await {
             return response;
         }
@@ -214,6 +232,7 @@ impl RequestForwarder {
 /// Chooses which member to prefer for a call of the method `path`.
 fn choose_policy(path: &str, body: &[u8], is_read: bool) -> MemberSelectionPolicy {
     if !is_read {
+        // A follower would pass a write on to the leader anyway.
         return MemberSelectionPolicy::Leader;
     }
     // A serializable read is answered from a member's local data. Such reads stay with one member,
@@ -221,6 +240,7 @@ fn choose_policy(path: &str, body: &[u8], is_read: bool) -> MemberSelectionPolic
     if path == RANGE_METHOD && may_be_serializable_range(body) {
         return MemberSelectionPolicy::Sticky;
     }
+    // Other reads go to the leader while it is idle, and are spread over the members otherwise.
     MemberSelectionPolicy::IdleLeader
 }
 
@@ -252,6 +272,8 @@ async fn wait_while_member_responds(
 /// `None` means that the call has not failed so far.
 fn failure_status(result: &Result<RouterHttpResponse, Status>) -> Option<Status> {
     let status = match result {
+        // A gRPC call that fails at once has its status in the headers. Headers without a status
+        // mean that a body follows.
         Ok(response) => Status::from_header_map(response.headers())?,
         Err(status) => status.clone(),
     };
@@ -322,6 +344,7 @@ impl http_body::Body for ForwardedResponseBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        // The trailers with the error have been returned, and nothing may follow them.
         if self.connection_lost {
             return Poll::Ready(None);
         }

@@ -8,6 +8,12 @@
 //! `pick_next_member` chooses where a request goes. Writes prefer the leader, and reads are spread
 //! when the leader is busy. An unreachable member is still tried when no other is left, because it
 //! may have recovered.
+//!
+//! The proxy keeps three connections to each member:
+//! - `transport` carries the clients' forwarded requests.
+//! - `watch_transport` carries watches, the streams that report changes of keys.
+//! - `internal_connection` carries the proxy's own requests, such as the probe, and has a short
+//!   timeout.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
@@ -62,6 +68,8 @@ pub struct UpstreamMember {
     internal_connection: EtcdConnection,
     /// The member's id; `UNKNOWN_ID` until it has responded to a probe.
     id: AtomicU64,
+    /// Whether requests should avoid the member. Set by a failed request or probe, and cleared when
+    /// the member answers a probe.
     unreachable: AtomicBool,
     /// Cloned by each request in flight, so that the reference count tracks them.
     in_flight: Arc<()>,
@@ -83,6 +91,7 @@ pub enum MemberSelectionPolicy {
     Leader,
 }
 
+/// All members that the proxy knows: those from its endpoints first, then the discovered ones.
 pub struct UpstreamMemberPool {
     client_config: KvClientConfig,
     members: RwLock<Vec<Arc<UpstreamMember>>>,
@@ -99,6 +108,8 @@ impl UpstreamMember {
         url: &MemberEndpointUrl,
         origin: MemberOrigin,
     ) -> Result<Self> {
+        // Each connection is configured with this member as its sole endpoint, because the pool,
+        // not the transport, chooses among members.
         let config_with_timeout = |request_timeout| {
             let mut config = client_config.clone();
             config.endpoints = vec![url.clone()];
@@ -138,6 +149,8 @@ impl UpstreamMember {
     }
 
     fn is_idle(&self) -> bool {
+        // The one remaining reference is the member's own, so no guard from
+        // `track_in_flight_request` exists.
         Arc::strong_count(&self.in_flight) == 1
     }
 
@@ -155,6 +168,8 @@ impl UpstreamMember {
         let is_unreachable = matches!(&result, Err(status) if is_member_unavailable(status));
         self.record_health(is_unreachable);
 
+        // The response's header names the member that answered, which is how the proxy learns the
+        // id behind this URL.
         let member_list = result.ok()?;
         let id = member_list
             .header
@@ -234,6 +249,8 @@ impl UpstreamMemberPool {
             return candidates.get(index).copied().cloned();
         }
 
+        // The policy has no preference, or its preferred member is not among the candidates, so the
+        // candidates take turns.
         let turn = self.round_robin_counter.fetch_add(1, Ordering::Relaxed);
         if candidates.is_empty() {
             return None;
@@ -247,9 +264,9 @@ impl UpstreamMemberPool {
         candidates: &[&Arc<UpstreamMember>],
         policy: MemberSelectionPolicy,
     ) -> Option<usize> {
-        let leader = self.leader.load(Ordering::Relaxed);
+        let leader_id = self.leader.load(Ordering::Relaxed);
         let is_leader =
-            |member: &&Arc<UpstreamMember>| leader != UNKNOWN_ID && member.id() == leader;
+            |member: &&Arc<UpstreamMember>| leader_id != UNKNOWN_ID && member.id() == leader_id;
 
         match policy {
             MemberSelectionPolicy::RoundRobin => None,
@@ -296,11 +313,14 @@ impl UpstreamMemberPool {
             } else {
                 UNREACHABLE_PROBE_INTERVAL
             };
+            // Wait for the next round, or until a request reports a failed member.
             let _ = timeout(delay, self.member_failed.notified()).await;
             sleep(MIN_PROBE_INTERVAL).await;
         }
     }
 
+    /// Asks any member who the leader is. If that fails, the leader counts as unknown until the
+    /// next round.
     async fn refresh_leader_id(&self) {
         let Ok(any_member_connection) = self.pick_internal_connection() else {
             return;
@@ -308,31 +328,38 @@ impl UpstreamMemberPool {
         let call = any_member_connection.call_with_reauth(|connection| async move {
             connection.maintenance().status(pb::StatusRequest {}).await
         });
-        let leader = match timeout(SLOW_MEMBER_TIMEOUT, call).await {
+        let leader_id = match timeout(SLOW_MEMBER_TIMEOUT, call).await {
             Ok(Ok(status)) => status.into_inner().leader,
             _ => UNKNOWN_ID,
         };
-        self.leader.store(leader, Ordering::Relaxed);
+        self.leader.store(leader_id, Ordering::Relaxed);
     }
 
     /// Adds newly listed members other than learners to the pool, and drops discovered members that
     /// are no longer listed.
     async fn apply_member_list(&self, response: &pb::MemberListResponse) {
+        // New members are probed before the write lock is taken, so that requests can go on picking
+        // members meanwhile.
         let mut discovered = Vec::new();
-        for listed in &response.members {
+        for listed_member in &response.members {
             // A learner is a member that is still catching up, and refuses most client requests.
-            if listed.is_learner || self.has_member(listed.id) {
+            if listed_member.is_learner || self.has_member(listed_member.id) {
                 continue;
             }
             if let Some(member) = self
-                .connect_to_listed_member(listed, cluster_id(response))
+                .connect_to_listed_member(listed_member, cluster_id(response))
                 .await
             {
                 discovered.push(Arc::new(member));
             }
         }
 
-        let is_listed = |id| response.members.iter().any(|listed| listed.id == id);
+        let is_listed = |id| {
+            response
+                .members
+                .iter()
+                .any(|listed_member| listed_member.id == id)
+        };
         let mut members = self.members.write().unwrap_or_else(PoisonError::into_inner);
         members
             .retain(|member| member.origin == MemberOrigin::Configured || is_listed(member.id()));

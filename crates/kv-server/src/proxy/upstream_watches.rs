@@ -1,18 +1,24 @@
 //! The watches that `netpipe kv proxy` opens at the cluster's servers (*members*), called *upstream
 //! watches*.
 //!
-//! If a hundred clients watch `config/` with the same options and credentials, one upstream watch
-//! serves them all, as its *subscribers*. If its member fails, it resumes at another member from
-//! the first revision that it has not passed on, and the clients notice nothing.
+//! A watch streams the changes of some keys, in the order of the store's change counter, the
+//! *revision*. If a hundred clients watch `config/` with the same options and credentials (the same
+//! *spec*), one upstream watch serves them all, as its *subscribers*. If its member fails, it
+//! resumes at another member from the first revision that it has not passed on, and the clients
+//! notice nothing.
 //!
 //! Clients can be at different points in history, though. Suppose that the store is at revision
-//! 500, and an upstream watch is *live*, which means that it has no history left to replay. A
-//! client that wants the events from 501 on can join it. A client that asks for those from 200 on
-//! needs an upstream watch of its own. When both watches have reached the same revision, they are
-//! merged.
+//! 500, and an upstream watch is *live*, which means that it has no history left to replay:
+//! - A client that wants the events from 501 on can join it.
+//! - A client that asks for those from 200 on needs an upstream watch of its own.
+//! - When both watches have reached the same revision, they are merged.
+//!
+//! While no key changes, a *progress notification*, a response without events, tells how far a
+//! watch has got. A member sends one periodically, and in answer to a *progress request*.
 //!
 //! Start at `SharedUpstreamWatches::subscribe`. Each upstream watch is a task that runs
-//! `watch_with_failover`.
+//! `watch_with_failover`, which calls `watch_one_member` for each attempt. From there,
+//! `relay_responses` passes the member's responses to the subscribers.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -105,13 +111,15 @@ impl SharedUpstreamWatches {
         let can_join = |watch: &&mut UpstreamWatch| {
             watch.next_revision == start || (watch.is_live && watch.next_revision <= start)
         };
-        let latest = watches
+        let furthest_watch = watches
             .iter_mut()
             .filter(can_join)
             .max_by_key(|watch| watch.next_revision);
-        if let Some(watch) = latest {
+        if let Some(watch) = furthest_watch {
             watch.subscribers.push(subscriber);
         } else {
+            // The new watch takes the id of its first subscriber. Its task finds the entry below by
+            // that id, once the lock is released.
             let task = tokio::spawn(Arc::clone(self).watch_with_failover(Arc::clone(spec), id));
             watches.push(UpstreamWatch {
                 id,
@@ -133,21 +141,30 @@ impl SharedUpstreamWatches {
 
     /// Runs an upstream watch. After a failure, resumes it at another member from the next unsent
     /// revision.
-    async fn watch_with_failover(self: Arc<Self>, spec: Arc<UpstreamWatchSpec>, id: u64) {
+    async fn watch_with_failover(self: Arc<Self>, spec: Arc<UpstreamWatchSpec>, watch_id: u64) {
         let mut failures = ConsecutiveFailures::NONE;
         loop {
-            let Some((position, progress_requested)) = self.find_watch_state(&spec, id) else {
+            // Each attempt reads the position anew, because the previous attempt may have advanced
+            // it.
+            let Some((position, progress_requested)) = self.find_watch_state(&spec, watch_id)
+            else {
                 return;
             };
 
             let end_reason = self
-                .watch_one_member(&spec, id, position, &progress_requested, &mut failures)
+                .watch_one_member(
+                    &spec,
+                    watch_id,
+                    position,
+                    &progress_requested,
+                    &mut failures,
+                )
                 .await;
             let status = match end_reason {
                 WatchEndReason::Unwanted => return,
                 WatchEndReason::Refused(response) => {
                     let update = UpstreamWatchUpdate::Refused(Arc::new(response));
-                    let _ = self.broadcast(&spec, id, &update);
+                    let _ = self.broadcast(&spec, watch_id, &update);
                     return;
                 }
                 WatchEndReason::Lost(status) => status,
@@ -159,7 +176,7 @@ impl SharedUpstreamWatches {
             // leader. Stop if none of them is left.
             if is_lost_too_long
                 && self
-                    .broadcast(&spec, id, &UpstreamWatchUpdate::Lost)
+                    .broadcast(&spec, watch_id, &UpstreamWatchUpdate::Lost)
                     .is_break()
             {
                 return;
@@ -191,7 +208,7 @@ impl SharedUpstreamWatches {
     async fn watch_one_member(
         &self,
         spec: &UpstreamWatchSpec,
-        id: u64,
+        watch_id: u64,
         position: WatchPosition,
         progress_requested: &Notify,
         failures: &mut ConsecutiveFailures,
@@ -203,13 +220,13 @@ impl SharedUpstreamWatches {
         else {
             return WatchEndReason::Lost(Status::unavailable("no member of the store is known"));
         };
-        let member_failed = |status| {
+        let blame_member = |status| {
             members.mark_unreachable(&member);
             WatchEndReason::Lost(status)
         };
         let stream = match open_watch_at_position(&member, spec, position).await {
             Ok(stream) => stream,
-            Err(status) => return member_failed(status),
+            Err(status) => return blame_member(status),
         };
 
         // A member that rejects the auth token may just not have received it yet from the member
@@ -220,21 +237,22 @@ impl SharedUpstreamWatches {
             return WatchEndReason::Lost(Status::unavailable(stream.first_response.cancel_reason));
         }
 
+        // The watch is open, so any run of failures is over.
         if failures.count > 0 {
             // Repeat any progress request, which may have been lost with the previous member.
             progress_requested.notify_one();
         }
         *failures = ConsecutiveFailures::NONE;
 
-        let relay = self.relay_responses(spec, id, stream, progress_requested);
-        relay.await.unwrap_or_else(member_failed)
+        let relay = self.relay_responses(spec, watch_id, stream, progress_requested);
+        relay.await.unwrap_or_else(blame_member)
     }
 
     /// Passes a member's responses on to the subscribers. An error means that the member failed.
     async fn relay_responses(
         &self,
         spec: &UpstreamWatchSpec,
-        id: u64,
+        watch_id: u64,
         mut stream: OpenWatchStream,
         progress_requested: &Notify,
     ) -> Result<WatchEndReason, Status> {
@@ -244,7 +262,7 @@ impl SharedUpstreamWatches {
                 return Ok(WatchEndReason::Refused(response));
             }
             // The response that confirms the watch's creation is of no interest to the subscribers.
-            if !response.created && self.broadcast_response(spec, id, response).is_break() {
+            if !response.created && self.broadcast_response(spec, watch_id, response).is_break() {
                 return Ok(WatchEndReason::Unwanted);
             }
             response =
@@ -257,24 +275,26 @@ impl SharedUpstreamWatches {
     fn broadcast_response(
         &self,
         spec: &UpstreamWatchSpec,
-        id: u64,
+        watch_id: u64,
         response: pb::WatchResponse,
     ) -> ControlFlow<()> {
         let header = response.header.unwrap_or_default();
+        // The response has events. Its header has the store's current revision, so the watch has
+        // caught up if its last event is at that revision.
         if let Some(revision) = last_event_revision(&response) {
             let position = WatchPosition {
                 next_revision: revision + 1,
                 is_live: revision == header.revision,
             };
             let update = UpstreamWatchUpdate::Events(Arc::new(response));
-            return self.broadcast_and_advance(spec, id, &update, Some(position));
+            return self.broadcast_and_advance(spec, watch_id, &update, Some(position));
         }
 
         // etcd marks the answer to a progress request with a negative watch id.
         if response.watch_id < 0 {
             let update = UpstreamWatchUpdate::RequestedProgress(header);
             // Do not advance: some etcd releases send that answer before they have sent all events.
-            return self.broadcast(spec, id, &update);
+            return self.broadcast(spec, watch_id, &update);
         }
 
         // A response without events is the member's periodic notice that everything up to the
@@ -284,18 +304,18 @@ impl SharedUpstreamWatches {
             is_live: true,
         };
         let update = UpstreamWatchUpdate::PeriodicProgress(header);
-        self.broadcast_and_advance(spec, id, &update, Some(position))
+        self.broadcast_and_advance(spec, watch_id, &update, Some(position))
     }
 
     /// Sends an `update` that does not move the watch. `Break` means that the watch has ended.
     fn broadcast(
         &self,
         spec: &UpstreamWatchSpec,
-        id: u64,
+        watch_id: u64,
         update: &UpstreamWatchUpdate,
     ) -> ControlFlow<()> {
         let new_position = None;
-        self.broadcast_and_advance(spec, id, update, new_position)
+        self.broadcast_and_advance(spec, watch_id, update, new_position)
     }
 
     /// Sends `update` to the subscribers of the upstream watch `id`, and moves the watch to any
@@ -333,6 +353,8 @@ impl SharedUpstreamWatches {
             }
         }
 
+        // The watch has no twin. It ends if the member has cancelled it or nobody listens, and the
+        // last watch of a spec takes the spec's entry with it.
         let is_refused = matches!(update, UpstreamWatchUpdate::Refused(_));
         if is_refused || watch.subscribers.is_empty() {
             if watches.is_empty() {
@@ -345,6 +367,7 @@ impl SharedUpstreamWatches {
     }
 }
 
+/// Returns the revision of the newest event in `response`, or `None` if it has no events.
 fn last_event_revision(response: &pb::WatchResponse) -> Option<Revision> {
     response
         .events
@@ -372,6 +395,7 @@ impl AuthHeaders {
         self.0.is_empty()
     }
 
+    /// Wraps `message` in a gRPC request that acts as the client, rather than as the proxy.
     pub fn build_request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         add_header_disabling_cert_auth(request.metadata_mut().as_mut());
@@ -387,7 +411,9 @@ impl AuthHeaders {
 pub struct UpstreamWatchSpec {
     pub key: Vec<u8>,
     pub range_end: Vec<u8>,
+    /// The kinds of events to leave out, as the numbers of etcd's `FilterType`.
     pub filters: Vec<i32>,
+    /// Whether each event includes the key's previous value.
     pub prev_kv: bool,
     pub auth: AuthHeaders,
 }
@@ -450,6 +476,8 @@ impl UpstreamWatch {
             .retain(|subscriber| subscriber.updates.try_send(update.clone()).is_ok());
     }
 
+    /// Moves the watch forward to `position`. The revision does not go back, and a live watch stays
+    /// live.
     fn advance_to(&mut self, position: WatchPosition) {
         self.next_revision = self.next_revision.max(position.next_revision);
         if position.is_live {
@@ -463,6 +491,7 @@ impl UpstreamWatch {
             self.is_live = true;
         }
         self.subscribers.append(&mut other.subscribers);
+        // A progress request may have been waiting at `other`, so this watch asks in its place.
         self.progress_requested.notify_one();
     }
 }
@@ -498,6 +527,8 @@ impl Drop for WatchSubscription {
             return;
         };
 
+        // A merge may have moved this subscriber to another watch, so all watches of the spec are
+        // searched.
         watches.retain_mut(|watch| {
             watch
                 .subscribers
@@ -583,8 +614,9 @@ async fn open_watch_at_position(
     spec: &UpstreamWatchSpec,
     position: WatchPosition,
 ) -> Result<OpenWatchStream, Status> {
-    // A watch that starts at a future revision gets no progress notifications. So start a live
-    // watch now, unless it turns out that this skips events.
+    // A watch that starts at a future revision gets no progress notifications, so a live watch is
+    // first tried from now on. If the member is already at `next_revision` or beyond, that would
+    // skip events, and the watch is opened again from `next_revision`.
     if position.is_live {
         let stream = open_watch_with_timeout(member, spec, START_NOW).await?;
         if response_revision(&stream.first_response) < position.next_revision {
@@ -594,6 +626,8 @@ async fn open_watch_at_position(
     open_watch_with_timeout(member, spec, position.next_revision).await
 }
 
+/// Calls `open_watch_stream`, and gives up on a member that takes longer than
+/// `SLOW_MEMBER_TIMEOUT`.
 async fn open_watch_with_timeout(
     member: &UpstreamMember,
     spec: &UpstreamWatchSpec,
@@ -640,14 +674,17 @@ async fn open_watch_stream(
         ..pb::WatchCreateRequest::default()
     });
 
-    let (sender, requests) = new_channel_with_first_request(wrap_oneof_in_watch_request(create));
-    let mut request = spec.auth.build_request(requests);
+    // One gRPC call carries a stream of watch requests. The first creates the watch, and progress
+    // requests follow through the sender.
+    let (request_sender, request_stream) =
+        new_channel_with_first_request(wrap_oneof_in_watch_request(create));
+    let mut grpc_call = spec.auth.build_request(request_stream);
     let true_value = AsciiMetadataValue::from_static("true");
-    request.metadata_mut().insert("hasleader", true_value);
+    grpc_call.metadata_mut().insert("hasleader", true_value);
 
     let mut client =
         WatchClient::new(member.watch_transport()).max_decoding_message_size(usize::MAX);
-    let mut responses = client.watch(request).await?.into_inner();
+    let mut responses = client.watch(grpc_call).await?.into_inner();
     let first_response = responses
         .message()
         .await?
@@ -655,6 +692,6 @@ async fn open_watch_stream(
     Ok(OpenWatchStream {
         first_response,
         responses,
-        requests: sender,
+        requests: request_sender,
     })
 }

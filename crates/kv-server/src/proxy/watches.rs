@@ -6,9 +6,12 @@
 //! sent just 510 to 512, under its own watch id. Because the member never sees the client's watch,
 //! the proxy checks the client's permission by reading the range with the client's credentials.
 //!
-//! A gRPC call can carry many watches. Each call has one `ClientWatchStream`, which handles the
-//! client's requests. It spawns a `ClientWatcher` task for each watch, and controls that task
-//! through a `WatcherHandle`.
+//! A gRPC call can carry many watches. These types divide the work:
+//! - `ClientWatchStream` stands for one call, and handles the client's requests to create and
+//!   cancel watches.
+//! - `ClientWatcher` is the task for one of these watches. It turns the updates from its upstream
+//!   watch into responses for the client.
+//! - `WatcherHandle` is what the stream keeps in order to control that task.
 //!
 //! A client can also ask up to which revision all watches of its call are complete. These may use
 //! different members, so a `ProgressRound` asks each of them, and reports the lowest answer.
@@ -82,24 +85,25 @@ impl Watch for ProxyWatchService {
         &self,
         request: Request<Streaming<pb::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let (sender, responses) = mpsc::channel(MAX_QUEUED_RESPONSES);
+        let (response_sender, response_receiver) = mpsc::channel(MAX_QUEUED_RESPONSES);
         let metadata = request.metadata();
-        let client = ClientWatchStream {
+        let watch_stream = ClientWatchStream {
             upstream_watches: Arc::clone(&self.upstream_watches),
             max_fragment_bytes: self.max_fragment_bytes,
             auth: AuthHeaders::from_metadata(metadata),
             needs_leader: metadata
                 .get("hasleader")
                 .is_some_and(|value| value == "true"),
-            responses: sender,
+            responses: response_sender,
             watches: HashMap::new(),
             next_id: 0,
             tasks: JoinSet::new(),
             progress_round: Arc::default(),
         };
-        tokio::spawn(client.serve_requests(request.into_inner()));
-        let responses = ReceiverStream::new(responses).flat_map(stream::iter);
-        Ok(Response::new(Box::pin(responses)))
+        tokio::spawn(watch_stream.serve_requests(request.into_inner()));
+        // Each item of the channel is a list of responses, which go to the client one by one.
+        let response_receiver = ReceiverStream::new(response_receiver).flat_map(stream::iter);
+        Ok(Response::new(Box::pin(response_receiver)))
     }
 }
 
@@ -148,6 +152,7 @@ impl ProgressRound {
         if !self.waiting_for.remove(&id) {
             return None;
         }
+        // Keep the lowest revision, because that is as far as all watches are complete.
         if let Some(header) = header
             && self
                 .lowest_header
@@ -170,10 +175,14 @@ impl ProgressRound {
 
 /// What a `ClientWatchStream` reacts to.
 enum StreamEvent {
+    /// The client no longer receives responses.
     Disconnected,
     Request(pb::WatchRequest),
+    /// The client has closed its stream of requests, but still receives events.
     NoMoreRequests,
     RequestFailed(Status),
+    /// A watch's task has ended. If it returned normally, the result has the task's id and the
+    /// watch's id.
     WatcherEnded(Result<(tokio::task::Id, i64), tokio::task::JoinError>),
 }
 
@@ -230,6 +239,7 @@ impl ClientWatchStream {
         }
     }
 
+    /// Forgets a watch whose task has ended by itself, as when a member refused the watch.
     async fn remove_ended_watch(&mut self, task_id: tokio::task::Id, watch_id: i64) {
         // Compare task ids: a cancelled watch's id may have been reused by a new watch.
         let is_same_watch = self
@@ -251,6 +261,8 @@ impl ClientWatchStream {
         Ok(())
     }
 
+    /// Stops a watch at the client's request, and confirms that to the client. An unknown id is
+    /// ignored.
     async fn cancel_watch(&mut self, watch_id: i64) {
         let Some(task) = self.watches.get(&watch_id) else {
             return;
@@ -277,6 +289,8 @@ impl ClientWatchStream {
         }
     }
 
+    /// Forgets the watch `id`. If a progress request was waiting for just this watch, sends the
+    /// answer now.
     async fn remove_watch(&mut self, id: i64) {
         self.watches.remove(&id);
         let response = lock_ignoring_poison(&self.progress_round).record_watch_progress(id, None);
@@ -292,6 +306,8 @@ impl ClientWatchStream {
         let _ = self.responses.send(vec![Ok(response)]).await;
     }
 
+    /// Tells the client that its watch was not created. In etcd's protocol, that is a response with
+    /// both `created` and `canceled` set.
     async fn send_create_rejection(&self, cancel_reason: String) {
         self.send_response(pb::WatchResponse {
             watch_id: INVALID_WATCH_ID,
@@ -303,21 +319,24 @@ impl ClientWatchStream {
         .await;
     }
 
-    async fn create_watch(&mut self, create: pb::WatchCreateRequest) -> Result<(), Status> {
-        if create.start_revision < 0 {
+    /// Creates a watch, or tells the client why not. An `Err` is graver than such a rejection: it
+    /// ends the whole call, with all its watches.
+    async fn create_watch(&mut self, create_request: pb::WatchCreateRequest) -> Result<(), Status> {
+        // A negative revision is reported like one whose history has been discarded (compacted).
+        if create_request.start_revision < 0 {
             self.send_create_rejection(EtcdError::Compacted.text().to_owned())
                 .await;
             return Ok(());
         }
 
         // Sort the filters, so that equivalent watches have equal parameters.
-        let mut filters = create.filters.clone();
+        let mut filters = create_request.filters.clone();
         filters.sort_unstable();
         let spec = UpstreamWatchSpec {
-            key: create.key.clone(),
-            range_end: create.range_end.clone(),
+            key: create_request.key.clone(),
+            range_end: create_request.range_end.clone(),
             filters,
-            prev_kv: create.prev_kv,
+            prev_kv: create_request.prev_kv,
             auth: self.auth.clone(),
         };
 
@@ -337,7 +356,7 @@ impl ClientWatchStream {
         if self.watches.len() >= MAX_WATCHES_PER_STREAM {
             return Err(Status::resource_exhausted("etcdserver: too many watchers"));
         }
-        let Some(id) = self.allocate_watch_id(create.watch_id) else {
+        let Some(id) = self.allocate_watch_id(create_request.watch_id) else {
             let reason = "mvcc: duplicate watch ID provided on the WatchStream";
             self.send_create_rejection(reason.to_owned()).await;
             return Ok(());
@@ -350,20 +369,22 @@ impl ClientWatchStream {
             ..pb::WatchResponse::default()
         })
         .await;
-        self.spawn_watcher(id, &create, spec, header.revision);
+        self.spawn_watcher(id, &create_request, spec, header.revision);
         Ok(())
     }
 
+    /// Starts the task that serves the watch `id`. `current_revision` is the store's revision as of
+    /// the permission check.
     fn spawn_watcher(
         &mut self,
         id: i64,
-        create: &pb::WatchCreateRequest,
+        create_request: &pb::WatchCreateRequest,
         spec: UpstreamWatchSpec,
         current_revision: Revision,
     ) {
         let progress_requested = Arc::new(Notify::new());
         // The start revision 0 means "from now on".
-        let next_revision = match create.start_revision {
+        let next_revision = match create_request.start_revision {
             0 => current_revision + 1,
             start => start,
         };
@@ -372,8 +393,8 @@ impl ClientWatchStream {
             spec: Arc::new(spec),
             id,
             next_revision,
-            progress_notify: create.progress_notify,
-            max_fragment_bytes: create.fragment.then_some(self.max_fragment_bytes),
+            progress_notify: create_request.progress_notify,
+            max_fragment_bytes: create_request.fragment.then_some(self.max_fragment_bytes),
             needs_leader: self.needs_leader,
             is_live: next_revision > current_revision,
             responses: self.responses.clone(),
@@ -433,6 +454,8 @@ impl ClientWatchStream {
         } else {
             spec.range_end.clone()
         };
+        // The keys themselves do not matter: the read serves to get a refusal, or the current
+        // revision from the header.
         let request = pb::RangeRequest {
             key,
             range_end,
@@ -471,9 +494,11 @@ struct ClientWatcher {
     id: i64,
     /// The first revision whose events have not been sent to the client.
     next_revision: Revision,
+    /// Whether the client asked for periodic notices of how far the watch has got.
     progress_notify: bool,
     /// The maximum size of a response fragment; `None` if the client accepts no fragments.
     max_fragment_bytes: Option<usize>,
+    /// Whether the client wants an error, rather than silence, while no member responds.
     needs_leader: bool,
     /// Whether the client has received all events up to the current revision.
     is_live: bool,
@@ -497,8 +522,9 @@ impl ClientWatcher {
                         return self.id;
                     }
                 }
-                // The upstream watch has dropped this watch because it fell behind, or was
-                // cancelled for a reason that does not apply to this client.
+                // Subscribe again. Either the upstream watch has dropped this subscriber because it
+                // fell behind, or it was cancelled for a compaction that does not affect this
+                // client.
                 _ => subscription = self.subscribe_upstream(),
             }
         }
@@ -538,6 +564,8 @@ impl ClientWatcher {
         let UpstreamWatchUpdate::Refused(response) = update else {
             return false;
         };
+        // `compact_revision` is the oldest revision that the store still has, or 0 if the
+        // cancellation has another reason.
         let is_compaction = response.compact_revision > 0;
         is_compaction && response.compact_revision < self.next_revision
     }
@@ -559,8 +587,8 @@ impl ClientWatcher {
     /// Advances this watch past `update`, and returns the responses for the client, if any.
     fn advance_and_build_responses(&mut self, update: UpstreamWatchUpdate) -> Vec<WatchResult> {
         match update {
-            UpstreamWatchUpdate::Events(upstream) => {
-                let fragments = self.take_unsent_events(&upstream);
+            UpstreamWatchUpdate::Events(upstream_response) => {
+                let fragments = self.take_unsent_events(&upstream_response);
                 fragments.into_iter().map(Ok).collect()
             }
             UpstreamWatchUpdate::RequestedProgress(header) => {
@@ -571,7 +599,11 @@ impl ClientWatcher {
                 let response = self.record_periodic_progress(header);
                 response.into_iter().map(Ok).collect()
             }
-            UpstreamWatchUpdate::Refused(upstream) => vec![self.build_cancellation(&upstream)],
+            UpstreamWatchUpdate::Refused(upstream_response) => {
+                vec![self.build_cancellation(&upstream_response)]
+            }
+            // `Lost` means that no member has responded for a long time. Other clients just keep
+            // waiting.
             UpstreamWatchUpdate::Lost if self.needs_leader => vec![Err(EtcdError::NoLeader.into())],
             UpstreamWatchUpdate::Lost => Vec::new(),
         }
@@ -631,6 +663,8 @@ impl ClientWatcher {
         };
 
         self.next_revision = last_revision + 1;
+        // The header has the store's current revision, so the client has caught up if its last
+        // event is at that revision.
         self.is_live = upstream
             .header
             .as_ref()

@@ -6,8 +6,12 @@
 //! and serves clients until a signal arrives, the member is removed from the cluster, or something
 //! fails.
 //!
-//! Besides the addresses in the flags, a member listens on the *host socket*, a Unix socket through
-//! which netpipe commands on the same host reach it.
+//! A member has four kinds of listener:
+//! - Client listeners serve the etcd API.
+//! - Peer listeners serve the other members.
+//! - Metrics listeners serve just health checks and metrics.
+//! - The *host socket* is a Unix socket through which netpipe commands on the same host reach the
+//!   member. Unlike the others, it does not come from a `--listen-*` flag.
 //!
 //! The server can also run "as etcd", in place of the real program. It then uses etcd's defaults,
 //! and prints the log lines for which scripts written for etcd wait.
@@ -71,12 +75,14 @@ struct StartedMember {
     readiness: Readiness,
 }
 
+/// Why a member that was serving clients has to shut down.
 enum ShutdownCause {
     Signal,
     /// A client or metrics server returned.
     ServerExited(Result<()>),
     /// The task of such a server panicked or was cancelled.
     ServerCrashed(JoinError),
+    /// The member has stopped of its own accord: it was removed from the cluster, or Raft failed.
     NodeStopped(NodeStopReason),
 }
 
@@ -85,9 +91,12 @@ pub async fn run_member(mut config: MemberConfig) -> Result<()> {
     let client_tls = load_or_create_tls(&config, TlsListenerKind::Client)?;
     let peer_tls = load_or_create_tls(&config, TlsListenerKind::Peer)?;
     let listeners = bind_all_listeners(&mut config, client_tls, peer_tls.clone()).await?;
+    // A URL with port 0 now has its real port, which the advertised URLs need too.
     config.fill_in_bound_ports();
-    let mut shutdown = install_shutdown_signals()?;
+    let mut shutdown_signal = install_shutdown_signals()?;
 
+    // Starting lasts until the cluster has a quorum, which may be long, so a signal can interrupt
+    // it.
     let startup = start_member(&config, PeerConnector::new(peer_tls), listeners.peers);
     let StartedMember {
         node,
@@ -95,13 +104,13 @@ pub async fn run_member(mut config: MemberConfig) -> Result<()> {
         readiness,
     } = tokio::select! {
         started = startup => started?,
-        () = &mut shutdown => return Ok(()),
+        () = &mut shutdown_signal => return Ok(()),
     };
     if let Err(reason) = readiness.result {
         return report_stop_reason(&config, &reason);
     }
 
-    // Serve clients until something ends the member.
+    // Serve clients until something ends the member. Their connections are spread over `threads`.
     let threads = ConnectionThreads::start()?;
     let mut servers = spawn_client_servers(
         &node,
@@ -121,7 +130,7 @@ pub async fn run_member(mut config: MemberConfig) -> Result<()> {
                     Err(error) => ShutdownCause::ServerCrashed(error),
                 },
         reason = node.wait_until_stopped() => ShutdownCause::NodeStopped(reason),
-        () = shutdown => ShutdownCause::Signal,
+        () = shutdown_signal => ShutdownCause::Signal,
     };
 
     // Stop the member, and turn the cause of the shutdown into the result.
@@ -164,6 +173,7 @@ struct Readiness {
 /// Waits until the member is ready. If that takes long, reports readiness to systemd early, except
 /// when running as etcd.
 async fn wait_until_ready(node: &RaftNode) -> Readiness {
+    // The future is pinned so that it outlives the timeout, and can be awaited further below.
     let mut ready = pin!(node.publish_and_wait_ready());
     if let Ok(result) = tokio::time::timeout(STARTUP_QUORUM_TIMEOUT, &mut ready).await {
         return Readiness {
@@ -201,6 +211,7 @@ fn spawn_client_servers(
         servers.spawn(services.clone().serve_metrics(listener));
     }
     if let Some(listener) = host_socket {
+        // The host socket's connections run on the current runtime rather than on `threads`.
         servers.spawn(services.serve_clients(listener, vec![Handle::current()]));
     }
     servers
@@ -253,11 +264,13 @@ fn load_or_create_tls(
     config: &MemberConfig,
     kind: TlsListenerKind,
 ) -> Result<Option<Arc<ReloadingTls>>> {
-    let (tls_config, name, urls) = match kind {
+    let (tls_config, subdirectory, urls) = match kind {
         TlsListenerKind::Client => (&config.client_tls, "client", &config.listen_client),
         TlsListenerKind::Peer => (&config.peer_tls, "peer", &config.listen_peer),
     };
-    let directory = config.data_dir.join("fixtures").join(name);
+    let directory = config.data_dir.join("fixtures").join(subdirectory);
+    // A self-signed certificate names the hosts that the member listens on. A Unix socket has no
+    // host.
     let hosts: Vec<_> = urls
         .iter()
         .filter(|url| url.socket_path().is_none())
@@ -353,12 +366,14 @@ pub(super) async fn bind_listeners(
         }
 
         let error_message = || format!("cannot listen on {url}");
-        let tcp = bind_tcp_listener(url)
+        let tcp_listener = bind_tcp_listener(url)
             .await
             .or_fail_with(error_message)
             .map_err(|error| error.with_hint(format!("set {flag} to another address or port")))?;
-        let address = tcp.local_addr().or_fail_with(error_message)?;
-        let tls =
+        let address = tcp_listener.local_addr().or_fail_with(error_message)?;
+        // The result is `None` for a URL without TLS. Such a URL has to be on a loopback address,
+        // unless `insecure` is set.
+        let listener_tls =
             tls::require_https_cert_or_loopback(flag, url.tls, address, tls.as_ref(), insecure)?;
         url.port = address.port();
 
@@ -367,9 +382,9 @@ pub(super) async fn bind_listeners(
         if url.host == LOCALHOST
             && let Ok(ipv6_listener) = TcpListener::bind((Ipv6Addr::LOCALHOST, url.port)).await
         {
-            listeners.push(ConnectionListener::new(ipv6_listener, tls.clone()));
+            listeners.push(ConnectionListener::new(ipv6_listener, listener_tls.clone()));
         }
-        listeners.push(ConnectionListener::new(tcp, tls));
+        listeners.push(ConnectionListener::new(tcp_listener, listener_tls));
     }
     Ok(listeners)
 }
@@ -378,6 +393,7 @@ pub(super) async fn bind_listeners(
 /// address yet, because DHCP may assign it later. Outside systemd, a missing address is more likely
 /// a mistake, so binding fails.
 async fn bind_tcp_listener(url: &MemberUrl) -> std::io::Result<TcpListener> {
+    // `localhost` stands for `127.0.0.1` here. `bind_listeners` adds a listener on `::1`.
     if url.host == LOCALHOST {
         return TcpListener::bind((Ipv4Addr::LOCALHOST, url.port)).await;
     }
@@ -386,6 +402,8 @@ async fn bind_tcp_listener(url: &MemberUrl) -> std::io::Result<TcpListener> {
     let lacks_address = result
         .as_ref()
         .is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable);
+    // A notify socket shows that systemd has started the member. The parse succeeds for an IP
+    // address with a port, but not for a host name.
     if lacks_address
         && sd_notify::has_notify_socket()
         && let Ok(address) = url.authority().parse()
@@ -420,6 +438,8 @@ pub(super) fn install_shutdown_signals() -> Result<Pin<Box<dyn Future<Output = (
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
+        // The first signal has arrived, and the orderly shutdown begins. This task waits for an
+        // impatient second one.
         tokio::spawn(async move {
             let status = tokio::select! {
                 _ = terminate.recv() => SIGTERM_EXIT_STATUS,
@@ -453,6 +473,7 @@ fn print_etcd_ready_lines(config: &MemberConfig, node: &RaftNode) {
     let id_fields = [("local-member-id", id.as_str()), ("cluster-id", &cluster)];
     print_etcd_log_line("published local member to cluster through raft", &id_fields);
     print_etcd_log_line("ready to serve client requests", &[]);
+    // etcd logs the version without its trailing `.0`.
     let version = CLUSTER_VERSION.trim_end_matches(".0");
     print_etcd_log_line(
         "enabled capabilities for version",
@@ -495,6 +516,7 @@ fn print_etcd_log_line(message: &str, fields: &[(&str, &str)]) {
     // The line is built by hand to keep etcd's order of fields.
     let mut line = format!(
         "{{\"level\":\"info\",\"ts\":\"{date}T{hour:02}:{minute:02}:{second:02}.{micros:06}Z\",\"msg\":{}",
+        // Going through `serde_json::Value` quotes and escapes the text.
         serde_json::Value::from(message)
     );
     for (name, value) in fields {

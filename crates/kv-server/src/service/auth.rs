@@ -1,12 +1,17 @@
 //! etcd's gRPC service `Auth`, behind commands such as `netpipe kv auth enable`.
 //!
-//! Most handlers turn their request into an `AuthCommand` and propose it to Raft. Every server of
-//! the cluster (*member*) then applies it, and checks at that point that its sender is an
-//! administrator. Passwords are hashed beforehand, so that they never enter the log. Queries, such
-//! as for a user's roles, are answered locally, once this member has caught up with the leader.
+//! The handlers fall into three groups:
+//! - A change, such as adding a user, becomes an `AuthCommand` and goes through Raft
+//!   (`propose_auth_command`). Every server of the cluster (*member*) then applies it, and checks
+//!   at that point that its sender is an administrator. Passwords are hashed beforehand, so that
+//!   they never enter the log.
+//! - A query, such as for a user's roles, is answered locally (`read_auth_state`). It first waits
+//!   until this member has caught up with the leader, which is called a *linearizable read*.
+//! - `authenticate` exchanges a password for a token. That is either a signed JWT, or by default a
+//!   *simple token*, a random text that all members store.
 //!
-//! `authenticate` exchanges a password for a token. That is either a signed JWT, or by default a
-//! *simple token*, a random text that all members store.
+//! Two counters are called a revision. The store's revision, in each response's header, counts the
+//! changes of keys. The *auth revision* counts the changes of users and roles.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -39,10 +44,13 @@ impl EtcdServices {
             .await
     }
 
+    /// Collects what a request offers as proof of identity, without checking it: its metadata, and
+    /// the common name in the client's certificate.
     pub(super) fn extract_credentials<T>(&self, request: &Request<T>) -> RequestCredentials {
-        let peer = request.extensions().get::<RemoteAddrAndTlsInfo>();
-        let name = peer.and_then(|peer| peer.common_name.as_deref());
-        RequestCredentials::new(request.metadata(), name)
+        let connection_info = request.extensions().get::<RemoteAddrAndTlsInfo>();
+        let common_name =
+            connection_info.and_then(|connection_info| connection_info.common_name.as_deref());
+        RequestCredentials::new(request.metadata(), common_name)
     }
 
     pub(super) fn auth(&self) -> &AuthStore {
@@ -66,6 +74,8 @@ impl EtcdServices {
             })
             .await?;
         let header = self.response_header(revision);
+        // The command went through Raft, but applying it may have failed, as for a user that does
+        // not exist.
         result?;
         Ok(header)
     }
@@ -78,9 +88,9 @@ impl EtcdServices {
         read: impl FnOnce(&AuthState, &UserIdentity) -> EtcdResult<R>,
     ) -> Result<(Option<pb::ResponseHeader>, R), Status> {
         let identity = self.identify_user(request).await?;
-        let machine = self.node.wait_for_linearizable_state().await?;
-        let result = read(&machine.auth().state(), &identity)?;
-        let revision = machine
+        let state_machine = self.node.wait_for_linearizable_state().await?;
+        let result = read(&state_machine.auth().state(), &identity)?;
+        let revision = state_machine
             .with_reader(|reader| Ok(reader.revision()))
             .map_err(EtcdError::from)?;
         Ok((self.response_header(revision), result))
@@ -115,6 +125,8 @@ impl EtcdServices {
         for _ in 0..MAX_AUTHENTICATE_ATTEMPTS {
             let auth_revision = self.auth().check_password(&name, password.clone()).await?;
 
+            // The command is proposed with the server's own identity, because the client has no
+            // token yet.
             let prefix = generate_token_prefix().map_err(EtcdError::from)?;
             let user = name.clone();
             let change = StateMachineOperation::Auth(AuthCommand::Authenticate { user, prefix });
@@ -126,6 +138,8 @@ impl EtcdServices {
                 return Err(EtcdError::internal("no token was assigned").into());
             };
 
+            // No user or role has changed since the password was checked, so the check still holds.
+            // Otherwise the token is not handed out, and the loop starts over.
             if self.auth().state().revision() == auth_revision {
                 return Ok(Response::new(pb::AuthenticateResponse {
                     header: self.response_header(outcome.revision),
@@ -183,15 +197,19 @@ impl pb::auth_server::Auth for EtcdServices {
         request: Request<pb::AuthenticateRequest>,
     ) -> GrpcResult<pb::AuthenticateResponse> {
         let pb::AuthenticateRequest { name, password } = request.into_inner();
-        let machine = self.node.wait_for_linearizable_state().await?;
+        // Catch up first, so that a password that was just changed at another member is in force
+        // here.
+        let state_machine = self.node.wait_for_linearizable_state().await?;
 
         let Some(signer) = self.auth().signer() else {
             return self.issue_simple_token(name, password).await;
         };
 
+        // A JWT is stored nowhere, so Raft is not involved. It carries the auth revision at which
+        // the password was checked.
         let auth_revision = self.auth().check_password(&name, password).await?;
         let token = signer.sign(&name, auth_revision)?;
-        let revision = machine.with_reader(|reader| Ok(reader.revision()));
+        let revision = state_machine.with_reader(|reader| Ok(reader.revision()));
         Ok(Response::new(pb::AuthenticateResponse {
             header: self.response_header(revision.map_err(EtcdError::from)?),
             token,
@@ -203,6 +221,7 @@ impl pb::auth_server::Auth for EtcdServices {
         request: Request<pb::AuthUserAddRequest>,
     ) -> GrpcResult<pb::AuthUserAddResponse> {
         let message = request.get_ref().clone();
+        // A user without a password has no hash, and authenticates with a certificate.
         let hash = match message.options {
             Some(options) if options.no_password => None,
             _ => Some(

@@ -5,8 +5,12 @@
 //! receives them. Alarms and the downgrade flag apply to the whole cluster, and go through the Raft
 //! log.
 //!
-//! All calls except listing the alarms need an administrator. Those that work on the whole database
-//! report a refusal in another format, as in etcd; see `require_maintenance_admin`.
+//! While authentication is on, a call has to pass one of three checks:
+//! - Listing the alarms needs any authenticated user (`authorize_alarm_request`).
+//! - Changing an alarm, the status, moving the leader and downgrading need an administrator
+//!   (`require_admin`).
+//! - Defragmenting, hashing and snapshots need an administrator too, but report a refusal in
+//!   another format, as in etcd (`require_maintenance_admin`).
 
 use std::pin::Pin;
 
@@ -31,27 +35,31 @@ const DOWNGRADE_TARGET_VERSION: (u64, u64) = (3, 4);
 impl pb::maintenance_server::Maintenance for EtcdServices {
     type SnapshotStream = Pin<Box<dyn Stream<Item = Result<pb::SnapshotResponse, Status>> + Send>>;
 
+    /// Lists, raises or clears alarms. An alarm is a cluster-wide flag that a member is out of
+    /// space or has corrupt data.
     async fn alarm(&self, request: Request<pb::AlarmRequest>) -> GrpcResult<pb::AlarmResponse> {
         let identity = self.authorize_alarm_request(&request).await?;
-        let change = parse_alarm_request(request.get_ref());
+        let alarm_request = parse_alarm_request(request.get_ref());
 
-        let (revision, alarms) = self.propose_alarm_request(identity, change).await?;
+        let (revision, alarms) = self.propose_alarm_request(identity, alarm_request).await?;
         Ok(Response::new(pb::AlarmResponse {
             header: self.response_header(revision),
             alarms: alarms.into_iter().map(Into::into).collect(),
         }))
     }
 
+    /// Reports this member's own view of Raft and its database size. A missing leader and any
+    /// alarms are listed as errors.
     async fn status(&self, request: Request<pb::StatusRequest>) -> GrpcResult<pb::StatusResponse> {
         self.require_admin(&request).await?;
-        let machine = self.node.state_machine();
+        let state_machine = self.node.state_machine();
         let leader = self.node.leader();
 
         let mut errors = Vec::new();
         if leader.is_none() {
             errors.push(EtcdError::NoLeader.text().to_owned());
         }
-        for alarm in machine.alarms() {
+        for alarm in state_machine.alarms() {
             let member = alarm.member;
             let name = alarm_name(alarm.kind);
             // etcd prints the alarm in Go's protobuf text format.
@@ -61,14 +69,15 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
         let raft_status = self.node.raft_status();
         let to_i64 = |size| i64::try_from(size).unwrap_or(i64::MAX);
         Ok(Response::new(pb::StatusResponse {
-            header: self.response_header(machine.revision()),
+            header: self.response_header(state_machine.revision()),
             version: ETCD_VERSION.to_owned(),
+            // etcd's API uses the id 0 for "no leader".
             leader: leader.unwrap_or(0),
             raft_index: raft_status.committed,
             raft_applied_index: raft_status.applied,
             raft_term: self.node.term(),
-            db_size: to_i64(machine.db_size()),
-            db_size_in_use: to_i64(machine.db_size_in_use()),
+            db_size: to_i64(state_machine.db_size()),
+            db_size_in_use: to_i64(state_machine.db_size_in_use()),
             is_learner: raft_status.learner,
             errors,
             ..pb::StatusResponse::default()
@@ -88,6 +97,7 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
         Ok(Response::new(pb::DefragmentResponse { header: None }))
     }
 
+    /// Hashes this member's current state. `hash_kv` hashes the history of the keys instead.
     async fn hash(&self, request: Request<pb::HashRequest>) -> GrpcResult<pb::HashResponse> {
         self.require_maintenance_admin(&request).await?;
         let hash = self.node.state_machine().hash_state().await?;
@@ -97,12 +107,14 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
         }))
     }
 
+    /// Hashes the history of the keys up to the requested revision (0 for the current one), so that
+    /// members can be compared.
     async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> GrpcResult<pb::HashKvResponse> {
         self.require_maintenance_admin(&request).await?;
-        let machine = self.node.state_machine();
-        let hash = machine.hash_kv(request.into_inner().revision).await?;
+        let state_machine = self.node.state_machine();
+        let hash = state_machine.hash_kv(request.into_inner().revision).await?;
         Ok(Response::new(pb::HashKvResponse {
-            header: self.response_header(machine.revision()),
+            header: self.response_header(state_machine.revision()),
             hash: hash.hash,
             compact_revision: hash.compacted,
             // This field was added after the etcd version that this server reports.
@@ -110,6 +122,7 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
         }))
     }
 
+    /// Streams a backup of this member's data to the client, in etcd's snapshot format.
     async fn snapshot(
         &self,
         request: Request<pb::SnapshotRequest>,
@@ -142,6 +155,8 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
         Ok(Response::new(Box::pin(responses)))
     }
 
+    /// Hands the leadership to another member. The call is not forwarded, so it has to be sent to
+    /// the leader.
     async fn move_leader(
         &self,
         request: Request<pb::MoveLeaderRequest>,
@@ -173,6 +188,9 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
             }
             DowngradeAction::Cancel => self.check_downgrade_in_progress().await?,
         }
+
+        // `Validate` is a dry run, and ends with the check above. `Enable` and `Cancel` set and
+        // clear the cluster's flag.
         if action != DowngradeAction::Validate {
             let is_downgrading = action == DowngradeAction::Enable;
             let change = StateMachineOperation::Downgrade(is_downgrading);
@@ -225,6 +243,7 @@ impl EtcdServices {
         Ok(())
     }
 
+    /// Fails unless a downgrade has been enabled, so that there is one to cancel.
     async fn check_downgrade_in_progress(&self) -> EtcdResult {
         if self.read_is_downgrading().await? {
             Ok(())
@@ -233,6 +252,7 @@ impl EtcdServices {
         }
     }
 
+    /// Returns the cluster's downgrade flag, once this member has caught up with the leader.
     async fn read_is_downgrading(&self) -> EtcdResult<bool> {
         let machine = self.node.wait_for_linearizable_state().await?;
         machine.is_downgrading().map_err(EtcdError::from)

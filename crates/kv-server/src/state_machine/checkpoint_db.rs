@@ -8,6 +8,13 @@
 //!
 //! The second way to write is a *bulk load*, which fills a new file from scratch, as for a snapshot
 //! from another server of the cluster (a *member*). It uses a larger cache and syncs less often.
+//! Start at `write_checkpoint` or `bulk_load_file`.
+//!
+//! Two operations free space:
+//! - A *sweep* deletes the rows of old revisions that etcd's compaction has discarded. Each
+//!   checkpoint does a bounded part of that.
+//! - redb's own `compact` shrinks the file by removing free pages. A bulk load ends with it if the
+//!   file is much larger than its data.
 
 use std::fs::File;
 use std::io;
@@ -65,6 +72,8 @@ pub(super) const BULK_LOAD_COMMIT_BYTES: usize = BULK_LOAD_LIMITS.cache_bytes / 
 /// old value that it made obsolete. This many take about a second.
 const MAX_COMPACTED_ROWS_PER_SWEEP: usize = 100_000;
 
+/// The keys of the two bookkeeping rows that each commit updates: the position in the log, and the
+/// approximate bytes of the stored rows.
 const APPLIED_POSITION_KEY: &[u8] = b"raft";
 const LIVE_BYTES_KEY: &[u8] = b"live";
 
@@ -79,6 +88,7 @@ pub struct AppliedLogIdAndMembership {
 #[derive(Debug)]
 pub(super) struct CheckpointDb {
     db: Database,
+    /// The file underneath `db`, without the layer of checksums.
     disk: Arc<dyn StorageFile>,
 }
 
@@ -122,6 +132,8 @@ impl CheckpointDb {
         Self::open_or_create_on_disk(disk, disk_full_flags).map_err(add_path)
     }
 
+    /// Opens or creates the file at `path` without looking at its contents. Fails if another
+    /// process holds its lock.
     fn open_and_lock_file(path: &Path) -> netpipe_base::Result<File> {
         let add_path = |error: Error| error.with_prefix(&path.display().to_string());
         let open_error =
@@ -141,6 +153,8 @@ impl CheckpointDb {
         Ok(file)
     }
 
+    /// Like `open_or_create`, but for a file that is already open. Creates a database if the file
+    /// is blank, and refuses a foreign file or another format.
     pub(super) fn open_or_create_on_disk(
         disk: Arc<dyn StorageFile>,
         disk_full_flags: &Arc<DiskFullRetryFlags>,
@@ -170,6 +184,7 @@ impl CheckpointDb {
         disk.set_len(0)?;
         checksummed_file::reset_to_blank_header(&*disk)?;
         let database = Self::open_redb(disk, disk_full_flags, limits)?;
+        // An empty first commit stores the initial position and a size of 0.
         database.commit_with_position(&AppliedLogIdAndMembership::default(), |_| {
             Ok(CommitOutcome::default())
         })?;
@@ -177,6 +192,7 @@ impl CheckpointDb {
         Ok(database)
     }
 
+    /// Opens redb on `disk` through the layer of checksums, without checking the file's format.
     fn open_redb(
         disk: Arc<dyn StorageFile>,
         disk_full_flags: &Arc<DiskFullRetryFlags>,
@@ -193,6 +209,7 @@ impl CheckpointDb {
         Ok(Self { db, disk })
     }
 
+    /// Returns a view of the latest checkpoint, which later checkpoints do not affect.
     pub(super) fn open_read_view(self: &Arc<Self>) -> KvResult<CheckpointView> {
         let rows = Arc::new(self.db.begin_read()?);
 
@@ -206,6 +223,7 @@ impl CheckpointDb {
         };
 
         let live_bytes = netpipe_store::state::read_meta_row(&rows, LIVE_BYTES_KEY)?;
+        // The size is a big-endian `u64`. A missing or short row counts as 0.
         let live_bytes = live_bytes.and_then(|row| Some(u64::from_be_bytes(*row.first_chunk()?)));
         Ok(CheckpointView {
             checkpoint_db: self.clone(),
@@ -215,19 +233,20 @@ impl CheckpointDb {
         })
     }
 
-    /// Commits the frozen changes with their log position, and deletes a batch of compacted rows.
+    /// Commits `frozen`, the changes that have been set aside for this checkpoint, with their log
+    /// position. Also deletes a batch of compacted rows.
     pub(super) fn write_checkpoint(
         self: &Arc<Self>,
         frozen: &ChangesToCheckpoint,
         position: &AppliedLogIdAndMembership,
     ) -> KvResult<WrittenCheckpoint> {
-        let live_before = self.open_read_view()?.live_bytes;
+        let live_bytes_before = self.open_read_view()?.live_bytes;
         let outcome = self.commit_with_position(position, |txn| {
             // Both byte counts are signed differences; the sweep's is zero or negative.
             let write_delta = frozen.write_checkpoint(txn)?;
             let (sweep_delta, has_more) =
                 netpipe_store::state::purge_compacted_rows(txn, MAX_COMPACTED_ROWS_PER_SWEEP)?;
-            let live_bytes = live_before.saturating_add_signed(write_delta + sweep_delta);
+            let live_bytes = live_bytes_before.saturating_add_signed(write_delta + sweep_delta);
             Ok(CommitOutcome {
                 live_bytes,
                 has_more,
@@ -254,6 +273,7 @@ impl CheckpointDb {
         let fill = |disk| Self::bulk_load_disk(&disk, disk_full_flags, position, load_batch);
 
         let file = Self::open_and_lock_file(path)?;
+        // The outer error is from the background syncing, and the inner one from the load itself.
         let load_result =
             background_sync::write_while_syncing(file, fill).map_err(KvError::from)?;
         Ok(load_result?)
@@ -291,6 +311,7 @@ impl CheckpointDb {
         let database = Self::create_empty(disk.clone(), disk_full_flags, BULK_LOAD_LIMITS)?;
         drop(database);
 
+        // The file is opened without redb, just to change its length.
         let max_unsynced_bytes = 0;
         let file =
             ChecksummedFile::open(disk.clone(), disk_full_flags.clone(), max_unsynced_bytes)?;
@@ -365,6 +386,7 @@ fn flags_without_retries() -> Arc<DiskFullRetryFlags> {
     })
 }
 
+/// Writes the two bookkeeping rows that `open_read_view` reads back.
 fn put_position_and_live_bytes(
     txn: &WriteTransaction,
     position: &AppliedLogIdAndMembership,

@@ -11,7 +11,11 @@
 //! 4096   512 checksums (8 each), then their 512 blocks of 4 KiB; repeated
 //! ```
 //!
-//! A *block* is 4 KiB of redb's data, and a *group* is 512 blocks with their checksums.
+//! The file has three units:
+//! - A *block* is 4 KiB of redb's data. Block numbers count just these blocks, as redb sees them,
+//!   and `data_block_offset` finds a block in the real file.
+//! - A *group* is 512 blocks, preceded by 4 KiB with their checksums.
+//! - A *sector* is 64 of these checksums, and is the unit in which changed checksums are written.
 //!
 //! A power cut cannot make valid data look damaged:
 //!
@@ -93,13 +97,14 @@ struct BlockChecksums {
 
 impl BlockChecksums {
     /// Adds or removes checksums at the end, and marks their sectors as changed.
-    fn resize(&mut self, new_blocks: usize) {
-        let old_blocks = self.by_block.len();
-        self.by_block.resize(new_blocks, UNWRITTEN_CHECKSUM);
+    fn resize(&mut self, new_block_count: usize) {
+        let old_block_count = self.by_block.len();
+        self.by_block.resize(new_block_count, UNWRITTEN_CHECKSUM);
 
-        // Checksum sectors beyond the new end are never read, so they need not be written.
-        let first_changed_sector = old_blocks.min(new_blocks) / CHECKSUMS_PER_SECTOR;
-        let sector_count = new_blocks.div_ceil(CHECKSUMS_PER_SECTOR);
+        // Every sector from the old or the new end, whichever is lower, has changed. Sectors beyond
+        // the new end are never read, so they need not be written.
+        let first_changed_sector = old_block_count.min(new_block_count) / CHECKSUMS_PER_SECTOR;
+        let sector_count = new_block_count.div_ceil(CHECKSUMS_PER_SECTOR);
         self.dirty_sectors.retain(|sector| *sector < sector_count);
         self.dirty_sectors
             .extend(first_changed_sector..sector_count);
@@ -118,6 +123,7 @@ impl BlockChecksums {
             let mut bytes: Vec<u8> = checksums
                 .flat_map(|checksum| checksum.to_be_bytes())
                 .collect();
+            // The last sector may cover fewer blocks, and is padded with zeroes.
             bytes.resize(CHECKSUMS_PER_SECTOR * CHECKSUM_SIZE, 0);
             sectors.push((first_block as u64, bytes));
         }
@@ -134,6 +140,8 @@ pub(super) enum StateFileFormatCheck {
     State(u32),
 }
 
+/// Classifies `disk` by its header. A file that is too short or has a header of zeroes is blank, as
+/// after an interrupted creation.
 pub(super) fn detect_blank_foreign_or_state_file(
     disk: &dyn StorageFile,
 ) -> io::Result<StateFileFormatCheck> {
@@ -155,6 +163,7 @@ pub(super) fn detect_blank_foreign_or_state_file(
     }
 }
 
+/// Cuts the file down to a header of zeroes, which discards any data.
 pub(super) fn reset_to_blank_header(disk: &dyn StorageFile) -> io::Result<()> {
     disk.set_len(BLOCK_BYTES)?;
     disk.write(0, &[0; BLOCK_SIZE])
@@ -174,19 +183,20 @@ impl ChecksummedFile {
         disk_full_flags: Arc<DiskFullRetryFlags>,
         max_unsynced_bytes: usize,
     ) -> io::Result<Self> {
-        let blocks = count_data_blocks(disk.len()?);
+        let block_count = count_data_blocks(disk.len()?);
         let mut by_block = Vec::new();
-        let mut bytes = vec![0; BLOCK_SIZE];
-        for group in 0..blocks.div_ceil(BLOCKS_PER_GROUP) {
-            disk.read(checksum_block_offset(group), &mut bytes)?;
-            let (checksums, _) = bytes.as_chunks();
+        let mut checksum_block = vec![0; BLOCK_SIZE];
+        for group in 0..block_count.div_ceil(BLOCKS_PER_GROUP) {
+            disk.read(checksum_block_offset(group), &mut checksum_block)?;
+            let (checksums, _) = checksum_block.as_chunks();
             by_block.extend(
                 checksums
                     .iter()
                     .map(|checksum| u64::from_be_bytes(*checksum)),
             );
         }
-        by_block.truncate(to_usize(blocks));
+        // The last group's block of checksums has room for more blocks than the file may have.
+        by_block.truncate(to_usize(block_count));
 
         Ok(Self {
             disk,
@@ -199,6 +209,7 @@ impl ChecksummedFile {
         })
     }
 
+    /// Reads one whole block into `out`, and fails if it does not match its checksum.
     fn read_block(&self, block: u64, out: &mut [u8]) -> io::Result<()> {
         let index = to_usize(block);
         let checksum = lock_ignoring_poison(&self.checksums)
@@ -217,7 +228,10 @@ impl ChecksummedFile {
         ))
     }
 
+    /// Writes one whole block, and notes its checksum in memory. The checksum reaches the file with
+    /// the next `sync_data`.
     fn write_block(&self, block: u64, data: &[u8]) -> io::Result<()> {
+        // Seeding with the block's number makes data at the wrong place fail the check.
         let checksum = xxh3_64_with_seed(data, block);
         let index = to_usize(block);
         self.retry_while_disk_full(|| self.disk.write(data_block_offset(block), data))?;
@@ -229,6 +243,9 @@ impl ChecksummedFile {
             .ok_or(io::ErrorKind::UnexpectedEof)? = checksum;
         checksums.dirty_sectors.insert(index / CHECKSUMS_PER_SECTOR);
         checksums.unsynced_bytes += BLOCK_SIZE;
+
+        // Sync from time to time, so that unsynced data does not pile up in front of the Raft log's
+        // next sync.
         if checksums.unsynced_bytes < self.max_unsynced_bytes {
             return Ok(());
         }
@@ -353,13 +370,15 @@ impl StorageBackend for ChecksummedFile {
             buffer_range,
         } in split_range_by_block(offset, out.len())
         {
-            let out = out.get_mut(buffer_range).ok_or_else(unexpected_eof_error)?;
-            if out.len() == BLOCK_SIZE {
-                self.read_block(block, out)?;
+            let out_part = out.get_mut(buffer_range).ok_or_else(unexpected_eof_error)?;
+            if out_part.len() == BLOCK_SIZE {
+                self.read_block(block, out_part)?;
             } else {
+                // A checksum covers a whole block, so the block is read in full and the wanted part
+                // is copied out.
                 self.read_block(block, &mut block_buffer)?;
-                let part = block_buffer.get(offset_in_block..offset_in_block + out.len());
-                out.copy_from_slice(part.ok_or_else(unexpected_eof_error)?);
+                let part = block_buffer.get(offset_in_block..offset_in_block + out_part.len());
+                out_part.copy_from_slice(part.ok_or_else(unexpected_eof_error)?);
             }
         }
         Ok(())
@@ -393,23 +412,24 @@ impl StorageBackend for ChecksummedFile {
             buffer_range,
         } in split_range_by_block(offset, data.len())
         {
-            let data = data.get(buffer_range).ok_or_else(unexpected_eof_error)?;
-            if data.len() == BLOCK_SIZE {
-                self.write_block(block, data)?;
+            let data_part = data.get(buffer_range).ok_or_else(unexpected_eof_error)?;
+            if data_part.len() == BLOCK_SIZE {
+                self.write_block(block, data_part)?;
             } else if block == REDB_HEADER_BLOCK {
                 // The checksum of redb's first block is not verified, so write these bytes directly
                 // instead of rewriting the whole block.
                 self.retry_while_disk_full(|| {
                     self.disk
-                        .write(data_block_offset(block) + offset_in_block as u64, data)
+                        .write(data_block_offset(block) + offset_in_block as u64, data_part)
                 })?;
             } else {
                 // The checksum covers the whole block, so a partial write has to read the rest
                 // first.
                 let mut block_buffer = vec![0; BLOCK_SIZE];
                 self.read_block(block, &mut block_buffer)?;
-                let part = block_buffer.get_mut(offset_in_block..offset_in_block + data.len());
-                part.ok_or_else(unexpected_eof_error)?.copy_from_slice(data);
+                let part = block_buffer.get_mut(offset_in_block..offset_in_block + data_part.len());
+                part.ok_or_else(unexpected_eof_error)?
+                    .copy_from_slice(data_part);
                 self.write_block(block, &block_buffer)?;
             }
         }

@@ -1,14 +1,19 @@
 //! Converts a server's data to and from etcd's database format, bbolt.
 //!
 //! `netpipe kv snapshot save` and `snapshot restore` use that format rather than netpipe's own, so
-//! that a user can move between etcd and netpipe by restoring a snapshot of one with the other. A
-//! bbolt file consists of *buckets*, which are sorted tables. The keys' history is in the bucket
-//! `key`, and leases, users, roles and alarms have buckets of their own. There is a function to
-//! write each, and one to import each that a restore needs.
+//! that a user can move between etcd and netpipe by restoring a snapshot of one with the other.
+//! Start at `export_checkpoint_to_bolt_file` or `import_state_from_bolt_file`.
+//!
+//! A bbolt file consists of *buckets*, which are sorted tables:
+//! - `key` has the history of the keys: one row for each put or deletion.
+//! - `lease`, `alarm`, `auth`, `authRoles` and `authUsers` have what their names say.
+//! - `meta` has the position in the Raft log, and the revision up to which the history has been
+//!   discarded (*compacted*).
+//! - `cluster`, `members` and `members_removed` describe the cluster, and are not imported.
 //!
 //! The buckets and their rows follow etcd 3.5 (`server/mvcc/buckets`, `mvcc/kvstore.go`,
 //! `lease/lessor.go`, `auth/store.go`, `etcdserver/api/v3alarm`, `etcdserver/api/membership`,
-//! `etcdserver/cindex`). The member list is written for inspection tools, but a restore ignores it.
+//! `etcdserver/cindex`). The member list is written for inspection tools.
 //!
 //! Each change in the bucket `key` has a *revision key*, in which `sub` is the change's index
 //! within its revision:
@@ -47,6 +52,7 @@ const TOMBSTONE_SUFFIX: u8 = b't';
 const SUB_REVISION_OFFSET: usize = 9;
 const TOMBSTONE_SUFFIX_OFFSET: usize = 17;
 
+/// A row of etcd's `lease` bucket: a lease's id, and its time to live in seconds.
 #[derive(Clone, PartialEq, Message)]
 struct LeaseProto {
     #[prost(int64, tag = "1")]
@@ -69,13 +75,14 @@ pub(super) fn export_checkpoint_to_bolt_file(view: &CheckpointView, file: &File)
     write_auth_buckets(&mut out, &state)?;
     write_cluster_bucket(&mut out)?;
     write_key_bucket(&mut out, &reader)?;
-    let compacted = reader.compacted_revision();
+    let compacted_revision = reader.compacted_revision();
     write_lease_bucket(&mut out, &mut state.leases)?;
     write_member_buckets(&mut out, &view.position)?;
-    write_meta_bucket(&mut out, &view.position, compacted)?;
+    write_meta_bucket(&mut out, &view.position, compacted_revision)?;
     Ok(out.finish()?)
 }
 
+/// Writes the `alarm` bucket, in which each alarm is encoded as a key with an empty value.
 fn write_alarm_bucket(out: &mut BoltWriter<'_>, alarms: &AlarmSet) -> std::io::Result<()> {
     out.begin_bucket(b"alarm")?;
     let sorted_keys: BTreeSet<_> = alarms
@@ -94,6 +101,8 @@ fn write_auth_buckets(out: &mut BoltWriter<'_>, state: &LoadedCheckpoint) -> KvR
     out.append_pair(AUTH_ENABLED_KEY, &[state.auth.enabled().into()])?;
     out.append_pair(AUTH_REVISION_KEY, &state.auth.revision().to_be_bytes())?;
 
+    // netpipe keeps roles and users as *system rows*, apart from the clients' keys. These rows have
+    // etcd's encoding already, and are copied as they are.
     for (bucket, prefix) in [
         (b"authRoles", ROLE_KEY_PREFIX),
         (b"authUsers", USER_KEY_PREFIX),
@@ -121,6 +130,7 @@ fn write_key_bucket(out: &mut BoltWriter<'_>, reader: &MvccReader<'_>) -> KvResu
 /// Writes `leases`, which are pairs of id and TTL.
 fn write_lease_bucket(out: &mut BoltWriter<'_>, leases: &mut [(i64, i64)]) -> std::io::Result<()> {
     out.begin_bucket(b"lease")?;
+    // bbolt orders keys by their bytes, which for a negative id differs from the numeric order.
     leases.sort_unstable_by_key(|(id, _)| id.to_be_bytes());
     for &(id, ttl) in &*leases {
         out.append_pair(&id.to_be_bytes(), &LeaseProto { id, ttl }.encode_to_vec())?;
@@ -140,6 +150,7 @@ fn write_key_event(out: &mut BoltWriter<'_>, sub: u32, event: KvEvent) -> std::i
         KvEventKind::Put => event.kv.into(),
         KvEventKind::Delete => {
             revision_key.push(TOMBSTONE_SUFFIX);
+            // The row of a deletion has just the key.
             mvccpb::KeyValue {
                 key: event.kv.key,
                 ..mvccpb::KeyValue::default()
@@ -149,6 +160,7 @@ fn write_key_event(out: &mut BoltWriter<'_>, sub: u32, event: KvEvent) -> std::i
     out.append_pair(&revision_key, &kv.encode_to_vec())
 }
 
+/// Writes each member as JSON under its id in hexadecimal, and an empty bucket of removed members.
 fn write_member_buckets(
     out: &mut BoltWriter<'_>,
     position: &AppliedLogIdAndMembership,
@@ -164,8 +176,8 @@ fn write_member_buckets(
         }
         (format!("{id:x}"), description.to_string())
     });
-    let members: BTreeSet<_> = members.collect();
-    for (id, member) in members {
+    let sorted_members: BTreeSet<_> = members.collect();
+    for (id, member) in sorted_members {
         out.append_pair(id.as_bytes(), member.as_bytes())?;
     }
 
@@ -175,16 +187,19 @@ fn write_member_buckets(
 fn write_meta_bucket(
     out: &mut BoltWriter<'_>,
     position: &AppliedLogIdAndMembership,
-    compacted: Revision,
+    compacted_revision: Revision,
 ) -> std::io::Result<()> {
     out.begin_bucket(b"meta")?;
     let (index, term) = position
         .applied
         .map_or((0, 0), |log_id| (log_id.index, log_id.leader_id.term));
+    // `consistent_index` is etcd's name for the index of the last applied log entry.
     out.append_pair(b"consistent_index", &index.to_be_bytes())?;
-    if compacted > 0 {
+    // A store that has never been compacted has no such rows. Otherwise both get the same revision,
+    // which tells etcd that no compaction is pending.
+    if compacted_revision > 0 {
         for name in COMPACT_REVISION_KEYS {
-            out.append_pair(name, &encode_revision_key(compacted, 0))?;
+            out.append_pair(name, &encode_revision_key(compacted_revision, 0))?;
         }
     }
     out.append_pair(b"term", &term.to_be_bytes())
@@ -196,8 +211,8 @@ pub(super) fn import_state_from_bolt_file(
     bolt: &BoltReader,
     txn: &WriteTransaction,
 ) -> netpipe_base::Result<(Revision, u64)> {
-    let compacted = read_compacted_revision(bolt)?;
-    let mut importer = HistoryImporter::begin(txn, compacted)?;
+    let compacted_revision = read_compacted_revision(bolt)?;
+    let mut importer = HistoryImporter::begin(txn, compacted_revision)?;
 
     let newest_revision = import_key_history(bolt, &mut importer)?;
     import_leases(bolt, &mut importer)?;
@@ -224,6 +239,7 @@ fn import_key_history(
     importer: &mut HistoryImporter<'_>,
 ) -> netpipe_base::Result<Revision> {
     let mut newest_revision = 0;
+    // The rows come in the order of their revisions, so the last one is the newest.
     bolt.for_each_in_bucket(b"key", &mut |revision_key, value| {
         newest_revision = import_change(importer, revision_key, value)?;
         Ok(())
@@ -320,6 +336,8 @@ fn decode_sub_revision(revision_key: &[u8]) -> netpipe_base::Result<u32> {
     u32::try_from(decode_non_negative_i64(bytes)?).map_err(|_| cut_off_error())
 }
 
+/// Reads a big-endian number from the first 8 bytes of `row`, and ignores the rest. For a revision
+/// key, that number is the revision.
 fn decode_non_negative_i64(row: &[u8]) -> netpipe_base::Result<i64> {
     row.first_chunk()
         .map(|bytes| i64::from_be_bytes(*bytes))

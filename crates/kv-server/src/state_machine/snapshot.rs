@@ -39,6 +39,7 @@ pub(super) const PARTIAL_FILE_PREFIX: &str = "partial-";
 const FILE_CHUNK_BYTES: usize = 256 << 10;
 
 impl StateMachine {
+    /// Creates the temporary file for a snapshot that the leader is about to send.
     pub fn start_receiving_snapshot(&self) -> io::Result<IncomingSnapshot> {
         // Limit the incoming snapshot to twice the quota, counting the quota as at least 8 GiB. The
         // limit is generous, because another member's snapshot may be larger than this member's
@@ -54,6 +55,7 @@ impl StateMachine {
     /// Saves everything applied so far as an etcd snapshot, in a temporary file that is deleted
     /// when the reader is dropped.
     pub async fn save_etcd_snapshot(&self) -> io::Result<EtcdSnapshotReader> {
+        // A view shows the last checkpoint, so one is written first to include the latest changes.
         self.write_checkpoint().await?;
         let view = self.lock_state().view.clone();
         let dir = self.dir()?.to_owned();
@@ -64,6 +66,7 @@ impl StateMachine {
             let length = etcd_database::export_checkpoint_to_bolt_file(&view, &temp_file.file)?;
             io::Result::Ok((temp_file, length))
         })
+        // The first `?` is for the blocking task, and the second for the export.
         .await??;
 
         let reader = ChunkReader::FileWithDigest {
@@ -78,6 +81,8 @@ impl StateMachine {
 
     /// Rebuilds the database with all applied data, but with `position` as its log id and
     /// membership.
+    ///
+    /// The member in effect installs a snapshot of itself.
     pub async fn rewrite_applied_position(
         &self,
         position: AppliedLogIdAndMembership,
@@ -88,6 +93,8 @@ impl StateMachine {
             .await
     }
 
+    /// Returns the directory of the state file. Fails for a state machine that was not opened from
+    /// a directory.
     pub(super) fn dir(&self) -> io::Result<&Path> {
         self.inner
             .dir
@@ -95,16 +102,19 @@ impl StateMachine {
             .ok_or_else(|| io::ErrorKind::Unsupported.into())
     }
 
-    /// Replaces this member's state with a snapshot.
+    /// Replaces this member's state with a snapshot, whose data reaches up to `position` in the
+    /// log.
     pub(super) async fn install_snapshot_data(
         &self,
         position: AppliedLogIdAndMembership,
         data: LocalOrReceivedSnapshot,
     ) -> io::Result<()> {
+        // The guard keeps checkpoints from writing to the old database. It moves into the blocking
+        // task, so that it is held to the end even if this future is dropped.
         let db_guard = self.lock_checkpoint_db().await?;
-        let machine = self.clone();
+        let state_machine = self.clone();
         let install = move || {
-            let result = machine.replace_state_blocking(&position, data);
+            let result = state_machine.replace_state_blocking(&position, data);
             drop(db_guard);
             result
         };
@@ -127,6 +137,8 @@ impl StateMachine {
                 temp_file.file.rewind()?;
                 let reader = BufReader::with_capacity(FILE_CHUNK_BYTES, &temp_file.file);
                 let mut decoder = SnapshotDecoder::new(reader).map_err(io::Error::other)?;
+                // The leader has announced the position before sending the chunks, and the file's
+                // header repeats it.
                 if decoder.header().position != *position {
                     return Err(io::Error::new(
                         io::ErrorKind::InvalidData,
@@ -144,9 +156,11 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Builds a new database from `rows`, and renames it over the current file. The caller must
-    /// hold the `CheckpointWriteGuard`. On a full disk, waits if `wait_for_space` is set, and
-    /// otherwise fails.
+    /// Builds a new database from `rows`, and renames it over the current file. Returns a view of
+    /// the new database, and the in-memory state loaded from it.
+    ///
+    /// The caller must hold the `CheckpointWriteGuard`. On a full disk, waits if `wait_for_space`
+    /// is set, and otherwise fails.
     pub(super) fn rebuild_checkpoint_db(
         &self,
         position: &AppliedLogIdAndMembership,
@@ -177,6 +191,7 @@ impl StateMachine {
 
     /// Durably renames `new_file` over the state file in `dir`.
     fn replace_state_file(&self, dir: &Path, new_file: &Path) -> io::Result<()> {
+        // The directory is opened before the rename, so that a failure to open it changes nothing.
         let dir_handle = File::open(dir)?;
         std::fs::rename(new_file, dir.join(STATE_FILE))?;
         if let Err(error) = dir_handle.sync_all() {
@@ -196,15 +211,17 @@ fn import_next_batch(
     rows: &mut Peekable<impl Iterator<Item = netpipe_store::KvResult<SnapshotRow>>>,
 ) -> netpipe_store::KvResult<(u64, bool)> {
     let mut batch_bytes = 0;
+    // Take rows until the batch is large enough. An error is passed on as an item, and ends the
+    // import.
     let batch = std::iter::from_fn(|| {
         if batch_bytes >= super::checkpoint_db::BULK_LOAD_COMMIT_BYTES {
             return None;
         }
-        let next = rows.next()?;
-        if let Ok(row) = &next {
+        let next_row = rows.next()?;
+        if let Ok(row) = &next_row {
             batch_bytes += row.key.len() + row.row.len();
         }
-        Some(next)
+        Some(next_row)
     });
 
     let added_bytes = netpipe_store::state::import_rows_into_empty_db(txn, batch)?;
@@ -285,9 +302,11 @@ pub struct SnapshotChunks(
 );
 
 enum ChunkReader {
+    /// Encodes a view of this member's database, for another member.
     Database(SnapshotEncoder),
+    /// Passes on a snapshot file that was received from another member.
     File(TempSnapshotFile),
-    /// A file followed by its SHA-256, which is computed while reading.
+    /// A backup in etcd's format: a file followed by its SHA-256, which is computed while reading.
     FileWithDigest {
         file: TempSnapshotFile,
         /// `None` once the digest has been returned.
@@ -324,6 +343,8 @@ impl ChunkReader {
 impl SnapshotChunks {
     /// Reads the next chunk on a blocking thread. Returns `None` at the end.
     pub async fn read_chunk(&mut self) -> io::Result<Option<Vec<u8>>> {
+        // The reader moves to the blocking thread and back. It is missing if an earlier call was
+        // dropped halfway.
         let mut reader = self.0.take().ok_or(io::ErrorKind::BrokenPipe)?;
         let (reader, chunk) = tokio::task::spawn_blocking(move || {
             let chunk = reader.read_chunk();

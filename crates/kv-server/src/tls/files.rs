@@ -1,9 +1,13 @@
 //! Reads the TLS files of `netpipe kv serve`, and builds rustls configurations from them.
 //!
-//! One set of files, such as `peer.crt`, `peer.key` and `ca.crt`, serves both directions. For
-//! incoming connections, this process is the server and verifies clients. For outgoing connections,
-//! it is the client and verifies servers. `RustlsConfigs::read` builds both, and
-//! `TlsFileChangeStamps` notices when that has to be repeated because the files were renewed.
+//! One set of files, such as `peer.crt`, `peer.key` and `ca.crt`, serves both directions:
+//! - For *incoming* connections, this process is the server. It demands a certificate from each
+//!   client if there is a CA, and otherwise from none.
+//! - For *outgoing* connections, it is the client, and verifies the server against the CA. Without
+//!   a CA it has no configuration for them, unless verification is switched off.
+//!
+//! `RustlsConfigs::read` builds both, and `TlsFileChangeStamps` notices when that has to be
+//! repeated because the files were renewed.
 //!
 //! As in etcd, a single self-signed certificate may serve as CA, server and client at once. rustls
 //! alone would refuse that, so its verifiers are wrapped in a `SelfSignedAwareVerifier`.
@@ -35,6 +39,7 @@ use webpki::{BorrowedCertRevocationList, CertRevocationList, EndEntityCert};
 
 const MAX_PEM_FILE_BYTES: u64 = 1 << 20;
 
+/// The names by which a TLS handshake offers HTTP/2 and HTTP/1.1 (ALPN).
 const ALPN_HTTP2: &[u8] = b"h2";
 const ALPN_HTTP1: &[u8] = b"http/1.1";
 
@@ -83,6 +88,7 @@ impl FileStamp {
 
 #[derive(Debug)]
 pub(super) struct RustlsConfigs {
+    /// The configuration for incoming connections.
     pub(super) server: Arc<ServerConfig>,
     /// The verifier of client certificates that `server` uses.
     pub(super) client_verifier: Arc<dyn ClientCertVerifier>,
@@ -93,12 +99,17 @@ pub(super) struct RustlsConfigs {
 
 /// The parsed contents of the TLS files.
 struct CertsAndKeys {
+    /// This process's certificate, followed by any intermediate certificates.
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
+    /// A separate certificate and key for outgoing connections; `None` uses `chain` and `key` for
+    /// those too.
     client_chain_and_key: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
+    /// The trusted CAs in the form that rustls needs; `None` without a CA file.
     roots: Option<Arc<RootCertStore>>,
     /// The trusted CA certificates from which `roots` was built.
     ca_certs: Vec<CertificateDer<'static>>,
+    /// The certificate revocation lists (CRLs).
     crls: Vec<CertificateRevocationListDer<'static>>,
 }
 
@@ -124,6 +135,7 @@ impl RustlsConfigs {
 impl CertsAndKeys {
     fn read(files: &TlsPathsAndPolicy) -> Result<Self> {
         let chain = read_certificates(&files.cert)?;
+        // The provider is rustls's set of cryptographic algorithms.
         let provider = &files.policy.provider;
         let key = read_private_key(&files.key, provider)?;
         let client_chain_and_key = match &files.client_cert_and_key {
@@ -162,6 +174,8 @@ impl CertsAndKeys {
             .collect()
     }
 
+    /// Returns whether any revocation list names `certificate`. A certificate that cannot be parsed
+    /// counts as not revoked.
     fn is_revoked(&self, certificate: &CertificateDer<'_>) -> bool {
         let Ok(certificate) = EndEntityCert::try_from(certificate) else {
             return false;
@@ -178,8 +192,10 @@ fn is_revoked_by(crl: &CertificateRevocationListDer<'_>, certificate: &EndEntity
     };
     let crl = CertRevocationList::from(crl);
 
-    let is_absent = matches!(crl.find_serial(certificate.serial()), Ok(None));
-    crl.issuer() == certificate.issuer() && !is_absent
+    // Serial numbers are unique per issuer, so another issuer's list says nothing about this
+    // certificate.
+    let is_certainly_absent = matches!(crl.find_serial(certificate.serial()), Ok(None));
+    crl.issuer() == certificate.issuer() && !is_certainly_absent
 }
 
 /// Builds the verifier for outgoing connections. Returns `None` if servers must be verified but
@@ -196,6 +212,8 @@ fn build_outgoing_verifier(
         return Ok(None);
     };
 
+    // Revocation is checked for the server's own certificate, not for its issuers. A certificate
+    // that no list covers is accepted.
     let standard_verifier =
         WebPkiServerVerifier::builder_with_provider(Arc::clone(roots), Arc::clone(provider))
             .with_crls(certs.crls.clone())
@@ -221,6 +239,8 @@ fn build_incoming_verifier(
         None => WebPkiClientVerifier::no_client_auth(),
         Some(roots) => {
             let roots = Arc::clone(roots);
+            // As for servers, just the client's own certificate is checked for revocation, and one
+            // that no list covers is accepted.
             let standard_verifier =
                 WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(provider))
                     .with_crls(certs.crls.clone())
@@ -259,6 +279,7 @@ fn build_outgoing_config(
         None => (&certs.chain, &certs.key),
     };
 
+    // rustls requires `dangerous` for any verifier that is not its own.
     let mut config = ClientConfig::builder_with_provider(Arc::clone(&files.policy.provider))
         .with_protocol_versions(&files.policy.versions)
         .map_err(|cause| unusable_file_error(&files.cert, cause))?
@@ -289,6 +310,8 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
     Ok(certificates)
 }
 
+/// Reads a private key, and checks at once that `provider` can use it, so that an unsupported key
+/// gets a helpful error.
 fn read_private_key(path: &Path, provider: &CryptoProvider) -> Result<PrivateKeyDer<'static>> {
     let key = PrivateKeyDer::from_pem_slice(&read_pem_file(path)?)
         .map_err(|cause| unusable_file_error(path, cause))?;

@@ -5,11 +5,15 @@
 //! path. Go servers ignore that, but the `h2` crate always rejects such a request (RFC 3986,
 //! section 3.2).
 //!
-//! gRPC does not need the authority, so it is overwritten with filler before `h2` sees it. That has
-//! to be done on the raw bytes of the connection. `AuthorityRewriter` follows the frame boundaries,
-//! holds back a `HEADERS` frame until it is complete, and decodes just enough of HPACK, HTTP/2's
-//! header compression, to find the value. The filler has the same length, so nothing else in the
-//! frame has to change.
+//! gRPC does not need the authority, so it is overwritten with filler before `h2` sees it. The
+//! filler has the same length, so nothing else in the frame has to change. That has to be done on
+//! the raw bytes of the connection, in three layers:
+//! - `AuthorityRewriter` reads from the connection, and holds back the bytes that cannot be judged
+//!   yet, such as half of a `HEADERS` frame.
+//! - `FrameScanState` recognises HTTP/2, and follows the frame boundaries from one read to the
+//!   next.
+//! - `HpackReader` decodes just enough of HPACK, HTTP/2's header compression, to find the value in
+//!   a complete `HEADERS` frame.
 
 use std::io;
 use std::ops::Range;
@@ -80,6 +84,8 @@ enum FrameScanState {
 }
 
 impl AuthorityRewriter {
+    /// Reads from `stream` into `buf` like `AsyncRead::poll_read`, with any such authority
+    /// overwritten.
     pub(super) fn poll_read(
         &mut self,
         mut stream: Pin<&mut (impl AsyncRead + ?Sized)>,
@@ -87,17 +93,22 @@ impl AuthorityRewriter {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         loop {
+            // Bytes that were held back and have since been scanned go first.
             if self.ready_len > 0 {
                 self.pass_on_scanned_bytes(buf);
                 return Poll::Ready(Ok(()));
             }
 
+            // Nothing is held back, which is the usual case, so no copy is needed.
             if self.buffer.is_empty() {
                 let is_done = ready!(self.poll_read_unbuffered(stream.as_mut(), cx, buf))?;
                 if is_done {
                     return Poll::Ready(Ok(()));
                 }
             }
+
+            // Just the start of a frame is at hand. Returning no bytes would signal the end of the
+            // stream, so read on until there is something to pass on.
             ready!(self.poll_extend_incomplete_frame(stream.as_mut(), cx))?;
         }
     }
@@ -122,6 +133,8 @@ impl AuthorityRewriter {
         let received = &mut buf.filled_mut()[filled_before..];
         let at_eof = received.is_empty();
 
+        // The bytes that could not be scanned yet move to `self.buffer`, and are taken back from
+        // the caller's buffer.
         let scanned_len = self.scan_state.rewrite_authority_in_frames(received);
         self.buffer.extend_from_slice(&received[scanned_len..]);
         buf.set_filled(filled_before + scanned_len);
@@ -179,32 +192,41 @@ impl FrameScanState {
     }
 }
 
-/// Skips the `remaining` bytes of the previous frame, and rewrites the frames that follow. Updates
-/// `remaining` for the next call, and returns how many bytes can be passed on.
-fn rewrite_frames(bytes: &mut [u8], remaining: &mut usize) -> usize {
-    let mut frame_start = *remaining;
+/// Skips the `unseen_frame_bytes` that remain of the previous frame, and rewrites the frames that
+/// follow.
+///
+/// Updates `unseen_frame_bytes` for the next call, and returns how many bytes can be passed on.
+fn rewrite_frames(bytes: &mut [u8], unseen_frame_bytes: &mut usize) -> usize {
+    let mut frame_start = *unseen_frame_bytes;
     while frame_start <= bytes.len() {
+        // The frame's header, or the payload of a `HEADERS` frame, is incomplete. The caller
+        // presents those bytes again, so the next scan starts at a frame boundary.
         let Some(frame_len) = rewrite_frame(&mut bytes[frame_start..]) else {
-            *remaining = 0;
+            *unseen_frame_bytes = 0;
             return frame_start;
         };
         frame_start += frame_len;
     }
 
     // The last frame is not a `HEADERS` frame that needs rewriting, and continues in the next read.
-    *remaining = frame_start - bytes.len();
+    *unseen_frame_bytes = frame_start - bytes.len();
     bytes.len()
 }
 
 /// Overwrites any `:authority` that is a URL in the frame at the start of `bytes`. Returns the
 /// frame's total length, or `None` if more bytes are needed to scan the frame.
 fn rewrite_frame(bytes: &mut [u8]) -> Option<usize> {
+    // The header starts with the payload's length in three bytes.
     let [high, middle, low, frame_type, flags, ..] = *bytes.first_chunk::<FRAME_HEADER_BYTES>()?;
     let payload_len = u32::from_be_bytes([0, high, middle, low]) as usize;
     let frame_len = FRAME_HEADER_BYTES + payload_len;
 
+    // A frame of another type needs no rewriting, so its length is returned without waiting for its
+    // payload.
     if frame_type == HEADERS_FRAME_TYPE && payload_len <= MAX_FRAME_BYTES {
         let payload = bytes.get_mut(FRAME_HEADER_BYTES..frame_len)?;
+        // The header fields come after an optional byte with the padding's length, and optional
+        // priority fields.
         let pad_length_bytes = usize::from(flags & PADDED_FLAG != 0);
         let priority_bytes = if flags & PRIORITY_FLAG != 0 {
             PRIORITY_BYTES
@@ -230,6 +252,8 @@ fn overwrite_authority_if_url(fields: &mut [u8]) {
     }
 }
 
+/// Returns whether the Huffman-coded `value` starts with `/` or with a URL scheme. The codes are
+/// compared as they are, without decoding.
 fn is_huffman_url_or_path(value: &[u8]) -> bool {
     let is_path = value
         .first()
@@ -256,6 +280,8 @@ impl HpackReader<'_> {
     /// Returns the first literal value of `:authority`.
     fn find_authority(&mut self) -> Option<HpackString> {
         loop {
+            // A field's name is an index into HPACK's tables. The index 0 means that the name is
+            // spelled out before the value, and such a name is skipped.
             let name_index = self.read_name_index_of_next_literal()?;
             let has_literal_name = name_index == 0;
             if has_literal_name {
@@ -287,6 +313,7 @@ impl HpackReader<'_> {
         }
     }
 
+    /// Skips over a string, and returns where its bytes are.
     fn read_string(&mut self) -> Option<HpackString> {
         let is_huffman = self.peek()? & HPACK_HUFFMAN_FLAG != 0;
         let length = self.read_integer(HPACK_LENGTH_PREFIX_BITS)?;
@@ -298,6 +325,8 @@ impl HpackReader<'_> {
     /// Reads an integer that starts in the low `prefix_bits` of the next byte (RFC 7541, section
     /// 5.1).
     fn read_integer(&mut self, prefix_bits: u32) -> Option<usize> {
+        // A prefix with all bits set means that the number continues in further bytes, seven bits
+        // at a time.
         let prefix_max = (1 << prefix_bits) - 1;
         let mut value = usize::from(self.read_byte()?) & prefix_max;
         if value < prefix_max {

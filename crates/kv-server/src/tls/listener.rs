@@ -57,7 +57,10 @@ const MAX_QUEUED_CONNECTIONS: usize = 64;
 pub struct ConnectionListener {
     socket: ListenSocket,
     tls: Option<Arc<ReloadingTls>>,
+    /// The semaphore that limits the number of open connections; `None` without a limit.
     connection_permits: Option<Arc<Semaphore>>,
+    /// Decides whether a client with a certificate may stay connected; `None` applies no such
+    /// check.
     client_filter: Option<ClientAllowedPredicate>,
 }
 
@@ -135,7 +138,10 @@ impl ConnectionListener {
         streams
     }
 
+    /// Accepts sockets until their server has stopped, and starts each one's handshake on the
+    /// runtime that will serve it.
     async fn run_accept_loop(self, queues: Vec<RuntimeAcceptQueue>) {
+        // The runtime for the next connection is chosen before that connection arrives.
         while let Some(queue) = RuntimeAcceptQueue::least_loaded(&queues) {
             let accepted = tokio::select! {
                 accepted = self.socket.accept() => accepted,
@@ -151,12 +157,16 @@ impl ConnectionListener {
                 }
             };
 
+            // At the connection limit, the loop waits here with the accepted socket, and accepts no
+            // more until a connection closes.
             let permit = ConnectionPermit {
                 _limit_permit: self.acquire_connection_permit().await,
                 _runtime_load: Arc::clone(&queue.open_connections),
                 is_client: queue.is_for_clients,
             };
             let sender = queue.sender.clone();
+            // This call just builds the future. It runs on the chosen runtime, so that the socket
+            // is registered there.
             let handshake =
                 establish_connection(socket, self.tls.clone(), self.client_filter.clone(), permit);
             queue.runtime.spawn(async move {
@@ -175,12 +185,17 @@ impl ConnectionListener {
         let socket = self.socket.accept().await.ok()?;
         let tls = self.tls.clone();
         let client_filter = None;
-        let uncounted = ConnectionPermit {
+        let uncounted_permit = ConnectionPermit {
             _limit_permit: None,
             _runtime_load: Arc::default(),
             is_client: false,
         };
-        Some(establish_connection(socket, tls, client_filter, uncounted))
+        Some(establish_connection(
+            socket,
+            tls,
+            client_filter,
+            uncounted_permit,
+        ))
     }
 
     /// Waits for a connection permit. Returns `None` if connections are not limited.
@@ -222,8 +237,8 @@ impl ListenSocket {
 
 pub type IncomingConnections = ReceiverStream<io::Result<IncomingConnection>>;
 
-/// Registers the socket with the current runtime, and performs the TLS handshake if `tls` is set.
-/// A failure is logged, and gives `None`.
+/// Turns an accepted socket into a connection for the server: opens the transport, and arranges for
+/// the client's certificate to be rechecked. A failure is logged, and gives `None`.
 async fn establish_connection(
     socket: AcceptedSocket,
     tls: Option<Arc<ReloadingTls>>,
@@ -232,8 +247,9 @@ async fn establish_connection(
 ) -> Option<IncomingConnection> {
     // Read the TLS reload counter before the handshake, so that a reload during the handshake makes
     // the client's certificate be checked again.
-    let generation = tls.as_ref().map(|tls| tls.refresh_and_get_generation());
+    let tls_generation = tls.as_ref().map(|tls| tls.refresh_and_get_generation());
     let transport = match open_transport(socket, tls.as_deref()).await {
+        // `None` is a failed handshake, which `open_transport` has logged already.
         Ok(transport) => transport?,
         Err(error) => {
             tracing::warn!("cannot serve a connection: {error}");
@@ -241,16 +257,18 @@ async fn establish_connection(
         }
     };
 
-    let peer = transport.remote_addr_and_tls_info();
-    let revalidator = match tls.zip(generation) {
-        Some((tls, generation)) => {
-            build_revalidator(&transport, &peer, tls, generation, client_filter)
+    let remote_info = transport.remote_addr_and_tls_info();
+    // The TLS files or the allowed users may change while the connection is open. The revalidator
+    // notices that at the next read or write.
+    let revalidator = match tls.zip(tls_generation) {
+        Some((tls, tls_generation)) => {
+            build_revalidator(&transport, &remote_info, tls, tls_generation, client_filter)
         }
         None => None,
     };
 
     Some(IncomingConnection {
-        peer,
+        peer: remote_info,
         revalidator,
         stream: transport.into_boxed_stream(),
         authority_rewriter: AuthorityRewriter::default(),
@@ -262,14 +280,14 @@ async fn establish_connection(
 /// client has none.
 fn build_revalidator(
     transport: &TransportStream,
-    peer: &RemoteAddrAndTlsInfo,
+    remote_info: &RemoteAddrAndTlsInfo,
     tls: Arc<ReloadingTls>,
-    generation: u64,
+    tls_generation: u64,
     client_filter: Option<ClientAllowedPredicate>,
 ) -> Option<ClientCertRevalidator> {
     let chain = transport.peer_cert_chain()?;
     let client = client_filter.map(|filter| {
-        let name = peer.common_name.clone().unwrap_or_default();
+        let name = remote_info.common_name.clone().unwrap_or_default();
         FilteredClient {
             identity: CertNameAndRevokingAuthRole::new(name, &chain),
             filter,
@@ -279,7 +297,7 @@ fn build_revalidator(
         tls,
         chain,
         handshake_time: UnixTime::now(),
-        generation,
+        generation: tls_generation,
         client,
     })
 }
@@ -300,6 +318,7 @@ async fn open_transport(
         return Ok(Some(TransportStream::Plain(stream)));
     };
 
+    // The address is read now, because the handshake consumes the stream.
     let peer_address = stream.peer_addr();
     match accept_tls_handshake(tls, stream).await {
         Ok(transport) => Ok(Some(transport)),
@@ -315,6 +334,8 @@ fn log_rejected_connection(tls: &ReloadingTls, peer_ip: &str, error: netpipe_bas
     tls.log_handshake_failure(error.with_prefix(&format!("refused a connection from {peer_ip}")));
 }
 
+/// Performs the handshake with the current TLS files, and then checks the names in the client's
+/// certificate against the allowed ones.
 async fn accept_tls_handshake(
     tls: &ReloadingTls,
     stream: TcpStream,
@@ -337,6 +358,8 @@ async fn accept_tls_handshake(
 pub struct IncomingConnection {
     stream: Box<dyn AsyncByteStream>,
     peer: RemoteAddrAndTlsInfo,
+    /// Repairs the invalid `:authority` header that etcdctl 3.4 sends, before the HTTP/2 server
+    /// sees it.
     authority_rewriter: AuthorityRewriter,
     permit: ConnectionPermit,
     /// Rechecks the client's certificate on each read and write; `None` if the client has no
@@ -439,6 +462,7 @@ impl ConnectionPermit {
     }
 }
 
+/// A socket that no Tokio runtime has registered, so that it can move to any of them.
 enum AcceptedSocket {
     Tcp(std::net::TcpStream),
     Local(std::os::unix::net::UnixStream),
@@ -450,6 +474,7 @@ struct RuntimeAcceptQueue {
     sender: mpsc::Sender<io::Result<IncomingConnection>>,
     /// Cloned by each open connection, so that the reference count measures the runtime's load.
     open_connections: Arc<()>,
+    /// Whether the bytes of these connections count towards the member's client metrics.
     is_for_clients: bool,
 }
 
@@ -484,6 +509,7 @@ impl RuntimeAcceptQueue {
     }
 }
 
+/// A connection that is ready for use: a Unix socket, plain TCP, or TCP after a TLS handshake.
 #[derive(Debug)]
 enum TransportStream {
     Local(UnixStream),
@@ -510,6 +536,7 @@ impl TransportStream {
             },
             TransportStream::Tls(stream) => {
                 let (stream, session) = stream.get_ref();
+                // The first certificate of the chain is the client's own.
                 let certificate = session.peer_certificates().and_then(<[_]>::first);
                 RemoteAddrAndTlsInfo {
                     address: stream.peer_addr().ok(),

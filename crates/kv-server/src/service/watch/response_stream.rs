@@ -1,15 +1,20 @@
 //! Produces the responses of a client's `Watch` call, only as fast as the client reads them.
 //!
-//! One call (a *stream*) to `netpipe kv serve` can have many *watchers*. A *synced* watcher is up
-//! to date, and gets new events through the stream's queue. An *unsynced* watcher is behind, and
-//! catches up by reading the store's history. Suppose that a client watches from revision 200 while
-//! the store is at 5000. It is sent the history in batches, taking turns with the stream's other
-//! unsynced watchers, and becomes synced when a batch reaches the current revision. If revision 200
-//! has been discarded (*compacted*), the watcher is cancelled instead.
+//! One call (a *stream*) to `netpipe kv serve` can have many *watchers*, each for a range of keys.
+//! Suppose that a client watches from revision 200 while the store is at 5000. Its watcher is in
+//! one of three states:
+//! - *Unsynced*: it is behind, and is sent the store's history in batches, taking turns with the
+//!   stream's other unsynced watchers.
+//! - *Synced*: a batch has reached the current revision. From then on, it gets new events through
+//!   the stream's queue.
+//! - *Compacted*: the history that it needs has been discarded, so it is cancelled.
 //!
 //! A *progress notification* is a response without events, which promises that everything up to its
-//! revision has been sent. It therefore has to wait until nothing is queued or behind. Start at
-//! `poll_next`.
+//! revision has been sent. It therefore has to wait until the stream is *idle*, with nothing queued
+//! or behind. The client can request one for the whole stream (`take_requested_progress`), or have
+//! a quiet watcher get them periodically (`poll_periodic_progress`).
+//!
+//! Start at `poll_next`.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -62,6 +67,8 @@ enum CatchUpStep {
 
 pub struct WatchResponseStream {
     services: EtcdServices,
+    /// The watchers and their queue, shared with the code that handles the client's requests and
+    /// delivers new events.
     stream: Arc<SharedWatchStream>,
     /// Responses that are ready to send: the remaining fragments of a response, or progress
     /// notifications.
@@ -70,6 +77,7 @@ pub struct WatchResponseStream {
     request_task: Option<AbortHandle>,
     /// The timer for periodic progress notifications; `None` until a watcher wants them.
     progress_timer: Option<Pin<Box<Sleep>>>,
+    /// Whether an error has been returned, after which the stream yields nothing more.
     ended: bool,
 }
 
@@ -100,6 +108,7 @@ impl Stream for WatchResponseStream {
                 return Poll::Ready(Some(Ok(response)));
             }
 
+            // Nothing can be sent now. Wait until that may have changed, and go round again.
             if let Err(status) = ready!(this.poll_for_work(cx)) {
                 this.ended = true;
                 return Poll::Ready(Some(Err(status)));
@@ -130,6 +139,7 @@ impl WatchResponseStream {
         key: Vec<u8>,
         start: Revision,
     ) -> Result<Self, Status> {
+        // An empty range end selects the single key.
         Self::watch_range(services, key, Vec::new(), start)
     }
 
@@ -143,6 +153,7 @@ impl WatchResponseStream {
         Self::watch_range(services, prefix, end, start)
     }
 
+    /// Creates a stream with a single watcher, for the server's own use.
     fn watch_range(
         services: &EtcdServices,
         key: Vec<u8>,
@@ -160,26 +171,27 @@ impl WatchResponseStream {
             start_revision: start,
         };
 
-        let responses = Self::new(
+        // No client sends requests on this stream, so it has no request task (`None`).
+        let response_stream = Self::new(
             services.clone(),
             services.watch_dispatcher.create_stream(),
             None,
         );
         let dispatcher = &services.watch_dispatcher;
-        let machine = services.node.state_machine();
+        let state_machine = services.node.state_machine();
         let any_free_id = 0;
         let progress_notify = false;
         let created_response = |_, _| WatchResponse::default();
-        let id_or_rejection = responses.stream.create_watcher(
+        let id_or_rejection = response_stream.stream.create_watcher(
             dispatcher,
-            machine,
+            state_machine,
             any_free_id,
             spec,
             progress_notify,
             created_response,
         )?;
         match id_or_rejection {
-            Ok(_) => Ok(responses),
+            Ok(_) => Ok(response_stream),
             Err(reason) => Err(Status::unknown(reason)),
         }
     }
@@ -215,15 +227,19 @@ impl WatchResponseStream {
         let mut state = self.stream.lock_state();
         loop {
             match state.pop_queued_item()? {
+                // A ready-made response, such as the confirmation that a watcher was created.
                 WatchQueueItem::Control(response) => {
                     self.stream.notify_queue_space(&state);
                     return Some(response);
                 }
+                // The events of one revision. `batch` is shared with other watchers, and
+                // `selection` picks those for the watcher `id`.
                 WatchQueueItem::Events(id, batch, selection) => {
                     // The watcher was cancelled after these events were queued.
                     let Some(watcher) = state.watchers.get_mut(&id) else {
                         continue;
                     };
+                    // A watcher that gets events needs no progress notification in this interval.
                     watcher.set_progress_due(false);
                     let spec = Arc::clone(&watcher.spec);
                     drop(state);
@@ -283,6 +299,8 @@ impl WatchResponseStream {
         });
 
         match result {
+            // The batch had no event for this watcher, but the watcher has advanced past it all the
+            // same.
             Ok(history) if history.events.is_empty() => CatchUpStep::NoResponse,
             Ok(history) => {
                 let response =
@@ -331,6 +349,8 @@ impl WatchResponseStream {
 
         let mut state = self.stream.lock_state();
         let watcher = state.watchers.get_mut(&id)?;
+        // The watcher stays in the stream's list, marked as compacted. `None` switches its progress
+        // notifications off, and the dispatcher stops delivering events to it.
         watcher.compacted = true;
         watcher.progress_due = None;
         let key_range = Arc::clone(&watcher.spec.key_range);
@@ -356,6 +376,8 @@ impl WatchResponseStream {
             return None;
         }
 
+        // The state machine's lock keeps the revision from advancing between the check for idleness
+        // and the reading of the revision.
         let result = self.services.node.state_machine().with_reader(|reader| {
             let mut state = self.stream.lock_state();
             if !state.is_idle() {
@@ -373,6 +395,7 @@ impl WatchResponseStream {
         result
             .ok()
             .flatten()
+            // The answer is for the whole stream, so it has no watcher's id.
             .map(|revision| self.progress_response(INVALID_WATCH_ID, revision))
     }
 
@@ -399,11 +422,11 @@ impl WatchResponseStream {
         let result = self.services.node.state_machine().with_reader(|reader| {
             let revision = reader.revision();
             let mut state = self.stream.lock_state();
-            let idle = state.is_idle();
+            let is_idle = state.is_idle();
             let mut due_ids = Vec::new();
             for (id, watcher) in &mut state.watchers {
                 let has_started = watcher.spec.start_revision <= revision;
-                if idle && has_started && watcher.is_progress_due() {
+                if is_idle && has_started && watcher.is_progress_due() {
                     due_ids.push(*id);
                 }
                 // Assume that the next interval will be quiet. Sending an event to the watcher
@@ -447,6 +470,7 @@ struct HistoryBatch {
 
 impl HistoryBatch {
     fn push_event(&mut self, event: &KvEvent, spec: &WatchSpec) {
+        // One revision can have several events, as for a transaction, and is counted once.
         if event.kv.mod_revision != self.last_event_revision {
             self.last_event_revision = event.kv.mod_revision;
             self.revision_count += 1;
@@ -477,23 +501,25 @@ fn read_past_events_batch(
     };
     let (key, range_end) = &spec.range;
 
+    // The number of reads is limited too, because a watcher that matches few events would otherwise
+    // read a long history without filling a response.
     for _ in 0..MAX_HISTORY_READS_PER_POLL {
         let revisions_left = MAX_REVISIONS_PER_RESPONSE - history.revision_count;
-        let read = reader.read_events(&EventHistoryRequest {
+        let page = reader.read_events(&EventHistoryRequest {
             key: key.clone(),
             range_end: range_end.clone(),
             start_revision: history.next_revision,
             prev_kv: spec.prev_kv,
             limit: HISTORY_EVENTS_PER_READ.min(revisions_left),
         })?;
-        for event in &read.events {
+        for event in &page.events {
             if spec.matches_event_filter(event) {
                 history.push_event(event, spec);
             }
         }
 
-        history.next_revision = read.next_revision;
-        history.revision = read.revision;
+        history.next_revision = page.next_revision;
+        history.revision = page.revision;
         if history.is_caught_up() || history.is_full() {
             break;
         }
@@ -524,6 +550,7 @@ pub fn split_into_fragments(
     mut response: WatchResponse,
     max_bytes: usize,
 ) -> VecDeque<WatchResponse> {
+    // With its events taken out, `response` is the template for each fragment.
     let events = std::mem::take(&mut response.events);
     let empty_len = response.encoded_len();
     let mut fragments: VecDeque<WatchResponse> = VecDeque::new();

@@ -1,10 +1,13 @@
 //! The state of one client's `Watch` call to `netpipe kv serve`: its watchers, and the queue of
 //! responses to send.
 //!
-//! Three parties share this state, which is called a *stream*. The request handler creates and
-//! cancels watchers, and queues the *control responses* that confirm or refuse that. The
-//! *dispatcher* queues an event whenever a watched key changes. The response side takes items off
-//! the queue as fast as the client reads them.
+//! A *watcher* reports the changes of one range of keys. Each change of the store has a number, its
+//! *revision*. The call's state is called a *stream*, and three parties share it:
+//! - The request handler creates and cancels watchers, and queues the *control responses* that
+//!   confirm or refuse that.
+//! - The *dispatcher* queues events whenever a watched key changes. It passes all the events of a
+//!   revision (a *batch*), and a *selection* that says which are in the watcher's range.
+//! - The response side takes items off the queue as fast as the client reads them.
 //!
 //! The queue is bounded, because a client may stop reading. A watcher that gets its events through
 //! the queue is *synced*. If the queue is full when revision 730 arrives, the watcher becomes
@@ -52,6 +55,7 @@ pub struct WatchSpec {
     pub no_put: bool,
     /// Whether deletes are filtered out.
     pub no_delete: bool,
+    /// Whether each event includes the key's previous value.
     pub prev_kv: bool,
     /// Whether a large response may be split into fragments.
     pub fragment: bool,
@@ -83,8 +87,12 @@ pub struct Watcher {
     /// Whether the watcher was cancelled because of compaction. It stays in the map only to reserve
     /// its id.
     pub compacted: bool,
-    /// Whether a progress notification is due when the timer next fires; `None` if the client did
-    /// not ask for notifications, or the watcher was cancelled.
+    /// Whether the watcher gets a progress notification, which is a response without events, when
+    /// the periodic timer next fires:
+    ///
+    /// - `Some(true)`: it does, because it has been quiet.
+    /// - `Some(false)`: it does not, because it has had events in this interval.
+    /// - `None`: the client did not ask for notifications, or the watcher was cancelled.
     pub progress_due: Option<bool>,
 }
 
@@ -122,6 +130,7 @@ impl Watcher {
 
 #[derive(Debug)]
 pub enum WatchQueueItem {
+    /// A finished response, such as the confirmation that a watcher was created.
     Control(WatchResponse),
     /// The watcher's id, the events of one revision, and which of them to send.
     Events(i64, RevisionEvents, SelectedEventIndexes),
@@ -130,6 +139,7 @@ pub enum WatchQueueItem {
 #[derive(Default)]
 pub struct WatchStreamState {
     pub watchers: HashMap<i64, Watcher>,
+    /// Where the search for a free watcher id starts.
     next_id: i64,
     /// The bytes counted against `MAX_KEY_BYTES_PER_STREAM`.
     key_bytes: usize,
@@ -143,6 +153,7 @@ pub struct WatchStreamState {
     pub progress_requested: bool,
     /// The error that ends the stream once the queue has been sent.
     pub error: Option<Status>,
+    /// The waker of the response side, while it waits for something to send.
     waker: Option<Waker>,
 }
 
@@ -176,6 +187,7 @@ impl WatchStreamState {
             .any(|watcher| watcher.progress_due.is_some())
     }
 
+    /// Wakes the response side, if it is waiting.
     pub fn wake(&mut self) {
         if let Some(waker) = self.waker.take() {
             waker.wake();
@@ -245,6 +257,8 @@ impl SharedWatchStream {
         lock_ignoring_poison(&self.state)
     }
 
+    /// Waits until fewer than `MAX_QUEUED_CONTROL_RESPONSES` are queued, so that a client that
+    /// sends requests without reading cannot grow the queue without end.
     pub async fn wait_for_queue_space(&self) {
         loop {
             let notified = self.queue_space.notified();
@@ -262,9 +276,11 @@ impl SharedWatchStream {
         }
     }
 
-    /// Adds a watcher, and queues the response built by `created_response`. Returns the watcher's
-    /// id, or the reason for rejecting it (etcd: `watchStream.Watch`). If `id` is 0, a free id is
-    /// chosen.
+    /// Adds a watcher, and queues the response that `created_response` builds from its id and the
+    /// current revision (etcd: `watchStream.Watch`).
+    ///
+    /// If `requested_id` is 0, a free id is chosen. The inner result is the watcher's id, or the
+    /// reason for rejecting this one watcher, after which the stream goes on.
     ///
     /// # Errors
     ///
@@ -273,25 +289,27 @@ impl SharedWatchStream {
     pub fn create_watcher(
         self: &Arc<Self>,
         dispatcher: &WatchDispatcher,
-        machine: &StateMachine,
-        id: i64,
+        state_machine: &StateMachine,
+        requested_id: i64,
         spec: WatchSpec,
         progress_notify: bool,
         created_response: impl FnOnce(i64, Revision) -> WatchResponse,
     ) -> Result<Result<i64, &'static str>, Status> {
         let mut state = self.lock_state();
-        let bytes = spec.memory_bytes();
-        if state.key_bytes + bytes > MAX_KEY_BYTES_PER_STREAM {
+        let watcher_bytes = spec.memory_bytes();
+        if state.key_bytes + watcher_bytes > MAX_KEY_BYTES_PER_STREAM {
             return Err(Status::resource_exhausted("etcdserver: too many watchers"));
         }
-        let Some(id) = state.allocate_watch_id(id) else {
+        let Some(id) = state.allocate_watch_id(requested_id) else {
             return Ok(Err("mvcc: duplicate watch ID provided on the WatchStream"));
         };
+        // The stream's lock is released here and taken again below, because it has to be taken
+        // after the state machine's.
         drop(state);
 
         // Register the watcher under the state machine's lock, so that it misses no event.
         let key_range = Arc::clone(&spec.key_range);
-        let result = machine.with_reader(|reader| {
+        let result = state_machine.with_reader(|reader| {
             let revision = reader.revision();
             dispatcher.add_watcher(self, id, &key_range);
             let mut state = self.lock_state();
@@ -299,7 +317,7 @@ impl SharedWatchStream {
             if !watcher.synced {
                 state.unsynced.push_back(id);
             }
-            state.key_bytes += bytes;
+            state.key_bytes += watcher_bytes;
             state.watchers.insert(id, watcher);
             state.queue_control_response(created_response(id, revision));
             Ok(())
@@ -330,9 +348,11 @@ impl SharedWatchStream {
     ) {
         let mut state = self.lock_state();
         let queue_full = state.queue_bytes >= MAX_QUEUE_BYTES;
+        // Destructuring lets the two fields be borrowed at once.
         let WatchStreamState {
             watchers, unsynced, ..
         } = &mut *state;
+        // The watcher may have been cancelled since the dispatcher looked it up.
         let Some(watcher) = watchers.get_mut(&id) else {
             return;
         };
@@ -342,7 +362,7 @@ impl SharedWatchStream {
             return;
         }
 
-        let Some(selection) = batch.filter_selection(selection, &watcher.spec) else {
+        let Some(filtered_selection) = batch.filter_selection(selection, &watcher.spec) else {
             // The filters leave nothing to send, so this revision is done.
             watcher.next_revision = batch.revision + 1;
             return;
@@ -356,10 +376,12 @@ impl SharedWatchStream {
         }
 
         watcher.next_revision = batch.revision + 1;
-        state.queue_bytes += batch.selected_size_bytes(&selection);
-        state
-            .queue
-            .push_back(WatchQueueItem::Events(id, batch.clone(), selection));
+        state.queue_bytes += batch.selected_size_bytes(&filtered_selection);
+        state.queue.push_back(WatchQueueItem::Events(
+            id,
+            batch.clone(),
+            filtered_selection,
+        ));
         state.wake();
     }
 
@@ -379,6 +401,7 @@ impl SharedWatchStream {
         state.wake();
     }
 
+    /// Has the response side end the call with `status`, once it has sent what is queued.
     pub fn end_with_error(&self, status: Status) {
         let mut state = self.lock_state();
         state.error = Some(status);
@@ -433,6 +456,7 @@ impl RevisionEvents {
         selection: &SelectedEventIndexes,
         spec: &WatchSpec,
     ) -> Option<SelectedEventIndexes> {
+        // A watcher without filters takes the selection as it is.
         if !spec.no_put && !spec.no_delete {
             return Some(selection.clone());
         }
@@ -454,6 +478,7 @@ impl RevisionEvents {
     }
 }
 
+/// Returns roughly how much memory `event` takes, including the key's previous value if it has one.
 pub fn estimate_event_bytes(event: &KvEvent) -> usize {
     const KV_METADATA_BYTES: usize = 32;
     let kv_bytes = |kv: &KeyValue| KV_METADATA_BYTES + kv.key.len() + kv.value.len();
