@@ -7,12 +7,13 @@
 //! at any moment and its PID be reused, so the process is pinned and checked. From then on, the
 //! open descriptor makes sure that changes go to that namespace and no other.
 //!
-//! Sometimes the engine cannot be asked, as when it is itself waiting for netpipe. A container is
-//! then found by its *sandbox*, the namespace file or PID that the engine has passed to a plugin.
-//! Or it is found by its namespace's *cookie*, the number by which the kernel identifies it during
-//! one boot.
-//!
-//! Start at `ResolvedTarget::resolve`.
+//! There are several ways in, depending on what the caller has:
+//! - `ResolvedTarget::resolve` takes any target as the user wrote it. Start here.
+//! - `from_container` takes a container that the engine has already described.
+//! - `from_sandbox` does without the engine, which may itself be waiting for netpipe. It takes the
+//!   container's *sandbox*: the namespace file or PID that the engine has passed to a plugin.
+//! - `find_by_netns_cookie` does without the engine too. It takes the namespace's *cookie*, the
+//!   number by which the kernel identifies it during one boot.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
@@ -54,6 +55,7 @@ pub struct ResolvedTarget {
     pub has_networks: bool,
     /// The name of the Compose service that the container runs, if any.
     pub service: Option<DnsAlias>,
+    /// The container's place in a Compose project, if it belongs to one.
     pub compose: Option<Box<ComposeIdentity>>,
     /// The host name that the user has given the container.
     pub hostname: Option<String>,
@@ -65,6 +67,8 @@ pub struct ResolvedTarget {
 }
 
 impl ResolvedTarget {
+    /// Opens a netlink socket that acts on the target's namespace, from whichever thread it is
+    /// used.
     pub fn open_netlink(&self) -> Result<NetlinkSocket> {
         let netlink = self.netns.run_inside(NetlinkSocket::open)?;
         netlink.or_fail_with(|| "cannot open a netlink socket inside the namespace".into())
@@ -81,6 +85,8 @@ impl ResolvedTarget {
         wait: &ContainerWaitOptions,
         while_waiting: &dyn Fn(),
     ) -> Result<Self> {
+        // A container and the host are finished by functions of their own. Each other kind yields a
+        // namespace, and the process through which it was found, if any.
         let target = &canonicalize_netns_path(target);
         let (netns, process) = match target {
             Target::Container(name) => {
@@ -132,9 +138,11 @@ impl ResolvedTarget {
         sandbox: &Target,
         wait: &ContainerWaitOptions,
     ) -> Result<Self> {
+        // A sandbox is a file or a PID, so resolving it needs no engine.
         let no_engine = || Err(Error::failed("a sandbox is not a container"));
         let do_nothing_while_waiting = || ();
         let resolved = Self::resolve(sandbox, &no_engine, wait, &do_nothing_while_waiting)?;
+        // Keep the container's name, and note the way in which its namespace was found.
         Ok(Self {
             target: target.clone(),
             sandbox: Some(resolved.target),
@@ -150,6 +158,8 @@ impl ResolvedTarget {
 
         let resolved_target =
             Self::from_sandbox(target, &sandbox, &ContainerWaitOptions::default()).ok()?;
+        // The file or PID may have come to mean another namespace since the search, so the cookie
+        // is checked again.
         (resolved_target.netns.cookie().ok()? == cookie).then_some(resolved_target)
     }
 
@@ -159,13 +169,15 @@ impl ResolvedTarget {
         Ok(Self::from_netns(target, Netns::current()?))
     }
 
+    /// Asks the engine for the container `name`, waits for it to start if `wait` says so, and opens
+    /// its namespace.
     fn resolve_container(
         name: &str,
-        engine: &dyn Fn() -> Result<EngineClient>,
+        connect_engine: &dyn Fn() -> Result<EngineClient>,
         wait: &ContainerWaitOptions,
         while_waiting: &dyn Fn(),
     ) -> Result<Self> {
-        let mut engine = engine().map_err(|error| add_netns_prefix_hint(name, error))?;
+        let mut engine = connect_engine().map_err(|error| add_netns_prefix_hint(name, error))?;
         let mut lookup = engine.find_container_with_side_task(name, &wait.interrupt, while_waiting);
 
         // With `--wait`, a container that is stopped or does not exist yet may still turn up.
@@ -208,6 +220,7 @@ impl ResolvedTarget {
 
         let resolved_target = Self {
             compose: container.compose_identity(),
+            // A host name that the engine made up from the id is left out.
             hostname: container
                 .hostname
                 .filter(|hostname| !is_default_hostname(hostname, &container.id)),
@@ -292,6 +305,8 @@ impl ResolvedTarget {
         }
     }
 
+    /// Returns a descriptor to poll for the target's end. It watches the target's process if there
+    /// is one, and otherwise the directory of its namespace file.
     pub fn watch_for_exit(&self) -> std::io::Result<TargetExitWatch> {
         if let Some(process) = &self.process {
             return watch::open_pidfd(process.pid()).map(TargetExitWatch::Process);
@@ -301,6 +316,8 @@ impl ResolvedTarget {
         watch::open_directory_watch(directory).map(TargetExitWatch::Name)
     }
 
+    /// Fails if the target's process has exited. Unlike `still_has_same_netns`, does not check a
+    /// namespace file.
     pub fn require_alive(&self) -> Result<()> {
         match &self.process {
             Some(process) if !process.is_alive() => Err(Error::failed(format!(
@@ -329,6 +346,8 @@ pub enum TargetExitWatch {
 }
 
 impl TargetExitWatch {
+    /// Drains a directory watch, so that it blocks again after a change that did not end the
+    /// target.
     pub fn discard_events(&self) {
         match self {
             Self::Process(_) => {}
@@ -424,6 +443,8 @@ fn pin_container_process(
         let cgroup = process.read_cgroup_file().unwrap_or_default();
         cgroup.contains(&container.id)
     };
+    // The usual case: the process's cgroup path has the container's id, which shows that it is the
+    // right process.
     if open_result.as_ref().is_ok_and(is_in_container_cgroup) {
         return open_result;
     }
@@ -445,6 +466,7 @@ fn reject_reused_pid(process: &PinnedProcDir, container: &Container) -> Result<(
         return Ok(());
     }
 
+    // A run of exactly 64 hexadecimal digits in the path is taken for a container's id.
     let names_other_container = cgroup
         .split(|c: char| !c.is_ascii_hexdigit())
         .any(|part| part.len() == FULL_CONTAINER_ID_LEN);

@@ -5,10 +5,14 @@
 //! `192.0.2.20`. The host's route to it supplies the rest: the outgoing link, the source address,
 //! and the MTU from which the tunnel's own is derived.
 //!
-//! The host's address can change later, as with DHCP, and the tunnel then sends from an address
-//! that is gone. `detect_moved_or_lost_source_ip` notices that, and proposes a new one unless the
-//! user chose the address. The functions in between read a recorded tunnel's links, for checks and
-//! repairs.
+//! The file has three parts:
+//! - `resolve_for_tunnel_spec` and `resolve_for_tunnel_peer` find the underlay, for a requested
+//!   tunnel and for one peer of an existing tunnel.
+//! - `read_first_tunnel_link_state` and its helpers read what the kernel has of a tunnel that
+//!   netpipe has recorded, for checks and repairs.
+//! - `detect_moved_or_lost_source_ip` notices that the host's address has changed, as with DHCP, so
+//!   that the tunnel sends from an address that is gone. It proposes a new one unless the user
+//!   chose the address.
 
 use std::net::IpAddr;
 
@@ -32,7 +36,9 @@ pub struct TunnelKernelState {
     pub tunnel: Option<KernelTunnel>,
     /// The interface index of the underlay device, if the record names one and it exists.
     pub dev: Option<u32>,
+    /// The bridge that the tunnel should be a port of, if the record names one and it exists.
     pub bridge: Option<Link>,
+    /// The IP addresses on the tunnel link itself.
     pub addresses: Vec<IpNetwork>,
     /// The destinations of the routes through the tunnel. Read only if the record has routes.
     pub routes: Vec<IpNetwork>,
@@ -61,6 +67,7 @@ pub fn resolve_for_tunnel_spec(
     spec: &TunnelSpec,
 ) -> Result<UnderlayInterface> {
     let error_message = || "cannot look up the underlay".to_owned();
+    // The links and addresses that the user has named with `--dev` and `--local` have to exist.
     let dev = spec
         .dev
         .as_ref()
@@ -84,10 +91,11 @@ pub fn resolve_for_tunnel_spec(
         // A multicast group is reached through the device. The route is needed only for the source
         // address.
         (None, Some(group)) => route_get::lookup_route_to_ip(netlink, group, dev_index).ok(),
+        // The tunnel has neither a remote address nor a group, so there is no route to look up.
         (None, None) => None,
     };
 
-    let index_with_local_ip = spec
+    let link_index_of_local = spec
         .local
         .and_then(find_address)
         .map(|address: &InterfaceAddress| address.link);
@@ -95,18 +103,19 @@ pub fn resolve_for_tunnel_spec(
     // The underlay link is `--dev`, or else the route's link, or else the link that has `--local`.
     let link = if dev.is_some() {
         dev
-    } else if let Some(index) = route.map(|route| route.link).or(index_with_local_ip) {
+    } else if let Some(index) = route.map(|route| route.link).or(link_index_of_local) {
         link::get_by_index(netlink, index).or_fail_with(error_message)?
     } else {
         None
     };
     let link = link.ok_or_else(|| Error::failed("the tunnel's underlay link no longer exists"))?;
 
-    let source = route.and_then(|route| route.source);
-    check_geneve_source(spec, source)?;
+    let route_source = route.and_then(|route| route.source);
+    check_geneve_source(spec, route_source)?;
+    // Most routes have no MTU of their own, and the link's then applies.
     let route_mtu = route.and_then(|route| route.mtu).unwrap_or(u32::MAX);
     Ok(UnderlayInterface {
-        local: spec.local.or(source),
+        local: spec.local.or(route_source),
         link: link.name,
         mtu: link.mtu.min(route_mtu),
     })
@@ -116,14 +125,14 @@ pub fn resolve_for_tunnel_spec(
 pub fn resolve_for_tunnel_peer(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
-    host: IpAddr,
+    remote_host: IpAddr,
 ) -> Result<UnderlayInterface> {
     let dev = record
         .dev
         .as_ref()
         .map(|dev| require_underlay_link(netlink, dev))
         .transpose()?;
-    let route = find_route_to_remote(netlink, host, dev.as_ref())?;
+    let route = find_route_to_remote(netlink, remote_host, dev.as_ref())?;
     let link = link::get_by_index(netlink, route.link).ok().flatten();
     let link = link.ok_or_else(|| Error::failed("the tunnel's underlay link no longer exists"))?;
     Ok(UnderlayInterface {
@@ -143,6 +152,8 @@ fn require_underlay_link(netlink: &mut NetlinkSocket, dev: &IfName) -> Result<Li
         })
 }
 
+/// Returns the host's route to `remote`, through `dev` if that is given. Fails if there is none, or
+/// if `remote` is this host itself.
 fn find_route_to_remote(
     netlink: &mut NetlinkSocket,
     remote: IpAddr,
@@ -201,7 +212,7 @@ pub fn read_kernel_state_per_tunnel_link(
     record
         .per_link_records()
         .iter()
-        .map(|link| read_first_tunnel_link_state(netlink, link))
+        .map(|link_record| read_first_tunnel_link_state(netlink, link_record))
         .collect()
 }
 
@@ -229,6 +240,8 @@ pub fn read_first_tunnel_link_state(
             .transpose()?;
     }
 
+    // A missing tunnel link is no error, and leaves `state.tunnel` as `None`. A link of that name
+    // that belongs to somebody else is an error.
     let Some(link) = link::find(netlink, name.as_str()).or_fail_with(error_message)? else {
         return Ok(state);
     };
@@ -259,6 +272,8 @@ fn read_link_config(
         let link_routes = routes.iter().filter(|route| route.link == link.index);
         state.routes = link_routes.map(|route| route.destination).collect();
     }
+    // VLANs are a property of a bridge port, so they are read if the tunnel is in fact plugged into
+    // its bridge.
     if let Some(bridge) = &state.bridge
         && link.master == Some(bridge.index)
     {
@@ -279,6 +294,8 @@ fn require_link_is_bridge(bridge: &IfName, link: Link) -> Result<Link> {
     Err(error.with_hint("see `netpipe bridge list`"))
 }
 
+/// Returns the error for a link that has the tunnel's name, but that netpipe did not create for the
+/// tunnel.
 pub fn foreign_link_error(link: &Link) -> Error {
     let kind = link.kind.as_deref().unwrap_or("network interface");
     Error::conflict(format!(
@@ -305,6 +322,8 @@ pub fn detect_moved_or_lost_source_ip(
     record: &TunnelRecord,
 ) -> Result<SourceAddressStatus> {
     let encap = record.encap.to_kernel_form();
+    // A tunnel without a fixed source address lets the kernel choose one for each packet, so it has
+    // none to lose.
     let Some(local) = encap.local.filter(|ip| !ip.is_unspecified()) else {
         return Ok(SourceAddressStatus::Recorded);
     };

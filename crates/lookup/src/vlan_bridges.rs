@@ -6,10 +6,16 @@
 //! are reassembled, and are not fragmented again if they leave the bridge with a tag, so the trunk
 //! gets one oversized frame.
 //!
-//! An nftables table therefore exempts such ports from tracking, and this file decides which ports
-//! it lists. If the host itself is not in the port's VLAN, all frames are exempt. If it is,
-//! tracking may be needed for the host's NAT, so at most fragments are. Nothing is exempt for an IP
-//! family in which the host's firewall needs tracking on that bridge.
+//! An nftables table therefore exempts such ports from tracking (`notrack`), and this file decides
+//! which ports it lists. A VLAN is *netpipe's* if a port that netpipe has created is in it, or if
+//! netpipe owns the bridge. For a port whose untagged frames belong to such a VLAN:
+//! - If the host itself is not in the VLAN, all frames are exempt.
+//! - If the host is in it and some port carries it tagged, just fragments are exempt, because the
+//!   host's NAT may need the rest tracked.
+//! - If the host is in it and no port carries it tagged, nothing is exempt.
+//!
+//! Nor is anything exempt for an IP family in which the host's firewall needs tracking on that
+//! bridge.
 //!
 //! Start at `VlanBridgeNotrackSnapshot::read`.
 
@@ -31,8 +37,10 @@ pub const NOTRACK_TABLE: &str = "netpipe-vlans";
 
 /// A snapshot of the host's VLAN-filtering bridges and of the current notrack table.
 pub struct VlanBridgeNotrackSnapshot {
+    /// All of the host's links.
     pub links: Vec<Link>,
     pub bridges: Vec<VlanFilteringBridge>,
+    /// The table as it is in the kernel now; `None` if it does not exist.
     pub table: Option<NftTableSnapshot>,
 }
 
@@ -54,28 +62,32 @@ impl VlanBridgeNotrackSnapshot {
     }
 }
 
+/// Returns the bridges that carry netpipe's VLANs, each with its exempt ports and the IP families
+/// that have to stay tracked.
 fn read_bridges_and_notrack_ports(
     host: &mut NetlinkSocket,
     links: &[Link],
 ) -> Result<Vec<VlanFilteringBridge>> {
-    let filtering = Vec::from_iter(links.iter().filter(|link| link.vlan_filtering));
-    if filtering.is_empty() {
+    let filtering_bridges = Vec::from_iter(links.iter().filter(|link| link.vlan_filtering));
+    if filtering_bridges.is_empty() {
         return Ok(Vec::new());
     }
 
-    let members =
+    // The list has an entry for each bridge port, and one for each bridge itself.
+    let memberships =
         bridge_vlan::list(host).or_fail_with(|| "cannot read the VLANs of bridges".into())?;
-    let mut bridges = Vec::from_iter(
-        filtering
-            .into_iter()
-            .filter_map(|link| VlanFilteringBridge::from_vlan_memberships(link, links, &members)),
-    );
+    let mut bridges =
+        Vec::from_iter(filtering_bridges.into_iter().filter_map(|link| {
+            VlanFilteringBridge::from_vlan_memberships(link, links, &memberships)
+        }));
 
-    let mut probe = FirewallSimulator::open()?;
+    // An exemption would break a firewall that relies on connection states for this bridge's
+    // traffic.
+    let mut firewall = FirewallSimulator::open()?;
     for bridge in bridges.iter_mut().filter(|bridge| !bridge.ports.is_empty()) {
         for family in IpFamily::ALL {
             if is_br_netfilter_on_for_vlans()
-                || probe.has_stateful_rules(&bridge.link.name, family)?
+                || firewall.has_stateful_rules(&bridge.link.name, family)?
             {
                 bridge.tracked.push(family);
             }
@@ -126,13 +138,17 @@ struct BridgeVlanUsage {
 }
 
 impl BridgeVlanUsage {
+    /// Sorts the VLANs of `bridge` by user. `members` are the bridge's ports, and the bridge
+    /// itself.
     fn collect(bridge: &Link, links: &[Link], members: &[&BridgePortWithVlans]) -> Self {
-        let is_marked = |link: &&Link| {
+        // netpipe recognises its own links by a mark in their alias.
+        let has_netpipe_mark = |link: &&Link| {
             link.alias
                 .as_ref()
                 .is_some_and(|alias| alias.starts_with(OWNER_MARK_PREFIX))
         };
-        let marked = BTreeSet::from_iter(links.iter().filter(is_marked).map(|link| link.index));
+        let netpipe_link_indexes =
+            BTreeSet::from_iter(links.iter().filter(has_netpipe_mark).map(|link| link.index));
         let owns_bridge = bridge.alias.as_deref().is_some_and(is_bridge_owner_mark);
 
         let mut usage = Self::default();
@@ -142,7 +158,7 @@ impl BridgeVlanUsage {
                 continue;
             }
             usage.tagged.insert_all(&member.vlans.tagged);
-            if owns_bridge || marked.contains(&member.index) {
+            if owns_bridge || netpipe_link_indexes.contains(&member.index) {
                 usage.netpipe.insert_all(&member.vlans.all_vlans());
             }
         }
@@ -188,6 +204,8 @@ impl VlanFilteringBridge {
             if port.is_bridge_itself() || !is_nft_safe_name(&port.name) {
                 continue;
             }
+            // The PVID is the VLAN to which the port assigns untagged frames. A port that accepts
+            // no untagged frames has none.
             let Some(vlan) = port.vlans.pvid.filter(|id| usage.netpipe.contains(*id)) else {
                 continue;
             };
@@ -198,10 +216,10 @@ impl VlanFilteringBridge {
             }
         }
 
-        let gre6 = links.iter().filter(|link| {
+        let gre6_links = links.iter().filter(|link| {
             link.kind.as_deref() == Some("ip6gretap") && ports.contains_key(&link.name)
         });
-        let gre6_ports = BTreeSet::from_iter(gre6.map(|link| link.name.clone()));
+        let gre6_ports = BTreeSet::from_iter(gre6_links.map(|link| link.name.clone()));
         let host_macs = list_macs_needing_own_test(bridge, links, &gre6_ports);
 
         Some(Self {
@@ -240,6 +258,8 @@ fn is_nft_safe_name(name: &str) -> bool {
 
 /// Returns the MACs of all links that are stacked on `lower`, directly or not.
 fn list_upper_macs(lower: &Link, links: &[Link]) -> BTreeSet<Mac> {
+    // For a stacked link, such as a VLAN link or a macvlan, `peer` is the index of the link
+    // underneath. An index in another namespace would match by chance.
     let uppers = links
         .iter()
         .filter(|link| link.peer == Some(lower.index) && !link.peer_in_other_netns);
