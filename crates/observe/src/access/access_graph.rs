@@ -5,10 +5,14 @@
 //! in this file means a Compose service with all its replicas, or a single container. Only the
 //! field `AccessNode::services` is about load-balanced services.
 //!
-//! The edges have two sources. If `db` has the inbound list `5432 from api`, that entry becomes an
-//! allowed edge from `api` to `db`. If the list has also blocked packets from `worker`, that logged
-//! traffic, a flow, becomes a denied edge. `db` is the flow's owner, because its list did the
-//! logging, and `worker` is the peer.
+//! A container's *attachment*, its link into one of the tenant's networks, carries its access
+//! lists. An edge points from the side that connects, and is of one of three kinds:
+//! - *Allowed*: if `db` has the inbound list `5432 from api`, that entry becomes an edge from `api`
+//!   to `db`.
+//! - *Denied*: if the list has also blocked packets from `worker`, that logged traffic, a *flow*,
+//!   becomes an edge from `worker`. `db` is the flow's *owner*, because its list did the logging,
+//!   and `worker` is the *peer*.
+//! - *Watched*: the same, for a list that has logged the packets without blocking them.
 //!
 //! Field names and values are the stable `--json` output. Start reading at `build_access_graphs`.
 
@@ -54,7 +58,9 @@ pub enum AccessNodeKind {
 pub struct AccessNode {
     pub kind: AccessNodeKind,
     pub name: String,
+    /// The number of the service's containers; 0 for a client or a destination.
     pub containers: usize,
+    /// The hosts on which those containers run.
     pub hosts: BTreeSet<String>,
     /// The names of the load-balanced services that have this node's containers as backends.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
@@ -62,6 +68,7 @@ pub struct AccessNode {
     /// The service's inbound access list. `None` allows all clients.
     #[serde(rename = "in")]
     pub inbound: Option<String>,
+    /// The service's outbound access list, if it has one.
     #[serde(rename = "out")]
     pub outbound: Option<String>,
 }
@@ -103,6 +110,7 @@ impl CollectedDenyLogs {
             .collect())
     }
 
+    /// Builds the graph of one tenant. `flows` has the flows of all tenants.
     fn build_tenant_graph(
         &self,
         tenant: &TenantName,
@@ -123,6 +131,7 @@ impl CollectedDenyLogs {
             }
         }
 
+        // The edges come second, because a list may name any service of the tenant.
         for attachment in services.values().flatten() {
             builder.add_allowed_edges(attachment, &nodes_by_source);
         }
@@ -209,6 +218,7 @@ impl AccessGraphBuilder {
     fn into_graph(self, tenant: &TenantName) -> AccessGraph {
         let mut edges = Vec::from_iter(self.edges.into_values());
         for edge in &mut edges {
+            // Text that is not a port range parses to `None`, and so sorts first.
             let sort_key = |text: &String| (text.parse::<PortRange>().ok(), text.clone());
             edge.ports.sort_by_cached_key(sort_key);
             edge.ports.dedup();
@@ -230,14 +240,18 @@ impl AccessGraphBuilder {
         let index = self.ensure_node(AccessNodeKind::Service, name);
         let node = &mut self.nodes[index];
         let replicas = || attachments.iter();
+        // A container can have several attachments, so the distinct pairs of host and container are
+        // counted.
         let containers =
             replicas().map(|attachment| (attachment.host(), &attachment.record.owner.target));
         node.containers = BTreeSet::from_iter(containers).len();
         node.hosts = replicas()
             .map(|attachment| attachment.host().to_owned())
             .collect();
-        let services = replicas().flat_map(|attachment| attachment.record.services());
-        node.services = services.map(|service| service.name.to_string()).collect();
+        let balanced_services = replicas().flat_map(|attachment| attachment.record.services());
+        node.services = balanced_services
+            .map(|service| service.name.to_string())
+            .collect();
         node.inbound =
             replicas().find_map(|attachment| Some(attachment.inbound.as_ref()?.to_string()));
         node.outbound =
@@ -251,7 +265,8 @@ impl AccessGraphBuilder {
         attachment: &AttachmentWithAccessLists,
         nodes_by_source: &NodesBySource,
     ) {
-        let own_node = self.ensure_node(AccessNodeKind::Service, &attachment.label);
+        let container_node = self.ensure_node(AccessNodeKind::Service, &attachment.label);
+        // Inbound entries give edges from each source to this container.
         for entry in attachment.inbound.iter().flat_map(|list| &list.entries) {
             let ports = Vec::from_iter(entry.ports.iter().map(PortRange::to_string));
             for source in &entry.from {
@@ -264,15 +279,16 @@ impl AccessGraphBuilder {
                     ]),
                 };
                 for from in client_nodes {
-                    self.add_or_merge_edge((from, own_node), AccessVerdict::Allowed, &ports);
+                    self.add_or_merge_edge((from, container_node), AccessVerdict::Allowed, &ports);
                 }
             }
         }
 
+        // Outbound entries give edges from this container to each destination.
         for entry in attachment.outbound.iter().flat_map(|list| &list.entries) {
             let to = self.ensure_node(AccessNodeKind::Destination, &entry.to.to_string());
             let ports = Vec::from_iter(entry.ports.iter().map(PortRange::to_string));
-            self.add_or_merge_edge((own_node, to), AccessVerdict::Allowed, &ports);
+            self.add_or_merge_edge((container_node, to), AccessVerdict::Allowed, &ports);
         }
     }
 
@@ -280,10 +296,10 @@ impl AccessGraphBuilder {
     fn add_denied_edges(&mut self, flows: &[&DeniedFlowWithContainers<'_>]) {
         // First count each service's distinct destinations, because too many of them are merged to
         // keep the graph readable.
-        let mut destinations: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+        let mut destinations_by_owner: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for flow in flows {
             if matches!(flow.peer, FlowClientOrDestination::Destination(_)) {
-                destinations
+                destinations_by_owner
                     .entry(&flow.owner_name)
                     .or_default()
                     .insert(&flow.peer_name);
@@ -291,21 +307,23 @@ impl AccessGraphBuilder {
         }
 
         for flow in flows {
-            let has_many_destinations = destinations
+            let has_many_destinations = destinations_by_owner
                 .get(flow.owner_name.as_str())
                 .is_some_and(|names| names.len() > MAX_NAMED_DESTINATIONS);
-            let own_node = self.ensure_node(AccessNodeKind::Service, &flow.owner_name);
+            let owner_node = self.ensure_node(AccessNodeKind::Service, &flow.owner_name);
             let (peer_kind, peer_name) = peer_node_of_flow(flow, has_many_destinations);
             let peer_node = self.ensure_node(peer_kind, &peer_name);
+            // An edge starts at the side that connects.
             let ends = match flow.peer {
-                FlowClientOrDestination::Client(_) => (peer_node, own_node),
-                FlowClientOrDestination::Destination(_) => (own_node, peer_node),
+                FlowClientOrDestination::Client(_) => (peer_node, owner_node),
+                FlowClientOrDestination::Destination(_) => (owner_node, peer_node),
             };
 
-            let logged = flow.flow;
-            let edge = self.add_or_merge_edge(ends, flow.verdict(), &[logged.traffic.to_string()]);
+            let logged_flow = flow.flow;
+            let edge =
+                self.add_or_merge_edge(ends, flow.verdict(), &[logged_flow.traffic.to_string()]);
             let packets = edge.packets.get_or_insert_default();
-            *packets = packets.saturating_add(logged.packets);
+            *packets = packets.saturating_add(logged_flow.packets);
         }
     }
 }
@@ -325,6 +343,7 @@ fn peer_node_of_flow(
         // Other clients are merged under a keyword such as `internet`, because there may be
         // thousands.
         FlowClientOrDestination::Client(client) => {
+            // `matching_sources` has every name by which an inbound list could refer to the client.
             let is_public = client.matching_sources.contains(&InboundSource::Internet);
             let source = if is_public {
                 InboundSource::Internet

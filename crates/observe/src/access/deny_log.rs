@@ -2,13 +2,15 @@
 //! `netpipe denied`.
 //!
 //! An access list is a container's inbound or outbound firewall rules. They are applied by the
-//! router of the container's tenant, an isolated group of networks. When a list blocks a packet,
-//! the router notes the addresses and the port in an nftables set, and each such entry becomes a
-//! flow here. A list with `watch` logs in the same way without blocking.
+//! router of the container's tenant, an isolated group of networks. A *flow* is something that a
+//! list has refused, and has one of two origins:
+//! - When a list blocks a packet, the router notes the addresses and the port in an nftables set.
+//!   Each such *entry* becomes a flow.
+//! - An outbound list can stop a container earlier, when it looks up a name such as `example.com`.
+//!   No packet reaches the router then, so these refused lookups are fetched from netpipe's DNS
+//!   server.
 //!
-//! An outbound list can also stop a container earlier, when the container looks up a name such as
-//! `example.com`. No packet reaches the router then, so these refused lookups are fetched from
-//! netpipe's DNS server and added as flows too.
+//! A list with `watch` logs in the same ways without blocking.
 //!
 //! Reading the log needs neither the store (netpipe's database) nor its records. Sending it does go
 //! through the store, so the response is cut to a size limit. Start reading at `HostDenyLog::read`.
@@ -55,8 +57,11 @@ pub(super) struct HostDenyLog {
     pub limit_hits: BTreeSet<(TenantName, Option<IpAddr>)>,
     /// The number of flows that did not fit into the response.
     pub left_out: usize,
-    /// The records of exited containers that were the last owners of addresses that are now free.
-    /// Outside a fabric, only tenants with access lists are included.
+    /// The records of exited containers that were the last owners of addresses that are now free,
+    /// so that their flows can still be given a name.
+    ///
+    /// Outside a fabric (a group of hosts that share their tenants), only tenants with access lists
+    /// are included.
     pub ended: Vec<AttachmentRecord>,
 }
 
@@ -70,7 +75,9 @@ pub(super) struct LoggedFlow {
     #[serde(rename = "other")]
     pub peer: LoggedPeer,
     pub traffic: TrafficProtocolPort,
+    /// The number of logged packets, or of queries for a DNS lookup.
     pub packets: u64,
+    /// Whether the list has `watch`, and so let the traffic pass.
     pub is_watched: bool,
     /// The seconds since the flow's last packet. `None` for DNS lookups.
     pub age: Option<u64>,
@@ -85,7 +92,8 @@ pub(super) struct LoggedFlow {
 pub(super) enum LoggedPeer {
     /// A client inside the tenant.
     Member(IpAddr),
-    /// A client outside the tenant, connecting to a published port.
+    /// A client outside the tenant, connecting to a published port, with the groups of clients that
+    /// it belongs to, such as `internet`.
     Outside(IpAddr, Vec<ExternalClientZone>),
     /// The destination of outbound traffic, with the names that the container has resolved to it.
     /// `address` is `None` for a DNS lookup.
@@ -121,16 +129,18 @@ impl HostDenyLog {
             probes: probe_log::read_recent_trace_probes(ctx),
             ..Self::default()
         };
-        let routers = list_tenants_with_router(ctx)?;
-        if routers.is_empty() {
+        let tenants = list_tenants_with_router(ctx)?;
+        if tenants.is_empty() {
             return Ok(log);
         }
 
-        let lan = access::read_host_lan_addresses_by_netlink()?;
+        // The host's LAN addresses tell local peers from those on the internet, and the DNS lookups
+        // give names to destinations.
+        let lan_addresses = access::read_host_lan_addresses_by_netlink()?;
         let lookups = lookup_report::query_resolved_and_refused_names(&ctx.state_dir);
-        for tenant in routers {
+        for tenant in tenants {
             let entries = access::read_deny_log(ctx, &tenant)?;
-            log.add_router_entries(&tenant, &entries, &lan, &lookups);
+            log.add_router_entries(&tenant, &entries, &lan_addresses, &lookups);
         }
         log.add_refused_lookups(&lookups);
 
@@ -162,6 +172,8 @@ impl HostDenyLog {
             self.limit_hits.insert((tenant.clone(), whole_router));
         }
 
+        // The DNS server reports per container, and `clients` are that container's own addresses.
+        // Index the reports by address, to find the one for each entry's source.
         let mut lookups_by_client = BTreeMap::new();
         for client_lookups in lookups {
             if client_lookups.tenant == *tenant {
@@ -198,6 +210,8 @@ impl HostDenyLog {
                 })
             };
             for flow in refused_lookups_to_flows(client_lookups) {
+                // With `watch`, the name was resolved anyway, so a connection to it may already be
+                // among the router's flows.
                 let is_redundant = client_lookups.is_watched
                     && flow.destination_names().iter().any(is_connected_name);
                 if !is_redundant {
@@ -237,17 +251,18 @@ fn order_flows_fairly(mut flows: Vec<LoggedFlow>) -> Vec<LoggedFlow> {
     });
 
     // Number the flows of each list, and then interleave the lists by those numbers.
-    let mut counts = BTreeMap::new();
-    let mut turns = Vec::new();
+    let mut flow_counts = BTreeMap::new();
+    let mut numbered_flows = Vec::new();
     for flow in flows {
         let is_outbound = matches!(flow.peer, LoggedPeer::Destination { .. });
-        let list = (flow.tenant.clone(), flow.container_ip, is_outbound);
-        let count = counts.entry(list).or_insert(0_usize);
+        let list_key = (flow.tenant.clone(), flow.container_ip, is_outbound);
+        let count = flow_counts.entry(list_key).or_insert(0_usize);
         *count += 1;
-        turns.push((*count, flow));
+        numbered_flows.push((*count, flow));
     }
-    turns.sort_by_key(|(turn, _)| *turn);
-    turns.into_iter().map(|(_, flow)| flow).collect()
+    // The sort is stable, so each round keeps the order from above.
+    numbered_flows.sort_by_key(|(turn, _)| *turn);
+    numbered_flows.into_iter().map(|(_, flow)| flow).collect()
 }
 
 /// The entries of a router's log that count towards the same rate limit.
@@ -260,6 +275,9 @@ struct RateLimitGroup {
 }
 
 /// Returns the address of each container whose list has logged enough flows to be rate-limited.
+///
+/// The limit is inferred from the number of entries, so further flows of these containers may be
+/// missing from the log.
 fn find_rate_limited_containers(entries: &[DeniedFlowLogEntry]) -> Vec<IpAddr> {
     let mut group_sizes = BTreeMap::new();
     for entry in entries {
@@ -356,6 +374,7 @@ fn refused_lookups_to_flows(
     client_lookups.refused.iter().filter_map(|(name, queries)| {
         Some(LoggedFlow {
             tenant: client_lookups.tenant.clone(),
+            // A lookup is attributed to the first of the container's addresses.
             container_ip: *client_lookups.clients.first()?,
             peer: LoggedPeer::Destination {
                 address: None,

@@ -6,9 +6,13 @@
 //! `5432 from api`. Traffic that a list has really denied is handled in the same way.
 //!
 //! There is one suggestion for each service, meaning a Compose service with all its replicas, or a
-//! single container. Some flows should not become rules, such as the test packets of
-//! `netpipe trace`. `LeftOutReason` lists these cases, and notes tell the user what was left out
-//! and what to review.
+//! single container. The lists belong to the containers' *attachments*, their links into a network.
+//! A flow has one of three fates:
+//! - It becomes an entry without comment, like the watched connection above.
+//! - It becomes an entry, and a note asks the user to review it, as when the list has really denied
+//!   the traffic so far (`review_headings_for_flow`).
+//! - It is left out, and a note says why, as for the test packets of `netpipe trace`
+//!   (`LeftOutReason`).
 //!
 //! Field names are the stable `--json` output. Start reading at `suggest_access_lists`.
 
@@ -41,6 +45,8 @@ pub struct AccessListSuggestion {
     /// The suggested inbound list, or `None` if the service has no inbound list at present.
     #[serde(rename = "in")]
     pub inbound: Option<InboundList>,
+    /// The suggested outbound list, or `None` if the service has no outbound list at present, or is
+    /// a host.
     #[serde(rename = "out")]
     pub outbound: Option<OutboundList>,
     /// For a host, the `netpipe` command that sets the suggested inbound list. `None` for a
@@ -68,6 +74,8 @@ impl CollectedDenyLogs {
     /// for each Compose service that has its own lists. With a `target`, considers only the
     /// services that match it.
     pub fn suggest_access_lists(&self, target: Option<&Target>) -> Vec<AccessListSuggestion> {
+        // Group the attachments and the flows by service. A flow's `owner` is the container whose
+        // list logged it, and is `None` if that container is gone.
         let mut groups: BTreeMap<_, ServiceGroup<'_>> = BTreeMap::new();
         for attachment in &self.attachments.all {
             let group = groups.entry(attachment.service_group_key()).or_default();
@@ -98,9 +106,9 @@ impl CollectedDenyLogs {
                     .entry(&attachment.tenant)
                     .or_insert(*attachment);
             }
-            for first in first_by_tenant.into_values() {
+            for first_attachment in first_by_tenant.into_values() {
                 if let Some(suggestion) =
-                    suggest_access_lists_for_service(first, attachments, flows)
+                    suggest_access_lists_for_service(first_attachment, attachments, flows)
                 {
                     suggestions.push(suggestion);
                 }
@@ -122,10 +130,10 @@ fn suggest_access_lists_for_service(
     // With nothing watched and nothing logged, there is nothing to change. Lists from Compose
     // labels are repeated anyway, so that an override file keeps them.
     let is_repeated = !lists.is_watched() && flows.is_empty();
-    let has_labels = attachments
+    let has_access_labels = attachments
         .iter()
         .any(|attachment| attachment.has_compose_access_labels());
-    if is_repeated && !has_labels {
+    if is_repeated && !has_access_labels {
         return None;
     }
 
@@ -134,11 +142,11 @@ fn suggest_access_lists_for_service(
 
     // A host has no labels, so it gets a command instead, which sets only the inbound list.
     let mut command = None;
-    if let Some(host) = attachments
+    if let Some(host_attachment) = attachments
         .iter()
         .find(|attachment| attachment.record.is_host_target())
     {
-        command = format_host_command(host, lists.inbound.as_ref());
+        command = format_host_command(host_attachment, lists.inbound.as_ref());
         lists.outbound = None;
     }
 
@@ -173,6 +181,8 @@ struct ServiceLists {
 }
 
 impl ServiceLists {
+    /// Returns the lists that the service's attachments have now, merged into one for each
+    /// direction.
     fn current(attachments: &[&AttachmentWithAccessLists]) -> Self {
         let inbound_lists = attachments
             .iter()
@@ -194,6 +204,8 @@ impl ServiceLists {
     /// Extends the lists so that they allow the flows that are not left out. Returns a note for each
     /// list that does not match those flows exactly.
     fn extend_to_allow(&mut self, flows: &[DeniedFlowWithContainers<'_>]) -> Vec<String> {
+        // A flow from a client extends the inbound list, and a flow to a destination the outbound
+        // list.
         let mut clients = Vec::new();
         let mut destinations = Vec::new();
         for denied in flows
@@ -245,6 +257,7 @@ fn format_precision_note(
 fn merge_current_lists_of_replicas<'l, E: Clone + PartialEq + 'l>(
     lists: impl Iterator<Item = &'l AccessList<E>>,
 ) -> Option<AccessList<E>> {
+    // The result has each entry of any of the lists, and has `watch` if any of them does.
     lists.cloned().reduce(|mut merged, mut next| {
         next.entries.retain(|entry| !merged.entries.contains(entry));
         merged.entries.append(&mut next.entries);
@@ -299,6 +312,7 @@ impl LeftOutReason {
     fn format_flow(self, denied: &DeniedFlowWithContainers<'_>) -> String {
         let traffic = denied.flow.traffic;
         match self {
+            // The client's real address is unknown, so just the protocol and port are shown.
             Self::Masqueraded => traffic.to_string(),
             _ => denied.peer.format_allow_entry(traffic),
         }
@@ -308,8 +322,9 @@ impl LeftOutReason {
 /// Returns notes on the flows that were left out, and on the suggested entries that need a review.
 /// A note is a heading, followed by the entries that it applies to.
 fn format_suggestion_caveats(flows: &[DeniedFlowWithContainers<'_>]) -> Vec<String> {
+    // First, each flow that is left out goes under the heading for its reason.
     let mut entries_by_heading: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    let mut suggested = Vec::new();
+    let mut suggested_flows = Vec::new();
     for denied in flows {
         match LeftOutReason::of(denied) {
             Some(reason) => {
@@ -318,16 +333,17 @@ fn format_suggestion_caveats(flows: &[DeniedFlowWithContainers<'_>]) -> Vec<Stri
                     .or_default();
                 entries.insert(reason.format_flow(denied));
             }
-            None => suggested.push(denied),
+            None => suggested_flows.push(denied),
         }
     }
 
-    let peers_with_ports: BTreeSet<_> = suggested
+    // Then come the review notes for the other flows.
+    let peers_with_ports: BTreeSet<_> = suggested_flows
         .iter()
         .filter(|denied| denied.flow.traffic.ports().is_some())
         .map(|denied| (denied.peer.direction(), &denied.peer_name))
         .collect();
-    for denied in &suggested {
+    for denied in &suggested_flows {
         // Any list entry for a peer also allows DNS lookups of that peer and, for a client, its
         // pings. So these need no note if the peer has a flow with a port.
         let traffic = denied.flow.traffic;
@@ -364,11 +380,13 @@ fn review_headings_for_flow(denied: &DeniedFlowWithContainers<'_>) -> Vec<String
             "port {PING_PLACEHOLDER_PORT} stands for the pings of"
         ));
     } else if traffic == TrafficProtocolPort::Lookup {
+        // The flow is a DNS lookup, which shows no port.
         headings.push("only the name was seen, so add the port:".into());
     } else if !matches!(traffic, TrafficProtocolPort::Port(..)) {
         headings.push("all ports, for pings or another protocol:".into());
     }
 
+    // Unlike watched traffic, this traffic was really blocked, perhaps on purpose.
     if denied.verdict() == AccessVerdict::Denied {
         headings.push("denied so far:".into());
     }
@@ -380,10 +398,10 @@ fn review_headings_for_flow(denied: &DeniedFlowWithContainers<'_>) -> Vec<String
 
 /// Formats a note that quotes at most `MAX_ENTRIES_PER_NOTE` entries, and counts the rest.
 fn format_note(heading: &str, entries: BTreeSet<String>) -> String {
-    let more = entries.len().saturating_sub(MAX_ENTRIES_PER_NOTE);
+    let omitted_count = entries.len().saturating_sub(MAX_ENTRIES_PER_NOTE);
     let mut shown = Vec::from_iter(entries.into_iter().take(MAX_ENTRIES_PER_NOTE));
-    if more > 0 {
-        shown.push(format!("and {more} more"));
+    if omitted_count > 0 {
+        shown.push(format!("and {omitted_count} more"));
     }
     format!("{heading} {}", join_with_commas(shown))
 }

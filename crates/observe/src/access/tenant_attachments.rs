@@ -7,9 +7,15 @@
 //! a container's interface in a tenant. Tenants are isolated groups of networks and can use the
 //! same addresses, so every lookup by address also takes the tenant.
 //!
-//! A denied container has often exited by the time someone looks. If it is merely stopped, Docker
-//! still reserves its address, and the reservation gives its name. If it has given up the address,
-//! it counts as ended, and is known from a host's copy of its last record.
+//! A denied container has often exited by the time someone looks, so a name can come from three
+//! places:
+//! - An attached container has a record in the store (`read`).
+//! - A *stopped* container has none, but Docker still reserves its address, and the reservation
+//!   gives its name (`with_stopped_containers`).
+//! - An *ended* container has given up its address, and is known from a host's copy of its last
+//!   record (`add_ended_containers`).
+//!
+//! The field `label` is the name under which a container is shown, and is not a Docker label.
 //!
 //! Start reading at `TenantAttachmentIndex::read`.
 
@@ -99,6 +105,8 @@ impl FlowClientOrDestination {
     pub fn external_client(address: IpAddr, zones: &[ExternalClientZone]) -> Self {
         let is_public =
             zones == [ExternalClientZone::Internet] && !is_uplink_or_snat_address(address);
+        // `matching_sources` lists the names by which an inbound list could admit the client, with
+        // its own address first if that may be suggested.
         let by_address = is_public.then(|| InboundSource::Subnet(address.into()));
         let zones = zones.iter().map(|zone| zone.to_inbound_source());
         let matching_sources = by_address.into_iter().chain(zones).collect();
@@ -165,10 +173,12 @@ pub struct TenantAttachmentIndex {
     /// The container names of addresses that Docker has reserved. A stopped container keeps its
     /// address, but has no entry in `all`.
     stopped: BTreeMap<(TenantName, IpAddr), String>,
+    /// The networks whose gateway netpipe provides. They supply a container's default access lists.
     managed_networks: TenantAndNatNetworkList,
 }
 
 impl TenantAttachmentIndex {
+    /// Reads the attachments of all hosts from the store. The index is empty if there is no tenant.
     pub fn read(ctx: &Context) -> Result<Self> {
         let mut index = Self {
             managed_networks: TenantAndNatNetworkList::read(ctx)?,
@@ -198,6 +208,7 @@ impl TenantAttachmentIndex {
             return;
         };
 
+        // `self.all.len()` is the index that the attachment gets below.
         for address in record.static_and_leased_addresses() {
             let key = (tenant.clone(), address.ip());
             self.index_by_address.insert(key, self.all.len());
@@ -264,14 +275,16 @@ impl TenantAttachmentIndex {
     /// `host@NAME`. Hosts, and same-named services of different Compose projects, must be told
     /// apart because they have separate access lists.
     fn qualify_duplicate_labels(&mut self) {
-        let key = |attachment: &AttachmentWithAccessLists| {
+        let tenant_and_label = |attachment: &AttachmentWithAccessLists| {
             (attachment.tenant.clone(), attachment.label.clone())
         };
+        // Collect the qualified names behind each display name. Replicas of one service share a
+        // qualified name, so they do not make it ambiguous.
         let mut qualified_by_label: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
         for attachment in &self.all {
             if let Some(qualified) = attachment.qualified_label() {
                 qualified_by_label
-                    .entry(key(attachment))
+                    .entry(tenant_and_label(attachment))
                     .or_default()
                     .insert(qualified);
             }
@@ -279,7 +292,7 @@ impl TenantAttachmentIndex {
 
         for attachment in &mut self.all {
             let is_shared = qualified_by_label
-                .get(&key(attachment))
+                .get(&tenant_and_label(attachment))
                 .is_some_and(|labels| labels.len() > 1);
             if is_shared && let Some(qualified) = attachment.qualified_label() {
                 attachment.label = qualified;
@@ -309,6 +322,8 @@ impl TenantAttachmentIndex {
         Ok(self)
     }
 
+    /// Returns the attached or ended container that has `ip` in the tenant. Unlike
+    /// `name_by_address`, does not know stopped containers.
     pub fn find_by_address(
         &self,
         tenant: &TenantName,
@@ -328,6 +343,7 @@ impl TenantAttachmentIndex {
         name.map(String::as_str)
     }
 
+    /// Like `name_by_address`, but falls back to the address as text.
     pub fn name_or_address(&self, tenant: &TenantName, ip: IpAddr) -> String {
         let name = self.name_by_address(tenant, ip);
         name.map_or_else(|| ip.to_string(), str::to_owned)
@@ -342,6 +358,7 @@ impl TenantAttachmentIndex {
     ) -> FlowClientOrDestination {
         let mut matching_sources = match self.find_by_address(tenant, address) {
             Some(attachment) => attachment.inbound_source_names(),
+            // A stopped container is known by just its name.
             None => Vec::from_iter(
                 self.name_by_address(tenant, address)
                     .and_then(InboundSource::from_container_name),
@@ -351,6 +368,7 @@ impl TenantAttachmentIndex {
         if matching_sources.is_empty() {
             matching_sources.push(InboundSource::Subnet(address.into()));
         }
+        // A list can also admit the client's whole network.
         if let Some(network) = self.managed_networks.find_by_address(tenant, address) {
             matching_sources.push(InboundSource::Network(network.name.clone()));
         }
@@ -409,6 +427,7 @@ impl AttachmentWithAccessLists {
     /// Returns whether `target` refers to this container: by display name, Compose project, alias,
     /// a name that access lists use, or an ID prefix.
     pub fn matches_target(&self, target: &Target) -> bool {
+        // A target of another kind, such as a namespace, has no alternative names.
         let Target::Container(name) = target else {
             return self.record.owner.target == *target;
         };
@@ -466,6 +485,7 @@ impl AttachmentWithAccessLists {
 
         let mut names: Vec<&str> = Vec::new();
         names.extend(self.own_or_job_compose_service());
+        // These are the load-balanced services that have the container as a backend.
         names.extend(record.services().map(|service| service.name.as_str()));
         names.extend(record.container_name());
         names.extend(record.aliases.iter().map(|name| name.as_str()));

@@ -6,8 +6,7 @@
 //! running. The store may be full, unreachable (an outage), or without managers, the hosts that
 //! keep a copy of it.
 //!
-//! Of the possible problems with the store, only the first that applies is reported. Start reading
-//! at `find_own_host_and_store_faults`.
+//! Start reading at `find_own_host_and_store_faults`.
 
 use super::outage::{OutageDiagnosis, diagnose_store_outage};
 use super::{FabricHostRole, FabricHostStatus};
@@ -64,7 +63,13 @@ fn find_missing_address_fault(
     )))
 }
 
-/// Returns the findings for at most one problem with the store: the first that applies.
+/// Returns the findings for at most one problem with the store, the first of these that applies:
+///
+/// - The store is full.
+/// - It cannot be reached, as when too many managers are down.
+/// - This host has been removed from the fabric.
+/// - None of the `hosts` is a manager.
+/// - The fabric's certificate authority (CA) should have been replaced, and has not been.
 fn find_store_faults(
     ctx: &Context,
     membership: &FabricMembership,
@@ -91,9 +96,11 @@ fn find_store_faults(
     if ctx.records.is_offline() && !ctx.records.is_host_removed() {
         return Ok(outage_findings(ctx, membership, hosts));
     }
+    // The removal is either known to this host, or shows in its absence from the list of hosts.
     if ctx.records.is_host_removed() || !hosts.iter().any(|host| host.this_host) {
         return single_finding(FindingCode::HostRemoved, HOST_REMOVED_MESSAGE, REJOIN_HINT);
     }
+    // `FabricHostRole::Host` is the role of an ordinary host, which keeps no copy of the store.
     if hosts.iter().all(|host| host.role == FabricHostRole::Host) {
         let fix = "start the agents of its last managers";
         return single_finding(FindingCode::ManagersFail, "the fabric has no manager", fix);
@@ -125,7 +132,8 @@ fn outage_findings(
     vec![cause, effect]
 }
 
-/// Returns what lets the managers replace the fabric's certificate authority (CA).
+/// Returns the suggested fix for a certificate authority (CA) whose replacement is overdue: upgrade
+/// the hosts that run an old release, or else get the managers running.
 fn overdue_ca_fix(ctx: &Context) -> Result<String> {
     let fabric_hosts = FabricHosts::read(ctx.records.kv()?)?;
     let outdated_hosts = join_with_commas(fabric_hosts.hosts_on_old_release());
@@ -149,9 +157,11 @@ fn find_missing_agent_faults(ctx: &Context, host: &str) -> Result<Vec<Finding>> 
         NO_AGENT_MESSAGE,
         START_AGENT_HINT,
     )];
+    // The plan lists the changes that would make the hub match the records. Its first change stands
+    // for all of them.
     let hub_plan = netpipe_tenants::plan_component_convergence(ctx, &ConvergeComponentId::Hub)?;
-    if let Some(line) = hub_plan.into_descriptions().first() {
-        let detail = format!("the hub differs from the records: {line}");
+    if let Some(first_change) = hub_plan.into_descriptions().first() {
+        let detail = format!("the hub differs from the records: {first_change}");
         findings.push(new_finding_for_host(
             FindingCode::LinkDiffers,
             host,
@@ -167,12 +177,16 @@ fn find_missing_agent_faults(ctx: &Context, host: &str) -> Result<Vec<Finding>> 
 pub(super) fn find_removed_hosts_still_recorded(ctx: &Context) -> Result<Vec<Finding>> {
     let RemovedHosts(removals_by_key) =
         removed_hosts::read_removed_hosts_file(&ctx.state_dir).unwrap_or_default();
+    // During an outage, the store's list of hosts cannot be read.
     if removals_by_key.is_empty() || ctx.records.is_offline() {
         return Ok(Vec::new());
     }
 
     let FabricHosts(mut hosts) = FabricHosts::read(ctx.records.kv()?)?;
-    hosts.retain(|name, (node, _)| *name != ctx.host && removals_by_key.contains_key(&node.key));
+    // The file lists removed hosts by their key rather than by name.
+    hosts.retain(|name, (host_record, _)| {
+        *name != ctx.host && removals_by_key.contains_key(&host_record.key)
+    });
     let to_finding = |host: String| {
         let detail = "it was removed, but the store still has it";
         let hint = format!("on a manager: netpipe host del {host} --force");

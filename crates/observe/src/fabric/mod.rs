@@ -9,8 +9,15 @@
 //! path that loses large packets, and a TCP segment one that passes pings but not TCP. The
 //! submodules turn the results into faults, each with a suggested fix.
 //!
-//! Some hosts are managers, which run a server of the store, a member. A new manager becomes a
-//! voter once its member has a vote in Raft. Start reading at `probe_hosts_and_collect_status`.
+//! Some hosts are *managers*, which run a server of the store, a *member*. A new manager becomes a
+//! *voter* once its member has a vote in Raft. Every host runs an *agent*, the daemon that applies
+//! changes.
+//!
+//! There are three entry points:
+//! - `probe_hosts_and_collect_status` returns the whole status, and retries hosts that do not
+//!   answer. Start reading there.
+//! - `list_and_probe_hosts` returns just the hosts, and probes the chosen ones once.
+//! - `find_tunnel_faults` returns just the faults that those probes reveal.
 
 mod backup;
 mod faults;
@@ -69,6 +76,7 @@ pub struct FabricStatus {
     pub mtu: u32,
     /// `members` for the fabric's own store, or the URLs of an external etcd cluster.
     pub store: String,
+    /// Whether this host can reach the store at the moment.
     pub store_answers: bool,
     pub hosts: Vec<FabricHostStatus>,
     #[serde(serialize_with = "serialize_as_brief_json")]
@@ -119,6 +127,7 @@ pub enum FabricHostRole {
     Voter,
     /// A manager that has no vote in the store.
     Manager,
+    /// An ordinary host, which keeps no copy of the store.
     Host,
 }
 
@@ -167,14 +176,16 @@ pub fn probe_hosts_and_collect_status(
 ) -> Result<FabricStatus> {
     let is_full_check = max_hosts.is_none();
     let mut numbered_hosts = list_recorded_hosts(ctx, membership)?;
-    let to_probe = select_hosts_to_probe(&mut numbered_hosts, max_hosts);
-    probe_until_reachable(ctx, to_probe, timeout)?;
+    let hosts_to_probe = select_hosts_to_probe(&mut numbered_hosts, max_hosts);
+    probe_until_reachable(ctx, hosts_to_probe, timeout)?;
 
     let mut hosts: Vec<_> = numbered_hosts.into_iter().map(|host| host.status).collect();
     if is_full_check && !ctx.records.is_offline() {
         probe_which_voters_are_caught_up(ctx, membership, &mut hosts);
     }
 
+    // The faults come in four groups: this host and the store, each host's own status, removals
+    // that did not finish, and managers without a vote.
     let mut faults = faults::find_own_host_and_store_faults(ctx, membership, &hosts)?;
     for host in &hosts {
         faults.extend(explain_fault_in_host_status(
@@ -183,7 +194,8 @@ pub fn probe_hosts_and_collect_status(
         ));
     }
     faults.extend(faults::find_removed_hosts_still_recorded(ctx)?);
-    // Right after a join, new managers still need time to become voters.
+    // Right after a join, new managers still need time to become voters, so the quick check skips
+    // this. With an external etcd, the managers run no members of their own.
     if is_full_check && membership.etcd.is_none() {
         faults.extend(find_managers_without_vote(membership, &hosts));
     }
@@ -227,6 +239,8 @@ fn probe_until_reachable(
     let deadline = Instant::now() + timeout;
     while !pending.is_empty() {
         probe_hosts_in_parallel(ctx, &mut pending, ProbeDepth::Measure)?;
+        // Just the hosts that did not answer stay for another round, and none does once the time is
+        // up.
         pending.retain(|host| host.status.is_known_unreachable() && Instant::now() < deadline);
     }
     Ok(())
@@ -262,6 +276,8 @@ pub fn list_and_probe_hosts(
 pub fn find_tunnel_faults(ctx: &Context) -> Result<Vec<Finding>> {
     let measure = true;
     let hosts = list_and_probe_hosts(ctx, measure, |host| host.agent == Some(true))?;
+    // A host that was not probed has no fault. A tunnel that passes all three probes may still lose
+    // some packets.
     let tunnel_fault = |host: &FabricHostStatus| {
         if host.probe?.all_passed() {
             packet_loss_finding(host)
@@ -289,19 +305,24 @@ enum ProbeDepth {
 
 /// Probes the tunnel to the host that has `host_number`. The calling thread must be in the hub.
 fn probe_tunnel_to_host(host_number: u16, mtu: u32, depth: ProbeDepth) -> HostTunnelProbeResult {
-    let next_hop = names::overlay_next_hop_ip_of_host(host_number, IpFamily::V4);
-    let Some(round_trip) = reachability::measure_unfragmented_rtt(next_hop, SMALL_PROBE_BYTES)
+    // The other host's hub has an address inside the tunnels that follows from the host's number.
+    let probe_address = names::overlay_next_hop_ip_of_host(host_number, IpFamily::V4);
+    let Some(round_trip) = reachability::measure_unfragmented_rtt(probe_address, SMALL_PROBE_BYTES)
     else {
         return HostTunnelProbeResult::default();
     };
 
-    let passes = |size| reachability::measure_unfragmented_rtt(next_hop, size).is_some();
-    let full = passes(mtu);
-    let tcp_result = reachability::probe_tcp_port(SocketAddr::new(next_hop, CLOSED_PROBE_PORT));
+    let passes = |size| reachability::measure_unfragmented_rtt(probe_address, size).is_some();
+    let full_size_passes = passes(mtu);
+    let tcp_result =
+        reachability::probe_tcp_port(SocketAddr::new(probe_address, CLOSED_PROBE_PORT));
+    // Round to whole microseconds, so that the milliseconds have at most three decimals.
     let round_trip_micros = (round_trip.as_secs_f64() * 1e6).round();
     let mut result = HostTunnelProbeResult {
         small: true,
-        full,
+        full: full_size_passes,
+        // The port is closed, so a reset counts as success: it shows that TCP gets through in both
+        // directions.
         tcp: tcp_result != TcpProbeResult::NoReply,
         round_trip_ms: Some(round_trip_micros / 1e3),
         lost_percent: None,
@@ -311,8 +332,8 @@ fn probe_tunnel_to_host(host_number: u16, mtu: u32, depth: ProbeDepth) -> HostTu
     if depth == ProbeDepth::PassOrFail {
         return result;
     }
-    if full {
-        result.lost_percent = reachability::measure_loss_percent(next_hop, round_trip);
+    if full_size_passes {
+        result.lost_percent = reachability::measure_loss_percent(probe_address, round_trip);
     } else {
         result.largest = Some(reachability::find_path_mtu(SMALL_PROBE_BYTES..mtu, passes));
     }
@@ -350,11 +371,14 @@ fn probe_batch(batch: &mut [&mut NumberedHost], depth: ProbeDepth) {
         }
 
         for (thread, host) in threads.into_iter().zip(batch) {
+            // A thread that has panicked counts as a probe without any answer.
             host.status.probe = Some(thread.join().unwrap_or_default());
         }
     });
 }
 
+/// Returns a host's role. A manager counts as a voter if its record names a member of the store,
+/// and its address is in the fabric's list of managers.
 fn derive_host_role_from_records(
     membership: &FabricMembership,
     node: &NodeRecord,
@@ -373,14 +397,15 @@ fn derive_host_role_from_records(
 fn list_recorded_hosts(ctx: &Context, membership: &FabricMembership) -> Result<Vec<NumberedHost>> {
     let fabric_hosts = mesh::read_fabric_hosts(ctx)?;
     let overlay = membership.overlay_config();
-    let agents = if ctx.records.is_offline() {
+    // During an outage, it is unknown which agents run.
+    let running_agents = if ctx.records.is_offline() {
         None
     } else {
         Some(host::list_running_agents(ctx.records.kv()?)?)
     };
-    let drained = drain::list_drained_hosts(ctx)?;
+    let drained_hosts = drain::list_drained_hosts(ctx)?;
     let own_records = overlay.find_own_host_records(&fabric_hosts);
-    let relays = relay_candidate_hosts(&fabric_hosts);
+    let relay_candidates = relay_candidate_hosts(&fabric_hosts);
 
     let FabricHosts(records_by_name) = &fabric_hosts;
     let mut hosts = Vec::new();
@@ -392,7 +417,8 @@ fn list_recorded_hosts(ctx: &Context, membership: &FabricMembership) -> Result<V
         // whose name the status shows.
         if !this_host
             && let Some(own_records) = own_records
-            && let Some((relay_node, _)) = choose_relay_between_hosts(own_records, records, &relays)
+            && let Some((relay_node, _)) =
+                choose_relay_between_hosts(own_records, records, &relay_candidates)
             && let Some((relay_name, _)) = fabric_hosts.find_by_key_digest(relay_node.key)
         {
             relay = Some(relay_name.to_owned());
@@ -408,8 +434,10 @@ fn list_recorded_hosts(ctx: &Context, membership: &FabricMembership) -> Result<V
             relay,
             member_fails: vtep.member_fails,
             member_keeps_up: None,
-            agent: agents.as_ref().map(|agents| agents.contains_key(name)),
-            drained: drained.contains_key(name),
+            agent: running_agents
+                .as_ref()
+                .map(|running_agents| running_agents.contains_key(name)),
+            drained: drained_hosts.contains_key(name),
             mtu: overlay.inner_mtu_to_peer(vtep.mtu),
             probe: None,
         };

@@ -5,12 +5,14 @@
 //! and `membership.etcd` is then set.
 //!
 //! "The store does not respond" gives the user of `netpipe status` nothing to act on, and the fixes
-//! range from opening a port to restoring a backup. So this file gathers evidence. It reads why
-//! this host's own member last exited, looks for TLS errors that suggest a wrong clock, and
-//! connects to each manager. If `h2` answers pings but its store port stays silent, for example, a
-//! firewall is the likely cause.
-//!
-//! Start reading at `diagnose_store_outage`.
+//! range from opening a port to restoring a backup. So `diagnose_store_outage` gathers evidence,
+//! and takes the first of these causes that fits:
+//! - The TLS handshake with an external etcd fails over a certificate.
+//! - This host's own member keeps exiting, and has left its last error in a file.
+//! - A manager's TLS error suggests a wrong clock.
+//! - The external etcd is simply down or unreachable.
+//! - A manager accepts no connections, or the store hangs. If `h2` answers pings but its store port
+//!   stays silent, for example, a firewall is the likely cause.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::{net::IpAddr, path::Path, time::Duration};
@@ -62,11 +64,12 @@ pub(super) fn diagnose_store_outage(
     hosts: &[FabricHostStatus],
 ) -> OutageDiagnosis {
     let state_dir = &ctx.state_dir;
-    let etcd = match ctx.records.shared_store_config() {
+    // The connection settings are of interest here if the store is an external etcd.
+    let etcd_config = match ctx.records.shared_store_config() {
         Some(config) if membership.etcd.is_some() => Some(config),
         _ => None,
     };
-    if let Some(config) = etcd
+    if let Some(config) = etcd_config
         && let Some((detail, fix)) = probe_store_and_explain_tls_failure(config, &membership.name)
     {
         let code = FindingCode::CertificateRefused;
@@ -74,14 +77,17 @@ pub(super) fn diagnose_store_outage(
     }
 
     let managers = probe_managers(membership, hosts);
-    // This host should be running a member itself, so that member's own error is the best evidence.
+    // `votes` means that this host should be running a member itself, so that member's own error is
+    // the best evidence.
     if membership.votes
         && let Some(error) = read_local_member_crash_reason(state_dir)
     {
         return diagnose_member_crash(state_dir, &error, &managers);
     }
 
-    if etcd.is_none()
+    // netpipe renews the certificates of its own store, so one that seems expired points to a wrong
+    // clock.
+    if etcd_config.is_none()
         && let Some(diagnosis) = diagnose_wrong_clock(state_dir, membership, &managers)
     {
         return diagnosis;
@@ -103,11 +109,11 @@ pub(super) fn diagnose_store_outage(
 /// error's text and a fix; otherwise returns `None`. Meant for certificates that netpipe does not
 /// renew itself.
 pub fn probe_store_and_explain_tls_failure(
-    remote: &SharedStoreConfig,
+    store_config: &SharedStoreConfig,
     host: &str,
 ) -> Option<(String, String)> {
-    let tls = &remote.access.tls;
-    let uses_tls = remote.access.endpoints.iter().any(|endpoint| {
+    let tls = &store_config.access.tls;
+    let uses_tls = store_config.access.endpoints.iter().any(|endpoint| {
         endpoint
             .format_url(tls.is_configured())
             .starts_with("https:")
@@ -116,8 +122,9 @@ pub fn probe_store_and_explain_tls_failure(
         return None;
     }
 
-    let error = probe_store_for_error(remote.clone(), host)?;
+    let error = probe_store_for_error(store_config.clone(), host)?;
     let text = error.to_string();
+    // This host has rejected the store's certificate. The error brings its own hints.
     if text.contains("invalid peer certificate") {
         return Some((text, error.hints().join("; ")));
     }
@@ -137,20 +144,20 @@ pub fn probe_store_and_explain_tls_failure(
         return None;
     }
 
-    let file = tls.cert.as_ref()?.display();
+    let cert_file = tls.cert.as_ref()?.display();
     let fix = format!(
-        "the store probably refuses {file}: replace it with a valid certificate from the store's CA"
+        "the store probably refuses {cert_file}: replace it with a valid certificate from the store's CA"
     );
     Some((text, fix))
 }
 
 /// Reads from the store and returns the error, if any. Uses timeouts of one second, because the
 /// usual shorter timeout would hide the real error.
-fn probe_store_for_error(mut remote: SharedStoreConfig, host: &str) -> Option<Error> {
-    remote.access.dial_timeout = Duration::from_secs(1);
-    remote.access.request_timeout = Duration::from_secs(1);
+fn probe_store_for_error(mut store_config: SharedStoreConfig, host: &str) -> Option<Error> {
+    store_config.access.dial_timeout = Duration::from_secs(1);
+    store_config.access.request_timeout = Duration::from_secs(1);
 
-    remote
+    store_config
         .connect(host, None)
         .and_then(|kv| fabric::read_fabric_record(&*kv))
         .err()
@@ -203,6 +210,8 @@ fn probe_managers<'a>(
 
 /// Returns why this host's store member cannot run, or `None` if no failure is known.
 fn read_local_member_crash_reason(state_dir: &Path) -> Option<String> {
+    // `member.json` holds the member's identity. Without it, the member has lost its data
+    // directory.
     if !FabricFileName::Member
         .path(state_dir)
         .join("member.json")
@@ -211,6 +220,7 @@ fn read_local_member_crash_reason(state_dir: &Path) -> Option<String> {
         return Some("its data is missing".into());
     }
 
+    // The member's last error counts if the file was written within the last few seconds.
     let written_at = FabricFileName::MemberError
         .path(state_dir)
         .metadata()
@@ -227,11 +237,12 @@ fn diagnose_member_crash(
     error: &str,
     managers: &[ManagerProbe<'_>],
 ) -> OutageDiagnosis {
-    let recover = recover_hint(managers);
-    let restore = format_last_resort_hint(state_dir);
+    let recover_text = recover_hint(managers);
+    let restore_text = format_last_resort_hint(state_dir);
+    // The member's data is intact, and something else stops it, which the user can remove.
     if !mentions_any(error, DAMAGED_COPY_ERRORS) {
         let cause = format!("it keeps exiting: {error}");
-        let fix = format!("remove that cause; {recover}{restore}");
+        let fix = format!("remove that cause; {recover_text}{restore_text}");
         return OutageDiagnosis::because(FindingCode::StoreStopped, &cause, fix);
     }
 
@@ -240,7 +251,7 @@ fn diagnose_member_crash(
     let fix = if managers.len() == 1 {
         format_restore_hint(state_dir, "use a backup")
     } else {
-        format!("start the other managers, which replace it; {recover}{restore}")
+        format!("start the other managers, which replace it; {recover_text}{restore_text}")
     };
     OutageDiagnosis::because(FindingCode::StoreDamaged, &cause, fix)
 }
@@ -284,14 +295,19 @@ fn probe_manager_store_for_error(
     membership.votes = false;
     membership.fabric.managers = vec![manager_ip];
 
-    let remote = membership
+    let store_config = membership
         .shared_store_config(state_dir, FabricFileName::Certificate)
         .ok()?;
-    Some(probe_store_for_error(remote, &membership.name)?.to_string())
+    Some(probe_store_for_error(store_config, &membership.name)?.to_string())
 }
 
-/// Diagnoses an outage from the first manager that accepts no connection. If all managers accept
-/// connections, concludes that the store hangs.
+/// Diagnoses an outage from the first manager that accepts no connection:
+///
+/// - It refuses the connection: its host is up, but its member is not running.
+/// - It stays silent, but answers pings through the tunnel: a firewall drops the port.
+/// - It answers nothing: it is off, or cut off.
+///
+/// If all managers accept connections, concludes that the store hangs.
 fn diagnose_manager_connections(
     state_dir: &Path,
     membership: &FabricMembership,
@@ -352,6 +368,7 @@ fn mentions_any(error: &str, texts: &str) -> bool {
     texts.split('|').any(|text| error.contains(text))
 }
 
+/// Returns the hint to restore a backup, worded as the step to take when all else has failed.
 fn format_last_resort_hint(state_dir: &Path) -> String {
     format_restore_hint(state_dir, "only if no intact copy is left")
 }

@@ -1,11 +1,12 @@
 //! Builds the graph that `netpipe graph` draws: hosts, bridges, VLANs, NICs, tunnels, routers and
 //! containers.
 //!
-//! The graph comes from netpipe's records, which describe all hosts. The record of an attachment, a
-//! container's interface, may say that `web` on `h1` is in VLAN 10 of `br0`. That gives nodes for
+//! The graph comes from netpipe's records, which describe all hosts. The record of an *attachment*,
+//! a container's interface, may say that `web` on `h1` is in VLAN 10 of `br0`. That gives nodes for
 //! the host, the container, the bridge and the VLAN, and an edge from the container to the VLAN.
-//! Many records mention the same bridge, so the `ensure_` methods add a node only if it is new. IDs
-//! such as `bridge:h1/br0` include the host, because each host has its own `br0`.
+//! Many records mention the same bridge, so the `ensure_` methods add a node only if it is new, and
+//! most of them return its ID. IDs such as `bridge:h1/br0` include the host, because each host has
+//! its own `br0`.
 //!
 //! On this host, the kernel tells whether each link is up, down or missing. An element that is
 //! known only from the records, like most of those on other hosts, has the state `Recorded`. Start
@@ -41,15 +42,17 @@ struct GraphBuilder<'a> {
     link_states: HashMap<String, GraphElementState>,
     /// The names of this host's Linux bridges.
     bridges: HashSet<String>,
+    /// The networks whose gateway netpipe provides, for a tenant or with `--nat`.
     managed_networks: &'a TenantAndNatNetworkList,
+    /// The load-balanced services, and the state of their backends.
     services: &'a AllServicesStatus,
 }
 
 /// Builds the graph of all hosts, and warns about the records that cannot be read.
 pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
     let all_records = ctx.registry()?.read_all_hosts_records()?;
-    for broken in &all_records.unreadable {
-        ctx.warn(broken.clone());
+    for unreadable_record in &all_records.unreadable {
+        ctx.warn(unreadable_record.clone());
     }
 
     let managed_networks = TenantAndNatNetworkList::read(ctx)?;
@@ -64,14 +67,14 @@ pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
 
     builder.add_local_attachments(ctx)?;
     builder.add_remote_attachments(&all_records.attachments.records);
-    for broken in all_records.attachments.unreadable {
+    for unreadable_record in all_records.attachments.unreadable {
         // `add_local_attachments` has already warned about this host's unreadable records.
-        let is_local = broken
+        let is_local = unreadable_record
             .owner
             .as_ref()
             .is_some_and(|owner| owner.host == ctx.host);
         if !is_local {
-            ctx.warn(broken.to_string());
+            ctx.warn(unreadable_record.to_string());
         }
     }
 
@@ -87,9 +90,12 @@ pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
     tunnels::add_tunnel_nodes_and_edges(&mut builder, &tunnel_ends);
     fabric::probe_hosts_and_add_to_graph(ctx, &mut builder)?;
 
+    // The addresses come last, because only now is it known which bridges are in the graph.
     for bridge in &bridges {
         builder.set_local_bridge_addresses(bridge);
     }
+
+    // With a store that several hosts share, some of them may have stopped updating their records.
     if ctx.records.is_shared() {
         mark_hosts_without_agent(ctx, &mut builder)?;
     }
@@ -179,12 +185,12 @@ impl<'a> GraphBuilder<'a> {
         for listed in list::local_attachments(ctx, any_target)? {
             // A veth pair between two containers is one edge, which is missing if either end is.
             let is_peer_missing = matches!(listed.peer, Some((_, KernelLinkState::Missing)));
-            let kernel = if is_peer_missing {
+            let kernel_state = if is_peer_missing {
                 KernelLinkState::Missing
             } else {
                 listed.kernel
             };
-            self.add_attachment_edge(&listed.record, kernel_to_graph_state(kernel));
+            self.add_attachment_edge(&listed.record, kernel_to_graph_state(kernel_state));
         }
         Ok(())
     }
@@ -202,6 +208,7 @@ impl<'a> GraphBuilder<'a> {
     fn set_local_bridge_addresses(&mut self, bridge: &bridge::LinuxBridge) {
         let id = node_id(NodeKind::Bridge, self.local_host, &bridge.link.name);
         if let Some(node) = self.node_mut(NodeKind::Bridge, &id) {
+            // Addresses of link scope, such as `fe80::…`, are left out.
             let addresses = bridge
                 .addresses
                 .iter()
@@ -244,6 +251,7 @@ impl<'a> GraphBuilder<'a> {
         self.nodes.get_mut(&(kind, id.to_owned()))
     }
 
+    /// Adds a Linux or Open vSwitch bridge, as `kind` says, and returns the node's ID.
     fn ensure_bridge_node(&mut self, host: &str, name: &str, kind: LinkKind) -> String {
         let state = if host != self.local_host {
             GraphElementState::Recorded
@@ -261,6 +269,7 @@ impl<'a> GraphBuilder<'a> {
         node.id.clone()
     }
 
+    /// Returns the state of a link of this host. A name that the kernel does not have is `Missing`.
     fn link_state(&self, name: &str) -> GraphElementState {
         self.link_states
             .get(name)
@@ -279,6 +288,7 @@ impl<'a> GraphBuilder<'a> {
             .clone()
     }
 
+    /// Adds the edge from a NIC to the bridge that it is a port of. The edge has the NIC's state.
     fn add_bridge_port_edge(&mut self, record: &NicPortRecord) {
         let host = record.host.as_str();
         let nic = self.ensure_nic_node(host, record.nic.as_str());
@@ -303,6 +313,8 @@ impl<'a> GraphBuilder<'a> {
         node.id.clone()
     }
 
+    /// Adds the node of an attachment's target, and returns its ID. A local one counts as up until
+    /// `mark_missing_containers` has looked at its edges.
     fn ensure_container_node(&mut self, record: &AttachmentRecord) -> String {
         let host = &record.owner.host;
         let target = record.owner.target.to_string();
@@ -350,16 +362,22 @@ impl<'a> GraphBuilder<'a> {
         let link = record.link.as_str();
 
         match record.kind {
+            // A dummy link is connected to nothing, and the other end of a veth pair is handled by
+            // the caller.
             LinkKind::Dummy | LinkKind::Veth => None,
             LinkKind::Bridge | LinkKind::Ovs => {
                 Some(self.ensure_bridge_node(host, link, record.kind))
             }
+            // The attachment leads to the node of its network.
             LinkKind::Routed => {
                 let managed_networks = self.managed_networks;
                 let network = managed_networks.find_by_name(record.network.as_ref()?)?;
                 self.ensure_network_node(host, network, GraphElementState::Recorded)
             }
+            // The NIC itself is in the container, so the host's list of links cannot give its
+            // state.
             LinkKind::Phys => Some(self.ensure_moved_nic_node(host, link, state)),
+            // The remaining kinds, such as macvlan, are stacked on a NIC.
             _ => Some(self.ensure_nic_node(host, link)),
         }
     }
@@ -367,16 +385,18 @@ impl<'a> GraphBuilder<'a> {
     /// Adds an attachment's edge, and the nodes at both of its ends.
     fn add_attachment_edge(&mut self, record: &AttachmentRecord, state: GraphElementState) {
         let network = record.network.as_ref().map(|name| name.as_str());
-        let from = self.ensure_container_node(record);
+        let container_id = self.ensure_container_node(record);
         let to = self.ensure_vlan_or_parent_node(record, state);
 
         let to_strings = |addresses: &[ipnetwork::IpNetwork]| {
             addresses.iter().map(ToString::to_string).collect()
         };
+        // Addresses from DHCP are shown along with the static ones.
         let leased = record.leasing.addresses();
         let addresses: Vec<_> = record.addresses.iter().chain(leased).copied().collect();
         let mut edge = GraphEdge {
-            // Unlike other edges, that of an attachment may lead nowhere.
+            // Unlike other edges, that of an attachment may lead nowhere. This field overrides the
+            // empty ID that is passed to `GraphEdge::new` below.
             to,
             link: Some(record.kind.as_str()),
             ifname: Some(record.owner.ifname.to_string()),
@@ -393,10 +413,12 @@ impl<'a> GraphBuilder<'a> {
                 .services
                 .backend_state(&record.owner)
                 .map(|state| state.as_str()),
-            ..GraphEdge::new(EdgeKind::Attachment, &from, "", state)
+            ..GraphEdge::new(EdgeKind::Attachment, &container_id, "", state)
         };
 
         // A veth pair leads to the container at its other end.
+        // `peer_view` is the same record as seen from the other end, and exists for a veth pair
+        // between two containers.
         if let Some(peer) = record.peer_view() {
             edge.kind = EdgeKind::VethPair;
             edge.to = Some(self.ensure_container_node(&peer));
@@ -413,6 +435,7 @@ impl<'a> GraphBuilder<'a> {
         state: GraphElementState,
     ) -> Option<String> {
         let parent_id = self.ensure_parent_node(record, state)?;
+        // A trunk port carries several VLANs, and so is drawn to the bridge itself.
         let Some(PortVlanMode::Access(vlan)) = &record.vlan else {
             return Some(parent_id);
         };
@@ -464,6 +487,7 @@ impl<'a> GraphBuilder<'a> {
             .values_mut()
             .filter(|node| node.kind == NodeKind::Container)
         {
+            // A container's edges start at it, except for a veth pair, which may end at it.
             let mut edges = self.edges.iter().filter(|edge| {
                 let is_peer_end =
                     edge.kind == EdgeKind::VethPair && edge.to.as_ref() == Some(&node.id);

@@ -1,10 +1,13 @@
 //! The checks of `netpipe status` for TLS certificates that have expired, or expire within 30 days.
 //!
 //! Hosts use certificates to reach the store, the database that they share, and an expired one cuts
-//! them off from it. This host can have such files for three purposes: as a client of the store,
-//! for a member (a server of the store) that it runs, and for a fabric, in which netpipe joins the
-//! hosts and issues the certificates itself. Each kind is renewed differently, so each file carries
-//! its own remedy.
+//! them off from it. This host can have such files for three purposes:
+//! - It runs a *member*, a server of the store (`read_local_member_cert_files`).
+//! - It is a client of a store that somebody else has set up (`read_store_client_cert_files`).
+//! - It is in a *fabric*, in which netpipe joins the hosts and issues the certificates itself
+//!   (`read_fabric_cert_files`).
+//!
+//! Each kind is renewed differently, so each file carries its own remedy.
 //!
 //! A member may also run on a machine without netpipe, where nobody checks the files.
 //! `check_store_server_expiry` therefore looks at the certificates that the members present. Start
@@ -41,6 +44,7 @@ enum CertificateRole {
 struct CertificateFile {
     path: PathBuf,
     role: CertificateRole,
+    /// The certificates in the file: a chain, or a bundle of CAs.
     contents: Vec<CertNamesAndExpiry>,
     /// The hint on how to renew this file.
     remedy: String,
@@ -69,10 +73,11 @@ impl CertificateFile {
         }
     }
 
-    /// Returns when the file stops working. `used_certs` are the certificates that this host presents.
-    fn expires_at(&self, used_certs: &[CertNamesAndExpiry]) -> Option<u64> {
+    /// Returns when the file stops working, in seconds since the Unix epoch. `presented_certs` are
+    /// the certificates that this host presents, and tell which CAs of a bundle matter.
+    fn expires_at(&self, presented_certs: &[CertNamesAndExpiry]) -> Option<u64> {
         match self.role {
-            CertificateRole::Ca => earliest_expiry_of_used_cas(&self.contents, used_certs),
+            CertificateRole::Ca => earliest_expiry_of_used_cas(&self.contents, presented_certs),
             CertificateRole::Identity => earliest_expiry(&self.contents),
         }
     }
@@ -89,15 +94,17 @@ struct ExpiryReport<'f> {
 /// that expire soon.
 pub fn check_file_expiry(ctx: &Context) -> Vec<Finding> {
     let files = read_all_certificate_files(ctx);
-    let used_certs: Vec<_> = files
+    let presented_certs: Vec<_> = files
         .iter()
         .filter(|file| file.role == CertificateRole::Identity)
         .flat_map(|file| file.contents.clone())
         .collect();
 
+    // Group the files into expired and expiring. The sets merge a file that serves several
+    // purposes, and a remedy that several files share.
     let mut reports_by_code: BTreeMap<FindingCode, ExpiryReport<'_>> = BTreeMap::new();
     for file in &files {
-        if let Some(expires_at) = file.expires_at(&used_certs)
+        if let Some(expires_at) = file.expires_at(&presented_certs)
             && let Some((code, expiry_text)) = classify_expiry(expires_at, unix_now_secs())
         {
             let report = reports_by_code.entry(code).or_default();
@@ -110,6 +117,7 @@ pub fn check_file_expiry(ctx: &Context) -> Vec<Finding> {
 
     let mut findings = Vec::new();
     for (code, ExpiryReport { details, remedies }) in reports_by_code {
+        // The subject is empty, because one finding covers several files.
         let finding = code.finding("", Vec::from_iter(details).join("; "));
         findings.push(finding.with_fix(Vec::from_iter(remedies).join("; ")));
     }
@@ -131,9 +139,14 @@ pub fn check_store_server_expiry(ctx: &Context, members: &[MemberCertsAndQuota])
         return Vec::new();
     }
 
-    let files = read_local_member_cert_files(ctx);
-    let is_local =
-        |member: &MemberCertsAndQuota| files.iter().any(|file| file.contents == member.chain);
+    let local_member_files = read_local_member_cert_files(ctx);
+    // This host's member is recognised by presenting exactly the chain that is in one of the local
+    // files.
+    let is_local = |member: &MemberCertsAndQuota| {
+        local_member_files
+            .iter()
+            .any(|file| file.contents == member.chain)
+    };
     let to_finding = |member: &MemberCertsAndQuota| {
         let (code, expiry_text) =
             classify_expiry(earliest_expiry(&member.chain)?, unix_now_secs())?;
@@ -175,10 +188,10 @@ fn read_all_certificate_files(ctx: &Context) -> Vec<CertificateFile> {
 /// Reads the files with which this host connects to a shared store that is not the fabric's own.
 fn read_store_client_cert_files(ctx: &Context) -> Vec<CertificateFile> {
     let mut files = Vec::new();
-    if let Some(remote) = ctx.records.shared_store_config()
+    if let Some(store_config) = ctx.records.shared_store_config()
         && !has_built_in_store(ctx)
     {
-        let tls = &remote.access.tls;
+        let tls = &store_config.access.tls;
         if let Some(path) = &tls.ca {
             files.push(CertificateFile::read(path, CertificateRole::Ca));
         }
@@ -232,20 +245,24 @@ fn read_local_member_cert_files(ctx: &Context) -> Vec<CertificateFile> {
         ..HostGlobalOptions::default()
     };
     let settings = options.read_settings_file().ok();
-    let member = settings.and_then(|file| file.member).unwrap_or_default();
+    let member_options = settings.and_then(|file| file.member).unwrap_or_default();
 
     // The member's options can be in netpipe's settings, or in an etcd configuration file that
     // those settings name.
-    let yaml = member
+    let yaml = member_options
         .get("config-file")
         .and_then(|path| fs::read_to_string(path).ok());
     let yaml_options = yaml
         .iter()
         .flat_map(|text| text.lines())
         .filter_map(parse_yaml_option_line);
-    let settings_options = member.iter().map(|(key, value)| (*key, value.as_str()));
+    let settings_options = member_options
+        .iter()
+        .map(|(key, value)| (*key, value.as_str()));
 
     let mut files = Vec::new();
+    // Matching the end of the key covers the variants for clients and peers, such as
+    // `trusted-ca-file` and `peer-cert-file`.
     for (key, path) in settings_options.chain(yaml_options) {
         if key.ends_with("ca-file") {
             files.push(CertificateFile::read(Path::new(path), CertificateRole::Ca));
@@ -272,9 +289,11 @@ fn parse_yaml_option_line(line: &str) -> Option<(&str, &str)> {
 /// matches, the newest CA of the bundle counts.
 fn earliest_expiry_of_used_cas(
     bundle: &[CertNamesAndExpiry],
-    used_certs: &[CertNamesAndExpiry],
+    presented_certs: &[CertNamesAndExpiry],
 ) -> Option<u64> {
-    let issuer_expiries = used_certs.iter().filter_map(|certificate| {
+    // For each presented certificate, find the last day on which some CA of the bundle still
+    // vouches for it.
+    let issuer_expiries = presented_certs.iter().filter_map(|certificate| {
         let issuers = bundle.iter().filter(|ca| ca.subject == certificate.issuer);
         issuers.map(|ca| ca.expires_at).max()
     });

@@ -2,9 +2,12 @@
 //! have lost their network.
 //!
 //! When `web` cannot reach `db`, the network is often fine and `db` is not. So the status also
-//! covers the containers that use netpipe. Those are the containers with an attachment, an
-//! interface from netpipe, and those that should have one: because of their network, their labels,
-//! or a netpipe command in their Compose file, a hook. The last kind are called hook targets.
+//! covers the containers that use netpipe, in any of these ways (`NetpipeUsage`):
+//! - The container has an *attachment*, an interface from netpipe.
+//! - It is on one of netpipe's networks, or has one of netpipe's labels, and so should have an
+//!   attachment.
+//! - It is a *hook target*: it has no network of its own, and waits for a *hook*, a netpipe command
+//!   in its Compose file, to attach it.
 //!
 //! The details take one request to the container engine for each container. The engine's listing is
 //! therefore used first, to skip attached containers that have been running well for a while.
@@ -38,22 +41,34 @@ const CLOSED_PORT_HINT: &str = "use the same port in both places, and let its pr
 pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding>> {
     let mut engine = ctx.connect_engine()?;
     let interrupt = &ctx.interrupt;
-    let records = ctx.registry()?.attachments()?.records;
-    let mut networks = BTreeSet::from_iter(
+    let attachment_records = ctx.registry()?.attachments()?.records;
+
+    // netpipe's networks are those that Docker runs through netpipe's plugin, and those whose
+    // gateway netpipe provides.
+    let mut netpipe_networks = BTreeSet::from_iter(
         engine
             .list_networks_using_plugin(DRIVER_NAME, interrupt)
             .unwrap_or_default(),
     );
     let managed_networks = lookup::read_managed_networks(ctx)?.networks;
-    networks.extend(managed_networks.keys().map(ToString::to_string));
+    netpipe_networks.extend(managed_networks.keys().map(ToString::to_string));
+
+    // The first listing is filtered by health, and the second has no filter.
     let unhealthy = engine.list_containers(&[("health", &["unhealthy"])], interrupt)?;
     let containers = engine.list_containers(&[], interrupt)?;
     let hook_targets = list_hook_target_containers(ctx, &containers)?;
 
     let mut findings = find_failed_or_unfinished_hooks(ctx, &containers)?;
-    let mut stopped = Vec::new();
+    let mut stopped_names = Vec::new();
     for container in &containers {
-        let usage = NetpipeUsage::of(container, &records, &networks, &hook_targets);
+        let usage = NetpipeUsage::of(
+            container,
+            &attachment_records,
+            &netpipe_networks,
+            &hook_targets,
+        );
+        // A container can be running and yet not listen on a port that is published or named in its
+        // access list.
         let closed_port = usage
             .attachments
             .iter()
@@ -72,7 +87,9 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
         match run_state {
             // Collect a stopped container only if it has no attachments. Leftover attachments are
             // reported by the check that compares the records with the kernel.
-            ContainerRunState::Stopped if !is_attached => stopped.push(container.name.clone()),
+            ContainerRunState::Stopped if !is_attached => {
+                stopped_names.push(container.name.clone())
+            }
             // The container runs, but has neither an interface from netpipe nor a network of the
             // engine.
             ContainerRunState::Running(_) if !is_attached && container.endpoints.is_empty() => {
@@ -87,8 +104,8 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
         }
     }
 
-    if !stopped.is_empty() {
-        findings.push(stopped_containers_finding(stopped));
+    if !stopped_names.is_empty() {
+        findings.push(stopped_containers_finding(stopped_names));
     }
     Ok(findings)
 }
@@ -118,6 +135,8 @@ impl<'a> NetpipeUsage<'a> {
             Err(_) => Vec::new(),
         };
         let connected_networks = container.endpoints.iter().map(|endpoint| &endpoint.network);
+        // `network_mode` is the network that the container was started with, which it may have been
+        // disconnected from since.
         let network = connected_networks
             .chain([&container.network_mode])
             .find(|network| netpipe_networks.contains(*network));
@@ -156,6 +175,7 @@ fn disconnected_finding(name: &str, usage: &NetpipeUsage<'_>) -> Option<Finding>
     let fix = match usage.network {
         Some(network) => format!("docker network connect {network} {name}; {RECREATE_HINT}"),
         None if usage.is_hook_target => RERUN_HOOKS_HINT.into(),
+        // The container just has a label, which does not say how to reconnect it.
         None => return None,
     };
     let detail = format!("container `{name}` is not connected to any network");
@@ -166,6 +186,7 @@ fn disconnected_finding(name: &str, usage: &NetpipeUsage<'_>) -> Option<Finding>
     )
 }
 
+/// Returns one finding for all `stopped` containers, which names the first few and counts the rest.
 fn stopped_containers_finding(mut stopped: Vec<String>) -> Finding {
     let unlisted_count = stopped.len().saturating_sub(MAX_LISTED_STOPPED_CONTAINERS);
     stopped.sort_unstable();
@@ -199,12 +220,12 @@ pub fn find_disconnected_by_netpipe(ctx: &Context) -> Result<Vec<Finding>> {
         let detail = format!(
             "netpipe has disconnected `{target}` from network `{network}`, because {reason}"
         );
-        let connect = match entry.format_restart_command() {
+        let reconnect_command = match entry.format_restart_command() {
             Some(restart) => restart,
             None => format!("netpipe attach {target} net:{network}"),
         };
         let fix = format!(
-            "add the network again if it is missing, then: {connect}; to accept this: netpipe \
+            "add the network again if it is missing, then: {reconnect_command}; to accept this: netpipe \
              detach {target}"
         );
         FindingCode::ContainerDisconnected
@@ -225,7 +246,7 @@ fn crashed_or_unhealthy_finding(
     closed_port: Option<String>,
     attachments: &[&AttachmentRecord],
 ) -> Option<Finding> {
-    let finding = |code: FindingCode, problem: &str, fix: String| {
+    let build_finding = |code: FindingCode, problem: &str, fix: String| {
         let detail = format!("container `{name}` {problem}");
         Some(code.finding(name, detail).with_fix(fix))
     };
@@ -233,7 +254,7 @@ fn crashed_or_unhealthy_finding(
     let start_hint = format!("then: docker start {name}; if it is not needed: docker rm {name}");
     let crashing_finding = |count: i64| {
         let problem = format!("keeps crashing, and was restarted {count} times");
-        finding(
+        build_finding(
             FindingCode::ContainerCrashing,
             &problem,
             format!("{logs_hint}, then: docker restart {name}"),
@@ -251,7 +272,7 @@ fn crashed_or_unhealthy_finding(
             let problem = closed_port?;
             match recent_restart_count {
                 Some(restart_count) => crashing_finding(restart_count),
-                None => finding(FindingCode::PortClosed, &problem, CLOSED_PORT_HINT.into()),
+                None => build_finding(FindingCode::PortClosed, &problem, CLOSED_PORT_HINT.into()),
             }
         }
         ContainerRunState::CannotStart(reason) => {
@@ -260,7 +281,7 @@ fn crashed_or_unhealthy_finding(
                 "cannot start: {:.400}",
                 reason.replace(char::is_control, " ")
             );
-            finding(
+            build_finding(
                 FindingCode::ContainerFailed,
                 &problem,
                 format!("resolve it, {start_hint}"),
@@ -268,22 +289,24 @@ fn crashed_or_unhealthy_finding(
         }
         ContainerRunState::Exited(code) => {
             let problem = format!("has exited with code {code}, and is not restarted");
-            finding(
+            build_finding(
                 FindingCode::ContainerFailed,
                 &problem,
                 format!("{logs_hint}, {start_hint}"),
             )
         }
-        ContainerRunState::Unhealthy if !is_backend => finding(
+        ContainerRunState::Unhealthy if !is_backend => build_finding(
             FindingCode::ContainerUnhealthy,
             "is unhealthy",
             failed_health_check_hint(name),
         ),
-        ContainerRunState::Paused if !is_backend => finding(
+        ContainerRunState::Paused if !is_backend => build_finding(
             FindingCode::ContainerPaused,
             "is paused",
             format!("docker unpause {name}"),
         ),
+        // What remains is reported elsewhere or needs no finding, such as an unhealthy backend, or
+        // a stopped container that still has attachments.
         _ => None,
     }
 }

@@ -10,10 +10,14 @@
 //! Each check returns findings, which are merged into a `HealthReport`. If a full disk has broken
 //! three other things, `root_causes` keeps only the disk.
 //!
-//! Some problems pass by themselves. After a host has joined a fabric, for example, the managers
-//! that run the store's servers (members) take a moment to become voters in Raft. The other
-//! `collect_` functions and `recheck_until_confirmed` repeat the checks for such cases. Start
-//! reading at `HealthReport::collect`.
+//! Start reading at `HealthReport::collect`, which runs one round of checks. Some problems pass by
+//! themselves, and the other entry points differ in how they treat those:
+//! - `collect_when_settled` retries while the fabric is still forming. After a host has joined, for
+//!   example, the managers that run the store's servers (members) take a moment to become voters in
+//!   Raft.
+//! - `recheck_until_confirmed` retries until any problem has lasted long enough to count.
+//!   `collect_confirmed_findings` wraps it for long-running programs.
+//! - `collect_problem_messages` does not retry, and returns text for another command to print.
 
 mod access_lists;
 mod agent;
@@ -92,7 +96,9 @@ impl HealthReport {
         // queries the agents then waits less long for those hosts.
         let unreachable_hosts = &OnceLock::new();
 
-        let (local, fabric_status, responses) = thread::scope(|scope| {
+        let (local_results, fabric_status, responses) = thread::scope(|scope| {
+            // `membership` is set if this host is in a fabric. Otherwise there are no tunnels to
+            // probe.
             let probe_thread = settings.membership.as_deref().map(|membership| {
                 scope.spawn(move || probe_fabric(&open_context()?, membership, unreachable_hosts))
             });
@@ -101,18 +107,18 @@ impl HealthReport {
                 _ => remote_hosts::request_health_from_agents(&open_context()?, unreachable_hosts),
             });
 
-            let local = check_host_and_store_members(ctx, paths, check_scope);
+            let local_results = check_host_and_store_members(ctx, paths, check_scope);
             let fabric_status = probe_thread.map(join_thread);
-            (local, fabric_status, join_thread(query_thread))
+            (local_results, fabric_status, join_thread(query_thread))
         });
-        Self::merge(ctx, fabric_status, local, responses)
+        Self::merge(ctx, fabric_status, local_results, responses)
     }
 
     /// Merges the findings: first the fabric's, then this host's, then those of the other hosts.
     fn merge(
         ctx: &Context,
         fabric_status: Option<Result<FabricStatus>>,
-        local: LocalResults,
+        local_results: LocalResults,
         responses: Result<HealthResponses>,
     ) -> Self {
         // The hosts that have checked themselves, in the form of `Finding::host`.
@@ -130,15 +136,17 @@ impl HealthReport {
             Some(Ok(status)) => Some(status),
             _ => None,
         };
-        let mut finding_groups = vec![fabric_findings, local.findings];
+        let mut finding_groups = vec![fabric_findings, local_results.findings];
         finding_groups.extend(group_remote_findings(ctx, responses, probed_status));
 
         let mut findings = merge_finding_groups(finding_groups);
+        // Whether a silent tunnel is a problem can depend on what the host at its other end
+        // reports, so this comes after the merge.
         tunnels::downgrade_unproven_silent_tunnels(&mut findings, examined_hosts);
         Self {
             fabric: fabric_status,
             findings,
-            services: local.services,
+            services: local_results.services,
         }
     }
 
@@ -179,6 +187,8 @@ impl HealthReport {
     ) -> Result<Self> {
         let started = Instant::now();
         let mut debouncer = ProblemDebouncer::default();
+        // The debouncer returns how long to pause before the next round, or `None` once the
+        // findings are final.
         while let Some(pause) = debouncer.record_check_round(&mut self.findings, started.elapsed())
         {
             ctx.interrupt.sleep_for(pause)?;
@@ -228,6 +238,7 @@ impl HealthReport {
     /// Returns the findings that no other finding explains, with each mistake in an access list
     /// only once.
     pub fn root_causes(&self) -> Vec<Finding> {
+        // A finding is dropped if any other one explains it, even one that is dropped itself.
         let mut causes = self.findings.clone();
         causes.retain(|effect| !self.findings.iter().any(|cause| cause.is_cause_of(effect)));
 
@@ -236,6 +247,7 @@ impl HealthReport {
         let mut reported = BTreeSet::new();
         causes.retain(|finding| match finding.code {
             Some(FindingCode::ListMistake | FindingCode::ListDoubtful) => {
+                // `insert` returns false for a repeat, which drops that finding.
                 reported.insert((finding.code, finding.subject.clone()))
             }
             _ => true,
@@ -277,15 +289,15 @@ fn check_host_and_store_members(
             store_config.map(|config| scope.spawn(|| config.access.fetch_certs_and_quotas()));
         let mut results = run_local_checks(ctx, paths, check_scope);
 
-        let members = members_thread
+        let store_members = members_thread
             .and_then(|thread| thread.join().ok())
             .unwrap_or_default();
         results
             .findings
-            .extend(store_capacity::check_quota_usage(ctx, &members));
+            .extend(store_capacity::check_quota_usage(ctx, &store_members));
         results
             .findings
-            .extend(certificates::check_store_server_expiry(ctx, &members));
+            .extend(certificates::check_store_server_expiry(ctx, &store_members));
         results
     })
 }
@@ -328,6 +340,7 @@ fn merge_finding_groups(groups: Vec<Vec<Finding>>) -> Vec<Finding> {
     let mut findings = Vec::new();
     for mut group in groups {
         let known_ids = BTreeSet::from_iter(findings.iter().map(Finding::id));
+        // A finding without a code is neither a problem nor a warning, and is kept.
         group.retain(|finding| finding.code.is_none() || !known_ids.contains(&finding.id()));
         findings.extend(group);
     }
@@ -347,6 +360,8 @@ fn run_local_checks(
         ..LocalResults::default()
     };
 
+    // The store is in one of three states: it could not be opened, it is open but does not respond,
+    // or it works.
     if let Some(error) = open_error {
         results
             .findings
@@ -364,6 +379,7 @@ fn run_local_checks(
 
 /// Returns the finding for a shared store that does not respond, outside a fabric.
 fn store_outage_finding(ctx: &Context, error: &Error) -> Finding {
+    // A certificate problem is more specific than a store that is down, so it is ruled out first.
     if let Some(config) = ctx.records.shared_store_config()
         && let Some((detail, fix)) = probe_store_and_explain_tls_failure(config, &ctx.host)
     {

@@ -6,9 +6,9 @@
 //! `run_checks_and_publish_findings`. `h1` then marks the finding as coming from `h2`, and adds "on
 //! h2:" to its fix.
 //!
-//! A host that does not answer is a finding in itself. Hosts also report on their tunnels to each
-//! other, so a single dead host would be reported by all the rest, and `into_findings_per_host`
-//! drops those duplicates.
+//! A host that does not answer is a finding in itself, and `HostReply` lists the reasons. Hosts
+//! also report on their tunnels to each other, so a single dead host would be reported by all the
+//! rest, and `into_findings_per_host` drops those duplicates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -60,14 +60,14 @@ pub(super) fn join_thread<T>(thread: thread::ScopedJoinHandle<'_, Result<T>>) ->
 pub fn run_checks_and_publish_findings(ctx: &Context) -> Result<()> {
     let settings = &*ctx.settings;
     let interrupt = &ctx.interrupt;
-    let probe = || {
+    let probe_tunnels = || {
         fabric::find_tunnel_faults(
             &settings.build_context(StoreAccessMode::Report, interrupt.clone())?,
         )
     };
 
     let mut response = thread::scope(|scope| {
-        let probe_thread = scope.spawn(probe);
+        let probe_thread = scope.spawn(probe_tunnels);
         // The store works, because a query has just arrived through it.
         let has_store = true;
         let mut checks = this_host::run_all_checks(
@@ -79,10 +79,10 @@ pub fn run_checks_and_publish_findings(ctx: &Context) -> Result<()> {
 
         // The fault of a tunnel names the host at its other end. A finding without a host says that
         // the probe itself failed, which is a fault of this host.
-        let mut tunnels = Vec::new();
+        let mut tunnel_faults = Vec::new();
         for finding in Finding::from_check_result("fabric", join_thread(probe_thread)) {
             if finding.host.is_some() {
-                tunnels.push(finding);
+                tunnel_faults.push(finding);
             } else {
                 checks.push(finding);
             }
@@ -90,7 +90,7 @@ pub fn run_checks_and_publish_findings(ctx: &Context) -> Result<()> {
         PublishedFindings {
             version: RECORD_VERSION,
             checks,
-            tunnels,
+            tunnels: tunnel_faults,
         }
     });
 
@@ -115,6 +115,7 @@ enum HostReply {
     AgentTooOld,
     /// The host's agent is running, but sent no readable response in time.
     AgentSilent,
+    /// No agent is running on the host, so it was not asked.
     NoAgent,
 }
 
@@ -131,6 +132,7 @@ impl HostReply {
     }
 }
 
+/// Returns whether the agent is of a release before 0.4, or does not state its release.
 fn is_too_old_to_respond(agent: &AgentRecord) -> bool {
     let release = &agent.release;
     release.is_empty() || release.starts_with("0.2.") || release.starts_with("0.3.")
@@ -156,7 +158,8 @@ pub fn request_health_from_agents(
 
     let mut agents = host_list::list_with_agents(ctx)?;
     agents.remove(&ctx.host);
-    let hosts = agents
+    // Ask just the hosts that can answer: those with a running agent that is recent enough.
+    let hosts_to_query = agents
         .iter()
         .filter(|(_, agent)| {
             agent
@@ -166,23 +169,29 @@ pub fn request_health_from_agents(
         .map(|(name, _)| name.clone())
         .collect();
 
-    let is_lost = |host: &str| {
+    // `unreachable_hosts` is empty until the probes have finished, so it is consulted anew on each
+    // call.
+    let should_stop_waiting_for = |host: &str| {
         started.elapsed() > UNREACHABLE_HOST_TIMEOUT
             && unreachable_hosts
                 .get()
                 .is_some_and(|hosts| hosts.contains(host))
     };
-    let values = ctx.records.publish_query_and_wait_unless_lost(
+    let encoded_responses = ctx.records.publish_query_and_wait_unless_lost(
         HostQueryKind::Health,
-        &hosts,
+        &hosts_to_query,
         &ctx.interrupt,
-        &is_lost,
+        &should_stop_waiting_for,
     )?;
 
+    // Every other host gets an entry, whether it was asked or not. A response that cannot be
+    // decoded counts as none.
     let mut by_host = BTreeMap::new();
     for (name, agent) in agents {
         let key = HostQueryKind::Health.response_key(&name);
-        let response = values.get(&name).and_then(|value| decode(&key, value).ok());
+        let response = encoded_responses
+            .get(&name)
+            .and_then(|value| decode(&key, value).ok());
         by_host.insert(name, HostReply::new(agent.as_ref(), response));
     }
     Ok(HealthResponses { by_host })
@@ -213,6 +222,8 @@ impl HealthResponses {
         for (host, reply) in self.by_host {
             let is_host_faulty = has_known_fault(&host);
             let findings = match reply {
+                // The closure says which of this host's tunnel faults to omit, by the host at the
+                // tunnel's other end.
                 HostReply::Findings(response) => response.into_findings(|peer| {
                     peer == local_host || has_known_fault(peer) || is_host_faulty
                 }),

@@ -3,8 +3,12 @@
 //!
 //! Two of the files make a container engine call netpipe when a container starts: the CDI
 //! (Container Device Interface) file, and Podman's OCI hook. They and the units name netpipe's
-//! program by its path, so they break if someone moves or replaces the program. A user who attaches
-//! containers by hand needs none of them, so a broken file is a fault, but a missing file is not.
+//! program by its path, so they break if someone moves or replaces the program. A check has one of
+//! three results:
+//! - `Finding::ok`: the file or unit is in order.
+//! - `Finding::info`: it is not installed. That is no fault, because a user who attaches containers
+//!   by hand needs none of them.
+//! - `FindingCode::HostSetup`: it is installed, but broken.
 //!
 //! One unit, the member unit, runs a server of netpipe's shared database. Most hosts do not have
 //! it.
@@ -37,9 +41,9 @@ pub fn check_installed_hooks_and_units(
         check_cdi_file(ctx, &paths.cdi_spec_file()),
         check_installed_file("Podman hook", &paths.oci_hook_file()),
     ];
-    let has_member =
+    let is_member_configured =
         SettingsFile::load_from_root(&paths.root).is_ok_and(|settings| settings.member.is_some());
-    findings.extend(check_systemd_units(paths, has_member));
+    findings.extend(check_systemd_units(paths, is_member_configured));
     if !engine_responds {
         return findings;
     }
@@ -68,16 +72,17 @@ pub fn check_installed_hooks_and_units(
 
 /// Checks a hook, CDI or unit file: the program that it names must exist, only its owner may write
 /// it, and it must have no legacy options. A missing file gives only an informational finding.
-fn check_installed_file(name: &str, path: &Path) -> Finding {
+fn check_installed_file(check_name: &str, path: &Path) -> Finding {
     let path_text = path.display();
     let program = match setup::read_program_path_from_hook_or_unit(path) {
         Ok(Some(program)) => program,
         Ok(None) => {
-            return Finding::info(name, format!("{path_text} does not exist")).with_fix(SETUP_HINT);
+            return Finding::info(check_name, format!("{path_text} does not exist"))
+                .with_fix(SETUP_HINT);
         }
         Err(error) => {
             return FindingCode::HostSetup
-                .finding_from_error(name, &error)
+                .finding_from_error(check_name, &error)
                 .with_fix(SETUP_HINT);
         }
     };
@@ -90,10 +95,10 @@ fn check_installed_file(name: &str, path: &Path) -> Finding {
         let program = program.display();
         format!("{path_text} refers to {program}, which does not exist")
     } else {
-        return Finding::ok(name, format!("{path_text}"));
+        return Finding::ok(check_name, format!("{path_text}"));
     };
     FindingCode::HostSetup
-        .finding(name, detail)
+        .finding(check_name, detail)
         .with_fix(SETUP_HINT)
 }
 
@@ -107,8 +112,10 @@ fn file_has_legacy_cli_flags(path: &Path) -> bool {
 }
 
 /// Checks the unit files and, if systemd is running, the units' states.
-fn check_systemd_units(paths: &SetupPaths, has_member: bool) -> Vec<Finding> {
-    let query_systemd = paths.is_host && systemd::is_init_system();
+fn check_systemd_units(paths: &SetupPaths, is_member_configured: bool) -> Vec<Finding> {
+    // `is_host` is false if the files are under another root directory, which this host's systemd
+    // knows nothing about.
+    let can_query_systemd = paths.is_host && systemd::is_init_system();
     let units = [
         MEMBER_UNIT,
         BOOT_UNIT,
@@ -119,7 +126,7 @@ fn check_systemd_units(paths: &SetupPaths, has_member: bool) -> Vec<Finding> {
 
     let mut findings = Vec::new();
     for name in units {
-        let query_result = if query_systemd {
+        let query_result = if can_query_systemd {
             UnitStatus::query(name).map(Some)
         } else {
             Ok(None)
@@ -133,8 +140,9 @@ fn check_systemd_units(paths: &SetupPaths, has_member: bool) -> Vec<Finding> {
         };
 
         // The member unit is optional. Check it only if it is configured or in use.
-        let is_needed =
-            name != MEMBER_UNIT || has_member || unit.as_ref().is_some_and(is_enabled_or_started);
+        let is_needed = name != MEMBER_UNIT
+            || is_member_configured
+            || unit.as_ref().is_some_and(is_enabled_or_started);
         if is_needed {
             findings.extend(check_unit(
                 name,
@@ -155,6 +163,7 @@ fn is_enabled_or_started(unit: &UnitStatus) -> bool {
 fn check_unit(name: &str, path: &Path, unit: Option<&UnitStatus>) -> Option<Finding> {
     // The socket unit names no program, so its file is not checked.
     let file_finding = (name != AGENT_SOCKET_UNIT).then(|| check_installed_file(name, path));
+    // If systemd was not asked or does not know the unit, the file is all there is to judge.
     let Some(unit) = unit.filter(|unit| unit.load_state != "not-found") else {
         return file_finding;
     };
@@ -170,6 +179,8 @@ fn check_unit(name: &str, path: &Path, unit: Option<&UnitStatus>) -> Option<Find
     Some(unit_state_to_finding(unit))
 }
 
+/// Judges a unit's state. The first branch that applies decides, so the gravest fault is the one
+/// reported.
 fn unit_state_to_finding(unit: &UnitStatus) -> Finding {
     let name = unit.name;
     let state = format!("{}, {}", unit.unit_file_state, unit.active_state);
@@ -179,6 +190,8 @@ fn unit_state_to_finding(unit: &UnitStatus) -> Finding {
             .with_fix(fix)
     };
 
+    // Any state other than active or inactive counts as a failure, such as `failed`, or
+    // `activating` between restarts.
     let has_failed = !unit.is_active() && unit.active_state != "inactive";
     if unit.is_masked() {
         fault("", &format!("systemctl unmask {name} && {SETUP_HINT}"))
@@ -202,6 +215,8 @@ fn unit_state_to_finding(unit: &UnitStatus) -> Finding {
 
 /// Checks that the engine reads netpipe's CDI file.
 fn check_engine_reads_cdi(engine: &EngineInfo, paths: &SetupPaths) -> Finding {
+    // `support` describes the engine's CDI support in words, and `advice` is present if the user
+    // has to do something to get it.
     let (support, advice) = setup::describe_engine_cdi_support(engine);
     if let Some(advice) = advice {
         return Finding::info(DEVICES_CHECK_NAME, support).with_fix(advice);
@@ -250,9 +265,9 @@ fn check_netpipe_runtime_in_docker(engine: &EngineInfo) -> Option<Finding> {
     };
 
     let path_text = program.display();
-    let mut version = Command::new(program);
-    version.arg("--version").stdin(Stdio::null());
-    Some(match version.output() {
+    let mut version_command = Command::new(program);
+    version_command.arg("--version").stdin(Stdio::null());
+    Some(match version_command.output() {
         Ok(output) if output.status.success() => Finding::ok(name, format!("{path_text}")),
         Ok(output) => {
             let stderr = String::from_utf8_lossy(&output.stderr);
@@ -269,17 +284,19 @@ fn check_netpipe_runtime_in_docker(engine: &EngineInfo) -> Option<Finding> {
 
 /// Checks the CDI file like any installed file, and then that it has the current networks.
 fn check_cdi_file(ctx: &Context, path: &Path) -> Finding {
-    let check = check_installed_file("devices", path);
+    let file_finding = check_installed_file("devices", path);
 
     // Ignore errors: without the store there is nothing to compare the file with, and another check
     // reports the store's failure.
     let is_outdated =
         || cdi_devices::render_spec_if_outdated(ctx, path).is_ok_and(|spec| spec.is_some());
-    if check.status != FindingStatus::Ok || !is_outdated() {
-        return check;
+    // The contents are compared only if the file is otherwise in order, which is why `is_outdated`
+    // is a closure.
+    if file_finding.status != FindingStatus::Ok || !is_outdated() {
+        return file_finding;
     }
     let detail = format!("{} does not have the current networks", path.display());
     FindingCode::HostSetup
-        .finding(check.check, detail)
+        .finding(file_finding.check, detail)
         .with_fix("run `netpipe check --host --repair`; a running agent keeps it current")
 }

@@ -8,8 +8,11 @@
 //! local copy of the records.
 //!
 //! One check compares those records with the kernel, as `netpipe check` does. A difference is
-//! called drift. The drift of a container that the user has stopped is only a warning, and that of
-//! a container already reported as crashed is left out.
+//! called *drift*, and is treated in one of three ways:
+//! - It is left out if an earlier finding explains it, as for a container that has crashed.
+//! - It is just a warning if the object is merely unused, as for a container that the user has
+//!   stopped.
+//! - Otherwise it is a problem, as for a link that someone has deleted by hand.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -31,6 +34,7 @@ use netpipe_sys::signal::Interrupt;
 /// The symlink that exists if Docker's systemd unit is enabled.
 const DOCKER_ENABLED_SYMLINK: &str = "/etc/systemd/system/multi-user.target.wants/docker.service";
 
+/// How much of the health check to run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum HealthCheckScope {
     Full,
@@ -74,6 +78,7 @@ pub fn run_all_checks(
         reconcile_scope,
     } = check_engine_responds(ctx);
     let engine_responds = engine_finding.status == FindingStatus::Ok;
+    // The engine's finding is shown even when all is well.
     findings.push(engine_finding.always_shown());
     findings.extend(setup::check_installed_hooks_and_units(
         ctx,
@@ -101,8 +106,9 @@ pub fn run_all_checks(
     }
     run_feature_checks(ctx, prerequisites, &mut findings);
 
-    let firewall = firewall::find_blocked_traffic(ctx, has_store);
-    findings.extend(Finding::from_check_result("firewall", firewall));
+    // The remaining checks concern the host itself, and run whatever else has failed.
+    let firewall_result = firewall::find_blocked_traffic(ctx, has_store);
+    findings.extend(Finding::from_check_result("firewall", firewall_result));
     findings.push(check_ovsdb_and_datapaths(ctx));
     findings.extend(host_kernel::check_rp_filter_and_forwarding());
     findings.extend(host_kernel::check_neighbour_tables());
@@ -177,6 +183,8 @@ fn check_records_against_kernel(
 
     let mut drift_by_kind = BTreeMap::<_, Vec<_>>::new();
     for outcome in &outcomes {
+        // `diff.lines` describes the object's differences, so an empty list means that it matches
+        // its record.
         if outcome.diff.lines.is_empty() || is_explained_by(earlier_findings, outcome) {
             continue;
         }
@@ -207,7 +215,10 @@ fn attached_target(outcome: &ObjectReconcileOutcome) -> Option<&Target> {
 /// crashed container already has a finding, so any other container was stopped or removed by a user.
 fn is_merely_unused(outcome: &ObjectReconcileOutcome) -> bool {
     match outcome.diff.remedy {
+        // The fix would be to start the container.
         Some(DriftRemedy::Start(_)) => true,
+        // The fix would be to delete the record, because its target is gone. That is normal for a
+        // container, but not for other targets.
         Some(DriftRemedy::Prune) => matches!(attached_target(outcome), Some(Target::Container(_))),
         _ => outcome.is_docker_starting_or_stopping() || outcome.diff.may_be_intentional,
     }
@@ -229,17 +240,18 @@ fn is_explained_by(findings: &[Finding], outcome: &ObjectReconcileOutcome) -> bo
 
 /// Returns a finding that describes the first of the `drifted` objects, and only counts the others.
 fn summarise_drift(code: FindingCode, drifted: &[&ObjectReconcileOutcome]) -> Finding {
-    let first = drifted[0];
-    let label = first.object.label();
-    let others = drifted.len() - 1;
-    let more_text = (others > 0).then(|| format!(" (and {others} more: see `netpipe check`)"));
+    let first_drift = drifted[0];
+    let label = first_drift.object.label();
+    let other_count = drifted.len() - 1;
+    let more_text =
+        (other_count > 0).then(|| format!(" (and {other_count} more: see `netpipe check`)"));
     let detail = format!(
         "{label}: {}{}",
-        first.diff.lines[0],
+        first_drift.diff.lines[0],
         more_text.unwrap_or_default()
     );
 
-    let fix = suggest_drift_fix(first).unwrap_or_else(|| "netpipe check".to_owned());
+    let fix = suggest_drift_fix(first_drift).unwrap_or_else(|| "netpipe check".to_owned());
     code.finding(label, detail).with_fix(fix)
 }
 
@@ -261,6 +273,8 @@ struct EngineCheck {
     reconcile_scope: ReconcileScope<'static>,
 }
 
+/// Checks whether the container engine responds, and decides from that how much of the records can
+/// be compared.
 fn check_engine_responds(ctx: &Context) -> EngineCheck {
     let with_all_records = |finding| EngineCheck {
         finding,
@@ -273,14 +287,17 @@ fn check_engine_responds(ctx: &Context) -> EngineCheck {
 
     // A missing engine socket counts as an outage only if Docker's systemd unit is enabled. Podman
     // needs no socket, and targets such as netns:NAME need no engine.
-    let is_expected = systemd::is_init_system() && Path::new(DOCKER_ENABLED_SYMLINK).exists();
-    let absent_code = if is_expected {
+    let is_docker_expected =
+        systemd::is_init_system() && Path::new(DOCKER_ENABLED_SYMLINK).exists();
+    let absent_code = if is_docker_expected {
         FindingCode::EngineDown
     } else {
         FindingCode::EngineAbsent
     };
     let engine = match ctx.connect_engine() {
         Ok(engine) => engine,
+        // Without a socket, a request to the engine fails at once, so comparing all records cannot
+        // hang.
         Err(error) => return with_all_records(absent_code.finding_from_error("", &error)),
     };
 

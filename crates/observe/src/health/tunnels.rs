@@ -4,10 +4,14 @@
 //! something. Each address that a tunnel sends to, a remote, has a prober for that. Bridges are
 //! probed for loops, which arise easily when three hosts are all connected to each other.
 //!
-//! A tunnel is silent if neither a reply nor an ICMP error comes back. That may mean a closed
-//! firewall, or just that the containers at the other end are stopped.
-//! `downgrade_unproven_silent_tunnels` decides once the other hosts have reported. A fault with
-//! `is_risk` is such an unproven one, or another that normally deserves only a warning.
+//! A probe returns a `TunnelFault`. Whether it names a remote host, and whether it is marked
+//! `is_risk`, decide which finding it becomes:
+//! - `HostUnreachable`: it names a host, and is certain.
+//! - `TunnelSilent`: it names a host, from which neither a reply nor an ICMP error came back. That
+//!   may mean a closed firewall, or just that the containers at the other end are stopped.
+//!   `downgrade_unproven_silent_tunnels` decides once the other hosts have reported.
+//! - `TunnelBroken`: it is about a tunnel or bridge on this host.
+//! - `TunnelAtRisk`: the same, but it deserves only a warning, like a loop that has not formed yet.
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -32,6 +36,7 @@ const MAX_PARALLEL_PROBES: usize = 64;
 
 pub fn find_tunnel_faults_and_unrecorded_vlans(ctx: &Context) -> Result<Vec<Finding>> {
     let mut faults = Vec::new();
+    // Reading the snapshot is skipped on a host without any tunnel.
     if !tunnel::list_recorded_and_unrecorded_ovs(ctx)?.is_empty() {
         faults = probe_for_loops_and_broken_tunnels(ctx, &TunnelAndBridgeSnapshot::read(ctx)?);
     }
@@ -70,16 +75,17 @@ fn fault_to_finding(fault: TunnelFault) -> Finding {
 fn find_unrecorded_vlans(ctx: &Context) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
     for (bridge, port, unrecorded) in vlan::list_unrecorded_port_vlans(ctx)? {
-        for (ids, option) in [
+        // Tagged and untagged VLANs need different commands, so each kind gets its own finding.
+        for (vlan_ids, option) in [
             (unrecorded.tagged, ""),
             (unrecorded.untagged, " --untagged"),
         ] {
-            if ids.is_empty() {
+            if vlan_ids.is_empty() {
                 continue;
             }
             let detail =
-                format!("`{port}` has VLANs without a record, which a reboot loses: {ids}");
-            let hint = format!("netpipe vlan add {bridge} {port} {ids}{option}");
+                format!("`{port}` has VLANs without a record, which a reboot loses: {vlan_ids}");
+            let hint = format!("netpipe vlan add {bridge} {port} {vlan_ids}{option}");
             let finding = FindingCode::TunnelAtRisk.finding(&port, detail);
             findings.push(finding.with_fix(hint));
         }
@@ -127,11 +133,11 @@ fn probe_for_loops_and_broken_tunnels(
     let bridges = Vec::from_iter(snapshot.bridges.values());
     let interrupt = &ctx.interrupt;
     let (mut faults, loops) = thread::scope(|scope| {
-        let loops = scope.spawn(|| {
+        let loop_thread = scope.spawn(|| {
             run_fault_probes_in_threads(&bridges, |bridge| probe_for_loop(bridge, interrupt))
         });
         let faults = run_fault_probes_in_threads(&probers, probe_remote);
-        (faults, loops.join().unwrap_or_default())
+        (faults, loop_thread.join().unwrap_or_default())
     });
 
     // If there are loops, report only those: a broadcast storm makes the other probes fail.
@@ -147,8 +153,10 @@ fn probe_for_loops_and_broken_tunnels(
     faults
 }
 
+/// Returns whether the tunnel is in a state in which probing it makes sense.
 fn is_tunnel_present_and_up(prober: &TunnelProber<'_>) -> bool {
     match prober.port {
+        // A port that has no kernel link counts as up.
         Some((_bridge, port)) => port.link.as_ref().is_none_or(|link| link.up),
         // Only a tunnel that belongs to no bridge may lack a bridge port.
         None => prober.local_end.record.bridge.is_none(),
@@ -186,6 +194,8 @@ fn find_vlan_fault(
     Some(fault.with_subject(&bridge.link.name))
 }
 
+/// Runs `probe` on each item in a thread of its own, `MAX_PARALLEL_PROBES` at a time, and returns
+/// the faults. A probe that panics reports nothing.
 fn run_fault_probes_in_threads<T: Sync>(
     items: &[T],
     probe: impl Fn(&T) -> Option<TunnelFault> + Sync,
@@ -211,22 +221,26 @@ fn predict_loop_from_records(
     start: HostBridgeVlan<'_>,
 ) -> Option<TunnelFault> {
     // There is a loop if a broadcast returns to where it started.
-    let reached = snapshot.topology.simulate_broadcast(start);
-    if !reached.contains(&start) {
+    let reached_segments = snapshot.topology.simulate_broadcast(start);
+    if !reached_segments.contains(&start) {
         return None;
     }
 
     let registry = ctx.registry().ok()?;
     let (_host, start_bridge, _vlan) = start;
     let bridge = start_bridge?;
-    if reached
+    // A segment is one VLAN of one bridge on one host. STP (the spanning tree protocol) on any of
+    // them is taken to break the loop.
+    if reached_segments
         .iter()
         .any(|segment| is_recorded_with_stp(&registry, *segment))
     {
         return None;
     }
 
-    let hosts = join_with_commas(BTreeSet::from_iter(reached.iter().map(|(host, ..)| *host)));
+    let hosts = join_with_commas(BTreeSet::from_iter(
+        reached_segments.iter().map(|(host, ..)| *host),
+    ));
     let detail = format!(
         "the tunnels of `{bridge}` form a loop once all of them work, among the hosts {hosts}"
     );

@@ -26,14 +26,22 @@ use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsTextBuilder};
 use netpipe_sys::firewall::IpFamily;
 use netpipe_tenants::ipam::network;
 
+/// Appends every `netpipe_…` metric to `text`. `stats` has the containers' usage and traffic, which
+/// the caller has already measured.
 pub(super) fn append_all_netpipe_metrics(
     ctx: &Context,
     stats: &StatsReport,
     text: &mut MetricsTextBuilder,
 ) {
-    let version = MetricLabels::from_pairs(&[("version", env!("CARGO_PKG_VERSION"))]);
-    text.write_labelled_gauge("netpipe_build_info", "The version of netpipe.", &version, 1);
+    let version_labels = MetricLabels::from_pairs(&[("version", env!("CARGO_PKG_VERSION"))]);
+    text.write_labelled_gauge(
+        "netpipe_build_info",
+        "The version of netpipe.",
+        &version_labels,
+        1,
+    );
 
+    // These groups can fail. All of them run, and their errors become warnings afterwards.
     let results = [
         append_attachment_and_tenant_metrics(ctx, stats, text),
         append_address_pool_metrics(ctx, text),
@@ -51,6 +59,8 @@ pub(super) fn append_all_netpipe_metrics(
     append_store_metrics(ctx, text);
 }
 
+/// Appends the number of attachments in each state, whether each one's link is up, the DHCP leases,
+/// and the tenants' metrics.
 fn append_attachment_and_tenant_metrics(
     ctx: &Context,
     stats: &StatsReport,
@@ -73,20 +83,26 @@ fn append_attachment_and_tenant_metrics(
         text.write_sample(name, &MetricLabels::from_pairs(&[("state", state)]), count);
     }
 
-    let labelled: Vec<_> = attachments
+    // The remaining metrics have samples for each attachment, so its labels are built once.
+    let labelled_attachments: Vec<_> = attachments
         .iter()
         .map(|attachment| (attachment_labels(&attachment.record), attachment))
         .collect();
     let name = "netpipe_attachment_up";
     let help = "Whether the link of an attachment is in the kernel, up and has carrier.";
-    text.write_metric_family(MetricKind::Gauge, name, help, &labelled, |attachment| {
-        Some(u8::from(attachment.kernel == list::KernelLinkState::Up))
-    });
+    text.write_metric_family(
+        MetricKind::Gauge,
+        name,
+        help,
+        &labelled_attachments,
+        |attachment| Some(u8::from(attachment.kernel == list::KernelLinkState::Up)),
+    );
 
-    append_dhcp_lease_metrics(&labelled, text);
-    tenants::append_metrics(ctx, stats, &labelled, text)
+    append_dhcp_lease_metrics(&labelled_attachments, text);
+    tenants::append_metrics(ctx, stats, &labelled_attachments, text)
 }
 
+/// Returns the labels that identify an attachment. A label that does not apply has an empty value.
 fn attachment_labels(record: &AttachmentRecord) -> MetricLabels {
     let vlan = record.vlan.as_ref().map(ToString::to_string);
     let network = record.network.as_ref().map(ToString::to_string);
@@ -110,6 +126,8 @@ fn append_dhcp_lease_metrics(
     text.write_header(MetricKind::Gauge, name, help);
     for (labels, attachment) in attachments {
         let leases = attachment.record.leasing.leases.iter();
+        // A lease that never expires gets no sample. For the others, the expiry is the time of
+        // obtaining plus the duration.
         for lease in leases.filter(|lease| lease.seconds != INFINITE_LEASE_SECS) {
             let labels = labels.with_label("address", &lease.address.to_string());
             text.write_sample(name, &labels, lease.obtained + u64::from(lease.seconds));
@@ -142,6 +160,8 @@ fn append_address_pool_metrics(ctx: &Context, text: &mut MetricsTextBuilder) -> 
     let mut pools = Vec::new();
     for (name, spec) in &networks {
         let mut used_ips = used_ips_by_network.remove(name).unwrap_or_default();
+        // The addresses of the host and of the gateways are not free either, although no container
+        // has them.
         used_ips.extend(ip_and_mac_in_use::list_host_and_gateway_ips(
             ctx,
             &mut ctx.open_host_netlink()?,
@@ -191,6 +211,7 @@ fn measure_address_pools(
                 ("tenant", tenant),
             ]);
             let pool = AddressPool {
+                // A pool's size is its number of free addresses when none is used.
                 size: count_free_addresses(spec, &nothing_used, family),
                 free: count_free_addresses(spec, used_ips, family),
             };
@@ -200,6 +221,7 @@ fn measure_address_pools(
     pools
 }
 
+/// Appends whether each recorded tunnel is up. Tunnels in Open vSwitch are left out.
 fn append_tunnel_up_metric(ctx: &Context, text: &mut MetricsTextBuilder) -> Result<()> {
     let name = "netpipe_tunnel_up";
     let help = "Whether a recorded tunnel is in the kernel and up.";
@@ -262,7 +284,7 @@ fn append_container_traffic_metrics(stats: &StatsReport, text: &mut MetricsTextB
         }
     }
 
-    for (unit, subject, count) in TRAFFIC_METRICS {
+    for (unit, subject, read_counter) in TRAFFIC_METRICS {
         let name = format!("netpipe_interface_received_{unit}_total");
         let help = format!("{subject} that a container's interface received.");
         text.write_metric_family(
@@ -270,7 +292,7 @@ fn append_container_traffic_metrics(stats: &StatsReport, text: &mut MetricsTextB
             &name,
             &help,
             &interfaces,
-            |interface| Some(count(&interface.received)),
+            |interface| Some(read_counter(&interface.received)),
         );
         let name = format!("netpipe_interface_sent_{unit}_total");
         let help = format!("{subject} that a container's interface sent.");
@@ -279,7 +301,7 @@ fn append_container_traffic_metrics(stats: &StatsReport, text: &mut MetricsTextB
             &name,
             &help,
             &interfaces,
-            |interface| Some(count(&interface.sent)),
+            |interface| Some(read_counter(&interface.sent)),
         );
     }
 }
@@ -288,6 +310,7 @@ fn append_container_cpu_and_memory(stats: &StatsReport, text: &mut MetricsTextBu
     let containers = stats.containers.iter().filter_map(|container| {
         let labels =
             MetricLabels::from_pairs(&[("target", &container.target), ("image", &container.image)]);
+        // A container whose usage could not be read gets no samples.
         Some((labels, container.usage?))
     });
     let containers: Vec<_> = containers.collect();
@@ -332,6 +355,7 @@ fn append_store_metrics(ctx: &Context, text: &mut MetricsTextBuilder) {
     let is_up = ctx.registry().is_ok() && !ctx.records.is_offline();
     let name = "netpipe_store_up";
     text.write_gauge(name, "Whether the store is reachable.", u8::from(is_up));
+    // The file exists on a host that keeps the store in its own state directory.
     if let Ok(file) = fs::metadata(ctx.state_dir.join(STORE_FILE_NAME)) {
         let name = "netpipe_store_bytes";
         text.write_gauge(name, "Size of this host's own store.", file.len());

@@ -2,14 +2,16 @@
 //! metrics show them.
 //!
 //! A service such as `api` is a name and an address in a tenant, an isolated group of networks. Its
-//! connections go to containers, the backends, which can be on any host. `AllServicesStatus::read`
-//! gets the services and the backends' states from the store, the database that the hosts share.
-//! Only a backend's own host knows its open connections, so `fetch_host_reports` asks for those
-//! separately.
-//!
-//! While the store is unreachable, this host has just a copy of its own records. netpipe's daemon,
-//! the agent, also saves what it knows about the other hosts, the mesh, in a file, and the remote
-//! backends are then taken from there.
+//! connections go to containers, the *backends*, which can be on any host. A backend is identified
+//! by its *attachment*, the container's interface in the tenant. The status is put together from
+//! three sources:
+//! - `AllServicesStatus::read` gets the services and the backends' states from the store, the
+//!   database that the hosts share.
+//! - Only a backend's own host knows its open connections, so `fetch_host_reports` asks for those
+//!   separately.
+//! - While the store is unreachable, this host has just a copy of its own records. The remote
+//!   backends then come from a file in which netpipe's daemon, the agent, saves what it knows about
+//!   the other hosts, the *mesh*.
 //!
 //! The field names of the views are the keys of `--json`.
 
@@ -83,6 +85,7 @@ pub struct BackendView {
     /// The backend's published ports. If the container is a backend of several services, the ports
     /// are listed only under the first service.
     pub ports: Vec<PortMapping>,
+    /// The attachment that is the backend: its host, target and interface.
     #[serde(skip)]
     pub owner: AttachmentId,
 }
@@ -92,8 +95,8 @@ impl AllServicesStatus {
     /// this costs one small read.
     pub fn read(ctx: &Context) -> Result<Self> {
         let catalog = ServiceCatalog::read(ctx.records.kv()?)?;
-        let unreachable = unreachable_hosts::read_from_state_file(&ctx.state_dir);
-        let states = read_backend_states(ctx, &catalog, &unreachable)?;
+        let unreachable_host_names = unreachable_hosts::read_from_state_file(&ctx.state_dir);
+        let states = read_backend_states(ctx, &catalog, &unreachable_host_names)?;
 
         let views = catalog
             .services
@@ -111,7 +114,7 @@ impl AllServicesStatus {
                 .unwrap_or_default()
                 .services;
             services.drained.extend(saved.drained);
-            services.add_cached_remote_backends(&saved.backends, &unreachable);
+            services.add_cached_remote_backends(&saved.backends, &unreachable_host_names);
         }
         Ok(services)
     }
@@ -126,6 +129,7 @@ impl AllServicesStatus {
     ) {
         for backend in saved
             .iter()
+            // A backend that already has a state is known from this host's own records.
             .filter(|backend| !self.states.contains_key(&backend.owner))
         {
             let host = &backend.owner.host;
@@ -167,6 +171,7 @@ impl AllServicesStatus {
     /// Removes all services from `self.all` except the service called `name`, in `tenant` if that
     /// is given. Fails if no service or several services match.
     pub fn retain_named_service(&mut self, name: &str, tenant: Option<&TenantName>) -> Result<()> {
+        // `name` may be qualified, as in `api.shop`. The hints use the part before the dot.
         let bare_name: ServiceName = name.split('.').next().unwrap_or(name).parse()?;
         let services = &mut self.all;
         services.retain(|service| tenant.is_none_or(|tenant| service.tenant == *tenant));
@@ -178,7 +183,7 @@ impl AllServicesStatus {
         };
         services.retain(|service| service.matches_name(name));
 
-        let Some(first) = services.first() else {
+        let Some(first_match) = services.first() else {
             let message = match tenant {
                 Some(tenant) => format!("tenant `{tenant}` has no service `{name}`"),
                 None => format!("no tenant has a service `{name}`"),
@@ -189,7 +194,7 @@ impl AllServicesStatus {
             let tenants =
                 netpipe_spec::join_with_commas(services.iter().map(|service| &service.tenant));
             let message = format!("several tenants have a service `{name}`: {tenants}");
-            let tenant = &first.tenant;
+            let tenant = &first_match.tenant;
             let hint = format!("choose one: netpipe service show {bare_name} --tenant {tenant}");
             return Err(Error::usage(message).with_hint(hint));
         }
@@ -209,6 +214,8 @@ impl AllServicesStatus {
         let backends = self.all.iter().flat_map(|service| &service.backends);
         let mut hosts = BTreeSet::from_iter(backends.map(|backend| backend.host.clone()));
         let mut ports = self.all.iter().flat_map(|service| &service.ports);
+        // `fabric` marks a port that is published on every host. Any host may then have a conflict,
+        // even one without a backend.
         let is_any_port_on_all_hosts = ports.any(|port| port.fabric);
         if is_any_port_on_all_hosts {
             hosts.extend(host::list_running_agents(ctx.records.kv()?)?.into_keys());
@@ -220,6 +227,7 @@ impl AllServicesStatus {
         for host in hosts {
             match reports.remove(&host) {
                 Some(report) => self.merge_host_report(&host, report),
+                // During an outage, the other hosts cannot be asked, so their silence is no news.
                 None if ctx.records.is_offline() => {}
                 None => ctx.warn(format!(
                     "the agent of host `{}` does not respond, so its connections and ports are \
@@ -234,6 +242,7 @@ impl AllServicesStatus {
     /// Stores the connection counts that `host` reports for its own backends, and its port
     /// conflicts.
     fn merge_host_report(&mut self, host: &str, mut report: HostConnectionCountsReport) {
+        // A host can only know the connections of its own backends.
         report
             .connections
             .retain(|counts| counts.owner.host == host);
@@ -259,6 +268,8 @@ impl AllServicesStatus {
         }
     }
 
+    /// Stores the reported numbers of open connections. Backends that `reported` does not mention
+    /// keep their values.
     fn set_connection_counts(&mut self, reported: &[BackendConnectionCounts]) {
         let counts = BTreeMap::from_iter(reported.iter().map(|entry| (&entry.owner, entry.open)));
         for backend in self
@@ -318,6 +329,7 @@ fn sorted_service_addresses(name: &ServiceName, entry: &ServiceWithBackends) -> 
     } else {
         Vec::new()
     };
+    // `IpAddr` sorts IPv4 before IPv6.
     addresses.sort_unstable();
     addresses
 }
@@ -356,6 +368,8 @@ impl ServiceView {
 
     /// Returns whether `name` is the service's name, alone or as `NAME.TENANT` or `NAME.NETWORK`.
     pub fn matches_name(&self, name: &str) -> bool {
+        // A name without a dot gets the service's own tenant as its scope, so that the scope
+        // matches.
         let (name, scope) = name.split_once('.').unwrap_or((name, self.tenant.as_str()));
         let is_in_scope = scope == self.tenant.as_str()
             || self.network.iter().any(|network| network.as_str() == scope);

@@ -41,13 +41,16 @@ pub struct StatsReport {
     pub time: u64,
     /// The interval over which the rates were measured, in seconds.
     pub seconds: f64,
+    /// The host's own usage. `None` if the user asked for particular containers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<HostStats>,
+    /// The engines' images, which `netpipe stats` lists if the user named no containers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub images: Vec<ImageSizeAndContainers>,
     pub containers: Vec<ContainerStats>,
 }
 
+/// An image of a container engine, with its size and the containers that use it.
 #[derive(Debug, Serialize)]
 pub struct ImageSizeAndContainers {
     pub engine: String,
@@ -79,9 +82,12 @@ pub struct ContainerStats {
     #[serde(skip)]
     pub other_networks: Vec<String>,
     pub labels: BTreeMap<String, String>,
+    /// The CPU, memory and disk usage, as shown to the user. `None` if there is no reading of the
+    /// target's cgroup.
     #[serde(flatten)]
     pub usage: Option<ContainerResourceUsage>,
     pub interfaces: Vec<InterfaceStats>,
+    /// The raw counters behind `usage`, for the metrics that imitate cAdvisor.
     #[serde(skip)]
     pub cgroup_usage: Option<CgroupUsage>,
     /// The container's cgroup, relative to the root of each hierarchy.
@@ -100,6 +106,7 @@ pub struct ContainerResourceUsage {
     pub disk_read_bytes: u64,
     pub disk_written_bytes: u64,
     pub disk_bytes_per_second: f64,
+    /// The number of processes and threads.
     pub tasks: u64,
 }
 
@@ -123,6 +130,8 @@ pub struct InterfaceStats {
 }
 
 impl InterfaceStats {
+    /// Builds an interface's totals and rates from two samples that are `seconds` apart. The fields
+    /// about its attachment stay empty.
     fn new(now: &InterfaceCounters, before: Option<&InterfaceCounters>, seconds: f64) -> Self {
         Self {
             ifname: now.name.clone(),
@@ -141,6 +150,7 @@ impl InterfaceStats {
     }
 }
 
+/// The totals and rates of one direction of an interface's traffic.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub struct OneWayTrafficStats {
     pub bytes: u64,
@@ -157,6 +167,7 @@ impl OneWayTrafficStats {
         before: Option<OneWayTrafficCounters>,
         seconds: f64,
     ) -> Self {
+        // Without an earlier sample, compare with the current one, which makes the rates zero.
         let before = before.unwrap_or(now);
         Self {
             bytes: now.bytes,
@@ -171,6 +182,7 @@ impl OneWayTrafficStats {
 
 /// Returns a counter's growth per second, to one decimal place, or 0 if the counter was reset.
 fn rate_per_second(now: u64, before: u64, seconds: f64) -> f64 {
+    // The lower bound of a millisecond avoids dividing by zero when there is just one sample.
     round_to_one_decimal(now.saturating_sub(before) as f64 / seconds.max(0.001))
 }
 

@@ -1,17 +1,17 @@
 //! Takes the samples behind `netpipe stats`, `netpipe top` and the metrics, and turns them into
 //! reports.
 //!
-//! A report needs an inventory, the list of running containers with the cgroup and network
-//! namespace (the source) from which each one's counters are read. It also needs two snapshots of
-//! all counters, to compute rates. The rest of this file is about getting these quickly.
-//!
-//! A single `netpipe stats` reads the counters while it waits for the container engines. If the
-//! previous command has saved a recent snapshot, that is the only reading. Otherwise a second one
-//! follows.
-//!
-//! `netpipe top` samples every second by default. It keeps the inventory until a link changes,
-//! which happens when a container with a network starts or stops. For containers that are not near
-//! the screen, it reads only the CPU time. The metrics have no rates, and need just one snapshot.
+//! A report needs an *inventory*, the list of running containers with the cgroup and network
+//! namespace (the *source*) from which each one's counters are read. It also needs two *snapshots*
+//! of all counters, to compute rates. The rest of this file is about getting these quickly, which
+//! differs by caller:
+//! - `netpipe stats` (`new`) reads the counters while it waits for the container engines. If the
+//!   previous command has saved a recent snapshot, that is the only reading. Otherwise a second one
+//!   follows.
+//! - `netpipe top` (`with_inventory_cache`) samples every second by default. It keeps the inventory
+//!   until a link changes, which happens when a container with a network starts or stops. For
+//!   containers that are not near the screen, it reads only the CPU time.
+//! - The metrics (`without_rates`) need just one snapshot.
 //!
 //! Start reading at `StatsSampler::sample`.
 
@@ -56,6 +56,7 @@ pub struct StatsSampler<'a> {
     /// The targets to report; empty means all.
     targets: Vec<Target>,
     controllers: CgroupControllerMounts,
+    /// Keeps the counters' files open from one sample to the next.
     files: Arc<OpenFileCache>,
     /// The previous sample, from which the rates are computed.
     previous: Option<CounterSnapshot>,
@@ -125,33 +126,39 @@ impl<'a> StatsSampler<'a> {
 
     /// Takes a sample, and returns the report with the rates since the previous sample.
     pub fn sample(&mut self) -> Result<StatsReport> {
+        // First get the inventory. Collecting a new one may yield a snapshot on the side, which
+        // saves reading the counters again.
         let cached = self.take_cached_inventory()?;
         self.queried_engines = cached.is_none();
-        let (timed, early_snapshot) = match cached {
+        let (timed_inventory, early_snapshot) = match cached {
             Some(cached) => (cached, None),
             None => self.collect_inventory_and_sample_early()?,
         };
 
         let mut snapshot = match early_snapshot {
             Some(snapshot) => snapshot,
-            None => self.read_counters(&timed.inventory)?,
+            None => self.read_counters(&timed_inventory.inventory)?,
         };
+        // A container that was not read in detail keeps its other counters from the previous
+        // sample.
         if let Some(previous) = &self.previous {
             snapshot.carry_over_unread_counters(previous);
         }
 
         // Without a previous sample, all rates are zero.
         let before = self.previous.as_ref().unwrap_or(&snapshot);
-        let stats = self.build_report(&timed.inventory, before, &snapshot);
+        let report = self.build_report(&timed_inventory.inventory, before, &snapshot);
 
+        // Keep what the next sample needs: for the next command in a file, and for this sampler in
+        // memory.
         if self.mode == SamplingMode::Stats {
             last_sample::write_to_cache_file(self.ctx, &snapshot);
         }
         self.previous = Some(snapshot);
         if let Some(cache) = &mut self.inventory_cache {
-            cache.inventory = Some(timed);
+            cache.inventory = Some(timed_inventory);
         }
-        stats
+        report
     }
 
     fn time_since_previous_sample(&self) -> Option<Duration> {
@@ -169,6 +176,8 @@ impl<'a> StatsSampler<'a> {
 
         let detailed = self.detailed_containers.as_ref();
         let previous = self.previous.as_ref();
+        // `key` identifies a container's source. A container that the previous sample did not have
+        // is read in full, because it has no counters to carry over.
         let is_new = |key: &str| previous.is_some_and(|previous| !previous.contains_source(key));
         let is_detailed = |key: &str| {
             let Some(names) = detailed else {
@@ -200,6 +209,8 @@ impl<'a> StatsSampler<'a> {
             .events
             .poll_and_discard_events()
             .or_fail_with(|| "cannot subscribe to link events".into())?;
+        // The inventory is taken out in any case, so that an outdated one is dropped. `sample` puts
+        // the current one back.
         let cached = cache.inventory.take();
         if has_changed {
             return Ok(None);
@@ -219,11 +230,13 @@ impl<'a> StatsSampler<'a> {
     ) -> Result<(TimedInventory, Option<CounterSnapshot>)> {
         let collected_at = Instant::now();
         std::thread::scope(|scope| {
-            let queries = engines::spawn_fetch_and_cache_containers(
+            let engine_queries = engines::spawn_fetch_and_cache_containers(
                 self.ctx,
                 scope,
                 self.should_list_images(),
             )?;
+            // The engines are now answering in other threads. Meanwhile, find the sources without
+            // their help.
             let attachments = AttachmentsByTarget::read(self.ctx);
             let sources = counter_sources::find_all_sources(self.ctx, &self.files, &attachments)?;
             self.close_files_of_removed_cgroups(&sources);
@@ -235,7 +248,7 @@ impl<'a> StatsSampler<'a> {
                 self.read_all_counters_if_due(&sources)
             };
 
-            let listings = engines::join_container_list_queries(self.ctx, queries);
+            let listings = engines::join_container_list_queries(self.ctx, engine_queries);
             let inventory = ContainerInventory::new(listings, attachments, sources);
             Ok((
                 TimedInventory {
@@ -250,11 +263,14 @@ impl<'a> StatsSampler<'a> {
     /// Closes the cached file descriptors of cgroups that no longer belong to a container, so that
     /// a long-running sampler does not accumulate them.
     fn close_files_of_removed_cgroups(&self, sources: &CounterSourcesByContainer) {
-        let groups: HashSet<_> = sources
+        let live_cgroup_names: HashSet<_> = sources
             .values()
             .filter_map(|source| source.cgroup.as_ref()?.file_name())
             .collect();
-        let is_live = |path: &Path| path.file_name().is_some_and(|name| groups.contains(name));
+        let is_live = |path: &Path| {
+            path.file_name()
+                .is_some_and(|name| live_cgroup_names.contains(name))
+        };
         self.files.retain_directories(is_live);
     }
 
@@ -265,14 +281,14 @@ impl<'a> StatsSampler<'a> {
         &mut self,
         sources: &CounterSourcesByContainer,
     ) -> Option<CounterSnapshot> {
-        let now = self.read_all_counters(sources);
+        let current_snapshot = self.read_all_counters(sources);
         if let Some(saved) = last_sample::read_if_recent(self.ctx)
-            && now.can_compute_rates_from(&saved)
+            && current_snapshot.can_compute_rates_from(&saved)
         {
             self.previous = Some(saved);
-            return Some(now);
+            return Some(current_snapshot);
         }
-        self.previous = Some(now);
+        self.previous = Some(current_snapshot);
         None
     }
 
@@ -288,6 +304,7 @@ impl<'a> StatsSampler<'a> {
         (is_due && self.detailed_containers.is_none()).then(|| self.read_all_counters(sources))
     }
 
+    /// Reads every counter at once. Unlike `read_counters`, does not wait, and needs no inventory.
     fn read_all_counters(&self, sources: &CounterSourcesByContainer) -> CounterSnapshot {
         let is_detailed = |_key: &str| true;
         CounterSnapshot::read(
@@ -357,6 +374,7 @@ impl<'a> StatsSampler<'a> {
         };
         Ok(StatsReport {
             time: unix_now_secs(),
+            // Round to whole milliseconds.
             seconds: (seconds * 1000.0).round() / 1000.0,
             host,
             images: inventory

@@ -7,10 +7,15 @@
 //! the entry to add. The verdicts also decide which probes make sense, because a list can allow a
 //! TCP port but no pings.
 //!
-//! Which lists apply depends on the path. Inside a tenant, an isolated group of networks, it is the
-//! destination's inbound list (`in`). Traffic that leaves the tenant passes the source's outbound
-//! list (`out`). If it then enters a published port, from the host's outer address to the
-//! container's inner one, that container's inbound list applies too.
+//! Which lists apply depends on the path:
+//! - Inside a *tenant*, an isolated group of networks, it is the destination's inbound list (`in`).
+//! - Traffic that leaves the tenant passes the source's outbound list (`out`).
+//! - Traffic that enters a published port, from the host's *outer* address to the container's
+//!   *inner* one, passes that container's inbound list. The port can be on this host or on another
+//!   host of the fabric.
+//!
+//! Each list on the path becomes an `AccessListCheck`. Its *peer* is the other end of the
+//! connection, as seen from the container that has the list.
 //!
 //! A list with `watch` logs what it would deny, instead of blocking it. A container without a list
 //! of its own has its network's default, and a list from its image can only narrow that default.
@@ -75,48 +80,53 @@ impl<'a> PathWalker<'a> {
         port: Option<u16>,
     ) -> AccessListsOnPath<'a> {
         let topology = self.topology;
-        let ip = self.address;
+        let destination_ip = self.address;
         let attachments = &topology.tenant_attachments;
         if attachments.tenants_with_access_lists().is_empty() {
             return AccessListsOnPath::default();
         }
 
         // Without a route or a source address, no packet is sent, so no list can be in the way.
-        let Ok(egress) = self.from.look_up_route(ip, self.to, topology) else {
+        let Ok(egress) = self.from.look_up_route(destination_ip, self.to, topology) else {
             return AccessListsOnPath::default();
         };
-        let Some(source) = egress.source else {
+        let Some(source_ip) = egress.source else {
             return AccessListsOnPath::default();
         };
 
+        // With a port, the trace is of a TCP connection, and without one, of pings.
         let traffic = port.map_or(TrafficProtocolPort::Ping, |port| {
             TrafficProtocolPort::Port(PortProtocol::Tcp, port)
         });
         let new_check = |attachment: &'a AttachmentWithAccessLists, peer| AccessListCheck {
             attachment,
             peer,
-            source,
-            destination: ip,
+            source: source_ip,
+            destination: destination_ip,
             traffic,
         };
 
         let mut checks = Vec::new();
-        let lan = access::read_host_lan_addresses_by_netlink().unwrap_or_default();
+        let lan_addresses = access::read_host_lan_addresses_by_netlink().unwrap_or_default();
+        // The source is a tenant's container, and its packets go to the tenant's router, which
+        // applies the lists.
         if let Some(source_attachment) = self.source_attachment_via_router(&egress) {
             let tenant = source_attachment.tenant;
 
             // Within a tenant, only the destination's inbound list applies.
             if topology
                 .managed_networks
-                .find_by_address(tenant, ip)
+                .find_by_address(tenant, destination_ip)
                 .is_some()
             {
-                if source != ip
-                    && let Some(destination) = attachments.find_by_address(tenant, ip)
+                // A container's traffic to its own address passes no list, and neither does traffic
+                // to an address that no container has.
+                if source_ip != destination_ip
+                    && let Some(destination) = attachments.find_by_address(tenant, destination_ip)
                 {
                     checks.push(new_check(
                         destination,
-                        attachments.client_by_address(tenant, source),
+                        attachments.client_by_address(tenant, source_ip),
                     ));
                 }
                 return AccessListsOnPath { checks };
@@ -124,11 +134,11 @@ impl<'a> PathWalker<'a> {
 
             // Traffic that leaves the tenant passes the source's outbound list.
             let peer = OutboundPeer {
-                address: Some(ip),
-                names: self.list_destination_names(dns_name, tenant, source),
-                is_lan: lan.contains(ip),
+                address: Some(destination_ip),
+                names: self.list_destination_names(dns_name, tenant, source_ip),
+                is_lan: lan_addresses.contains(destination_ip),
             };
-            if let Some(attachment) = attachments.find_by_address(tenant, source) {
+            if let Some(attachment) = attachments.find_by_address(tenant, source_ip) {
                 checks.push(new_check(
                     attachment,
                     FlowClientOrDestination::Destination(peer),
@@ -138,7 +148,12 @@ impl<'a> PathWalker<'a> {
 
         // A published port adds the inbound list of the container behind the port.
         if let Some((record, inner)) = published {
-            checks.extend(self.find_list_behind_local_port(record, source, inner, &lan));
+            checks.extend(self.find_list_behind_local_port(
+                record,
+                source_ip,
+                inner,
+                &lan_addresses,
+            ));
         } else if let Some(port) = port {
             checks.extend(self.find_list_behind_remote_port(port));
         }
@@ -183,6 +198,8 @@ impl<'a> PathWalker<'a> {
             );
             uplink_address.ip()
         } else if source.is_loopback() {
+            // The host itself connects from a loopback address, which is replaced by a fixed
+            // address on the way to the container.
             HOST_LOOPBACK_SNAT_ADDRESS.into()
         } else {
             source
@@ -198,15 +215,18 @@ impl<'a> PathWalker<'a> {
     /// host sees this host as the client.
     fn find_list_behind_remote_port(&self, port: u16) -> Option<AccessListCheck<'a>> {
         let topology = self.topology;
-        let ip = self.address;
+        let destination_ip = self.address;
         let (host, tunnel_endpoint) = self.find_other_fabric_host_at_destination()?;
+        // The client is the source address of this host's own route to the other host.
         let client = topology
             .host
-            .look_up_route(ip, None, topology)
+            .look_up_route(destination_ip, None, topology)
             .ok()?
             .source?;
 
-        let outer = SocketAddr::new(ip, port);
+        let outer = SocketAddr::new(destination_ip, port);
+        // Find the container on that host to which the port is forwarded. What counts as `lan` is
+        // judged by that host's subnets.
         for attachment in &topology.tenant_attachments.all {
             if attachment.host() == host
                 && let Some(inner) = attachment_dnat_address(&attachment.record, outer)
@@ -281,6 +301,8 @@ impl AccessListCheck<'_> {
             return None;
         }
 
+        // The effective list differs, so either the container has a list that was narrowed, or it
+        // has none and inherits the network's.
         let has_own_list = match direction {
             AccessDirection::In => attachment.record.inbound.is_some(),
             AccessDirection::Out => attachment.record.outbound.is_some(),
@@ -333,6 +355,7 @@ impl AccessListCheck<'_> {
                     .as_ref()?
                     .entries_for_destination(to)
                 {
+                    // An entry without a port allows all ports, and `?` then returns `None`.
                     ports.push(entry.ports?);
                 }
             }
@@ -392,6 +415,8 @@ impl AccessListCheck<'_> {
 
     /// Returns a note if the list would refuse a DNS lookup of the destination's name.
     fn note_on_refused_name(&self) -> Option<String> {
+        // This is the reverse of a plain denial: the connection is allowed by address, but the
+        // container could not have looked the name up.
         let is_named =
             matches!(&self.peer, FlowClientOrDestination::Destination(to) if !to.names.is_empty());
         let lookup_verdict = self
@@ -434,6 +459,7 @@ impl AccessListCheck<'_> {
         let is_ping = traffic == TrafficProtocolPort::Ping;
         Some(match self.attachment.verdict_for(&self.peer, traffic) {
             AccessVerdict::Allowed => return None,
+            // A watched ping is answered, and the replies may be logged too.
             AccessVerdict::Watched if is_ping => 2 * reachability::ECHO_ATTEMPTS,
             AccessVerdict::Watched => MAX_TCP_PROBE_PACKETS,
             AccessVerdict::Denied if is_ping => reachability::ECHO_ATTEMPTS,
@@ -462,6 +488,7 @@ pub(super) struct AccessListsOnPath<'a> {
 }
 
 impl<'a> AccessListsOnPath<'a> {
+    /// Returns the first list along the path that gives the traced traffic the verdict `state`.
     fn first_with_verdict(&self, state: AccessVerdict) -> Option<&AccessListCheck<'a>> {
         self.checks.iter().find(|check| check.verdict() == state)
     }
@@ -576,6 +603,8 @@ pub(super) fn resolve_listed_name_via_tenant_dns(
     name: &str,
     from: &TraceEndpointNetns,
 ) -> Vec<IpAddr> {
+    // The DNS server is at the gateway of the source's network. Take the first attachment whose
+    // outbound list has the name, and its gateway of the same IP family.
     let find_server = |name: &DnsAlias| {
         topology.attachments_of(from).find_map(|record| {
             let spec = &topology.managed_network_of(record)?.spec;

@@ -6,8 +6,13 @@
 //! down, two different VLANs, a duplicate MAC address, or the host's firewall, which also sees
 //! bridged frames if br_netfilter is on.
 //!
-//! Each `check_` function looks for one such cause. It returns a blockage, which says where and why
-//! packets stop, or `None` if they pass. Start reading at `walk_across_bridge`.
+//! Each `check_` function looks for one such cause. It returns a *blockage*, which says where and
+//! why packets stop, or `None` if they pass. Start reading at `walk_across_bridge`.
+//!
+//! These methods extend `PathWalker`, whose fields describe the trace:
+//! - `from` is the namespace of the source.
+//! - `address` is the destination's IP address.
+//! - `to` is the namespace of the destination, or `None` if that is not on this host.
 
 use std::net::IpAddr;
 
@@ -30,6 +35,8 @@ impl PathWalker<'_> {
         let source_port = match self.walk_into_bridge(egress) {
             Ok(Some(source_port)) => source_port,
             Err(blockage) => return Ok(Some(blockage)),
+            // The interface is on no bridge, as with a macvlan, so there is nothing more to check
+            // here.
             Ok(None) => {
                 self.add_parent_nic_hop(&egress.link, next_hop);
                 return Ok(None);
@@ -50,6 +57,8 @@ impl PathWalker<'_> {
         if blockage.is_some() {
             return Ok(blockage);
         }
+        // The firewall comes last, because it matters only if the bridge would deliver the packets.
+        // Without a known source address, the next hop's stands in.
         self.check_bridge_packet_filters(&source_port, egress.source.unwrap_or(next_hop))
     }
 
@@ -61,6 +70,8 @@ impl PathWalker<'_> {
     ) -> Result<Option<Blockage>> {
         let bridge = &source_port.bridge;
         let destination = self.address;
+        // A packet for the host's own address is not forwarded by the bridge, so just the rules for
+        // incoming traffic apply.
         if self.to.is_some_and(|to| to.is_host) {
             return self.check_host_firewall(build_ping_flow_to_host(bridge, source, destination));
         }
@@ -85,6 +96,8 @@ impl PathWalker<'_> {
         &mut self,
         egress: &EgressRoute,
     ) -> std::result::Result<Option<TracedBridgePort>, Blockage> {
+        // The lookup gives `None` for an interface that is on no bridge, and a blockage if its port
+        // cannot be found.
         let Some(source_port) = self.topology.find_bridge_port(&egress.link).transpose()? else {
             return Ok(None);
         };
@@ -97,12 +110,12 @@ impl PathWalker<'_> {
             .vlans
             .as_ref()
             .map(|vlans| format!(", VLAN {vlans}"));
-        let port = format!(
+        let port_text = format!(
             "port {}{}",
             source_port.host_end.name,
             vlan_text.unwrap_or_default()
         );
-        self.add_hop(&self.ctx.host, &source_port.bridge.name, port);
+        self.add_hop(&self.ctx.host, &source_port.bridge.name, port_text);
         Ok(Some(source_port))
     }
 
@@ -160,6 +173,7 @@ impl PathWalker<'_> {
             ));
         }
 
+        // A port that is forwarding, or has no such state, is fine, and `?` then returns `None`.
         let state = host_end
             .port_state
             .filter(|state| *state != BR_STATE_FORWARDING)?;
@@ -170,6 +184,8 @@ impl PathWalker<'_> {
             stp_state_name(state)
         );
 
+        // With the spanning tree protocol, a port takes a while to start forwarding. Without it,
+        // the state can be set directly.
         let hint = if bridge.stp {
             "wait for the spanning tree: up to 30 seconds".to_owned()
         } else {
@@ -189,11 +205,12 @@ impl PathWalker<'_> {
         source_port: &TracedBridgePort,
         to: &TraceEndpointNetns,
     ) -> Option<Blockage> {
-        let inner = match to.require_usable_link(self.address) {
-            Ok(inner) => inner,
+        let destination_link = match to.require_usable_link(self.address) {
+            Ok(destination_link) => destination_link,
             Err(blockage) => return Some(blockage),
         };
-        let port_lookup = self.topology.find_bridge_port(inner)?;
+        // If the destination's interface is on no bridge, these checks do not apply.
+        let port_lookup = self.topology.find_bridge_port(destination_link)?;
         // The host is reached through the bridge itself, not through a port.
         if to.is_host {
             return None;
@@ -203,12 +220,15 @@ impl PathWalker<'_> {
             Err(blockage) => return Some(blockage),
         };
 
-        self.check_same_segment(&source_port.segment, to, inner, &destination_port.segment)
-            .or_else(|| self.check_port_forwards(&destination_port))
-            .or_else(|| self.check_duplicate_mac(to, inner, source_link))
-            .or_else(|| {
-                self.check_port_isolation(&source_port.host_end, &destination_port.host_end)
-            })
+        self.check_same_segment(
+            &source_port.segment,
+            to,
+            destination_link,
+            &destination_port.segment,
+        )
+        .or_else(|| self.check_port_forwards(&destination_port))
+        .or_else(|| self.check_duplicate_mac(to, destination_link, source_link))
+        .or_else(|| self.check_port_isolation(&source_port.host_end, &destination_port.host_end))
     }
 
     /// Returns a blockage if the source and the destination are on different bridges or in
@@ -217,47 +237,49 @@ impl PathWalker<'_> {
         &self,
         source_segment: &TracedL2Segment,
         to: &TraceEndpointNetns,
-        inner: &Link,
+        destination_link: &Link,
         destination_segment: &TracedL2Segment,
     ) -> Option<Blockage> {
         if source_segment.can_reach(destination_segment) {
             return None;
         }
 
-        let from = &self.from.name;
-        let name = &to.name;
-        let link = &source_segment.link;
+        let source_name = &self.from.name;
+        let destination_name = &to.name;
+        let source_bridge = &source_segment.link;
         let format_vlans = |segment: &TracedL2Segment| {
             segment
                 .vlans
                 .as_ref()
                 .map_or("none".into(), ToString::to_string)
         };
-        let reason = if *link == destination_segment.link {
+        let reason = if *source_bridge == destination_segment.link {
             format!(
-                "`{from}` and `{name}` are in different VLANs: {}, and {}",
+                "`{source_name}` and `{destination_name}` are in different VLANs: {}, and {}",
                 format_vlans(source_segment),
                 format_vlans(destination_segment)
             )
         } else {
             format!(
-                "`{from}` is on `{link}` and `{name}` on `{}`",
+                "`{source_name}` is on `{source_bridge}` and `{destination_name}` on `{}`",
                 destination_segment.link
             )
         };
 
+        // The hint is a command that attaches the destination to the source's bridge and VLAN, with
+        // the addresses that it has now.
         let addresses: Vec<_> = to
             .global_addresses()
-            .filter(|address| address.link == inner.index)
+            .filter(|address| address.link == destination_link.index)
             .map(|address| address.ip.to_string())
             .collect();
         let vlan = source_segment.pvid().map(|id| format!(" --vlan {id}"));
         let hint = format!(
             "if they should communicate, move one, adding its other options: netpipe attach \
-             {name} {link} {}{} --ifname {} --exact",
+             {destination_name} {source_bridge} {}{} --ifname {} --exact",
             addresses.join(" "),
             vlan.unwrap_or_default(),
-            inner.name
+            destination_link.name
         );
         Some(Blockage::new(&self.ctx.host, reason, hint))
     }
@@ -267,11 +289,11 @@ impl PathWalker<'_> {
     fn check_duplicate_mac(
         &self,
         to: &TraceEndpointNetns,
-        inner: &Link,
+        destination_link: &Link,
         source_link: &Link,
     ) -> Option<Blockage> {
-        let is_same = inner.mac.is_some() && inner.mac == source_link.mac;
-        is_same.then(|| {
+        let is_same_mac = destination_link.mac.is_some() && destination_link.mac == source_link.mac;
+        is_same_mac.then(|| {
             let reason = format!("`{}` and `{}` have the same MAC", self.from.name, to.name);
             let hint = format!(
                 "repeat the `attach` command of `{}` with another --mac and --exact",
@@ -300,6 +322,8 @@ impl PathWalker<'_> {
     }
 }
 
+/// Describes a ping that arrives at the host itself through `link`, for the simulation of the
+/// host's firewall.
 pub(super) fn build_ping_flow_to_host(
     link: &Link,
     source: IpAddr,
@@ -332,9 +356,10 @@ fn stp_state_name(state: u8) -> &'static str {
 /// Detects a missing accept rule for a bridge. Docker enables br_netfilter, which passes bridged
 /// frames to the FORWARD chain, and sets that chain's policy to drop.
 fn check_bridge_forward_rule(walker: &PathWalker<'_>, bridge: &Link) -> Result<Option<Blockage>> {
-    let missing = firewall::missing_bridge_accept_rules(&bridge.name, bridge.nf_call)?;
+    let missing_rules = firewall::missing_bridge_accept_rules(&bridge.name, bridge.nf_call)?;
     let is_v4 = walker.address.is_ipv4();
-    let is_missing = missing
+    // Just the rule for the IP family of the traced address matters.
+    let is_missing = missing_rules
         .iter()
         .any(|rule| (rule.family == firewall::IpFamily::V4) == is_v4);
     if !is_missing {

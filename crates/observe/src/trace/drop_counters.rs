@@ -6,10 +6,15 @@
 //! Other traffic could have raised it too, so the probes are sent again, and the rule is blamed
 //! only if its counter grows again.
 //!
-//! What to tell the user depends on whose rule it is. For a rule of Docker, the hint is to connect
-//! both containers to one network. For the connection limit of a tenant (an isolated group of
-//! networks), it is to raise the limit. For an unknown rule, it is the commands to see and delete
-//! it. The result is a `Blockage`. Start reading at `DropCounters::confirm_drop_cause`.
+//! What to tell the user depends on whose rule it is, and `RulePurpose` lists the cases. For
+//! example:
+//! - For a rule of Docker, the hint is to connect both containers to one network.
+//! - For the connection limit of a *tenant* (an isolated group of networks), it is to raise the
+//!   limit.
+//! - For an unknown rule, it is the commands to see and delete it.
+//!
+//! The result is a `Blockage`, which says where and why packets stop. Start reading at
+//! `DropCounters::confirm_drop_cause`.
 
 use std::path::Path;
 
@@ -31,11 +36,16 @@ pub(super) struct DropCounters(Vec<NetnsDropCounters>);
 /// The drop counters of one namespace.
 struct NetnsDropCounters {
     name: String,
+    /// The firewall rules that drop packets and have a counter.
     rules: Vec<DropRule>,
+    /// The number of packets dropped by the reverse path filter, which rejects a packet if the
+    /// route back to its source uses another interface.
     rp_filter_drops: u64,
 }
 
 impl DropCounters {
+    /// Samples the host first, and then each other namespace on the path, in the same order on
+    /// every call.
     pub fn read_along_path(walker: &PathWalker<'_>) -> Result<Self> {
         let mut samples = vec![Self::read_netns(
             walker.ctx.host.clone(),
@@ -51,12 +61,15 @@ impl DropCounters {
 
     fn read_netns(name: String, netns: &Netns) -> Result<NetnsDropCounters> {
         let read = || -> Result<_> {
+            // `/proc/thread-self` shows the namespace that this thread has entered, unlike
+            // `/proc/self`.
             let rp_filter_drops = counters::read_tcp_ext_counter(
                 Path::new("/proc/thread-self"),
                 "IPReversePathFilter",
             );
             Ok((firewall::list_counted_drop_rules()?, rp_filter_drops))
         };
+        // The first `?` is for entering the namespace, and the second for reading the rules.
         let (rules, rp_filter_drops) = netns.run_inside(read)??;
         Ok(NetnsDropCounters {
             name,
@@ -69,6 +82,7 @@ impl DropCounters {
     /// between this sample and `now`, each with the name of its namespace.
     fn find_increased(&self, now: Self, min_drops: u64) -> Vec<(String, DropCause)> {
         let mut causes = Vec::new();
+        // Both samples list the same namespaces in the same order.
         for (before, after) in self.0.iter().zip(now.0) {
             for rule in firewall::rules_with_new_drops(&before.rules, after.rules, min_drops) {
                 causes.push((before.name.clone(), DropCause::Rule(rule)));
@@ -93,9 +107,12 @@ impl DropCounters {
             return Ok(None);
         }
 
-        let before = Self::read_along_path(walker)?;
+        // Measure a second round of probes on its own, and keep the suspects whose counters grow
+        // again.
+        let before_second_round = Self::read_along_path(walker)?;
         send_probes()?;
-        let confirmed = before.find_increased(Self::read_along_path(walker)?, min_drops);
+        let confirmed =
+            before_second_round.find_increased(Self::read_along_path(walker)?, min_drops);
         suspects.retain(|(name, cause)| {
             confirmed.iter().any(|(other_name, other_cause)| {
                 name == other_name && cause.is_same_as(other_cause)
@@ -122,6 +139,8 @@ impl DropCause {
         }
     }
 
+    /// Explains the drops to the user. `at` is the name of the namespace in which they were
+    /// counted.
     fn to_blockage(&self, at: &str, walker: &PathWalker<'_>) -> Blockage {
         match self {
             Self::Rule(rule) => drop_rule_to_blockage(at, rule, walker),
@@ -143,6 +162,7 @@ enum RulePurpose {
     ConnectionLimit,
     /// The block of an address that has moved to a new owner.
     ReusedAddress,
+    /// A container's inbound or outbound firewall rules, applied in its tenant's router.
     AccessList,
     /// The rule that keeps a tenant's traffic on its exit, the route that it must take.
     TenantExit,
@@ -157,6 +177,7 @@ enum RulePurpose {
 impl RulePurpose {
     /// Classifies a rule by its table and chain.
     fn of(rule: &DropRule, walker: &PathWalker<'_>) -> Self {
+        // The order matters: the special rules are recognised before the tables that contain them.
         if netpipe_tenants::router::connection_limit::is_limit_drop_rule(rule) {
             return Self::ConnectionLimit;
         }
@@ -177,11 +198,14 @@ impl RulePurpose {
 /// Recognises Docker's isolation rules. Since Docker 28, these include drops in the `raw` table's
 /// PREROUTING chain.
 fn is_docker_isolation_rule(rule: &DropRule, walker: &PathWalker<'_>) -> bool {
+    // Other programs use the `raw` table too, so a drop there is blamed on Docker only if the path
+    // crosses a bridge with a name like Docker's.
     let passes_docker_bridge = walker
         .hops
         .iter()
         .any(|hop| hop.link.starts_with("br-") || hop.link.starts_with("docker"));
     let is_raw_drop = rule.table == "raw" && rule.chain == "PREROUTING" && passes_docker_bridge;
+    // `DOCKER-USER` is the chain that Docker reserves for the administrator's own rules.
     let is_in_docker_chain = rule.chain.starts_with("DOCKER") && rule.chain != "DOCKER-USER";
     is_raw_drop || is_in_docker_chain || rule.table == firewall::DOCKER_NFT_TABLE
 }
@@ -257,6 +281,7 @@ fn docker_network_connect_hint(walker: &PathWalker<'_>) -> String {
 /// Returns the commands that show and delete `rule` in the namespace called `at`.
 fn foreign_rule_hint(at: &str, rule: &DropRule, walker: &PathWalker<'_>) -> String {
     let mut commands = rule.list_and_delete_commands();
+    // For a rule inside a container or router, the commands have to be run in that namespace.
     if let Some(endpoint) = walker
         .namespaces_on_path()
         .find(|endpoint| endpoint.name == at)

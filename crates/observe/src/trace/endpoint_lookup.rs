@@ -10,7 +10,9 @@
 //! then takes the address that the source reaches most directly. `AttachmentDistance` and
 //! `AddressDistance` define those preferences.
 //!
-//! The entry points are `resolve_and_open_source_netns` and `resolve_destinations`.
+//! The entry points are `resolve_and_open_source_netns` and `resolve_destinations`. Throughout,
+//! `from` is the source, and a *target* is a container, process or namespace to which netpipe can
+//! attach.
 
 use std::net::IpAddr;
 
@@ -27,6 +29,8 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{Target, join_with_commas};
 use netpipe_sys::firewall::IpFamily;
 
+/// One address to trace to. With neither `netns` nor `remote_attachment`, just the address is
+/// known, as for a server on the internet.
 pub(super) struct TraceDestination {
     pub name: String,
     pub address: IpAddr,
@@ -55,6 +59,7 @@ pub(super) fn resolve_and_open_source_netns(
         .filter(|owner| owner.host == ctx.host)
         .map(|owner| owner.target)
         .collect();
+    // A container may have the address on several of its attachments.
     targets.dedup();
     match &targets[..] {
         [target] => TraceEndpointNetns::open_target(ctx, target),
@@ -121,18 +126,21 @@ pub(super) fn destination_for_address(
 ) -> Result<TraceDestination> {
     let ctx = topology.ctx;
     let mut candidates = find_attachments_with_address(ctx, ip)?;
+    // Another tenant may use the same address, and its owner there is of no concern to the source.
     candidates.retain(|record| topology.is_in_same_address_space(from, record, ip));
-    let owner = pick_attachment_nearest_source(topology, from, candidates);
-    let tenant = topology.tenant_on_route_to(from, ip);
-    let is_tenant_address = tenant.is_some_and(|tenant| {
+    let owner_record = pick_attachment_nearest_source(topology, from, candidates);
+    let source_tenant = topology.tenant_on_route_to(from, ip);
+    let is_tenant_address = source_tenant.is_some_and(|source_tenant| {
         topology
             .managed_networks
-            .find_by_address(tenant, ip)
+            .find_by_address(source_tenant, ip)
             .is_some()
     });
     let is_remote = |record: &AttachmentRecord| record.owner.host != ctx.host;
 
-    let local_endpoint = if let Some(record) = &owner
+    // If a local container owns the address, open its namespace. Otherwise the address may be the
+    // host's own.
+    let local_endpoint = if let Some(record) = &owner_record
         && !is_remote(record)
     {
         TraceEndpointNetns::open_target(ctx, &record.current_target()).ok()
@@ -150,14 +158,21 @@ pub(super) fn destination_for_address(
             |local_endpoint| local_endpoint.name.clone(),
         ),
         address: ip,
-        remote_attachment: owner.filter(|record| is_remote(record) && local_endpoint.is_none()),
+        remote_attachment: owner_record
+            .filter(|record| is_remote(record) && local_endpoint.is_none()),
         netns: local_endpoint,
     })
 }
 
-/// Resolves a name to destinations. If the source is a tenant's container, the tenant's DNS names
-/// come first, because a local container of that name may belong to another tenant. Next come the
-/// targets of this host and of other hosts, DNS names without a tenant, aliases, and external DNS.
+/// Resolves a name to destinations. The first of these that knows the name decides:
+///
+/// - The DNS of the source's tenant. It comes first, because a local container of that name may
+///   belong to another tenant.
+/// - A target on this host.
+/// - A target on another host, a DNS name outside tenants, an alias, or external DNS
+///   (`resolve_beyond_local_targets`).
+/// - A stopped container, which is reported as an error.
+/// - This host's own name.
 fn resolve_name_to_destinations(
     topology: &HostTopology<'_>,
     target: &Target,
@@ -168,7 +183,8 @@ fn resolve_name_to_destinations(
         return Ok(destinations);
     }
 
-    let not_found = match TraceEndpointNetns::open_target(ctx, target) {
+    // A failed local lookup is kept, as the error to report if nothing else has the name.
+    let not_found_error = match TraceEndpointNetns::open_target(ctx, target) {
         Ok(endpoint) => {
             return Ok(vec![pick_nearest_endpoint_address(
                 topology, endpoint, from,
@@ -190,10 +206,10 @@ fn resolve_name_to_destinations(
         return resolve_destinations(topology, &TraceEndpointArg::Host, from);
     }
     if ctx.records.is_shared() {
-        return Err(not_found
+        return Err(not_found_error
             .with_hint("no other host has it running either: see `netpipe ls --all-hosts`"));
     }
-    Err(not_found)
+    Err(not_found_error)
 }
 
 /// Resolves a container's name in the DNS of the source's tenants. Returns `None` if they do not know
@@ -298,6 +314,7 @@ fn addresses_to_destinations(
         });
     }
 
+    // Each local replica that could not be opened has added one error.
     let all_stopped = errors.len() == destinations.len();
     match errors.into_iter().next() {
         Some(error) if all_stopped => Err(error),
@@ -353,11 +370,12 @@ fn measure_attachment_distance(
     let shares_network = topology.attachments_of(from).any(|source_record| {
         source_record.network.is_some() && source_record.network == record.network
     });
+    // The host has no attachment to most networks, so its routes show which link it would use.
     let is_routed_via_link = |ip: IpAddr| {
         let egress = from.look_up_route(ip, None, topology);
         egress.is_ok_and(|egress| egress.link.name == record.link.as_str())
     };
-    let is_routed = from.is_host
+    let is_routed_from_host = from.is_host
         && record
             .static_and_leased_addresses()
             .iter()
@@ -367,7 +385,7 @@ fn measure_attachment_distance(
         .any(|source_record| attachments_likely_share_network(source_record, record));
 
     AttachmentDistance {
-        is_in_other_network: !shares_network && !is_routed,
+        is_in_other_network: !shares_network && !is_routed_from_host,
         is_on_other_link: !likely_shares_link,
         is_on_other_host: record.owner.host != topology.ctx.host,
     }
@@ -395,6 +413,7 @@ fn pick_nearest_endpoint_address(
     }
     candidates.extend(endpoint.global_addresses().map(|address| address.ip.ip()));
 
+    // `min_by_key` returns the first of equal candidates, and the recorded addresses come first.
     let distance = |ip: &IpAddr| measure_address_distance(topology, from, &endpoint, *ip);
     let address = candidates.into_iter().min_by_key(distance).ok_or_else(|| {
         let hint = topology.attach_command_hint(&endpoint.name, Some(from));
@@ -431,10 +450,13 @@ fn measure_address_distance(
     endpoint: &TraceEndpointNetns,
     ip: IpAddr,
 ) -> AddressDistance {
-    let on_link_address = from
+    // If `ip` is in one of the source's subnets, the source sends to it directly. That works only
+    // if both links are on the same segment, that is, the same bridge and VLAN.
+    let source_address_in_subnet = from
         .global_addresses()
         .find(|address| address.ip.contains(ip));
-    let source_link = on_link_address.and_then(|address| from.link_by_address(address.ip.ip()));
+    let source_link =
+        source_address_in_subnet.and_then(|address| from.link_by_address(address.ip.ip()));
     let source_segment = source_link.and_then(|link| topology.find_segment(link));
     let destination_segment = endpoint
         .link_by_address(ip)
@@ -452,7 +474,7 @@ fn measure_address_distance(
             .is_some_and(|record| !topology.is_in_same_address_space(from, record, ip)),
         is_uplink: endpoint.is_host && names::uplink_supernet(IpFamily::from_ip(ip)).contains(ip),
         is_outside: endpoint.is_host && attachment.is_none(),
-        is_off_link: on_link_address.is_none(),
+        is_off_link: source_address_in_subnet.is_none(),
         is_other_segment,
     }
 }

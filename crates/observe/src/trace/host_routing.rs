@@ -7,7 +7,14 @@
 //! which usually takes masquerading.
 //!
 //! The same steps lead to another container, whose own interface is called `inner`. Each function
-//! returns a blockage, which says where and why packets stop, or `None` if it finds none.
+//! returns a *blockage*, which says where and why packets stop, or `None` if it finds none. The
+//! entry points are:
+//! - `walk_via_gateway`, for a container that sends to a gateway.
+//! - `walk_from_host`, for a trace that starts on the host itself.
+//! - `probe_beyond_host`, for packets that leave the host and get no reply.
+//!
+//! These methods extend `PathWalker`. Its field `address` is the destination's IP address, `from`
+//! is the source's namespace, and `to` is the destination's, or `None` if that is not on this host.
 
 use std::net::IpAddr;
 
@@ -55,10 +62,13 @@ impl PathWalker<'_> {
         }
         let host_route = match topology.host.look_up_route(self.address, self.to, topology) {
             Ok(host_route) => host_route,
+            // The host has no route. If both containers are on one bridge with different subnets,
+            // that is the better explanation.
             Err(no_route) => return Ok(Some(self.check_subnet_mismatch().unwrap_or(no_route))),
         };
         self.add_routed_hop(ingress_link, &host_route, has_nat);
 
+        // The checks of `rp_filter` and of the firewall need the packets' source address.
         match egress.source {
             Some(source) => self.walk_through_host(source, ingress_link, host_route),
             None => Ok(self.walk_host_to_container(&host_route)),
@@ -97,20 +107,23 @@ impl PathWalker<'_> {
         link_with_address.unwrap_or(&host_route.link).name.clone()
     }
 
+    /// Adds the host to the displayed path, with a note on where it routes the packets.
     fn add_routed_hop(&mut self, ingress_link: &Link, host_route: &EgressRoute, has_nat: bool) {
-        let egress_name = self.outgoing_link_name(host_route);
-        let detail = if egress_name == ingress_link.name {
+        let outgoing_name = self.outgoing_link_name(host_route);
+        let detail = if outgoing_name == ingress_link.name {
+            // The packets stay on the link that they came from, as when the destination is the
+            // gateway itself.
             self.address.to_string()
         } else if has_nat && self.to.is_none() {
             format!(
-                "routed from {} to {egress_name}{}",
+                "routed from {} to {outgoing_name}{}",
                 ingress_link.name,
                 host_route.format_nat_suffix()
             )
         } else {
-            format!("routed from {} to {egress_name}", ingress_link.name)
+            format!("routed from {} to {outgoing_name}", ingress_link.name)
         };
-        self.add_hop(&self.ctx.host, &egress_name, detail);
+        self.add_hop(&self.ctx.host, &outgoing_name, detail);
     }
 
     /// Follows packets from `source` that arrive on `ingress_link` through the host's reverse path
@@ -142,16 +155,17 @@ impl PathWalker<'_> {
         self.check_host_firewall(flow)
     }
 
-    /// Describes the packets that the host forwards, for the simulation of its firewall. If the
-    /// destination is behind a `direct-route`, an allow rule for this flow covers that route's
-    /// whole subnet.
+    /// Describes the packets that the host forwards, for the simulation of its firewall.
+    ///
+    /// `scope` is what a suggested allow rule would cover. If the destination is behind a route
+    /// from `netpipe direct-route`, that is the route's whole subnet.
     fn build_forwarded_flow(
         &self,
         ingress_name: &str,
         source: IpAddr,
-        egress_name: &str,
+        outgoing_name: &str,
     ) -> SimulatedFlow {
-        let mut flow = SimulatedFlow::new_routed(ingress_name, source, egress_name, self.address);
+        let mut flow = SimulatedFlow::new_routed(ingress_name, source, outgoing_name, self.address);
         let mut routes = direct_route::list_readable_records(self.ctx)
             .into_iter()
             .flatten();
@@ -171,6 +185,8 @@ impl PathWalker<'_> {
         let destination_address = to.find_address(self.address)?;
         let destination_bridge = bridge_of(to.link_by_address(self.address)?)?;
 
+        // Find the source's link on that same bridge, and its address of the destination's IP
+        // family.
         let source_link = self
             .from
             .netns_state
@@ -193,14 +209,15 @@ impl PathWalker<'_> {
     /// interface than the packet arrived on.
     fn check_rp_filter(&self, source: IpAddr, ingress_link: &Link) -> Result<Option<Blockage>> {
         let name = &ingress_link.name;
-        let key = |name: &str| format!("net/ipv4/conf/{name}/rp_filter");
+        let sysctl_key = |name: &str| format!("net/ipv4/conf/{name}/rp_filter");
         let settings = [name.as_str(), "all"]
             .into_iter()
-            .map(key)
-            .filter_map(|key| sysctl::get(&key)?.parse::<u8>().ok());
+            .map(sysctl_key)
+            .filter_map(|sysctl_key| sysctl::get(&sysctl_key)?.parse::<u8>().ok());
         // The kernel uses the larger of the interface's and the `all` value of `rp_filter`: 1 is
         // strict mode, 2 is loose mode.
         let is_strict = settings.max() == Some(1);
+        // `rp_filter` exists for IPv4 alone.
         if !is_strict || !source.is_ipv4() {
             return Ok(None);
         }
@@ -296,34 +313,36 @@ impl PathWalker<'_> {
         host_route: &EgressRoute,
     ) -> Result<Option<Blockage>> {
         let host = &self.ctx.host;
-        let to = self.address;
+        let destination_ip = self.address;
         let link = &host_route.link;
         // The host itself reaches the destination, so the likely fault is that replies cannot find
         // their way back to the container.
-        if reachability::answers_ping(to, SMALL_PING_BYTES) {
+        if reachability::answers_ping(destination_ip, SMALL_PING_BYTES) {
             return Ok(self.check_missing_masquerade(egress, host_route));
         }
 
         // The host gets no reply either. Asking for the next hop's MAC address shows whether the
         // fault is on the local link or further away.
-        let next_hop = host_route.gateway.unwrap_or(to);
-        let source = link
+        let next_hop = host_route.gateway.unwrap_or(destination_ip);
+        // A link without a MAC address, such as a WireGuard tunnel, cannot be probed in this way.
+        let probe_interface = link
             .mac
             .map(|mac| arp_probe::ProbeSourceInterface::new(link.index, mac));
         let probe =
             |source| arp_probe::probe_addresses_in_use(source, &[next_hop], &self.ctx.interrupt);
-        let probe_result = source.map(probe).transpose()?;
+        let probe_result = probe_interface.map(probe).transpose()?;
         let reason = if probe_result.is_some_and(|probe_result| probe_result.responders.is_empty())
         {
             format!("no ARP or NDP reply on `{}` from {next_hop}", link.name)
         } else {
             format!(
-                "packets leave by `{}`, and {to} does not respond to this host either",
+                "packets leave by `{}`, and {destination_ip} does not respond to this host either",
                 link.name
             )
         };
         Ok(Some(
-            Blockage::new(host, reason, format!("netpipe trace host {to}")).with_final_hint(),
+            Blockage::new(host, reason, format!("netpipe trace host {destination_ip}"))
+                .with_final_hint(),
         ))
     }
 
@@ -334,10 +353,14 @@ impl PathWalker<'_> {
         egress: &EgressRoute,
         host_route: &EgressRoute,
     ) -> Option<Blockage> {
-        let to = self.address;
+        let destination_ip = self.address;
         let source = egress.source?;
         let link = &host_route.link.name;
-        if conntrack::is_ping_source_natted(source, to, reachability::own_echo_id()).ok()? {
+        // Connection tracking shows whether the trace's own pings were translated. If they were,
+        // masquerading is not the problem.
+        if conntrack::is_ping_source_natted(source, destination_ip, reachability::own_echo_id())
+            .ok()?
+        {
             return None;
         }
 
@@ -351,25 +374,27 @@ impl PathWalker<'_> {
         let address = self.from.find_address(source)?.ip;
         let subnet = format!("{}/{}", address.network(), address.prefix());
         let reason = format!(
-            "{to} replies to this host, but not to {source}: nothing masquerades {subnet} on \
+            "{destination_ip} replies to this host, but not to {source}: nothing masquerades {subnet} on \
              `{link}`, and the other side may have no return route"
         );
 
-        let via = host_route.source?;
-        let program = if to.is_ipv4() {
+        let host_source_ip = host_route.source?;
+        let program = if destination_ip.is_ipv4() {
             "iptables"
         } else {
             "ip6tables"
         };
+        // For a container on another host, a route back there is the fix. For any other
+        // destination, offer masquerading here or a route on the next hop.
         let hint = match self.remote_attachment {
             Some(remote) => format!(
-                "on `{}`: netpipe direct-route add {subnet} via {via}",
+                "on `{}`: netpipe direct-route add {subnet} via {host_source_ip}",
                 remote.owner.host
             ),
             None => format!(
                 "{program} -t nat -A POSTROUTING -s {subnet} -o {link} -j MASQUERADE # or on {}: \
-                 ip route add {subnet} via {via}",
-                host_route.gateway.unwrap_or(to)
+                 ip route add {subnet} via {host_source_ip}",
+                host_route.gateway.unwrap_or(destination_ip)
             ),
         };
         Some(Blockage::new(&self.ctx.host, reason, hint).with_final_hint())

@@ -2,9 +2,13 @@
 //! plugged in.
 //!
 //! A trace starts with an interface inside a container, called `inner` here, and needs to know
-//! where it leads. If it is a veth pair, the other side is a link on the host, the host end, which
-//! is a port of a Linux or Open vSwitch bridge. If it is a macvlan, it sits on one of the host's
-//! NICs. The bridge or NIC, together with the port's VLANs, is a segment.
+//! where it leads:
+//! - If it is a veth pair, the other side is a link on the host, the *host end*
+//!   (`find_host_veth_end`). That is a port of a Linux or Open vSwitch bridge (`find_bridge_port`).
+//! - If it is a macvlan or similar link, it sits on one of the host's NICs (`find_parent_nic`).
+//!
+//! The bridge or NIC, together with the port's VLANs, is a *segment* (`find_segment`). A *blockage*
+//! says where and why packets stop.
 //!
 //! These answers come from the kernel, because the point of a trace is to find where reality
 //! differs from what was intended. The records of the interfaces that netpipe has created
@@ -40,16 +44,20 @@ const CONTAINER_START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct HostTopology<'a> {
     pub ctx: &'a Context,
+    /// The host's own namespace, with its links, addresses and routes.
     pub host: TraceEndpointNetns,
     /// The attachments of this host.
     pub records: Vec<AttachmentRecord>,
+    /// The networks whose gateway netpipe provides, for a tenant or with `--nat`.
     pub managed_networks: TenantAndNatNetworkList,
     /// The containers of all tenants, on all hosts.
     pub tenant_attachments: TenantAttachmentIndex,
+    /// The load-balanced services and their backends.
     pub services: AllServicesStatus,
     /// The Open vSwitch bridges, read lazily. Open vSwitch may hang, so it is queried only once,
     /// and only if a traced link may be one of its ports.
     ovs_bridges: OnceCell<Result<Vec<ovsdb::OvsBridgeRow>>>,
+    /// The tunnels and their bridges, read on first use.
     tunnels: OnceCell<TunnelAndBridgeSnapshot>,
 }
 
@@ -79,11 +87,14 @@ impl TracedL2Segment {
             (Some(source), Some(destination)) => source
                 .pvid
                 .is_some_and(|id| destination.untagged.contains(id)),
+            // Two ports without VLANs reach each other, but a port with VLANs and one without do
+            // not.
             (source, destination) => source.is_none() && destination.is_none(),
         };
         self.link == other.link && is_same_vlan
     }
 
+    /// Returns the VLAN to which the port assigns untagged frames, if it has one.
     pub fn pvid(&self) -> Option<VlanId> {
         self.vlans.as_ref()?.pvid
     }
@@ -136,6 +147,7 @@ impl<'a> HostTopology<'a> {
         self.host.netns_state.links.iter()
     }
 
+    /// Returns the records of the interfaces that netpipe has created in `endpoint`.
     pub fn attachments_of<'s>(
         &'s self,
         endpoint: &'s TraceEndpointNetns,
@@ -144,6 +156,8 @@ impl<'a> HostTopology<'a> {
         // container's namespace.
         let is_in_endpoint_netns = |record: &AttachmentRecord| {
             let boot = self.ctx.boot_id();
+            // The cookie is the kernel's number for a namespace. It is valid for one boot, so the
+            // boot's id is compared too.
             let cookie = endpoint.netns_state.cookie;
             boot.is_ok_and(|boot| record.is_in_netns(boot, cookie))
         };
@@ -189,6 +203,8 @@ impl<'a> HostTopology<'a> {
 
     /// Returns the parent NIC of a macvlan or similar link, which has no host end.
     pub fn find_parent_nic(&self, inner: &Link) -> Option<&Link> {
+        // For a stacked link, `peer` is the index of the link underneath, which is in another
+        // namespace.
         let is_stacked = inner.peer_in_other_netns && inner.kind.as_deref() != Some("veth");
         if !is_stacked {
             return None;
@@ -210,6 +226,8 @@ impl<'a> HostTopology<'a> {
         })
     }
 
+    /// Describes a port of a Linux bridge. Its VLANs are read if the bridge filters by VLAN, and a
+    /// failure to read them is a blockage.
     fn read_linux_bridge_port(
         &self,
         host_end: &Link,
@@ -242,6 +260,8 @@ impl<'a> HostTopology<'a> {
     fn read_ovs_port(&self, host_end: &Link, inner: &Link) -> Result<TracedBridgePort, Blockage> {
         let name = &host_end.name;
         let record = self.find_record_by_host_ifname(name);
+        // Open vSwitch is asked only if the record points there or, without a record, if it is
+        // installed.
         let may_be_ovs_port = match record {
             Some(record) => record.kind == LinkKind::Ovs,
             None => self.ctx.has_ovs(),
@@ -314,11 +334,11 @@ impl<'a> HostTopology<'a> {
     }
 
     /// Returns the Open vSwitch bridges, querying the database on first use. The database is the
-    /// one in `record` if it names one, or else the default. `name` is the port being looked for,
-    /// and appears only in the error.
+    /// one in `record` if it names one, or else the default. `port_name` is the port being looked
+    /// for, and appears only in the error.
     fn read_ovs_bridges(
         &self,
-        name: &str,
+        port_name: &str,
         record: Option<&AttachmentRecord>,
     ) -> Result<&Vec<ovsdb::OvsBridgeRow>, Blockage> {
         let ctx = self.ctx;
@@ -328,7 +348,7 @@ impl<'a> HostTopology<'a> {
             ovsdb::list_bridges(&mut OvsdbClient::connect(&database, &ctx.interrupt)?)
         });
         bridges.as_ref().map_err(|error| {
-            let reason = format!("cannot find `{name}` in Open vSwitch: {error}");
+            let reason = format!("cannot find `{port_name}` in Open vSwitch: {error}");
             Blockage::new(
                 &ctx.host,
                 reason,
@@ -359,8 +379,11 @@ impl<'a> HostTopology<'a> {
         address: &InterfaceAddress,
     ) -> Option<IpAddr> {
         let inner = endpoint.link_by_address(address.ip.ip())?;
-        let name = self.find_segment(inner)?.link;
-        let link_index = self.host_links().find(|link| link.name == name)?.index;
+        let segment_link_name = self.find_segment(inner)?.link;
+        let link_index = self
+            .host_links()
+            .find(|link| link.name == segment_link_name)?
+            .index;
 
         let host_state = &self.host.netns_state;
         let routes = host_state
@@ -375,6 +398,7 @@ impl<'a> HostTopology<'a> {
         let mut candidates = routes
             .filter_map(|route| route.gateway)
             .chain(host_addresses.map(|host_address| host_address.ip.ip()));
+        // A gateway has to be in the subnet of the endpoint's address.
         candidates.find(|ip| address.ip.contains(*ip))
     }
 
@@ -382,6 +406,7 @@ impl<'a> HostTopology<'a> {
     /// command with placeholders if that link is unknown.
     pub fn attach_command_hint(&self, target: &str, beside: Option<&TraceEndpointNetns>) -> String {
         let record = beside.and_then(|endpoint| self.attachments_of(endpoint).next());
+        // A veth pair between two containers has no link or network that a third could join.
         let Some(record) = record.filter(|record| record.peer.is_none()) else {
             return format!("netpipe attach {target} LINK ADDRESS");
         };

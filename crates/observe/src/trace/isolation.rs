@@ -8,8 +8,15 @@
 //! interfaces, the attachments.
 //!
 //! A container can be in several tenants, and then its route to the address decides which one
-//! counts. The result is a blockage that explains the separation and suggests a way through, such
-//! as a published port.
+//! counts. `check_tenant_isolation` tells these cases apart, and returns a *blockage*, which says
+//! why packets stop and suggests a way through:
+//! - The destination is in the source's tenant: nothing is in the way.
+//! - The source has a link into the destination's tenant, but its packets leave by another: that
+//!   link or a route needs fixing.
+//! - The destination is in another tenant: the separation is intended, and the way in is a
+//!   published port.
+//! - The destination is in no tenant, but the source's tenant uses the same address for one of its
+//!   own networks, which hides the destination.
 //!
 //! This file also checks whether a tenant's router differs from the records (drift), and explains
 //! why a tenant cannot ping the other hosts of its fabric, the cluster of hosts that share the
@@ -39,10 +46,10 @@ impl HostTopology<'_> {
     /// Returns the attachment record of an endpoint's interface.
     pub fn attachment_of_link<'s>(
         &'s self,
-        end: &'s TraceEndpointNetns,
+        endpoint: &'s TraceEndpointNetns,
         link: &Link,
     ) -> Option<&'s AttachmentRecord> {
-        self.attachments_of(end)
+        self.attachments_of(endpoint)
             .find(|record| record.owner.ifname.as_str() == link.name)
     }
 
@@ -55,20 +62,26 @@ impl HostTopology<'_> {
     /// guesses one of the endpoint's tenants, preferably one that has a network with `ip`.
     pub fn tenant_on_route_to<'s>(
         &'s self,
-        end: &'s TraceEndpointNetns,
+        endpoint: &'s TraceEndpointNetns,
         ip: IpAddr,
     ) -> Option<&'s TenantName> {
         let tenants: Vec<_> = self
-            .attachments_of(end)
+            .attachments_of(endpoint)
             .filter_map(|record| record.tenant.as_ref())
             .collect();
+        // An endpoint that is in no tenant is done here.
         let first_tenant = *tenants.first()?;
 
-        if let Some(link) = end.link_by_address(ip) {
-            return self.attachment_of_link(end, link)?.tenant.as_ref();
+        // The link that has `ip`, or else the link that the route uses, decides. If that link is in
+        // no tenant, neither are the packets.
+        if let Some(link) = endpoint.link_by_address(ip) {
+            return self.attachment_of_link(endpoint, link)?.tenant.as_ref();
         }
-        if let Ok(egress) = end.look_up_route(ip, None, self) {
-            return self.attachment_of_link(end, &egress.link)?.tenant.as_ref();
+        if let Ok(egress) = endpoint.look_up_route(ip, None, self) {
+            return self
+                .attachment_of_link(endpoint, &egress.link)?
+                .tenant
+                .as_ref();
         }
 
         // There is no route, so guess. The host reaches only a tenant's own networks through the
@@ -76,7 +89,7 @@ impl HostTopology<'_> {
         let tenant_with_ip = tenants
             .into_iter()
             .find(|tenant| self.managed_networks.find_by_address(tenant, ip).is_some());
-        if end.is_host {
+        if endpoint.is_host {
             tenant_with_ip
         } else {
             tenant_with_ip.or(Some(first_tenant))
@@ -88,26 +101,26 @@ impl HostTopology<'_> {
     /// endpoint sends packets for `ip` to a neighbour directly.
     pub fn may_share_vlan(
         &self,
-        end: &TraceEndpointNetns,
+        endpoint: &TraceEndpointNetns,
         record: &AttachmentRecord,
         ip: IpAddr,
     ) -> bool {
         record.kind != LinkKind::Routed
-            && end.link_by_address(ip).is_none()
-            && end
+            && endpoint.link_by_address(ip).is_none()
+            && endpoint
                 .look_up_route(ip, None, self)
                 .is_ok_and(|egress| egress.gateway.is_none())
     }
 
-    /// Returns whether `ip`, as seen from the endpoint `end`, refers to the attachment `record`
-    /// rather than to an attachment of another tenant.
+    /// Returns whether `ip`, as seen from `endpoint`, refers to the attachment `record` rather than
+    /// to an attachment of another tenant.
     pub fn is_in_same_address_space(
         &self,
-        end: &TraceEndpointNetns,
+        endpoint: &TraceEndpointNetns,
         record: &AttachmentRecord,
         ip: IpAddr,
     ) -> bool {
-        match (self.tenant_on_route_to(end, ip), &record.tenant) {
+        match (self.tenant_on_route_to(endpoint, ip), &record.tenant) {
             (Some(source_tenant), Some(destination_tenant)) => source_tenant == destination_tenant,
             // A tenant's own networks hide the same addresses outside the tenant.
             (Some(source_tenant), None) => self
@@ -115,7 +128,7 @@ impl HostTopology<'_> {
                 .find_by_address(source_tenant, ip)
                 .is_none(),
             // From outside, a tenant's container is reachable only within its VLAN.
-            (None, Some(_)) => self.may_share_vlan(end, record, ip),
+            (None, Some(_)) => self.may_share_vlan(endpoint, record, ip),
             (None, None) => true,
         }
     }
@@ -126,32 +139,42 @@ impl HostTopology<'_> {
         &self,
         attachments: impl IntoIterator<Item = &'r AttachmentRecord>,
     ) -> Option<Blockage> {
-        let managed: Vec<_> = attachments
+        let managed_attachments: Vec<_> = attachments
             .into_iter()
             .filter(|record| self.managed_network_of(record).is_some())
             .collect();
 
+        // The plan lists the changes that would make the component match the records, so an empty
+        // plan means no drift.
         let first_difference = |component| {
             let plan = netpipe_tenants::plan_component_convergence(self.ctx, &component).ok()?;
             plan.into_descriptions().into_iter().next()
         };
 
-        for tenant in managed.iter().filter_map(|record| record.tenant.as_ref()) {
-            if let Some(line) = first_difference(ConvergeComponentId::Router(tenant.clone())) {
-                let reason =
-                    format!("the router of tenant `{tenant}` differs from the records: {line}");
+        for tenant in managed_attachments
+            .iter()
+            .filter_map(|record| record.tenant.as_ref())
+        {
+            if let Some(difference) = first_difference(ConvergeComponentId::Router(tenant.clone()))
+            {
+                let reason = format!(
+                    "the router of tenant `{tenant}` differs from the records: {difference}"
+                );
                 return Some(Blockage::with_repair_hint(&self.ctx.host, reason));
             }
         }
 
-        if managed.is_empty() {
+        // The host's NAT matters only to networks whose gateway netpipe provides.
+        if managed_attachments.is_empty() {
             return None;
         }
-        let line = first_difference(ConvergeComponentId::Nat)?;
-        let reason = format!("the host's NAT differs from the records: {line}");
+        let difference = first_difference(ConvergeComponentId::Nat)?;
+        let reason = format!("the host's NAT differs from the records: {difference}");
         Some(Blockage::with_repair_hint(&self.ctx.host, reason))
     }
 
+    /// Returns a blockage if the namespace of the tenant's router is certainly missing. A failure
+    /// to look for it does not count.
     pub fn check_router_exists(&self, tenant: &TenantName) -> Option<Blockage> {
         matches!(open_router_netns(self.ctx, tenant), Ok(None)).then(|| {
             let reason = format!("the router of tenant `{tenant}` is missing");
@@ -161,13 +184,18 @@ impl HostTopology<'_> {
 }
 
 impl PathWalker<'_> {
-    /// Detects a destination, called `name`, that is outside the tenant through which the packets
-    /// travel.
-    pub(super) fn check_tenant_isolation(&self, name: &str, port: Option<u16>) -> Option<Blockage> {
+    /// Detects a destination that is outside the tenant through which the packets travel.
+    pub(super) fn check_tenant_isolation(
+        &self,
+        destination_name: &str,
+        port: Option<u16>,
+    ) -> Option<Blockage> {
         let topology = self.topology;
         let from = self.from;
         let ip = self.address;
-        let destination = match self.to {
+        // Find the destination's attachment: on this host by its address, or else the record from
+        // another host. A container that traces to itself is never isolated.
+        let destination_record = match self.to {
             Some(to) if to.netns.is_same(&from.netns) => return None,
             Some(to) => topology
                 .attachments_of(to)
@@ -178,23 +206,24 @@ impl PathWalker<'_> {
         };
         let source_tenant = topology.tenant_on_route_to(from, ip);
 
-        if let Some(destination) = destination
-            && let Some(destination_tenant) = &destination.tenant
+        if let Some(destination_record) = destination_record
+            && let Some(destination_tenant) = &destination_record.tenant
         {
-            if topology.is_in_same_address_space(from, destination, ip) {
+            if topology.is_in_same_address_space(from, destination_record, ip) {
                 return None;
             }
             if let Some(blockage) = self.check_source_link_into_tenant(destination_tenant) {
                 return Some(blockage);
             }
-            let reason = self.describe_separation(name, source_tenant, destination_tenant);
-            let hint = self.cross_tenant_access_hint(destination, port);
+            let reason =
+                self.describe_separation(destination_name, source_tenant, destination_tenant);
+            let hint = self.cross_tenant_access_hint(destination_record, port);
             return Some(Blockage::new(&from.name, reason, hint).with_final_hint());
         }
 
         // The destination is in no tenant, so only the source's tenant can be in the way.
         let source_tenant = source_tenant?;
-        self.check_address_hidden_by_tenant(name, source_tenant)
+        self.check_address_hidden_by_tenant(destination_name, source_tenant)
     }
 
     /// Returns a blockage if the source has a link into the destination's `tenant`, although its packets
@@ -221,6 +250,8 @@ impl PathWalker<'_> {
                 "`{name}` is in tenant `{destination_tenant}`, which is reachable only at published ports"
             );
         };
+        // If the source's own tenant uses the same address, say whose it is there, because that
+        // container may answer instead.
         let owner_clause = self.describe_address_owner(|tenant| tenant == source_tenant);
         format!(
             "`{}` is in tenant `{source_tenant}` and `{name}` in `{destination_tenant}`, and \
@@ -255,6 +286,7 @@ impl PathWalker<'_> {
         let ip = self.address;
         let tenant = self.topology.tenant_on_route_to(self.from, ip)?;
         let networks = &self.topology.managed_networks;
+        // The rule applies in a fabric, and to addresses outside the tenant's own networks.
         if ctx.fabric_overlay().is_none() || networks.find_by_address(tenant, ip).is_some() {
             return None;
         }
@@ -289,6 +321,8 @@ impl PathWalker<'_> {
                 let reason = format!(
                     "packets to {ip} do not leave by `{ifname}`, its link into tenant `{tenant}`"
                 );
+                // The link works, so a route is missing. Suggest one through the network's gateway
+                // of the destination's IP family.
                 let gateways = self
                     .topology
                     .managed_network_of(source)
@@ -342,6 +376,8 @@ impl PathWalker<'_> {
             }
         }
 
+        // The port is not published. The host, unlike a container of another tenant, can instead be
+        // attached to a routed network itself.
         if self.from.is_host
             && destination.kind == LinkKind::Routed
             && let Some(network) = &destination.network

@@ -14,8 +14,12 @@
 //! endpoint's interface may no longer match netpipe's record of it, which is called drift, and the
 //! hint is then to repair it.
 //!
-//! The submodules add the steps of the walk to `PathWalker`. Start reading at
-//! `trace_and_probe_path`, then `Tracer::trace_destination`.
+//! The submodules add the steps of the walk to `PathWalker`. The work narrows down through these
+//! functions:
+//! - `trace_and_probe_path` handles the whole command. Start reading there.
+//! - `Tracer::trace_destination` handles one address of the destination, and finds what blocks it
+//!   by design.
+//! - `PathWalker::walk_and_probe` runs the two phases for one route.
 
 mod access_lists;
 mod bridged;
@@ -122,6 +126,7 @@ pub struct TraceHop {
 /// Where and why packets stop.
 #[derive(Debug, Clone, Serialize)]
 pub struct Blockage {
+    /// Where packets stop: the name of a container, a router or a host.
     pub at: String,
     pub why: String,
     /// The measurement that confirms the cause, if one was needed.
@@ -238,21 +243,23 @@ impl<'a> PathWalker<'a> {
         }
     }
 
+    /// Turns the finished walk into a result. The caller fills in the fields about access lists and
+    /// services.
     fn into_trace(
         self,
-        to: &endpoint_lookup::TraceDestination,
+        destination: &endpoint_lookup::TraceDestination,
         source: Option<IpAddr>,
         blockage: Option<Blockage>,
     ) -> TraceResult {
         TraceResult {
             from: self.from.name.clone(),
-            to: to.name.clone(),
-            host: match (&to.remote_attachment, &to.netns) {
+            to: destination.name.clone(),
+            host: match (&destination.remote_attachment, &destination.netns) {
                 (Some(remote), _) => Some(remote.owner.host.clone()),
-                (None, end) => end.as_ref().map(|_| self.ctx.host.clone()),
+                (None, local_netns) => local_netns.as_ref().map(|_| self.ctx.host.clone()),
             },
             source,
-            address: to.address,
+            address: destination.address,
             reached: blockage.is_none(),
             hops: self.hops,
             blockage,
@@ -318,22 +325,22 @@ pub fn trace_and_probe_path(
     // The failed traces come first, so that the top-level result shows a failure if there is one.
     traces.sort_by_key(|trace| trace.reached);
     let mut traces = traces.into_iter();
-    let mut first = traces
+    let mut main_trace = traces
         .next()
         .ok_or_else(|| Error::not_found("the destination has no address"))?;
 
     // Packets reach every address, but the user's program connects by name, so the source must also
     // be able to resolve that name.
     if let TraceEndpointArg::Target(target) = to
-        && first.reached
+        && main_trace.reached
     {
-        first.blockage = name_lookup::check_source_can_resolve(&topology, target, &from)?;
-        first.reached = first.blockage.is_none();
+        main_trace.blockage = name_lookup::check_source_can_resolve(&topology, target, &from)?;
+        main_trace.reached = main_trace.blockage.is_none();
     }
     Ok(TraceResult {
         service,
         others: traces.collect(),
-        ..first
+        ..main_trace
     })
 }
 
@@ -362,6 +369,8 @@ impl Tracer<'_> {
                 results.push(self.trace_destination(to, destination)?);
                 continue;
             };
+            // For the destination `host`, the port decides which of the host's addresses is worth
+            // tracing.
             if *to == TraceEndpointArg::Host {
                 destination.address =
                     topology.host_address_for_port(from, destination.address, port);
@@ -412,15 +421,18 @@ impl Tracer<'_> {
         } = *self;
 
         // A port of this host may be published by a container, which is then the real destination.
-        let is_host = destination.netns.as_ref().is_some_and(|end| end.is_host);
-        let published = match port {
+        let is_host = destination
+            .netns
+            .as_ref()
+            .is_some_and(|netns| netns.is_host);
+        let published_port = match port {
             Some(port) if is_host => {
                 topology.find_published_port(from, SocketAddr::new(destination.address, port))
             }
             _ => None,
         };
-        if let Some(published) = &published {
-            destination.name = published.record.owner.target.to_string();
+        if let Some(published_port) = &published_port {
+            destination.name = published_port.record.owner.target.to_string();
         }
         let is_address_only = matches!(to, TraceEndpointArg::Address(_));
         let mut walker = PathWalker::new(topology, from, &destination, is_address_only);
@@ -430,22 +442,27 @@ impl Tracer<'_> {
         let isolation = walker.check_tenant_isolation(&destination.name, port);
         let isolation = isolation
             .or_else(|| walker.check_separate_networks(&destination.name))
-            .filter(|_| published.is_none());
+            .filter(|_| published_port.is_none());
+        // Between separated endpoints, the packets never get as far as an access list.
         let access_lists = if isolation.is_some() {
             AccessListsOnPath::default()
         } else {
-            let container_port = published.as_ref().map(|port| (port.record, port.inner));
+            let container_port = published_port
+                .as_ref()
+                .map(|port| (port.record, port.inner));
             let dns_name = walker.destination_dns_name(to);
             walker.find_access_lists_on_path(container_port, dns_name, port)
         };
 
-        let route = from.look_up_route(destination.address, walker.to, topology);
-        let (source, blockage) = if let Some(published) = &published {
-            walker.trace_published_port(published, access_lists.first_denial())?
+        // Trace in one of three ways: through the published port, not at all because the endpoints
+        // are separated, or along the source's route.
+        let source_route = from.look_up_route(destination.address, walker.to, topology);
+        let (source, blockage) = if let Some(published_port) = &published_port {
+            walker.trace_published_port(published_port, access_lists.first_denial())?
         } else if isolation.is_some() {
             (None, isolation)
         } else {
-            walker.trace_route(route, &access_lists, port)?
+            walker.trace_route(source_route, &access_lists, port)?
         };
 
         // Log the probes, so that `netpipe denied` can tell them from real traffic.
@@ -518,14 +535,18 @@ impl PathWalker<'_> {
         blockage
     }
 
-    /// Chooses the probes from the blockage that the walk has predicted, and from the `denial` of an
-    /// access list.
+    /// Chooses the probes from the blockage that the walk has predicted, and from the `denial` of
+    /// an access list.
+    ///
+    /// If both exist, the denial is the one to report, unless the predicted blockage is by design
+    /// or is in the source itself.
     fn choose_probes(
         &self,
         predicted: Option<Blockage>,
         denial: Option<Blockage>,
         port: Option<u16>,
     ) -> ProbePlan {
+        // The walk found nothing wrong, so just the access lists can limit the probes.
         let Some(blockage) = predicted else {
             if let Some(denial) = denial {
                 return ProbePlan::ConfirmIntended(denial);
@@ -561,6 +582,7 @@ impl PathWalker<'_> {
         port: Option<u16>,
     ) -> Result<Option<Blockage>> {
         let predicted_blockage = self.walk_configured_path(egress)?;
+        // A loop in the bridge outweighs whatever the walk has predicted.
         if let Some(blockage) = self.probe_for_bridge_loop(egress) {
             return Ok(Some(blockage));
         }
@@ -579,6 +601,8 @@ impl PathWalker<'_> {
                 }
             };
 
+        // A walk may stop short of the destination, as at another machine's gateway. The probes
+        // have arrived, so the displayed path is completed.
         if blockage.is_none() && !self.has_destination_hop() {
             self.add_destination_hop();
         }
@@ -607,6 +631,7 @@ impl PathWalker<'_> {
             || self
                 .remote_attachment
                 .is_some_and(|remote| last.at == remote.owner.host);
+        // The destination's hop stays if the packets stop in the destination itself.
         if ends_at_destination && blockage.at != last.at {
             self.hops.pop();
         }
@@ -638,10 +663,10 @@ impl PathWalker<'_> {
         if blockage.keeps_own_hint {
             return blockage;
         }
-        for end in [Some(self.from), self.to].into_iter().flatten() {
-            if self.has_drift_that_may_explain(end, &blockage) {
+        for endpoint in [Some(self.from), self.to].into_iter().flatten() {
+            if self.has_drift_that_may_explain(endpoint, &blockage) {
                 return Blockage {
-                    hint: format!("netpipe check {} --repair", end.name),
+                    hint: format!("netpipe check {} --repair", endpoint.name),
                     ..blockage
                 };
             }
@@ -649,11 +674,17 @@ impl PathWalker<'_> {
         blockage
     }
 
-    fn has_drift_that_may_explain(&self, end: &TraceEndpointNetns, blockage: &Blockage) -> bool {
-        if end.is_host {
+    /// Returns whether an interface of `endpoint` differs from its record in a way that could cause
+    /// `blockage`. A failure to find out counts as no.
+    fn has_drift_that_may_explain(
+        &self,
+        endpoint: &TraceEndpointNetns,
+        blockage: &Blockage,
+    ) -> bool {
+        if endpoint.is_host {
             return false;
         }
-        let Ok(target) = end.name.parse::<Target>() else {
+        let Ok(target) = endpoint.name.parse::<Target>() else {
             return false;
         };
         let any_ifname = None;
@@ -665,8 +696,8 @@ impl PathWalker<'_> {
         // A missing firewall accept rule for the bridge can explain only a drop by the firewall.
         // The blockages that blame the firewall are among those with `is_certain`.
         let may_be_firewall_drop = blockage.is_certain;
-        let mut drift = attachments.iter().flat_map(|attachment| &attachment.drift);
-        drift.any(|drift| may_be_firewall_drop || !matches!(drift, Drift::NoRule(_)))
+        let mut drifts = attachments.iter().flat_map(|attachment| &attachment.drift);
+        drifts.any(|drift| may_be_firewall_drop || !matches!(drift, Drift::NoRule(_)))
     }
 
     /// Follows the configured path without sending packets, and returns the first blockage that
@@ -681,6 +712,8 @@ impl PathWalker<'_> {
             return Ok(Some(blockage));
         }
 
+        // Packets that go to a tenant's router take a walk of their own. In a routed network that
+        // is every packet, and in a VLAN those for the gateway.
         if let Some(attachment) = self.source_attachment_via_router(egress) {
             return self.walk_through_router(egress, attachment);
         }
@@ -696,6 +729,8 @@ impl PathWalker<'_> {
             self.add_destination_hop();
         }
 
+        // The way there is clear, unless `blockage` says otherwise. What remains is the way back,
+        // and the destination's own firewall.
         Ok(blockage
             .or_else(|| self.check_return_route(egress))
             .or_else(|| self.check_reply_port_security(egress))

@@ -1,9 +1,14 @@
 //! The name lookups of `netpipe trace`, which follow what the source container would see.
 //!
-//! For `netpipe trace web db`, the name is needed twice. At the start, it is looked up in netpipe's
-//! own tables, to find every address that `web` may get. The tables are separate for each tenant,
-//! an isolated group of networks. In this file, a `dns_record` is one name with one address, and a
-//! plain `record` describes the container's interface that has the address, an attachment.
+//! For `netpipe trace web db`, the name is needed twice. At the start, it is looked up to find
+//! every address that `web` may get. netpipe's own tables are separate for each *tenant*, an
+//! isolated group of networks, and the caller picks among these lookups:
+//! - `resolve_in_tenants_of_source` searches the tables of the source's tenants.
+//! - `resolve_in_tenantless_networks` searches the table of the networks outside tenants.
+//! - `resolve_external_name` asks real DNS, for a name such as `example.com`.
+//!
+//! In this file, a `dns_record` is one name with one address, and a plain `record` describes the
+//! container's interface that has the address, an *attachment*. `from` is the source.
 //!
 //! At the end, if packets reach those addresses, `check_source_can_resolve` tries the lookup for
 //! real, with the container's `/etc/hosts` and DNS servers. A stale `--add-host` entry or a stopped
@@ -68,6 +73,7 @@ fn find_tenant_dns_entries(
     let tables = NameTablesByTenant::read(topology.ctx)?;
     let mut dns_records = Vec::new();
     for record in attachments {
+        // The tables take the asking container's address or subnet into account.
         let source_subnet = record
             .static_and_leased_addresses()
             .first()
@@ -90,6 +96,7 @@ pub(super) fn resolve_in_tenantless_networks(
         .attachments_of(from)
         .filter(|record| record.tenant.is_none())
         .find_map(|record| record.static_and_leased_addresses().first().copied());
+    // `None` selects the table of the networks that have no tenant.
     let dns_records = tables
         .names_for_tenant(None)
         .and_then(|names| names.find(name, source_subnet));
@@ -166,12 +173,14 @@ pub(super) fn resolve_external_name(
     name: &str,
     from: &TraceEndpointNetns,
 ) -> Vec<IpAddr> {
-    let listed = access_lists::resolve_listed_name_via_tenant_dns(topology, name, from);
-    if !listed.is_empty() {
-        return filter_by_source_family(listed, from);
+    let tenant_dns_addresses =
+        access_lists::resolve_listed_name_via_tenant_dns(topology, name, from);
+    if !tenant_dns_addresses.is_empty() {
+        return filter_by_source_family(tenant_dns_addresses, from);
     }
 
     let addresses = if name.contains('.')
+        // The standard library's resolver wants a port, so 0 is passed and then discarded.
         && let Ok(resolved) = (name, 0).to_socket_addrs()
     {
         resolved.map(|address| address.ip()).collect()
@@ -188,27 +197,29 @@ pub(super) fn check_source_can_resolve(
     target: &Target,
     from: &TraceEndpointNetns,
 ) -> Result<Option<Blockage>> {
-    let conf = dns_client::read_container_etc_file(from, "resolv.conf");
+    let resolv_conf = dns_client::read_container_etc_file(from, "resolv.conf");
     // Only a container's name can be a DNS name, and only a source with a readable resolv.conf can
     // be tested.
     let Target::Container(name) = target else {
         return Ok(None);
     };
-    let Some(conf) = conf else {
+    let Some(resolv_conf) = resolv_conf else {
         return Ok(None);
     };
 
     // Find the addresses that the records give for the name.
-    let mut expected = resolve_tenant_addresses(topology, name, from)?;
-    if expected.is_empty() && conf.netpipe_server.is_some() {
+    let mut expected_addresses = resolve_tenant_addresses(topology, name, from)?;
+    // Names outside tenants are expected to resolve only if netpipe has put its own DNS server into
+    // the source's `resolv.conf`.
+    if expected_addresses.is_empty() && resolv_conf.netpipe_server.is_some() {
         let answers = resolve_in_tenantless_networks(topology, name, from)?;
-        expected.extend(answers.into_iter().map(|(ip, _)| ip));
+        expected_addresses.extend(answers.into_iter().map(|(ip, _)| ip));
     }
 
     // An entry in /etc/hosts takes precedence over DNS.
     let hosts_file_addresses = look_up_in_hosts_file(from, name);
     if !hosts_file_addresses.is_empty() {
-        if !contradicts(&hosts_file_addresses, &expected) {
+        if !contradicts(&hosts_file_addresses, &expected_addresses) {
             return Ok(None);
         }
         let reason = format!(
@@ -220,15 +231,17 @@ pub(super) fn check_source_can_resolve(
     }
 
     // Query the source's DNS servers only if it has some, and the name should resolve.
-    let servers = dns_client::first_three_resolv_conf_servers(&conf);
+    let servers = dns_client::first_three_resolv_conf_servers(&resolv_conf);
     if servers.is_empty() {
         return Ok(None);
     }
-    if expected.is_empty() && !is_external_name(topology, target, name, from) {
+    if expected_addresses.is_empty() && !is_external_name(topology, target, name, from) {
         return Ok(None);
     }
-    let answer = resolve_with_search_domains(from, &servers, &conf.engine_lines, name);
-    let Some(reason) = describe_bad_dns_answer(&servers, answer.as_deref(), &expected) else {
+    // `engine_lines` is the file without netpipe's own lines, and supplies the search domains.
+    let answer = resolve_with_search_domains(from, &servers, &resolv_conf.engine_lines, name);
+    let Some(reason) = describe_bad_dns_answer(&servers, answer.as_deref(), &expected_addresses)
+    else {
         return Ok(None);
     };
     Ok(Some(lookup_blockage(
@@ -259,6 +272,7 @@ fn is_external_name(
 ) -> bool {
     name.contains('.')
         && !name.contains('@')
+        // A name with a dot may still be a container's, or one of netpipe's qualified names.
         && topology.ctx.resolve_target(target, None).is_err()
         && resolve_in_tenantless_networks(topology, name, from)
             .is_ok_and(|answers| answers.is_empty())
@@ -289,6 +303,8 @@ fn describe_bad_dns_answer(
     })
 }
 
+/// Returns what to do about a failed lookup: start netpipe's daemon if it is not running, and
+/// otherwise where to look.
 fn dns_failure_hint(topology: &HostTopology<'_>, from: &TraceEndpointNetns) -> String {
     if netpipe_context::agent::running_pid(&topology.ctx.state_dir).is_none() {
         return "start the agent, which starts the DNS server: systemctl start netpipe-agent"
@@ -356,6 +372,7 @@ pub(super) fn stopped_container_error(
 ) -> Option<Error> {
     let registry = topology.ctx.registry().ok()?;
     let requested = target.to_string();
+    // Search the source's own networks, and then all networks of its tenants.
     let tenants = topology
         .attachments_of(from)
         .filter_map(|record| record.tenant.as_ref());
@@ -367,6 +384,7 @@ pub(super) fn stopped_container_error(
     let networks = source_networks.chain(tenant_networks.map(|network| &network.name));
 
     for network in networks {
+        // The user may have written the name as `<NAME>.<NETWORK>`.
         let bare_name = requested
             .strip_suffix(&format!(".{network}"))
             .unwrap_or(&requested);
@@ -386,6 +404,7 @@ fn error_if_reserved_for_stopped(note: &str, requested: &str) -> Option<Error> {
     let ReservationNote::Docker(host, container) = ReservationNote::from(note) else {
         return None;
     };
+    // A reservation that is in use belongs to a running container.
     if container.in_use || !container_has_name_or_service(&container.name, requested) {
         return None;
     }

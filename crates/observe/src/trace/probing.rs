@@ -6,9 +6,14 @@
 //!
 //! If the pings are answered, the trace is not over. Another machine may have answered for the same
 //! address, large packets may be lost, or nothing may listen on the TCP port. If the pings are
-//! lost, the best explanation is a predicted blockage that is marked as certain. Next comes a
-//! firewall rule whose counter shows the drops, then any other prediction, and finally
-//! `diagnose_unexplained_loss` tries the remaining causes one by one.
+//! lost, the explanation is the first of these that exists:
+//! - A predicted blockage that is marked as certain.
+//! - A firewall rule whose counter shows the drops.
+//! - Any other predicted blockage.
+//! - What `diagnose_unexplained_loss` finds by trying the remaining causes one by one.
+//!
+//! `walker.from` is the source, `walker.address` the destination's IP address, and `walker.to` the
+//! destination's namespace if it is on this host. `egress` is the source's route.
 //!
 //! Several tests use ARP or neighbour discovery. They are skipped if `walker.is_proxied`, because a
 //! router then answers for all neighbours. Start reading at `probe_path_and_explain_loss`.
@@ -35,7 +40,7 @@ pub(super) fn probe_path_and_explain_loss(
     predicted: Option<Blockage>,
     port: Option<u16>,
 ) -> Result<Option<Blockage>> {
-    let before = DropCounters::read_along_path(walker)?;
+    let counters_before = DropCounters::read_along_path(walker)?;
     if ping_destination(walker, SMALL_PING_BYTES)? {
         return match probe_for_duplicate_address(walker, egress, predicted)? {
             None => probe_mtu_and_port(walker, egress, port),
@@ -64,7 +69,7 @@ pub(super) fn probe_path_and_explain_loss(
     let ping_again = || ping_destination(walker, SMALL_PING_BYTES).map(drop);
     if !is_certain
         && let Some(blockage) =
-            before.confirm_drop_cause(walker, reachability::ECHO_ATTEMPTS, &ping_again)?
+            counters_before.confirm_drop_cause(walker, reachability::ECHO_ATTEMPTS, &ping_again)?
     {
         return Ok(Some(blockage));
     }
@@ -89,8 +94,10 @@ pub(super) fn probe_path_and_explain_loss(
 /// causes in turn.
 fn diagnose_unexplained_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> Result<Blockage> {
     let from = walker.from;
-    let to = walker.address;
+    let destination_ip = walker.address;
 
+    // First come the causes that can be read from the kernel and the records, and then a probe of
+    // the tunnel to the destination's host.
     if let Some(blockage) =
         check_conntrack_full(walker).or_else(|| walker.check_fabric_host_isolation())
     {
@@ -103,6 +110,8 @@ fn diagnose_unexplained_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> R
         return Ok(blockage);
     }
 
+    // Check the first step of the path: whether the next hop answers at all, and whether the source
+    // knows its current MAC.
     if !walker.is_proxied {
         if let Some(blockage) = probe_for_silent_next_hop(walker, egress)? {
             return Ok(blockage);
@@ -112,6 +121,7 @@ fn diagnose_unexplained_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> R
         }
     }
 
+    // The first step works, so look further along: at the destination itself, and beyond this host.
     if let Some(blockage) = check_echo_ignore_sysctl(walker) {
         return Ok(blockage);
     }
@@ -121,6 +131,8 @@ fn diagnose_unexplained_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> R
         return Ok(blockage);
     }
 
+    // The router and the NAT can be at fault only for routed packets. `None` gives that check
+    // nothing to compare.
     let source_attachment = walker.topology.attachment_of_link(from, &egress.link);
     let is_routed = walker.router.is_some() || egress.gateway.is_some();
     if let Some(blockage) =
@@ -139,16 +151,19 @@ fn diagnose_unexplained_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> R
         walker.router.is_none() && walker.topology.host.link_by_address(*ip).is_none()
     };
     if let Some(gateway) = egress.gateway.filter(is_foreign) {
-        let reason = format!("packets to {to} are sent to {gateway}, and no reply comes back");
+        let reason =
+            format!("packets to {destination_ip} are sent to {gateway}, and no reply comes back");
         let hint = format!(
-            "check whether {to} replies to pings, and the routes of {gateway} in both directions"
+            "check whether {destination_ip} replies to pings, and the routes of {gateway} in both directions"
         );
         return Ok(Blockage::new("gateway", reason, hint).with_final_hint());
     }
 
-    let reason = format!("packets to {to} are lost, and netpipe found no cause");
-    let command =
-        from.format_command_in_netns(&format!("tcpdump -ni {} host {to}", egress.link.name));
+    let reason = format!("packets to {destination_ip} are lost, and netpipe found no cause");
+    let command = from.format_command_in_netns(&format!(
+        "tcpdump -ni {} host {destination_ip}",
+        egress.link.name
+    ));
     let hint = format!("{command}, and the same on each interface above");
     Ok(Blockage::new(last_hop_name(walker), reason, hint))
 }
@@ -222,6 +237,8 @@ fn probe_mtu_and_port(
     egress: &EgressRoute,
     port: Option<u16>,
 ) -> Result<Option<Blockage>> {
+    // The largest ping that the source's link can send has the MTU minus the headers as its
+    // payload.
     let size = egress
         .link
         .mtu
@@ -233,6 +250,8 @@ fn probe_mtu_and_port(
         };
     }
 
+    // Small pings pass and large ones do not. A tunnel is checked first, because its headers reduce
+    // the MTU.
     match walker
         .probe_fabric_tunnel()?
         .or_else(|| walker.find_tunnel_mtu_fault())
@@ -278,11 +297,13 @@ fn probe_for_duplicate_address(
 fn check_two_machines_answer(walker: &PathWalker<'_>, macs: &[Mac]) -> Option<Blockage> {
     // Count the destination's MACs as one machine: Linux answers ARP for each of its addresses on
     // all its interfaces in the segment.
-    let links = walker.to.map_or(&[][..], |to| &to.netns_state.links);
-    let is_destination_mac = |mac: &Mac| links.iter().any(|link| link.mac == Some(*mac));
-    let destination = macs.iter().find(|mac| is_destination_mac(mac));
+    let destination_links = walker.to.map_or(&[][..], |to| &to.netns_state.links);
+    let is_destination_mac =
+        |mac: &Mac| destination_links.iter().any(|link| link.mac == Some(*mac));
+    let destination_mac = macs.iter().find(|mac| is_destination_mac(mac));
     let other_macs = macs.iter().filter(|mac| !is_destination_mac(mac));
-    let mut machines = destination.into_iter().chain(other_macs);
+    let mut machines = destination_mac.into_iter().chain(other_macs);
+    // With fewer than two machines, `?` returns `None`.
     let first_mac = machines.next()?;
     let second_mac = machines.next()?;
 
@@ -304,6 +325,8 @@ fn has_wrong_machine_answered(walker: &PathWalker<'_>, macs: &[Mac]) -> bool {
         return true;
     }
 
+    // The destination's MAC is known from its link on this host, or from its record on another. If
+    // it is unknown, or nobody answered, nothing is proven.
     let local_mac = walker
         .to
         .and_then(|to| to.link_by_address(walker.address)?.mac);
@@ -408,18 +431,20 @@ fn check_stale_neighbour_entry(
         ))
     };
 
-    let cached: KernelResult<_> = walker.from.netns.run_inside(read)?;
-    let answering = probe_next_hop_macs(walker, egress, next_hop)?;
-    let Ok(Some(cached)) = cached else {
+    let cached_mac: KernelResult<_> = walker.from.netns.run_inside(read)?;
+    let answering_macs = probe_next_hop_macs(walker, egress, next_hop)?;
+    // An entry can be stale only if there is one, and if some machine answers for the address now.
+    let Ok(Some(cached_mac)) = cached_mac else {
         return Ok(None);
     };
-    let Some(current) = answering.first() else {
+    let Some(current_mac) = answering_macs.first() else {
         return Ok(None);
     };
 
-    Ok((!answering.contains(&cached)).then(|| {
-        let reason =
-            format!("it sends packets for {next_hop} to {cached}, and {current} has that address");
+    Ok((!answering_macs.contains(&cached_mac)).then(|| {
+        let reason = format!(
+            "it sends packets for {next_hop} to {cached_mac}, and {current_mac} has that address"
+        );
         let command = format!("ip neighbour delete {next_hop} dev {}", link.name);
         Blockage::new(
             &walker.from.name,
@@ -432,6 +457,8 @@ fn check_stale_neighbour_entry(
 
 /// Explains why small packets pass, but packets of the interface's MTU do not.
 fn diagnose_mtu_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> Result<Blockage> {
+    // Look for the link with the smallest MTU among those that this host can see. If none is below
+    // the source's, the limit is further away, and has to be measured.
     let local_hops = walker.hops.iter().filter(|hop| hop.at == walker.ctx.host);
     let host_links_on_path = local_hops.filter_map(|hop| {
         walker
@@ -439,14 +466,16 @@ fn diagnose_mtu_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> Result<Bl
             .host_links()
             .find(|link| link.name == hop.link)
     });
-    let inner = walker
+    let destination_link = walker
         .to
         .and_then(|to: &TraceEndpointNetns| to.link_by_address(walker.address));
-    let smallest = host_links_on_path.chain(inner).min_by_key(|link| link.mtu);
+    let narrowest_link = host_links_on_path
+        .chain(destination_link)
+        .min_by_key(|link| link.mtu);
 
     let mtu = egress.link.mtu;
     let name = &egress.link.name;
-    let (reason, path_mtu) = match smallest.filter(|link| link.mtu < mtu) {
+    let (reason, path_mtu) = match narrowest_link.filter(|link| link.mtu < mtu) {
         Some(link) => (
             format!(
                 "packets of {mtu} bytes are lost: `{}` has the MTU {}",
@@ -466,6 +495,7 @@ fn diagnose_mtu_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> Result<Bl
         .topology
         .attachment_of_link(walker.from, &egress.link)
     {
+        // An engine's network fixes the MTU of its containers when it is created.
         Some(record) if record.engine_network.is_some() => {
             format!("create its network again, with the MTU {path_mtu}")
         }
@@ -511,7 +541,7 @@ pub(super) fn probe_tcp_port_for_blockage(
     egress: Option<&EgressRoute>,
     port: u16,
 ) -> Result<Option<Blockage>> {
-    let before = DropCounters::read_along_path(walker)?;
+    let counters_before = DropCounters::read_along_path(walker)?;
     let outcome = connect_to_destination(walker, port)?;
     if outcome == TcpProbeResult::Accepted {
         return Ok(None);
@@ -532,7 +562,7 @@ pub(super) fn probe_tcp_port_for_blockage(
             "the connection was refused",
         )));
     }
-    diagnose_unanswered_connection(walker, before, port).map(Some)
+    diagnose_unanswered_connection(walker, counters_before, port).map(Some)
 }
 
 /// Explains a connection to `port` that got no reply. `before` was read before that connection.

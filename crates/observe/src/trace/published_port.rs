@@ -5,10 +5,14 @@
 //! 8080, called `outer`, to the address of `db` and port 80, called `inner`. If `db` is in a
 //! tenant, an isolated group of networks, the packets also pass that tenant's router.
 //!
-//! A ping would only reach the host, so this path is tested with a TCP connection. If that fails, a
-//! second connection goes from the container's gateway straight to `inner`. Its result shows
-//! whether the program in `db` or the NAT before it is at fault. The answer is a blockage, which
-//! says where and why packets stop. Start reading at `trace_published_port`.
+//! A ping would only reach the host, so this path is tested with a TCP connection. If that fails
+//! for no known reason, a second connection goes from the container's gateway straight to `inner`:
+//! - If it is accepted, the program in `db` works, and the NAT or a firewall before it is at fault.
+//! - If it is refused, nothing listens on the port in `db`.
+//! - If it gets no reply, the packets are lost in or right at `db`.
+//!
+//! The answer is a *blockage*, which says where and why packets stop. Start reading at
+//! `trace_published_port`.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
@@ -28,6 +32,7 @@ const NOT_ACCEPTED_PROOF: &str = "the connection was not accepted";
 
 /// A published port of the host, and the container's address and port behind it.
 pub(super) struct TracedPortMapping<'a> {
+    /// The record of the container's interface (attachment) that publishes the port.
     pub record: &'a AttachmentRecord,
     /// The host's address and port, to which the client connects.
     outer: SocketAddr,
@@ -65,6 +70,8 @@ pub(super) fn find_dnat_address(
     let ip = outer.ip();
     let port = outer.port();
     let mapping = ports.iter().find(|mapping| {
+        // A port that is published without an address, or on the unspecified one, is reachable at
+        // any address of the host.
         let matches_address = mapping
             .address
             .is_none_or(|bound| bound == ip || bound.is_unspecified());
@@ -72,11 +79,11 @@ pub(super) fn find_dnat_address(
             && matches_address
             && mapping.covers_ip_family(ip.is_ipv6())
     })?;
-    let address = addresses
+    let container_ip = addresses
         .iter()
-        .find(|address| address.is_ipv4() == ip.is_ipv4())?;
+        .find(|container_ip| container_ip.is_ipv4() == ip.is_ipv4())?;
     Some(SocketAddr::new(
-        *address,
+        *container_ip,
         // A mapping can cover a range of ports, in which each port keeps its offset.
         mapping.container_port + (port - mapping.host_port),
     ))
@@ -123,6 +130,8 @@ impl HostTopology<'_> {
         from: &TraceEndpointNetns,
         outer: SocketAddr,
     ) -> Result<Option<IpAddr>> {
+        // The forwarding applies to a container that has a route to `outer`, and in the tenant of
+        // that route.
         let is_routed_container =
             !from.is_host && from.look_up_route(outer.ip(), None, self).is_ok();
         let tenant_on_route = self.tenant_on_route_to(from, outer.ip());
@@ -132,6 +141,7 @@ impl HostTopology<'_> {
             None
         };
 
+        // The host has an address in a tenant only if it is attached to that tenant itself.
         let host_attachment = self
             .records
             .iter()
@@ -142,12 +152,12 @@ impl HostTopology<'_> {
         }
     }
 
-    /// Returns the address to trace for `host:PORT`: the host's default address `usual`, unless the
-    /// port is published only on other addresses.
+    /// Returns the address to trace for `host:PORT`: the host's `default_address`, unless the port
+    /// is published only on other addresses.
     pub fn host_address_for_port(
         &self,
         from: &TraceEndpointNetns,
-        usual: IpAddr,
+        default_address: IpAddr,
         port: u16,
     ) -> IpAddr {
         let ports = self.records.iter().flat_map(|record| &record.publish);
@@ -155,15 +165,15 @@ impl HostTopology<'_> {
             .filter(|mapping| publishes_tcp_port(mapping, port))
             .filter_map(|mapping| mapping.address);
         let other_addresses = self.host.global_addresses().map(|address| address.ip.ip());
-        let mut candidates = [usual]
+        let mut candidates = [default_address]
             .into_iter()
             .chain(bound_addresses)
             .chain(other_addresses);
-        let published = candidates.find(|ip| {
+        let address_with_port = candidates.find(|ip| {
             self.find_published_port(from, SocketAddr::new(*ip, port))
                 .is_some()
         });
-        published.unwrap_or(usual)
+        address_with_port.unwrap_or(default_address)
     }
 }
 
@@ -181,6 +191,8 @@ impl<'a> PathWalker<'a> {
             Err(blockage) => return Ok((None, Some(self.blame_missing_router(blockage)))),
         };
 
+        // The walk has two halves. The first, from the source to the host, is empty if the host
+        // itself is the source.
         let mut predicted = if from.is_host {
             None
         } else {
@@ -193,6 +205,7 @@ impl<'a> PathWalker<'a> {
             self.router = TraceEndpointNetns::open_tenant_router(self.ctx, published.record)?;
             predicted = self.walk_port_to_container(published, to.as_ref()).err();
         }
+        // A fault on the path is reported in preference to an access list's denial.
         let blockage = self.probe_published_port(published, to.as_ref(), predicted.or(denial))?;
         Ok((egress.source, blockage))
     }
@@ -213,7 +226,8 @@ impl<'a> PathWalker<'a> {
         Ok(self.walk_out_of_router(attachment).err())
     }
 
-    /// Follows the path from the host's port to the container.
+    /// Follows the path from the host's port to the container. `to` is the container's namespace,
+    /// or `None` if the container is not running.
     fn walk_port_to_container(
         &mut self,
         published: &TracedPortMapping<'a>,
@@ -227,7 +241,10 @@ impl<'a> PathWalker<'a> {
         let nat_detail = format!("port {host_port} is published: NAT to {inner}");
 
         match self.to_tenant_attachment(record) {
+            // Outside a tenant, the host translates straight to the container's address.
             None => self.add_hop(host, record.link.as_str(), nat_detail),
+            // In a tenant, there are two steps: the host translates to the router, over the link
+            // between them (the uplink), and the router to the container.
             Some(attachment) => {
                 if let Some(blockage) = self.topology.check_router_exists(attachment.tenant) {
                     return Err(blockage);
@@ -268,7 +285,7 @@ impl<'a> PathWalker<'a> {
         to: Option<&TraceEndpointNetns>,
         predicted: Option<Blockage>,
     ) -> Result<Option<Blockage>> {
-        let before = DropCounters::read_along_path(self)?;
+        let counters_before = DropCounters::read_along_path(self)?;
         if connect_from(self.from, published.outer)? == TcpProbeResult::Accepted {
             return Ok(None);
         }
@@ -279,13 +296,14 @@ impl<'a> PathWalker<'a> {
             return Ok(None);
         };
 
-        let gateway = self.router.as_ref().unwrap_or(&self.topology.host);
+        // The container's gateway is its tenant's router, or else the host.
+        let gateway_netns = self.router.as_ref().unwrap_or(&self.topology.host);
         let inner = published.inner;
         let inner_port = inner.port();
-        let reason = match connect_from(gateway, inner)? {
+        let reason = match connect_from(gateway_netns, inner)? {
             TcpProbeResult::Accepted => {
                 return self
-                    .explain_loss_before_gateway(published, &to.name, before)
+                    .explain_loss_before_gateway(published, &to.name, counters_before)
                     .map(Some);
             }
             TcpProbeResult::Refused => {
@@ -322,6 +340,8 @@ impl<'a> PathWalker<'a> {
             return Ok(blockage);
         }
 
+        // No rule has counted the packets, so see whether the NAT or a router at either end differs
+        // from the records.
         let attachments = self
             .topology
             .attachments_of(self.from)

@@ -5,9 +5,11 @@
 //! succeed and prove little. For `netpipe trace web api`, each healthy backend is therefore traced
 //! separately. The service's own address is probed only if all of them are reachable.
 //!
-//! A service can also be reached at a port that its backends publish on a host. There, `outer` is
-//! the host's address and port, and `inner` is the backend's. Both kinds of address are called
-//! frontends.
+//! An address at which a service is reached is called a *frontend*, and there are two kinds:
+//! - The service's own address inside its tenant, an isolated group of networks. Start at
+//!   `Tracer::trace_service`.
+//! - A port that the backends publish on a host. There, `outer` is the host's address and port, and
+//!   `inner` is the backend's. Start at `trace_published_service_port`.
 //!
 //! A failure is reported as a blockage, which says where and why packets stop. Its proof is the
 //! probe result that confirms it.
@@ -74,6 +76,8 @@ impl Tracer<'_> {
 
         let mut traces = Vec::new();
         for ip in addresses {
+            // Another tenant may have a service at the same address, so the tenant on the source's
+            // route has to match too.
             let tenant = topology.tenant_on_route_to(from, ip);
             let mut services = topology.services.all.iter();
             let has_address = |service: &&ServiceView| {
@@ -86,9 +90,13 @@ impl Tracer<'_> {
         Ok(traces)
     }
 
-    /// Traces to each healthy backend of `service` in the family of `ip`. If all are reached, puts
-    /// the trace to the service's address `ip` first.
-    fn trace_backends(&self, service: &ServiceView, ip: IpAddr) -> Result<Vec<TraceResult>> {
+    /// Traces to each healthy backend of `service` in the IP family of `service_ip`, the service's
+    /// own address. If all are reached, puts the trace to that address first.
+    fn trace_backends(
+        &self,
+        service: &ServiceView,
+        service_ip: IpAddr,
+    ) -> Result<Vec<TraceResult>> {
         let Self {
             topology,
             from,
@@ -97,26 +105,29 @@ impl Tracer<'_> {
 
         let mut traces = Vec::new();
         for backend in service.healthy_backends() {
-            let Some(address) = backend_address_in_family_of(backend, ip) else {
+            let Some(backend_ip) = backend_address_in_family_of(backend, service_ip) else {
                 continue;
             };
             topology.ctx.interrupt.fail_if_interrupted()?;
             let mut destination =
-                endpoint_lookup::destination_for_address(topology, address, from)?;
+                endpoint_lookup::destination_for_address(topology, backend_ip, from)?;
             destination.name.clone_from(&backend.target);
-            traces.push(self.trace_destination(&TraceEndpointArg::Address(address), destination)?);
+            traces
+                .push(self.trace_destination(&TraceEndpointArg::Address(backend_ip), destination)?);
         }
 
         let has_failed_backend = traces.iter().any(|trace| !trace.reached);
+        // This includes a service without any healthy backend, which `check_service_address` then
+        // reports.
         if !has_failed_backend {
             let frontend = TracedFrontend {
                 topology,
                 from,
                 service,
-                address: ip,
+                address: service_ip,
             };
-            let healthy = traces.iter().map(|trace| trace.address).collect();
-            let blockage = frontend.check_service_address(&healthy, port)?;
+            let healthy_ips = traces.iter().map(|trace| trace.address).collect();
+            let blockage = frontend.check_service_address(&healthy_ips, port)?;
             let no_host_port = None;
             traces.insert(0, frontend.build_trace_result(no_host_port, blockage));
         }
@@ -207,10 +218,14 @@ fn find_host_by_address(
     None
 }
 
+/// Returns the backend's address and port to which NAT forwards `outer`, or `None` if the backend
+/// does not publish it.
 fn backend_dnat_address(backend: &BackendView, outer: SocketAddr) -> Option<SocketAddr> {
     find_dnat_address(&backend.ports, &backend.addresses, outer)
 }
 
+/// Attaches the service's status to the first trace, from which it is taken for the command's
+/// result.
 fn tag_first_trace_with_service(
     mut traces: Vec<TraceResult>,
     service: &ServiceView,
@@ -282,27 +297,30 @@ impl TracedFrontend<'_> {
     ) -> Result<Vec<TraceResult>> {
         let HostPort { host, port } = host_port;
         let single_trace = |blockage| Ok(vec![self.build_trace_result(Some(host_port), blockage)]);
-        let healthy: Vec<_> = backends
+        let healthy_backends: Vec<_> = backends
             .iter()
             .copied()
             .filter(|backend| backend.is_healthy())
             .collect();
-        let denials: Vec<_> = healthy
+        let denials: Vec<_> = healthy_backends
             .iter()
             .filter_map(|backend| self.trace_access_list_denial(backend, host_port))
             .collect();
 
+        // The causes are ruled out in the order in which a connection would meet them. A conflict
+        // can be checked on this host alone.
         if host == self.topology.ctx.host
             && let Some(blockage) = self.check_host_port_conflict(port)
         {
             return single_trace(Some(blockage));
         }
-        if healthy.is_empty() {
+        if healthy_backends.is_empty() {
             let problem = no_healthy_backend_message(backends.iter().copied());
             return single_trace(Some(
                 self.diagnose_no_healthy_backend(&problem, Some(port))?,
             ));
         }
+        // Each backend whose access list denies the connection gets a trace of its own.
         if !denials.is_empty() {
             return Ok(denials);
         }
@@ -311,7 +329,10 @@ impl TracedFrontend<'_> {
             ProbeOutcome::Answered => None,
             ProbeOutcome::Failed { proof } => {
                 let outer = SocketAddr::new(self.address, port);
-                Some(self.diagnose_silent_port(&healthy, outer).with_proof(proof))
+                Some(
+                    self.diagnose_silent_port(&healthy_backends, outer)
+                        .with_proof(proof),
+                )
             }
         };
         single_trace(blockage)
@@ -340,13 +361,13 @@ impl TracedFrontend<'_> {
             .unwrap_or_default();
         let router_backends = BTreeSet::from_iter(router_backends.iter().map(SocketAddr::ip));
 
-        let text = if router_backends.is_empty() {
+        let router_backends_text = if router_backends.is_empty() {
             "no backend".to_owned()
         } else {
             join_with_commas(&router_backends)
         };
         let reason = format!(
-            "it sends connections to {text}, but the healthy backends are {}",
+            "it sends connections to {router_backends_text}, but the healthy backends are {}",
             join_with_commas(healthy)
         );
         (router_backends != *healthy)
@@ -470,6 +491,7 @@ impl TracedFrontend<'_> {
             let router = self
                 .backend_attachment(backend)
                 .and_then(|record| TraceEndpointNetns::open_tenant_router(ctx, record).ok()?);
+            // A backend is skipped if its router or its inner address cannot be found.
             let Some((router, inner)) = router.zip(backend_dnat_address(backend, outer)) else {
                 continue;
             };
@@ -486,6 +508,8 @@ impl TracedFrontend<'_> {
             }
         }
 
+        // No local backend has refused the connection. The hint names the backends' own port, which
+        // is the one to try from inside the tenant.
         let inner = healthy
             .iter()
             .find_map(|backend| backend_dnat_address(backend, outer));
@@ -504,6 +528,7 @@ impl TracedFrontend<'_> {
         drift.unwrap_or_else(|| Blockage::new(self.router_label(), reason, hint).with_final_hint())
     }
 
+    /// Describes the frontend as a destination, which has no namespace or attachment of its own.
     fn to_destination(&self) -> TraceDestination {
         TraceDestination {
             name: format!("service {}", self.service.name),

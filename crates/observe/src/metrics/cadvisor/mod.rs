@@ -23,6 +23,7 @@ use netpipe_sys::procfile::OpenFileCache;
 
 /// The measurements of one cgroup.
 struct CgroupMeasurements<'a> {
+    /// The Prometheus labels that identify the cgroup on each of its samples.
     labels: MetricLabels,
     usage: CgroupUsage,
     detail: CgroupDetailedStats,
@@ -40,7 +41,7 @@ impl<'a> CgroupMeasurements<'a> {
         controllers: &CgroupControllerMounts,
         files: &OpenFileCache,
     ) -> Option<Self> {
-        let group = container.cgroup.as_ref()?;
+        let cgroup_path = container.cgroup.as_ref()?;
         let mut labels = MetricLabels::default();
         // Collect the labels in a map to drop duplicates: Prometheus rejects the whole scrape if
         // two labels have the same sanitised name.
@@ -52,15 +53,15 @@ impl<'a> CgroupMeasurements<'a> {
             labels.add(&format!("container_label_{name}"), value);
         }
 
-        labels.add("id", &format!("/{}", group.display()));
+        labels.add("id", &format!("/{}", cgroup_path.display()));
         labels.add("image", &container.image);
         labels.add("name", &container.target);
         Some(Self {
             labels,
             usage: container.cgroup_usage?,
-            detail: controllers.read_detailed_stats(files, group),
+            detail: controllers.read_detailed_stats(files, cgroup_path),
             interfaces: container.interfaces.iter().collect(),
-            started: controllers.read_container_start_secs(files, group),
+            started: controllers.read_container_start_secs(files, cgroup_path),
             is_host: false,
         })
     }
@@ -88,6 +89,7 @@ impl<'a> CgroupMeasurements<'a> {
                 ..controllers.read_detailed_stats(files, Path::new(""))
             },
             interfaces: host.interfaces.iter().collect(),
+            // The host counts as having started at boot.
             started: Some(0.0),
             is_host: true,
         }
@@ -241,6 +243,7 @@ const CGROUP_METRICS: [CgroupMetricDef; 22] = [
     ),
 ];
 
+/// Appends all of cAdvisor's metrics for the host and the containers in `stats` to `text`.
 pub(super) fn append_metrics(
     stats: &StatsReport,
     files: &OpenFileCache,
@@ -248,6 +251,7 @@ pub(super) fn append_metrics(
 ) -> Result<()> {
     let controllers =
         CgroupControllerMounts::find().or_fail_with(|| "cannot read what is mounted".into())?;
+    // `stats.host` is an `Option`, so the host contributes one cgroup or none.
     let host = stats
         .host
         .iter()
@@ -261,8 +265,14 @@ pub(super) fn append_metrics(
         .map(|cgroup| (cgroup.labels.clone(), cgroup))
         .collect();
 
-    for (name, help, value) in CGROUP_METRICS {
-        text.write_metric_family(metric_kind_from_name(name), name, help, &cgroups, value);
+    for (name, help, read_value) in CGROUP_METRICS {
+        text.write_metric_family(
+            metric_kind_from_name(name),
+            name,
+            help,
+            &cgroups,
+            read_value,
+        );
     }
     append_cpu_metrics(&cgroups, text);
     append_page_fault_metrics(&cgroups, text);
@@ -272,11 +282,13 @@ pub(super) fn append_metrics(
         append_machine_metrics(host, text);
     }
 
-    let is_unread =
+    // `read_container` skips a container whose cgroup could not be read. This gauge tells the
+    // scraper that there was one.
+    let has_unreadable_cgroup =
         |container: &ContainerStats| container.cgroup.is_some() && container.cgroup_usage.is_none();
     let name = "container_scrape_error";
     let help = "Whether a container could not be read.";
-    let has_failed = stats.containers.iter().any(is_unread);
+    let has_failed = stats.containers.iter().any(has_unreadable_cgroup);
     text.write_gauge(name, help, u8::from(has_failed));
     Ok(())
 }
@@ -294,6 +306,7 @@ fn append_cpu_metrics(
             let labels = labels.with_label("cpu", "total");
             text.write_sample(name, &labels, cgroup.usage.cpu.as_secs_f64());
         }
+        // Processors on which the cgroup has never run get no sample.
         for (cpu, time) in cgroup.detail.by_processor.iter().enumerate() {
             if !time.is_zero() {
                 let labels = labels.with_label("cpu", &format!("cpu{cpu:02}"));
@@ -335,7 +348,9 @@ fn append_network_metrics(
     cgroups: &[(MetricLabels, CgroupMeasurements<'_>)],
     text: &mut MetricsTextBuilder,
 ) {
-    let values: [IntegerMetricDef<OneWayTrafficStats>; 4] = [
+    // Each of the four counters is combined with each of the two directions, as in
+    // `container_network_receive_bytes_total`. The help text is assembled from the same parts.
+    let counters: [IntegerMetricDef<OneWayTrafficStats>; 4] = [
         ("bytes", "bytes", |traffic| traffic.bytes),
         ("errors", "errors encountered while", |traffic| {
             traffic.errors
@@ -363,12 +378,12 @@ fn append_network_metrics(
     }
 
     for (direction, past_tense, traffic_of) in directions {
-        for (unit, subject, value) in values {
-            let name = format!("container_network_{direction}_{unit}_total");
-            let help = format!("Cumulative count of {subject} {past_tense}");
+        for (counter_name, help_words, read_counter) in counters {
+            let name = format!("container_network_{direction}_{counter_name}_total");
+            let help = format!("Cumulative count of {help_words} {past_tense}");
             text.write_header(MetricKind::Counter, &name, &help);
             for (labels, interface) in &interfaces {
-                text.write_sample(&name, labels, value(traffic_of(interface)));
+                text.write_sample(&name, labels, read_counter(traffic_of(interface)));
             }
         }
     }
@@ -383,6 +398,7 @@ fn read_trimmed_file(path: &str) -> String {
 
 /// Returns the distinct (socket, core) ID pairs of the online CPUs.
 fn read_cpu_socket_and_core_ids() -> BTreeSet<(String, String)> {
+    // Unreadable entries are skipped, and so are those without topology files, such as `cpufreq`.
     fs::read_dir("/sys/devices/system/cpu")
         .into_iter()
         .flatten()
@@ -398,6 +414,7 @@ fn read_cpu_socket_and_core_ids() -> BTreeSet<(String, String)> {
 fn append_machine_metrics(host: &HostStats, text: &mut MetricsTextBuilder) {
     let machine_id = read_trimmed_file("/etc/machine-id");
     let firmware_uuid = read_trimmed_file("/sys/class/dmi/id/product_uuid");
+    // Some machines have no UUID in their firmware, or it is not readable.
     let system_uuid = if firmware_uuid.is_empty() {
         &machine_id
     } else {
