@@ -59,26 +59,34 @@ pub struct UnderlayOptions {
 }
 
 impl UnderlayOptions {
-    /// Returns the local source address and the advertised address. `source` returns the source
-    /// address that the kernel would choose.
+    /// Returns the source address of this host's packets, and the address that other hosts send to.
+    ///
+    /// `find_source_address` returns the kernel's choice of a source address. There are three
+    /// cases:
+    /// - No `--advertise`: the kernel's choice serves as both addresses.
+    /// - `--advertise` names an address of this host: that address serves as both.
+    /// - `--advertise` names another address, such as that of a router which forwards to the host:
+    ///   packets leave from the kernel's choice, which must have the same IP version.
+    /// - No `--advertise`: both addresses come from `source`.
+    /// - `--advertise` names an address of this host: that address serves as both.
+    /// - `--advertise` names another address, such as that of a router which forwards to the host:
+    ///   packets leave from the result of `source`, which must have the same IP version.
     pub(super) fn local_and_advertised_addresses(
         &self,
-        source: impl FnOnce() -> Result<IpAddr>,
+        find_source_address: impl FnOnce() -> Result<IpAddr>,
     ) -> Result<(IpAddr, IpAddr)> {
         let Some(address) = self.advertise else {
-            return source().map(|local| (local, local));
+            return find_source_address().map(|local| (local, local));
         };
         if !underlay::is_routable_unicast(address) {
             return Err(Error::usage(format!("other hosts cannot reach {address}"))
                 .with_hint("pass an address that they can reach to --advertise"));
         }
 
-        // The advertised address need not be on this host: it may be that of a router which
-        // forwards to the host. The kernel then chooses the source address.
         let local = if underlay::is_local_address(address)? {
             address
         } else {
-            source()?
+            find_source_address()?
         };
         if local.is_ipv6() == address.is_ipv6() {
             Ok((local, address))
@@ -111,6 +119,8 @@ impl UnderlayOptions {
         state_dir: &Path,
         membership: &FabricMembership,
     ) -> Result<()> {
+        // With a new `--advertise` that is not one of this host's addresses, the host keeps its
+        // present source address.
         let new_addresses = match self.advertise {
             Some(_) => Some(self.local_and_advertised_addresses(|| Ok(membership.local))?),
             None => None,
@@ -131,6 +141,8 @@ impl UnderlayOptions {
                 stored.local = local;
                 stored.address = address;
                 stored.behind_nat = false;
+                // `fixed` is what the host keeps when its network changes: with `is_given` it uses
+                // no other source address, and `link` would tie it to one interface.
                 stored.fixed.is_given = local == address;
                 stored.fixed.link = None;
             }
@@ -143,6 +155,7 @@ impl UnderlayOptions {
     }
 }
 
+/// The result of a successful `init` or `join`.
 pub struct EnrolmentOutcome {
     /// A context on the fabric's store.
     pub ctx: Context,
@@ -160,6 +173,7 @@ pub(super) struct LockedLocalHost<'o> {
     pub options: &'o HostGlobalOptions,
     /// A context that uses the host's own store, ignoring any fabric.
     pub standalone_ctx: Context,
+    /// The membership as it was when the lock was taken, or `None` if the host was in no fabric.
     pub membership: Option<FabricMembership>,
     _lock: FileLock,
 }
@@ -198,8 +212,11 @@ impl<'o> LockedLocalHost<'o> {
         settings.state_dir = std::path::absolute(&settings.state_dir)
             .or_fail_with(|| "cannot find the state directory".into())?;
 
+        // The lock's name is empty because a host has just one lock of the class `fabric`.
         let _lock = lock::acquire_exclusive(&settings.state_dir, "fabric", "", interrupt)?;
         let membership = FabricMembership::read(&settings.state_dir)?;
+        // A host in a fabric keeps the name that it has there. Any other host is refused if
+        // `netpipe kv serve` has imported its records and no `--kv` points to that server.
         if let Some(existing) = &membership {
             settings.host_name = Some(existing.name.clone());
         } else if settings.remote.is_none() && is_taken_over_by_member(&settings.state_dir) {
@@ -236,6 +253,8 @@ impl<'o> LockedLocalHost<'o> {
     /// the host has moved to a shared store.
     pub fn read_local_records(&self) -> Result<Vec<(String, String)>> {
         self.standalone_ctx.records.check_embedded_store_allowed()?;
+        // Either `netpipe kv serve` has imported the records, or the host keeps a copy of its
+        // records in a shared store.
         if is_taken_over_by_member(self.state_dir())
             || self.standalone_ctx.records.open_local_copy().is_some()
         {
@@ -291,6 +310,7 @@ impl<'o> LockedLocalHost<'o> {
             .state_dir
             .as_ref()
             .is_some_and(|state_dir| *state_dir != configured);
+        // `is_host` means that the setup would write to this machine's real `/`.
         if paths.is_host && is_other_state_dir {
             return Ok(None);
         }
@@ -323,6 +343,7 @@ impl<'o> LockedLocalHost<'o> {
     ) -> Result<EnrolmentOutcome> {
         let state_dir = self.state_dir();
         self.standalone_ctx.interrupt.fail_if_interrupted()?;
+        // A repeated `init` or `join` already has a membership file.
         if self.membership.is_none() {
             membership.write(state_dir)?;
         }
@@ -337,6 +358,7 @@ impl<'o> LockedLocalHost<'o> {
             controller_process::start(state_dir)?;
         }
         let ctx = wait_for_store(&ctx)?;
+        // Build the hub, the namespace with this host's end of the tunnels.
         netpipe_tenants::converge(&ctx, ConvergeScope::Component(&ConvergeComponentId::Hub))?;
 
         if let Some(plan) = setup {
@@ -358,6 +380,8 @@ impl<'o> LockedLocalHost<'o> {
     /// Removes the membership from this host, and switches back to the local store.
     pub fn delete_membership(&self) -> Result<()> {
         let state_dir = self.state_dir();
+        // `self.membership` dates from when the lock was taken, so look for a file that was written
+        // since.
         let had_membership =
             self.membership.is_some() || FabricFileName::Membership.path(state_dir).exists();
         if had_membership {
@@ -379,8 +403,10 @@ impl<'o> LockedLocalHost<'o> {
         Ok(())
     }
 
-    /// Undoes the local changes after `error`, and adds a hint on whether the local and the remote
-    /// rollback succeeded.
+    /// Undoes the local changes after `error`, and adds a hint on whether the rollback succeeded.
+    ///
+    /// `remote_rollback` is the result of the caller's own undoing elsewhere, such as asking the
+    /// manager to take back this host's admission.
     pub fn roll_back_after_error(&self, error: Error, remote_rollback: Result<()>) -> Error {
         match remote_rollback.and(self.delete_membership()) {
             // Do not add the hint below to an error that already says that nothing has changed.
@@ -464,6 +490,7 @@ fn require_free_ports(membership: &FabricMembership) -> Result<()> {
     Ok(())
 }
 
+/// Builds this host's tunnel endpoint record. The caller fills in `wireguard`.
 fn build_vtep_without_wireguard_key(membership: &FabricMembership) -> Result<VtepRecord> {
     Ok(VtepRecord {
         version: RECORD_VERSION,
@@ -530,12 +557,14 @@ pub(super) fn wait_for_store(base_ctx: &Context) -> Result<Context> {
 
     loop {
         let ctx = base_ctx.with_new_store_connection(base_ctx.interrupt.clone());
+        // Open the connection explicitly, to give it a short timeout.
         let connected = match &ctx.records.config().remote {
             Some(remote) => remote
                 .connect(&ctx.host, Some(STORE_CONNECT_TIMEOUT))
                 .map(drop),
             None => Ok(()),
         };
+        // The store counts as ready once the list of hosts can be read from it.
         let Err(error) = connected.and_then(|()| FabricHosts::read(ctx.records.kv()?)) else {
             return Ok(ctx);
         };

@@ -2,16 +2,18 @@
 //!
 //! The hosts of a fabric share a store, and recognise each other by their keys. Deleting the
 //! records of `h3` is not enough, because `h3` may still be running, or may be switched on again
-//! later. So `remove_host` first writes a *removal record*, which bans the host's key. Then
-//! `deregister_host` revokes the host's access to the store, and deletes its records.
+//! later. So a removal first writes a *removal record*, which bans the host's key.
 //!
 //! Two kinds of host need more care. A *manager* administers the fabric and has the key of its
 //! certificate authority (CA), so the CA may have to be replaced after its removal. A *voter* runs
 //! a server of the store that votes in Raft, so a forced removal first checks that the other voters
 //! have a majority without it.
 //!
-//! Commands call `remove_stopped_host` if the host's *agent*, its netpipe daemon, is not running,
-//! and `force_remove_host` if it may be.
+//! Four methods remove a host, and each builds on those above it:
+//! - `deregister_host` revokes access and deletes the records. The host may join again.
+//! - `remove_host` writes the removal record first.
+//! - `force_remove_host` is for a host whose *agent*, its netpipe daemon, may be running.
+//! - `remove_stopped_host` is for a host whose agent is not running.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -50,6 +52,7 @@ impl FabricAdminClient {
         host: &str,
         delete_records: impl FnOnce(&Registry<'_>) -> Result<()>,
     ) -> Result<bool> {
+        // A host that is not enrolled, or no longer, has no key to ban.
         if let Some(node) =
             fabric::get_and_decode_by_key(&self.kv, &keys::node_enrolment_key(host))?
         {
@@ -78,6 +81,8 @@ impl FabricAdminClient {
         fault_injection::inject_if_due("the revocation")?;
 
         delete_records(&self.hostless_registry())?;
+        // Delete what the fabric knows of the host: its enrolment, its tunnel endpoint (VTEP), and
+        // the marker that says it is drained.
         let ops = [
             keys::node_enrolment_key(host),
             keys::vtep_key(host),
@@ -105,10 +110,13 @@ impl FabricAdminClient {
     fn save_ca_owner_and_plan_removal(&self, host: &str, node: &NodeRecord) -> Result<Vec<Op>> {
         if node.manager {
             self.update_ca_record(|record| {
+                // `holders` lists the hosts that may have the CA's private key.
                 record.holders.insert(node.key);
             })?;
         }
 
+        // The host's address is optional in the removal record, so an unreadable tunnel endpoint
+        // (VTEP) record does not stop the removal.
         let vtep = fabric::get_and_decode_by_key::<VtepRecord>(&self.kv, &keys::vtep_key(host));
         let record = HostRemovalRecord {
             version: RECORD_VERSION,
@@ -117,11 +125,13 @@ impl FabricAdminClient {
             at: unix_now_secs(),
         };
 
-        let oldest = RemovedHosts::read(&self.kv)?
+        // The list of removed hosts has a size limit, so delete some of the oldest entries beyond
+        // it.
+        let excess_keys = RemovedHosts::read(&self.kv)?
             .evict_oldest()
             .into_iter()
             .take(MAX_PRUNED_REMOVAL_RECORDS);
-        let prune_ops = oldest.map(|key| Op::delete(keys::removed_host_key(key)));
+        let prune_ops = excess_keys.map(|key| Op::delete(keys::removed_host_key(key)));
         let put = Op::put(keys::removed_host_key(node.key), encode(&record)?);
         Ok(prune_ops.chain([put]).collect())
     }
@@ -141,9 +151,12 @@ impl FabricAdminClient {
         match self.remove_host(host, |registry| {
             registry.delete_host_records(host, host_records)
         }) {
+            // A conflict means that the host's agent has started in the meantime.
             Err(error) if error.kind() == ErrorKind::Conflict => self.force_remove_host(ctx, host),
-            removed => {
-                removed?;
+            result => {
+                result?;
+                // If the host was a manager, make the store's servers reject its manager
+                // certificate too.
                 self.retry_while_unreachable(ctx, |admin| {
                     admin.revoke_removed_managers(&RemovedHosts::read(&admin.kv)?)
                 })?;
@@ -165,6 +178,8 @@ impl FabricAdminClient {
         self.retry_while_unreachable(ctx, |admin| {
             // The host's records are deleted last, below, after its removal has been published.
             admin.remove_host(host, |_registry| Ok(()))?;
+            // If the host was a manager, make the store's servers reject its manager certificate
+            // too.
             admin.revoke_removed_managers(&RemovedHosts::read(&admin.kv)?)?;
 
             // Revoke the agent's lease, which also deletes the host's announced services.
@@ -182,6 +197,7 @@ impl FabricAdminClient {
     /// If `host` is a voter, fails unless the other voters have a quorum to remove it without its
     /// help. Retries briefly, because an earlier removal may still be changing the voters.
     fn wait_for_quorum_without(&self, ctx: &Context, host: &str) -> Result<()> {
+        // With an external etcd, no host of the fabric is a voter.
         if !self.runs_own_store {
             return Ok(());
         }
@@ -191,7 +207,7 @@ impl FabricAdminClient {
         let retry_timer = ctx.interrupt.retry_timer(QUORUM_TIMEOUT, RETRY_INTERVAL);
 
         loop {
-            // Find the voters other than `host`, and the majority of all voters.
+            // Find the hosts that are voters. A store member votes unless it is a Raft learner.
             let (hosts, members) = self.retry_while_unreachable(ctx, |admin| {
                 Ok((admin.read_hosts()?, admin.list_members()?))
             })?;
@@ -202,6 +218,8 @@ impl FabricAdminClient {
             };
             let mut voters = hosts.0;
             voters.retain(|_, (node, _)| node.member.is_some_and(is_voter));
+            // `host` itself counts towards the size of the majority, because it votes until it is
+            // removed.
             let majority = members.iter().filter(|member| !member.is_learner).count() / 2 + 1;
             // A host without a vote can be removed without endangering the majority.
             let Some(_removed_voter) = voters.remove(host) else {
@@ -210,12 +228,13 @@ impl FabricAdminClient {
 
             // Probe the store member of each other voter, and collect those that do not respond.
             let mut unresponsive = Vec::new();
-            for (name, (_, vtep)) in &voters {
+            for (name, (_, endpoint)) in &voters {
+                // This host's own member is taken to respond, without a probe.
                 let responds = *name == membership.name
                     || membership.probe_store_member(
                         &ctx.state_dir,
                         FabricFileName::Certificate,
-                        vtep.address,
+                        endpoint.address,
                     );
                 if !responds {
                     unresponsive.push(name);
@@ -240,6 +259,8 @@ impl FabricAdminClient {
         // Save the removals now, because the removed host may contact this manager before its
         // controller has seen the record.
         removed_hosts::add_to_removed_hosts_file(&ctx.state_dir, &removed)?;
+        // Removals are listed by the digest of the host's key, and `ca.holders` has the digests of
+        // the hosts that may have the CA's private key.
         Ok(removed
             .0
             .iter()
@@ -277,6 +298,8 @@ impl FabricAdminClient {
             if !is_unreachable || !retry_timer.sleep_before_retry()? {
                 return result;
             }
+            // If reconnecting fails, the next attempt uses the previous client. The text names the
+            // action for the error message.
             if let Ok(admin) = Self::open_for_command(ctx, "change the fabric") {
                 reconnected = Some(admin);
             }
@@ -316,6 +339,7 @@ fn remaining_hosts_without_agent(
 pub fn change_etcd_credentials_hint(etcd: &SharedStoreConfig) -> String {
     let access = &etcd.access;
     let members = etcd.format_member_urls();
+    // The hosts may log in to etcd with a password, a client certificate, both or neither.
     let user = access.user.as_ref().map(|user| {
         let name = &user.name;
         format!("change the password of the user `{name}` (netpipe kv user passwd {name})")

@@ -10,9 +10,13 @@
 //! the records that it already has. Finally the host switches to that store. After a failure, the
 //! host is rolled back.
 //!
-//! A host has two addresses here. `local` is its source address, and `address` is the one that it
-//! advertises to the others. They differ if, for example, `--advertise` names a router that
-//! forwards to the host.
+//! This file uses two addresses of the host, and three sets of options:
+//! - `local` is the host's source address.
+//! - `address` is the one that it advertises to the others. It differs from `local` if, for
+//!   example, `--advertise` names a router that forwards to the host.
+//! - `HostGlobalOptions` apply to any command, such as the state directory.
+//! - `FabricInitOptions` apply to the whole fabric, such as the kind of tunnel.
+//! - `UnderlayOptions` describe this host on the *underlay*, the network that carries the tunnels.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -44,6 +48,132 @@ const MEMBER_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout of one attempt to connect to that member.
 const MEMBER_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Creates a fabric. On a host that is already in one, applies the options to it instead.
+pub fn init(
+    options: &HostGlobalOptions,
+    init_options: FabricInitOptions,
+    underlay_options: UnderlayOptions,
+    interrupt: &Interrupt,
+) -> Result<EnrolmentOutcome> {
+    let host = LockedLocalHost::open_with_recovery(options, interrupt)?;
+    // The host is in a fabric already: the user repeats `init`, or runs `init --recover`.
+    if let Some(membership) = &host.membership {
+        init_options.require_match_with_fabric(&membership.fabric)?;
+        if init_options.recover {
+            crate::recover::recover_as_sole_voter(&host, membership)?;
+        }
+        return crate::join::apply_options_and_finish_enrolment(
+            &host,
+            membership,
+            underlay_options,
+        );
+    }
+    if init_options.recover {
+        return Err(crate::not_in_fabric_error());
+    }
+
+    create_fabric(&host, init_options, underlay_options)
+}
+
+/// Creates a new fabric on a host that is in none, and rolls back after a failure.
+fn create_fabric(
+    host: &LockedLocalHost<'_>,
+    init_options: FabricInitOptions,
+    underlay_options: UnderlayOptions,
+) -> Result<EnrolmentOutcome> {
+    // Plan the fabric and check the host, without changing anything.
+    let authority = CaSigner::generate()?;
+    let local_records = host.read_local_records()?;
+    let (membership, etcd) = plan_membership(host, init_options, underlay_options, &authority)?;
+    let (vtep, wireguard_key) =
+        enrolment::probe_ports_and_kernel_and_build_vtep(&host.standalone_ctx, &membership)?;
+    let setup = host.plan_setup()?;
+    let imported_count = enrolment::count_attachments_and_networks(&local_records);
+    let host_key = host.load_or_generate_key()?;
+    let joining_host = JoiningHost {
+        name: &membership.name,
+        key: PublicKey::from_pair(&host_key).digest(),
+        // Later hosts present a join token, but the first host has none.
+        token: None,
+    };
+
+    // Write the host's files and the store's first records, then switch to that store.
+    // `created` is filled in as the store gains records, so that the rollback below knows what to
+    // delete.
+    let mut created: Option<CreatedFabric> = None;
+    let write_and_switch = || {
+        let state_dir = host.state_dir();
+        // Move aside any member data that an earlier, killed attempt has left.
+        crate::member_process::archive_data_dir(state_dir)?;
+        write_keys_and_certificates(state_dir, &authority, &host_key, membership.address)?;
+        if let Some(wireguard_key) = &wireguard_key {
+            FabricFileName::WireguardKey.write(state_dir, wireguard_key.to_string())?;
+        }
+        if let Some(credentials) = etcd {
+            credentials.save(state_dir)?;
+        }
+
+        // The host joins with its tunnel endpoint (VTEP) and the records that it had before.
+        let join_request = JoinRequest {
+            vtep,
+            records: local_records,
+        };
+        bootstrap_store_with_first_host(
+            host,
+            &membership,
+            &joining_host,
+            &join_request,
+            &mut created,
+        )?;
+        host.switch_to_fabric_store(&membership, setup, imported_count)
+    };
+
+    write_and_switch().map_err(|error| {
+        // Only an external etcd needs a rollback; the fabric's own store is deleted with the
+        // member's files.
+        let etcd_rollback = match created.filter(|_| membership.etcd.is_some()) {
+            Some(created) => created.delete_from_store(&joining_host),
+            None => Ok(()),
+        };
+        roll_back_init(host, &membership, error, etcd_rollback)
+    })
+}
+
+/// Builds the first host's membership. Also returns the credentials of the external etcd, if the
+/// host is configured to use one.
+fn plan_membership(
+    host: &LockedLocalHost<'_>,
+    init_options: FabricInitOptions,
+    underlay_options: UnderlayOptions,
+    authority: &CaSigner,
+) -> Result<(FabricMembership, Option<EtcdCredentials>)> {
+    let (local, address) =
+        underlay_options.local_and_advertised_addresses(underlay::choose_default_address)?;
+    // A shared store that the host is configured with becomes the fabric's external etcd.
+    let shared_store = host.standalone_ctx.records.shared_store_config();
+    let etcd = shared_store
+        .map(EtcdCredentials::from_store_config)
+        .transpose()?;
+    let mtu = match underlay_options.mtu {
+        Some(mtu) => mtu,
+        None => underlay::link_mtu_or_default(local)?,
+    };
+
+    let fabric = init_options.build_fabric_record(authority.certificate_digest()?, address)?;
+    let pinned_underlay = init_options
+        .underlay_with_wireguard_port(underlay_options)
+        .choose_pinned_underlay(host, &fabric, local)?;
+    let membership = FabricMembership {
+        fixed: pinned_underlay,
+        etcd: etcd.as_ref().map(|credentials| credentials.etcd.clone()),
+        address,
+        // If the fabric runs its own store, this host is its first voter.
+        votes: etcd.is_none(),
+        ..FabricMembership::new(fabric, &host.standalone_ctx.host, local, mtu)
+    };
+    Ok((membership, etcd))
+}
+
 /// The options that are fixed when a fabric is created.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FabricInitOptions {
@@ -56,6 +186,8 @@ pub struct FabricInitOptions {
 }
 
 impl FabricInitOptions {
+    /// Builds the fabric-wide settings, with defaults for omitted options. `id` is the digest of
+    /// the first CA's certificate.
     pub(super) fn build_fabric_record(
         &self,
         id: HexBytes32,
@@ -72,6 +204,7 @@ impl FabricInitOptions {
             port: self.port.or(transport.default_udp_port()),
             control_port: self.control_port.unwrap_or(DEFAULT_CONTROL_PORT),
             managers: vec![first_manager],
+            // `generation` increases with each change of `managers`.
             generation: 1,
         })
     }
@@ -115,6 +248,7 @@ struct CreatedFabric {
 }
 
 impl CreatedFabric {
+    /// Undoes the first host's admission, if it happened, and deletes the fabric's record.
     fn delete_from_store(self, first_host: &JoiningHost<'_>) -> Result<()> {
         if let Some(undo_log) = &self.admission {
             self.admin.roll_back_admission(first_host, undo_log)?;
@@ -122,120 +256,6 @@ impl CreatedFabric {
         self.admin.kv.delete(&keys::fabric_settings_key())?;
         Ok(())
     }
-}
-
-/// Creates a fabric. On a host that is already in one, applies the options to it instead.
-pub fn init(
-    options: &HostGlobalOptions,
-    init_options: FabricInitOptions,
-    underlay_options: UnderlayOptions,
-    interrupt: &Interrupt,
-) -> Result<EnrolmentOutcome> {
-    let host = LockedLocalHost::open_with_recovery(options, interrupt)?;
-    if let Some(membership) = &host.membership {
-        init_options.require_match_with_fabric(&membership.fabric)?;
-        if init_options.recover {
-            crate::recover::recover_as_sole_voter(&host, membership)?;
-        }
-        return crate::join::apply_options_and_finish_enrolment(
-            &host,
-            membership,
-            underlay_options,
-        );
-    }
-    if init_options.recover {
-        return Err(crate::not_in_fabric_error());
-    }
-
-    create_fabric(&host, init_options, underlay_options)
-}
-
-/// Creates a new fabric on a host that is in none, and rolls back after a failure.
-fn create_fabric(
-    host: &LockedLocalHost<'_>,
-    init_options: FabricInitOptions,
-    underlay_options: UnderlayOptions,
-) -> Result<EnrolmentOutcome> {
-    // Plan the fabric and check the host, without changing anything.
-    let authority = CaSigner::generate()?;
-    let records = host.read_local_records()?;
-    let (membership, etcd) = plan_membership(host, init_options, underlay_options, &authority)?;
-    let (vtep, wireguard_key) =
-        enrolment::probe_ports_and_kernel_and_build_vtep(&host.standalone_ctx, &membership)?;
-    let setup = host.plan_setup()?;
-    let imported_count = enrolment::count_attachments_and_networks(&records);
-    let host_key = host.load_or_generate_key()?;
-    let joining_host = JoiningHost {
-        name: &membership.name,
-        key: PublicKey::from_pair(&host_key).digest(),
-        token: None,
-    };
-
-    // Write the host's files and the store's first records, then switch to that store.
-    let mut created: Option<CreatedFabric> = None;
-    let write_and_switch = || {
-        let state_dir = host.state_dir();
-        // Move aside any member data that an earlier, killed attempt has left.
-        crate::member_process::archive_data_dir(state_dir)?;
-        write_keys_and_certificates(state_dir, &authority, &host_key, membership.address)?;
-        if let Some(wireguard_key) = &wireguard_key {
-            FabricFileName::WireguardKey.write(state_dir, wireguard_key.to_string())?;
-        }
-        if let Some(credentials) = etcd {
-            credentials.save(state_dir)?;
-        }
-
-        let join_request = JoinRequest { vtep, records };
-        bootstrap_store_with_first_host(
-            host,
-            &membership,
-            &joining_host,
-            &join_request,
-            &mut created,
-        )?;
-        host.switch_to_fabric_store(&membership, setup, imported_count)
-    };
-
-    write_and_switch().map_err(|error| {
-        // Only an external etcd needs a rollback; the fabric's own store is deleted with the
-        // member's files.
-        let undone = match created.filter(|_| membership.etcd.is_some()) {
-            Some(created) => created.delete_from_store(&joining_host),
-            None => Ok(()),
-        };
-        roll_back_init(host, &membership, error, undone)
-    })
-}
-
-/// Builds the first host's membership. Also returns the credentials of the external etcd, if the
-/// host is configured to use one.
-fn plan_membership(
-    host: &LockedLocalHost<'_>,
-    init_options: FabricInitOptions,
-    underlay_options: UnderlayOptions,
-    authority: &CaSigner,
-) -> Result<(FabricMembership, Option<EtcdCredentials>)> {
-    let (local, address) =
-        underlay_options.local_and_advertised_addresses(underlay::choose_default_address)?;
-    let remote = host.standalone_ctx.records.shared_store_config();
-    let etcd = remote.map(EtcdCredentials::from_store_config).transpose()?;
-    let mtu = match underlay_options.mtu {
-        Some(mtu) => mtu,
-        None => underlay::link_mtu_or_default(local)?,
-    };
-
-    let fabric = init_options.build_fabric_record(authority.certificate_digest()?, address)?;
-    let pinned_underlay = init_options
-        .underlay_with_wireguard_port(underlay_options)
-        .choose_pinned_underlay(host, &fabric, local)?;
-    let membership = FabricMembership {
-        fixed: pinned_underlay,
-        etcd: etcd.as_ref().map(|credentials| credentials.etcd.clone()),
-        address,
-        votes: etcd.is_none(),
-        ..FabricMembership::new(fabric, &host.standalone_ctx.host, local, mtu)
-    };
-    Ok((membership, etcd))
 }
 
 /// Writes the host's key, the fabric's CA, and the certificates as a host and as a manager.
@@ -271,36 +291,43 @@ fn roll_back_init(
 
 /// Opens the external etcd, or starts the first store member in `state_dir` and waits until it
 /// responds.
+///
+/// A started member is returned too, and stops when the caller drops it.
 pub(super) fn start_or_open_store(
     host: &LockedLocalHost<'_>,
     state_dir: &Path,
     membership: &FabricMembership,
 ) -> Result<(FabricAdminClient, Option<MemberProcess>)> {
-    let remote = admin::store_client_config_as_manager(
+    let store_config = admin::store_client_config_as_manager(
         state_dir,
         membership,
         host.standalone_ctx.records.shared_store_config(),
     )?;
     if membership.etcd.is_some() {
         let connect_timeout = None;
-        let _connection = remote.connect(&membership.name, connect_timeout)?;
+        let _connection = store_config.connect(&membership.name, connect_timeout)?;
         let runs_own_store = false;
-        return Ok((FabricAdminClient::open(&remote, runs_own_store)?, None));
+        return Ok((
+            FabricAdminClient::open(&store_config, runs_own_store)?,
+            None,
+        ));
     }
 
     let log = controller_process::open_log(state_dir)?;
+    // With an empty list of peers, the member creates a new store instead of joining one.
     let mut member = MemberProcess::start(state_dir, membership, &[], log)?;
     let retry_timer = (host.standalone_ctx.interrupt)
         .retry_timer(MEMBER_START_TIMEOUT, Duration::from_millis(10));
     loop {
-        let connection = remote.connect(&membership.name, Some(MEMBER_CONNECT_TIMEOUT));
+        let connection = store_config.connect(&membership.name, Some(MEMBER_CONNECT_TIMEOUT));
         let MemberProcess(child) = &mut member;
+        // `try_wait` yields `Ok(None)` while the member's process has not exited.
         let is_running = matches!(child.try_wait(), Ok(None));
         let error = match connection {
             Ok(_connection) => {
                 let runs_own_store = true;
                 return Ok((
-                    FabricAdminClient::open(&remote, runs_own_store)?,
+                    FabricAdminClient::open(&store_config, runs_own_store)?,
                     Some(member),
                 ));
             }
@@ -327,8 +354,9 @@ fn member_start_error(log: &str, connect_error: &Error) -> Error {
     ))
 }
 
-/// Writes the fabric's first records. The store member runs only during this call; the controller
-/// starts it again.
+/// Writes the fabric's first records, and notes in `created` what a rollback has to delete.
+///
+/// The store member runs only during this call; the controller starts it again.
 fn bootstrap_store_with_first_host(
     host: &LockedLocalHost<'_>,
     membership: &FabricMembership,
@@ -356,7 +384,7 @@ fn bootstrap_store_with_first_host(
     }
     *admission = Some(admin.add_joining_host(joining_host, join_request)?);
 
-    // Record which store member belongs to this host.
+    // Record which store member belongs to this host. The new store has just that one.
     if admin.runs_own_store {
         let id = admin.list_members()?.first().map(|member| member.id);
         admin.update_record(

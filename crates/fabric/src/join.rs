@@ -2,13 +2,16 @@
 //! store. Start at `join`.
 //!
 //! The user brings a *token* from a *manager*, a host that admits others. The token holds a secret
-//! and the managers' addresses. The host presents the secret to a manager, which answers with an
-//! *offer*: the fabric's settings and certificate authority (CA). The host checks that it can run
-//! those settings. It then requests admission, sending the records that it already has, and its
-//! tunnel endpoint (VTEP).
-//!
-//! The switch to the fabric's store can still fail after that. So the host finally tells the
-//! manager whether to keep or to undo the admission.
+//! and the managers' addresses. The host and a manager then exchange these messages on one TLS
+//! connection:
+//! - `JoinHello`: the host presents the secret.
+//! - `JoinOffer`: the manager answers with the fabric's settings and certificate authority (CA).
+//!   The host checks that it can run those settings.
+//! - `JoinRequest`: the host asks for admission, sending the records that it already has, and its
+//!   tunnel endpoint (VTEP).
+//! - `JoinResponse`: the manager admits the host, and returns its certificate and number.
+//! - `JoinCommitOrRollback`: the host says whether to keep or to undo the admission, because its
+//!   switch to the fabric's store can still fail.
 //!
 //! The command may be repeated on a host that is already in the fabric. That finishes an
 //! interrupted join, or applies options such as a new `--advertise` address. The *membership* is
@@ -51,12 +54,14 @@ pub fn join(
 
     let key = host.load_or_generate_key()?;
     let records = host.read_local_records()?;
+    // The host has no certificate from the fabric yet, so it presents its key in a self-signed one.
     let identity = HostTlsIdentity {
         chain: vec![pki::self_signed_cert_for_joining_host(&key)?],
         key,
     };
 
-    // Present the token to a manager, and get its offer.
+    // Present the token to a manager, and get its offer. `token.fabric` is the digest of the
+    // fabric's CA, by which the host authenticates the manager.
     let hello = ControlRequest::Join(JoinHello {
         secret: token.secret,
         expires: token.expires,
@@ -89,6 +94,7 @@ pub fn join(
     let imported_count = enrolment::count_attachments_and_networks(&records);
 
     // Request admission, save what the manager returns, and switch to the fabric's store.
+    // `is_admitted` tells the error handling below how far `enrol` got.
     let mut is_admitted = false;
     let enrol = || {
         interrupt.fail_if_interrupted()?;
@@ -122,6 +128,7 @@ pub fn join(
     if error.kind() == netpipe_base::ErrorKind::Unreachable {
         return Err(error.with_hint("run the same command again"));
     }
+    // The host was not admitted, so just its own files need to be removed.
     let nothing_to_undo_remotely = Ok(());
     Err(host.roll_back_after_error(error, nothing_to_undo_remotely))
 }
@@ -142,6 +149,8 @@ fn save_admission(
         FabricFileName::WireguardKey.write(state_dir, key.to_string())?;
     }
 
+    // If the fabric keeps its records in an external etcd, the manager has sent the credentials for
+    // it.
     membership.etcd = response
         .etcd
         .map(|credentials| credentials.save(state_dir))
@@ -192,6 +201,8 @@ fn update_managers_from_token(
         .chain(known_managers)
         .collect();
 
+    // A renewal request serves both purposes: its response has a new certificate and the current
+    // fabric record.
     let renew = || {
         protocol::call_managers_as_host::<CertRenewalResponse>(
             state_dir,
@@ -209,7 +220,7 @@ fn update_managers_from_token(
             .map_err(|_| error)?;
             renew()?
         }
-        renewed => renewed?,
+        result => result?,
     };
 
     if pki::certificate_needs_renewal(FabricFileName::Certificate, state_dir, None) {
@@ -222,26 +233,29 @@ fn update_managers_from_token(
 }
 
 /// Builds this host's membership from a manager's offer. The host's number is assigned later.
-/// `source` is this host's address on the connection to the manager.
+///
+/// `connection_address` is this host's end of the connection to the manager.
 fn build_membership_from_offer(
     host: &LockedLocalHost<'_>,
     offer: &JoinOffer,
-    source: IpAddr,
+    connection_address: IpAddr,
     underlay_options: UnderlayOptions,
 ) -> Result<FabricMembership> {
-    let (local, mut address) = underlay_options.local_and_advertised_addresses(|| Ok(source))?;
-    if local.is_ipv6() != source.is_ipv6() {
+    let (local, mut address) =
+        underlay_options.local_and_advertised_addresses(|| Ok(connection_address))?;
+    if local.is_ipv6() != connection_address.is_ipv6() {
         return Err(Error::usage(format!(
-            "the fabric uses addresses of the same IP version as {source}"
+            "the fabric uses addresses of the same IP version as {connection_address}"
         ))
         .with_hint("pass such an address to --advertise, or omit the option"));
     }
 
     // Without `--advertise`, the host counts as behind NAT if the manager sees an address other
     // than this host's source address. Only a WireGuard fabric supports such hosts.
-    let behind_nat = underlay_options.advertise.is_none() && offer.observed_address != source;
+    let behind_nat =
+        underlay_options.advertise.is_none() && offer.observed_address != connection_address;
     if behind_nat && offer.fabric.transport != FabricTransport::Wireguard {
-        return Err(behind_nat_error(source, offer.observed_address));
+        return Err(behind_nat_error(connection_address, offer.observed_address));
     }
     if behind_nat {
         address = offer.observed_address;
@@ -249,24 +263,27 @@ fn build_membership_from_offer(
 
     require_configured_store_has_fabric(host, &offer.fabric)?;
 
+    // Without `--mtu`, measure the MTU by pinging some of the fabric's hosts.
     let mtu = underlay_options
         .mtu
         .map_or_else(|| underlay::probe_path_mtu(local, &offer.peers), Ok)?;
     Ok(FabricMembership {
         address,
         behind_nat,
+        // `fixed` holds the settings that the host keeps when its network changes.
         fixed: underlay_options.choose_pinned_underlay(host, &offer.fabric, local)?,
         ..FabricMembership::new(offer.fabric.clone(), &host.standalone_ctx.host, local, mtu)
     })
 }
 
-/// Builds the error for a host with the address `source`, which the manager has `seen` as another.
-fn behind_nat_error(source: IpAddr, seen: IpAddr) -> Error {
+/// Builds the error for a host with the address `source`, which the manager has `observed` as
+/// another.
+fn behind_nat_error(source: IpAddr, observed: IpAddr) -> Error {
     Error::failed(format!(
-        "this host is behind NAT: it has {source}, and the manager sees {seen}"
+        "this host is behind NAT: it has {source}, and the manager sees {observed}"
     ))
     .with_hint(format!(
-        "if {seen} leads to this host alone, repeat the command with --advertise {seen}"
+        "if {observed} leads to this host alone, repeat the command with --advertise {observed}"
     ))
     .with_hint("otherwise it can join only a fabric that is created with --transport wireguard")
 }
@@ -280,6 +297,7 @@ fn require_configured_store_has_fabric(
     let Some(remote) = host.standalone_ctx.records.shared_store_config() else {
         return Ok(());
     };
+    // Connect without a special time limit (`None`), and see which fabric that store has, if any.
     let stored = fabric::read_fabric_record(&*remote.connect(&host.standalone_ctx.host, None)?)?;
     if stored.is_none_or(|fabric| fabric.id != offered.id) {
         return Err(other_store_configured_error());
@@ -326,6 +344,7 @@ fn reject_new_name_or_taken_address(
         .with_hint("omit --host-name; for another name, first run: netpipe fabric leave"));
     }
 
+    // There is no address to check unless `--advertise` names a new one.
     let Some(address) = underlay_options
         .advertise
         .filter(|address| *address != membership.address)
@@ -342,6 +361,8 @@ fn reject_new_name_or_taken_address(
             .hosts
     };
     let hosts = mesh::read_fabric_hosts(&ctx).unwrap_or_else(read_saved_hosts);
+    // If this host is not in the list, its new tunnel endpoint (VTEP) cannot be built for the
+    // comparison.
     let Some((_, vtep)) = hosts.0.get(&membership.name) else {
         return Ok(());
     };
@@ -363,6 +384,7 @@ pub(super) fn apply_options_and_finish_enrolment(
     require_same_store(host, membership)?;
     reject_new_name_or_taken_address(host, membership, underlay_options)?;
 
+    // `fixed.port` is this host's WireGuard port, or `None` if it uses the fabric's.
     let mut port = membership.fixed.port;
     // The user asks for a WireGuard port other than the current one.
     if underlay_options.port.is_some()
@@ -374,6 +396,8 @@ pub(super) fn apply_options_and_finish_enrolment(
     underlay_options.save_to_membership(host.state_dir(), membership)?;
     FabricMembership::update_file(host.state_dir(), |stored| stored.fixed.port = port)?;
 
+    // Repeat the last step of `init` and `join` with the saved settings, which also finishes an
+    // interrupted run.
     let updated =
         FabricMembership::read(host.state_dir())?.ok_or_else(crate::not_in_fabric_error)?;
     let imported_count = 0;

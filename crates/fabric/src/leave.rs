@@ -8,11 +8,17 @@
 //! record and waits for the other managers to take over its role.
 //!
 //! The host then switches to its embedded store, and only afterwards asks a manager to remove it.
-//! The command may be interrupted in between, so a file records what remains to be done. That file
-//! is not the `leaving` flag.
+//! The command may be interrupted in between, so the file `leaving.json` records what remains to be
+//! done. That file is not the `leaving` flag.
 //!
-//! With `--force`, no manager is contacted. The records then come from the *local copy*, the copy
-//! of the fabric's store that the host keeps for outages.
+//! `leave` meets these cases:
+//! - A host among others leaves as described above.
+//! - The last host has nobody to hand over to, so it switches stores at once, and the fabric ends.
+//! - With `--force`, no manager is contacted. The records come from the *local copy*, the copy of
+//!   the fabric's store that the host keeps for outages.
+//! - A host that `netpipe host del` has already removed also uses its local copy.
+//! - After an interrupted `leave`, the host may have switched stores already. It then just has to
+//!   be removed from the fabric.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -54,6 +60,7 @@ pub fn count_connected_containers(options: &HostGlobalOptions) -> Result<usize> 
     }
     let records = ctx.registry()?.attachments()?.records;
     let boot_id = ctx.boot_id()?;
+    // Count each container once, if it has an attachment to a tenant from the current boot.
     let targets: BTreeSet<_> = records
         .iter()
         .filter(|record| record.tenant.is_some() && record.boot_id == boot_id)
@@ -84,6 +91,7 @@ pub fn leave(
             // A forced leave tells no manager.
             !force
         }
+        // The membership is gone but `leaving.json` is there: an earlier `leave` was interrupted.
         None if was_in_fabric && !force => finish_interrupted_leave(&host)?,
         // The host is in no fabric. If an interrupted join has left its key file, though, a manager
         // may have admitted the host.
@@ -103,6 +111,8 @@ pub fn leave(
     }
 
     host.delete_membership()?;
+    // Delete a manager's daily backups, which contain the key of the fabric's certificate
+    // authority. A forced leave keeps them.
     if !force && let Some(membership) = &host.membership {
         daily::remove_all(state_dir, membership)?;
     }
@@ -124,6 +134,7 @@ fn leave_as_member(
             return Ok(());
         }
     }
+    // The leave is forced, or the managers have removed this host already.
     switch_to_embedded_store(host, || save_local_copy_to_embedded_store(host, ctx))
 }
 
@@ -140,6 +151,7 @@ fn set_store_data_aside(host: &LockedLocalHost<'_>) -> Result<()> {
     Ok(())
 }
 
+/// Adds hints on how to leave anyway, if `error` says that the fabric is unreachable.
 fn add_force_hint(error: Error, is_voter: bool) -> Error {
     match error.kind() {
         ErrorKind::Unreachable if is_voter => error
@@ -188,6 +200,8 @@ fn switch_to_embedded_store(
     // would see this host's records deleted, and recreate the fabric's network namespace.
     let retry_timer =
         Interrupt::default().retry_timer(AGENT_STORE_SWITCH_TIMEOUT, Duration::from_millis(20));
+    // There is nothing to wait for if no agent runs, or if the host's settings name a shared store,
+    // which the host goes on using.
     let has_agent =
         !host.standalone_ctx.records.is_shared() && agent::running_pid(state_dir).is_some();
     let has_switched = || {
@@ -201,6 +215,7 @@ fn switch_to_embedded_store(
     Ok(())
 }
 
+/// How far `drain_and_leave` got.
 #[derive(PartialEq, Eq)]
 enum Departure {
     /// The host has left, and uses its local store.
@@ -248,11 +263,13 @@ fn drain_and_leave(
         return Ok(Departure::Completed);
     }
 
+    // Drain the host if it has containers whose connections must end first (`awaited`). With no
+    // boot ID (`None`), the drain lasts until it is ended explicitly.
     let impact = HostDrainImpactOnServices::read(&ctx, &membership.name)?;
-    let has_drained =
+    let has_begun_drain =
         !impact.awaited.is_empty() && drain::begin_host_drain(&ctx, &membership.name, None)?;
     hand_over_and_leave(host, &ctx, &impact, wait)
-        .map_err(|error| cancel_leave(host, membership, has_drained, error))?;
+        .map_err(|error| cancel_leave(host, membership, has_begun_drain, error))?;
     Ok(Departure::Completed)
 }
 
@@ -281,15 +298,16 @@ fn hand_over_and_leave(
 fn cancel_leave(
     host: &LockedLocalHost<'_>,
     membership: &FabricMembership,
-    has_drained: bool,
+    has_begun_drain: bool,
     error: Error,
 ) -> Error {
+    // Use a new context with a new `Interrupt`, so that the cleanup also runs after Ctrl-C.
     let reopen = || {
         host.options
             .build_context(StoreAccessMode::Claim, Interrupt::default())
     };
     let _ = reopen().and_then(|ctx| write_leaving_flag(&ctx, false));
-    if !has_drained {
+    if !has_begun_drain {
         return error;
     }
 
@@ -312,6 +330,7 @@ fn wait_for_connection_drain(
     }
 
     let remaining = wait.wait_until_drained(ctx, &ctx.host, &impact.awaited)?;
+    // The count is `None` if the connections are unknown, which gets the warning too.
     if remaining.count() != Some(0) {
         let remaining = remaining.describe();
         host.standalone_ctx
@@ -339,27 +358,29 @@ fn switch_store_and_deregister(
     is_last: bool,
 ) -> Result<()> {
     let state_dir = host.state_dir();
-    let leaving = PendingLeave {
+    let pending_leave = PendingLeave {
         version: RECORD_VERSION,
         membership: membership.clone(),
         is_last,
     };
 
     switch_to_embedded_store(host, || {
+        // Read this host's records from the fabric's store. `None` includes all address records.
         let pairs =
             host_republish::read_records_to_republish(ctx.records.kv()?, &membership.name, None)?;
+        // The last host keeps all networks and services, not just those that it uses.
         replace_embedded_store_records(host, pairs, is_last)?;
-        FabricFileName::Leaving.write(state_dir, encode(&leaving)?)
+        FabricFileName::Leaving.write(state_dir, encode(&pending_leave)?)
     })?;
 
     // Tests can make the command fail here.
-    let removed = fault_injection::inject_if_due("the membership")
-        .and_then(|()| deregister_and_delete_key(host, &leaving));
-    if removed.is_err() {
+    let removal = fault_injection::inject_if_due("the membership")
+        .and_then(|()| deregister_and_delete_key(host, &pending_leave));
+    if removal.is_err() {
         // Restore the membership, because the fabric may still list this host.
         let _ = membership.write(state_dir);
     }
-    removed
+    removal
 }
 
 /// Finishes a `leave` that was killed, by removing this host from the fabric. Returns whether there
@@ -374,14 +395,15 @@ pub(super) fn finish_interrupted_leave(host: &LockedLocalHost<'_>) -> Result<boo
         return Ok(true);
     }
 
-    let leaving = decode(b"leaving.json", text.as_bytes());
-    let removed = leaving.and_then(|leaving| deregister_and_delete_key(host, &leaving));
+    let pending_leave = decode(b"leaving.json", text.as_bytes());
+    let removal =
+        pending_leave.and_then(|pending_leave| deregister_and_delete_key(host, &pending_leave));
     let explain = |error: Error| {
         error
             .with_prefix("cannot finish an interrupted `fabric leave`")
             .with_hint("to leave without contacting the fabric: netpipe fabric leave --force")
     };
-    removed.map(|()| true).map_err(explain)
+    removal.map(|()| true).map_err(explain)
 }
 
 /// Removes this host from the fabric's store, and then deletes its key. The last host instead
@@ -396,6 +418,7 @@ fn deregister_and_delete_key(
     }: &PendingLeave,
 ) -> Result<()> {
     let state_dir = host.state_dir();
+    // A host whose own settings name the shared store goes on using it, so its records stay there.
     let keeps_records = host.standalone_ctx.records.is_shared();
     if !is_last {
         match protocol::call_known_managers::<()>(
@@ -446,6 +469,7 @@ fn delete_fabric_from_etcd(
     Ok(())
 }
 
+/// Sets or clears the `leaving` flag in this host's tunnel endpoint (VTEP) record in the store.
 fn write_leaving_flag(ctx: &Context, is_leaving: bool) -> Result<()> {
     let change = |vtep: &mut VtepRecord| vtep.leaving = is_leaving;
     update_record_with_cas(ctx.records.kv()?, &keys::vtep_key(&ctx.host), change)
@@ -459,6 +483,8 @@ fn hand_over_manager_role(
 ) -> Result<(Context, FabricMembership)> {
     write_leaving_flag(ctx, true)?;
     let retry_timer = (ctx.interrupt).retry_timer(HAND_OVER_TIMEOUT, Duration::from_millis(50));
+    // Rebuild the context and reread the membership on each attempt, because the hand-over changes
+    // this host's files.
     loop {
         let ctx = host
             .options
@@ -517,6 +543,8 @@ fn replace_embedded_store_records(
     let old_keys = BTreeSet::from_iter(old_keys.into_iter().map(|pair| pair.key));
     retain_records_of_leaving_host(&mut pairs, name, all_networks, &old_keys)?;
 
+    // Make the local store equal to `pairs`: delete the other keys, and write the rest in batches
+    // that fit a transaction.
     let stale_keys = old_keys.iter().filter(|key| !pairs.contains_key(*key));
     let mut ops = Vec::from_iter(stale_keys.cloned().map(Op::delete));
     ops.extend(pairs.into_iter().map(|(key, value)| Op::put(key, value)));
@@ -524,6 +552,7 @@ fn replace_embedded_store_records(
         kv.txn(&Txn::unconditional(batch.to_vec()))?;
     }
 
+    // Save the name under which the records were written, unless one is saved already.
     let _ = netpipe_sys::saved_hostname::write_if_absent(host.state_dir(), name);
     Ok(())
 }

@@ -11,8 +11,12 @@
 //! 16 KiB and five seconds, which is raised once the peer has been authenticated.
 //!
 //! The file has three parts: the messages, starting with `ControlRequest`; `ControlChannel`, a
-//! connection with limits on size and time; and the client's functions, such as
-//! `call_first_reachable_manager`.
+//! connection with limits on size and time; and three functions that send a request to a manager:
+//! - `call_first_reachable_manager` takes the addresses and the credentials from its caller, as a
+//!   joining host needs, and leaves the connection open.
+//! - `call_managers_as_host` takes the addresses, and reads the credentials from this host's files.
+//! - `call_known_managers` also finds the addresses, in the host's saved fabric settings (its
+//!   *membership*).
 
 use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 use std::io::{self, Read, Write};
@@ -58,7 +62,10 @@ const AUTHENTICATED_TIMEOUT: Duration = Duration::from_mins(3);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The first message on a connection. The serialised names are shared with other releases.
+/// The first message on a connection, which says what the client wants.
+///
+/// The serialised names are shared with other releases. Unlike this type, `JoinRequest` is a later
+/// message within a join.
 #[derive(Serialize, Deserialize)]
 pub enum ControlRequest {
     /// Starts a join. [`JoinOffer`], [`JoinRequest`], [`JoinResponse`] and [`JoinCommitOrRollback`]
@@ -89,6 +96,7 @@ pub enum ControlRequest {
     CheckRemovalAndCa { ca: HexBytes32 },
 }
 
+/// The response to `ControlRequest::CheckRemovalAndCa`.
 #[derive(Serialize, Deserialize)]
 pub enum RemovalOrCaChangeReply {
     Unchanged,
@@ -102,6 +110,7 @@ pub enum RemovalOrCaChangeReply {
     },
 }
 
+/// Step 1 of a join: the joining host presents its token, and its name.
 #[derive(Serialize, Deserialize)]
 pub struct JoinHello {
     /// The secret from the join token.
@@ -113,6 +122,7 @@ pub struct JoinHello {
     pub clock: u64,
 }
 
+/// Step 2 of a join: the manager describes the fabric, so that the host can check that it fits.
 #[derive(Serialize, Deserialize)]
 pub struct JoinOffer {
     pub fabric: FabricRecord,
@@ -145,13 +155,16 @@ impl JoinOffer {
     }
 }
 
+/// Step 3 of a join: the host asks to be admitted.
 #[derive(Serialize, Deserialize)]
 pub struct JoinRequest {
+    /// The host's tunnel endpoint (VTEP), which has the address at which the others reach it.
     pub vtep: VtepRecord,
     /// The keys and values of the host's local store.
     pub records: Vec<(String, String)>,
 }
 
+/// Step 4 of a join: the manager has admitted the host.
 #[derive(Serialize, Deserialize)]
 pub struct JoinResponse {
     /// The joining host's number in the fabric.
@@ -161,6 +174,7 @@ pub struct JoinResponse {
     pub etcd: Option<EtcdCredentials>,
 }
 
+/// Step 5 of a join: the host reports whether it could switch to the fabric's store.
 #[derive(Serialize, Deserialize)]
 pub enum JoinCommitOrRollback {
     Done,
@@ -168,6 +182,7 @@ pub enum JoinCommitOrRollback {
     Undo,
 }
 
+/// The response to `ControlRequest::Renew`: a new host certificate, and the fabric's settings.
 #[derive(Serialize, Deserialize)]
 pub struct CertRenewalResponse {
     pub certificate: String,
@@ -177,6 +192,7 @@ pub struct CertRenewalResponse {
 /// An error, as it is sent to the peer.
 #[derive(Serialize, Deserialize)]
 struct ErrorResponse {
+    /// The exit code that the error would give `netpipe`, which identifies the kind of error.
     status: i32,
     /// Whether the error is temporary, so that another manager should be tried.
     #[serde(rename = "is_passing")]
@@ -250,6 +266,8 @@ impl Read for LimitedTcpStream {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
 
+        // The socket's timeout applies to a single read, so set it to what is left until the
+        // deadline.
         self.tcp.set_read_timeout(Some(self.time_left()?))?;
         let max_length = buffer.len().min(self.bytes_left);
         let read = self.tcp.read(&mut buffer[..max_length]);
@@ -274,6 +292,7 @@ impl Write for LimitedTcpStream {
     }
 }
 
+/// Lets the client's and the server's TLS stream be used as one trait object.
 trait ReadWrite: Read + Write {}
 
 impl<T: Read + Write> ReadWrite for T {}
@@ -290,6 +309,8 @@ impl ControlChannel {
     /// Performs the TLS handshake.
     pub fn handshake(tcp: TcpStream, tls: impl Into<Connection>) -> io::Result<Self> {
         tcp.set_nodelay(true)?;
+        // `to_canonical` turns an IPv4-mapped IPv6 address, such as `::ffff:10.0.0.1`, into plain
+        // IPv4.
         let local = tcp.local_addr()?.ip().to_canonical();
         let remote = tcp.peer_addr()?;
         let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
@@ -394,9 +415,9 @@ impl ControlChannel {
         let read_ahead_margin = MAX_UNAUTHENTICATED_BYTES;
         let max_length = MAX_MESSAGE_BYTES.min(self.socket.bytes_left + read_ahead_margin);
         let body = self.with_tls_stream(|stream| {
-            let mut length = [0; 4];
-            stream.read_exact(&mut length)?;
-            let length = u32::from_be_bytes(length) as usize;
+            let mut length_bytes = [0; 4];
+            stream.read_exact(&mut length_bytes)?;
+            let length = u32::from_be_bytes(length_bytes) as usize;
             if length > max_length {
                 return Err(io::ErrorKind::FileTooLarge.into());
             }
@@ -411,6 +432,8 @@ impl ControlChannel {
 
     /// Sends `outcome` to the peer as the response, and returns it.
     pub fn reply<T: Serialize>(&mut self, outcome: Result<T>) -> Result<T> {
+        // A response travels as a serialised `Result`, so the peer receives either the value or the
+        // error.
         self.send(&outcome.as_ref().map_err(ErrorResponse::from))?;
         outcome
     }
@@ -439,6 +462,7 @@ pub fn read_tls_identity(state_dir: &Path) -> Result<HostTlsIdentity> {
         None => FabricFileName::Certificate.read(state_dir)?,
     };
     Ok(HostTlsIdentity {
+        // The chain starts with the host's own certificate, followed by the current and past CAs.
         chain: [
             vec![pki::pem_to_der(&certificate)?],
             ca::read_current_and_past_ca_chain(state_dir)?,
@@ -457,14 +481,14 @@ pub fn call_first_reachable_manager<T: DeserializeOwned>(
     trusted: HexBytes32,
     request: &ControlRequest,
 ) -> Result<(ControlChannel, T)> {
-    let mut unreachable = Vec::new();
+    let mut unreachable_reasons = Vec::new();
     let mut first_auth_error = None;
 
     for address in managers {
         let mut channel = match connect_to_manager(*address, identity, trusted) {
             Ok(channel) => channel,
             Err(error) if error.kind() == ErrorKind::Unreachable => {
-                unreachable.push(format!("{address}: {error}"));
+                unreachable_reasons.push(format!("{address}: {error}"));
                 continue;
             }
             // Another host may have taken over this manager's address, so try the others.
@@ -477,7 +501,7 @@ pub fn call_first_reachable_manager<T: DeserializeOwned>(
         match channel.send_and_receive(request) {
             Ok(response) => return Ok((channel, response)),
             Err(error) if error.kind() == ErrorKind::Unreachable => {
-                unreachable.push(format!("{address}: {error}"));
+                unreachable_reasons.push(format!("{address}: {error}"));
             }
             // A manager has answered with a real refusal, which is passed on rather than asking the
             // next one.
@@ -485,7 +509,10 @@ pub fn call_first_reachable_manager<T: DeserializeOwned>(
         }
     }
 
-    Err(first_auth_error.unwrap_or_else(|| no_manager_responds_error(managers, &unreachable)))
+    // No manager has answered. A failed authentication is reported in preference to the unreachable
+    // addresses.
+    Err(first_auth_error
+        .unwrap_or_else(|| no_manager_responds_error(managers, &unreachable_reasons)))
 }
 
 /// Connects to `address`, and fails unless the peer is a manager under the CA with the digest

@@ -9,7 +9,11 @@
 //!
 //! The underlay can change later. If DHCP moves the host from `192.0.2.7` to `192.0.2.8`,
 //! `desired_address_and_mtu` finds the new address, and `VtepPublisher` writes it to the host's
-//! *VTEP* (tunnel endpoint) record in the store, where the other hosts read it.
+//! *VTEP* (tunnel endpoint) record in the store, where the other hosts read it. The membership
+//! therefore has three addresses:
+//! - `local` is the present source address of the host's packets.
+//! - `address` is where the other hosts send to. Behind NAT, it differs from `local`.
+//! - `chosen` has the `local` address and the MTU that were first given or detected.
 //!
 //! Not every change should be followed. If the tunnels are unencrypted and run through a VPN, they
 //! must not move to the open network when the VPN goes down. `choose_pinned_vpn_or_secondary_link`
@@ -103,6 +107,8 @@ fn default_route_lookup_address(ipv6: bool) -> IpAddr {
 pub fn source_address_towards(others: &[IpAddr], ipv6: bool) -> Result<Option<IpAddr>> {
     let default_destination = default_route_lookup_address(ipv6);
     let mut netlink = open_netlink()?;
+    // Try the destinations in order. Skip one that has no route or is this host itself, and one
+    // whose source address other hosts could not reach.
     Ok(others
         .iter()
         .chain([&default_destination])
@@ -188,6 +194,7 @@ pub fn choose_default_address() -> Result<IpAddr> {
         .map(IpNetwork::ip)
         .collect();
 
+    // Try IPv4 first. The empty list of other hosts makes the lookup use the default route.
     for ipv6 in [false, true] {
         if let Some(source) = source_address_towards(&[], ipv6)? {
             return Ok(source);
@@ -236,9 +243,16 @@ pub fn mtu_of_link_with_address(local: IpAddr) -> Result<Option<u32>> {
 }
 
 /// Chooses the interface to which the host's unencrypted fabric packets are pinned, or `None` for
-/// no pinning, as with WireGuard. It must have the host's address, lead to all other hosts, and
-/// either be a VPN interface or not carry the default route. An earlier choice is kept while the
-/// address or its routes are missing.
+/// no pinning.
+///
+/// The candidate is the interface that has the host's source address. The first case that applies
+/// decides:
+/// - The fabric uses WireGuard: its packets are encrypted, so nothing is pinned.
+/// - No interface has the address, as when the VPN is down: the earlier choice stays.
+/// - The candidate is pinned already: it stays, even while its routes are missing.
+/// - The candidate is a VPN's, or a second NIC without the default route, and leads to all other
+///   hosts: it is pinned.
+/// - Otherwise nothing is pinned.
 pub fn choose_pinned_vpn_or_secondary_link(
     membership: &FabricMembership,
     hosts: &FabricHosts,
@@ -344,6 +358,7 @@ pub fn choose_wireguard_port(
         return Ok(None);
     };
 
+    // Ports that containers publish on this host count as taken.
     let records = ctx.registry()?.attachments_publishing_ports()?;
     let published: Vec<_> = records.iter().flat_map(|record| &record.publish).collect();
 
@@ -380,6 +395,8 @@ fn is_udp_port_taken(port: u16, published: &[&PortMapping]) -> bool {
 /// Warns if this host has its own WireGuard port and other hosts run a release that knows only the
 /// fabric's port. Their agents keep switching back to the fabric's port.
 pub fn warn_if_old_hosts_ignore_custom_port(ctx: &Context, membership: &FabricMembership) {
+    // `fixed.port` is `None` if this host uses the fabric's port, which the other hosts know
+    // anyway.
     let Some(port) = membership.fixed.port else {
         return;
     };
@@ -387,6 +404,8 @@ pub fn warn_if_old_hosts_ignore_custom_port(ctx: &Context, membership: &FabricMe
     let FabricHosts(records_by_name) = mesh::read_fabric_hosts(ctx).unwrap_or_default();
     let mut old_hosts = Vec::new();
     for (name, (_node, vtep)) in &records_by_name {
+        // In a WireGuard fabric, this release publishes each host's port, so a record without one
+        // comes from an earlier release.
         if *name != membership.name && vtep.port.is_none() {
             old_hosts.push(escape_and_truncate(name));
         }
@@ -422,6 +441,7 @@ pub fn link_mtu_or_default(local: IpAddr) -> Result<u32> {
 /// MTU than both of its ends. `peers` holds each peer's address and MTU.
 pub fn probe_path_mtu(local: IpAddr, peers: &[(IpAddr, u32)]) -> Result<u32> {
     let link_mtu = link_mtu_or_default(local)?;
+    // Probe one peer. The result is `None` unless its path is narrower than both ends.
     let probe_narrower_path = |&(peer_ip, peer_mtu): &(IpAddr, u32)| {
         let passes = |mtu: u32| reachability::measure_unfragmented_rtt(peer_ip, mtu).is_some();
         let max_mtu = link_mtu.min(peer_mtu);
@@ -431,6 +451,7 @@ pub fn probe_path_mtu(local: IpAddr, peers: &[(IpAddr, u32)]) -> Result<u32> {
             .then(|| reachability::find_path_mtu(MIN_MTU..max_mtu, passes))
     };
 
+    // Probe all peers in parallel, and take the lowest MTU found.
     let narrowest = std::thread::scope(|scope| {
         let threads: Vec<_> = peers
             .iter()
@@ -444,10 +465,13 @@ pub fn probe_path_mtu(local: IpAddr, peers: &[(IpAddr, u32)]) -> Result<u32> {
     Ok(narrowest.unwrap_or(link_mtu))
 }
 
-/// Returns the underlay address and MTU that the host should use. Prefers the originally chosen
-/// address, then the current one, if the host still has it. Otherwise takes both values from the
-/// route to the other hosts. Returns `None` if there is no usable route, or if the host must wait
-/// for the address that `--advertise` named.
+/// Returns the underlay address and MTU that the host should use, or `None` if there is none.
+///
+/// The first case that applies decides:
+/// - The host has its originally chosen address: it uses that one, or returns to it.
+/// - The host still has its current address: it stays there.
+/// - Both are gone, and `--advertise` named the address: `None`, so the host waits for it.
+/// - Both are gone, as after a new DHCP lease: the route to the other hosts gives the new values.
 pub fn desired_address_and_mtu(
     membership: &FabricMembership,
     hosts: &FabricHosts,
@@ -456,6 +480,7 @@ pub fn desired_address_and_mtu(
     let current = (membership.local, membership.mtu);
     for (local, saved_mtu) in [original, current] {
         if is_local_address(local)? {
+            // The interface's MTU may have been lowered since the MTU was saved.
             let mtu = match mtu_of_link_with_address(local)? {
                 Some(link_mtu) => saved_mtu.min(link_mtu),
                 None => saved_mtu,
@@ -477,6 +502,7 @@ fn choose_new_address_and_mtu(
     membership: &FabricMembership,
     hosts: &FabricHosts,
 ) -> Result<Option<(IpAddr, u32)>> {
+    // Take a sample of the other hosts, leaving out those behind NAT.
     let peers: Vec<_> = membership
         .overlay_config()
         .peer_hosts(hosts)
@@ -485,6 +511,8 @@ fn choose_new_address_and_mtu(
         .collect();
     let sampled_peers = &peers[..peers.len().min(MAX_SAMPLED_PEERS)];
 
+    // Ask the kernel for its source address towards those hosts or the managers. The managers'
+    // addresses may include this host's old one, which is dropped.
     let mut destinations: Vec<IpAddr> = sampled_peers.iter().map(|(ip, _mtu)| *ip).collect();
     destinations.extend(&membership.fabric.managers);
     destinations.retain(|ip| *ip != membership.address);
@@ -496,12 +524,15 @@ fn choose_new_address_and_mtu(
     if belongs_to_peer {
         return Ok(None);
     }
+    // A pinned host does not move to an address on another interface, such as from its VPN to the
+    // open network.
     if let Some(pinned) = &membership.fixed.link
         && find_link_by_address(local)?.is_none_or(|link| link.name != pinned.as_str())
     {
         return Ok(None);
     }
 
+    // The MTU does not rise above the one that was first given or detected.
     let (_, original_mtu) = membership.chosen;
     let mtu = probe_path_mtu(local, sampled_peers)?.min(original_mtu);
     Ok(Some((local, mtu)))
@@ -529,6 +560,8 @@ impl VtepPublisher {
     ) -> Result<()> {
         let subnets = subnets_to_publish()?;
         let addresses = addresses_to_publish()?;
+        // `change` is applied twice: to a copy, to see whether anything differs, and then to the
+        // record in the store.
         let change = |vtep: &mut VtepRecord| {
             vtep.addresses.clone_from(&addresses);
             vtep.subnets.clone_from(&subnets);
@@ -547,6 +580,8 @@ impl VtepPublisher {
             return Ok(());
         }
 
+        // Count how often this host has had to replace another address in the record. The count
+        // starts again when the host's own address changes.
         let is_same_address = self.last_address == Some(membership.address);
         let earlier_overwrites = if is_same_address { self.overwrites } else { 0 };
         let is_overwrite = stored.address != membership.address;
