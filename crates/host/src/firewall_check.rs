@@ -12,8 +12,14 @@
 //! *fabric*, a group of hosts that netpipe has joined with tunnels and a shared database.
 //!
 //! This module changes no rules. Elsewhere, netpipe overrides only a DROP policy of the iptables
-//! FORWARD chain; opening the firewall further is the administrator's decision. Start at
-//! `warn_of_blocking_rules`.
+//! FORWARD chain; opening the firewall further is the administrator's decision.
+//!
+//! Start at `warn_of_blocking_rules`, which hands its caller a `FirewallBlockerCollector`. The
+//! collector's methods come in layers:
+//! - `find_blocking_rules` simulates one flow, and returns its blockers.
+//! - `add_findings` adds blockers to those that will be reported.
+//! - `check_flow` does both.
+//! - `check_bridge`, `check_tunnel` and the like make up the flows for one kind of object.
 
 use std::io::BufReader;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -74,7 +80,9 @@ struct TunnelFarEnd {
     address: IpAddr,
     /// The host's interface on which the packet arrives.
     link: String,
+    /// How a warning refers to the far end, such as "the hosts on `eth0`".
     description: String,
+    /// What a suggested rule should match on: the sender's address, or the interface.
     scope: AllowRuleLinksAndSubnets,
 }
 
@@ -107,6 +115,7 @@ impl FabricPath {
         }
     }
 
+    /// Describes the traffic of the service `name`, with "from" or "to" as its `direction`.
     fn describe(&self, name: &str, direction: &str) -> String {
         let peer = self.peer;
         format!("the fabric's {name} {direction} {peer}")
@@ -203,11 +212,13 @@ impl<'a> FirewallBlockerCollector<'a> {
             if self.blockers.iter().any(|listed| listed.fix == blocker.fix) {
                 continue;
             }
-            let first_shifting = self
+            // Inserting a rule renumbers the rules after it, and some fixes name a rule by its
+            // number.
+            let first_renumbering_fix = self
                 .blockers
                 .iter()
                 .position(|listed| listed.would_shift_rule_index_of(&blocker));
-            let position = first_shifting.unwrap_or(self.blockers.len());
+            let position = first_renumbering_fix.unwrap_or(self.blockers.len());
             self.blockers.insert(position, blocker);
         }
     }
@@ -242,6 +253,8 @@ impl<'a> FirewallBlockerCollector<'a> {
         // Check bridged traffic only for a Linux bridge: netfilter does not see the traffic that
         // Open vSwitch bridges.
         if link.as_ref().is_none_or(Link::is_bridge) {
+            // A packet between two containers on the bridge. One sample address serves as both its
+            // source and its destination.
             for sample in samples {
                 self.check_flow(&SimulatedFlow::new_bridged(name, sample, sample))?;
             }
@@ -250,6 +263,7 @@ impl<'a> FirewallBlockerCollector<'a> {
         // netpipe's daemon, the agent, can answer DNS queries at the bridge's addresses. A rule
         // that blocks those queries matters only if the agent does serve DNS.
         for server in bridge_addresses.iter().map(IpNetwork::ip) {
+            // The bridge's own address stands in for that of a client.
             let blockers = self.find_blocking_rules(&build_dns_flow(name, server, server))?;
             if !blockers.is_empty() && agent_serves_dns(self.ctx) {
                 self.add_findings(blockers);
@@ -286,6 +300,8 @@ impl<'a> FirewallBlockerCollector<'a> {
             }));
         }
 
+        // Simulate a connection from the network to each of the host's addresses there, for each
+        // allowed service.
         let link = record.owner.ifname.as_str();
         let network = record.link_label();
         for address in &record.addresses {
@@ -385,6 +401,7 @@ impl<'a> FirewallBlockerCollector<'a> {
                 )
             };
             self.check_flow(&flow)?;
+            // The outgoing packet is the host's own, so it passes the `OUTPUT` hook.
             self.check_flow(&build_reverse_flow(
                 flow,
                 describe("to"),
@@ -478,6 +495,7 @@ impl<'a> FirewallBlockerCollector<'a> {
         } else {
             fabric.peer_port()
         };
+        // The overlay's tunnels use a UDP port, except with GRE.
         let transport = membership
             .overlay_config()
             .port
@@ -490,18 +508,20 @@ impl<'a> FirewallBlockerCollector<'a> {
             has_fixed_address,
         };
 
+        // First check the TCP ports, and then the tunnel traffic, which decides the result.
         for port in fabric.control_port..=last_tcp_port {
-            let name = format!("TCP port {port}");
-            let flow = path.inbound_flow(&name, FlowProtocol::Tcp(port));
-            let blockers = self.find_blockers_both_ways(flow, path.describe(&name, "to"))?;
+            let service_name = format!("TCP port {port}");
+            let flow = path.inbound_flow(&service_name, FlowProtocol::Tcp(port));
+            let blockers =
+                self.find_blockers_both_ways(flow, path.describe(&service_name, "to"))?;
             self.add_findings(blockers);
         }
 
-        let name = fabric.transport.to_string();
-        let mut flow = path.inbound_flow(&name, transport);
+        let service_name = fabric.transport.to_string();
+        let mut flow = path.inbound_flow(&service_name, transport);
         // netpipe exempts the tunnel traffic from connection tracking, except with WireGuard.
         flow.is_untracked = fabric.transport != FabricTransport::Wireguard;
-        let blockers = self.find_blockers_both_ways(flow, path.describe(&name, "to"))?;
+        let blockers = self.find_blockers_both_ways(flow, path.describe(&service_name, "to"))?;
         let is_tunnel_blocked = !blockers.is_empty();
         self.add_findings(blockers);
         Ok(is_tunnel_blocked)
@@ -552,6 +572,8 @@ impl<'a> FirewallBlockerCollector<'a> {
 
         let describe = |direction: &str| format!("traffic that is routed {direction} {subnet}");
         for (bridge, address) in local_endpoints {
+            // Simulate a packet from the other host's subnet to a local container, and then one
+            // back.
             let flow = SimulatedFlow {
                 description: describe("from"),
                 scope: AllowRuleLinksAndSubnets {
@@ -586,6 +608,7 @@ pub fn warn_nat_networks_unreachable_by_route(ctx: &Context) {
     let _ = try_warn_nat_networks_unreachable_by_route(ctx);
 }
 
+/// Does the work of `warn_nat_networks_unreachable_by_route`, and returns its errors.
 fn try_warn_nat_networks_unreachable_by_route(ctx: &Context) -> Result<()> {
     let registry = ctx.registry()?;
     let direct_routes =
@@ -598,14 +621,16 @@ fn try_warn_nat_networks_unreachable_by_route(ctx: &Context) -> Result<()> {
         .tunnels()?
         .into_iter()
         .flat_map(|tunnel| tunnel.routes);
-    let Some(route) = direct_subnets.chain(tunnel_subnets).next() else {
+    // One subnet of another host is enough, as an example for the warning. It may come from a
+    // direct route or from a tunnel.
+    let Some(remote_subnet) = direct_subnets.chain(tunnel_subnets).next() else {
         return Ok(());
     };
 
     for (name, record) in registry.network_record_results()? {
         if record.is_ok_and(|network| network.spec.nat && !network.is_for_cni()) {
             ctx.warn_once(format!(
-                "network `{name}` has NAT, so other hosts, such as that of {route}, reach \
+                "network `{name}` has NAT, so other hosts, such as that of {remote_subnet}, reach \
                      only its published ports; to route to its containers, use a bridge without \
                      --nat, or a fabric"
             ));
@@ -645,6 +670,7 @@ fn agent_serves_dns(ctx: &Context) -> bool {
     };
     let _ = stream.set_read_timeout(Some(Duration::from_millis(200)));
 
+    // The agent sends its status as JSON, without being asked.
     let replies = serde_json::Deserializer::from_reader(BufReader::new(stream));
     let first_reply = replies.into_iter::<agent::AgentStatus>().next();
     match first_reply {
@@ -670,7 +696,10 @@ fn build_dns_flow(bridge: &str, client: IpAddr, server: IpAddr) -> SimulatedFlow
     SimulatedFlow::new_to_host(description, bridge, client, server, FlowProtocol::Dns)
 }
 
-/// Returns the same flow in the opposite direction.
+/// Returns the same flow in the opposite direction, passing the netfilter `hook`.
+///
+/// What the suggested rule matched as the source or the input interface becomes its destination or
+/// output interface.
 pub fn build_reverse_flow(
     flow: SimulatedFlow,
     description: String,

@@ -17,8 +17,8 @@
 //! still wants the object.
 //!
 //! Start at `install_port_route_or_tunnel`, `remove_port_route_or_tunnel` and
-//! `finish_or_undo_interrupted_record`. Each `inject_if_due` call is a point at which tests can
-//! inject a fault; its argument names what has just happened.
+//! `finish_or_undo_interrupted_record`, which lists the cases of a recovery. Each `inject_if_due`
+//! call is a point at which tests can inject a fault; its argument names what has just happened.
 
 use crate::address::host_link::{self, HostLinkIpAssignmentStage};
 use netpipe_base::{Error, ErrorKind, Result};
@@ -54,6 +54,7 @@ pub trait RecordedPortRouteOrTunnel: KeyedRecord + Clone {
     /// Returns a copy of the record with other life cycle fields.
     fn with_lifecycle(&self, lifecycle: RecordLifecycle) -> Self;
 
+    /// Returns the object's name for messages, such as "direct route 10.2.0.0/24".
     fn display_name(&self) -> String;
 
     /// Takes the locks that keep other commands from changing the object.
@@ -172,6 +173,8 @@ pub fn is_record_active_in_this_boot(
     Ok(record.lifecycle().is_active() && is_from_this_boot(ctx, record)?)
 }
 
+/// Returns whether the record was written in the current boot, whatever its state.
+/// `is_valid_in_this_boot` also accepts a tunnel's record from an earlier boot.
 fn is_from_this_boot(ctx: &Context, record: &impl RecordedPortRouteOrTunnel) -> Result<bool> {
     Ok(record.lifecycle().boot_id == ctx.boot_id()?)
 }
@@ -252,15 +255,17 @@ pub(crate) fn install_with_firewall_guards<T: RecordedPortRouteOrTunnel>(
         record,
         new_addresses,
     };
+    // Create the object. The executor remembers how to undo each step until it commits.
     let target_netns = None;
     let mut executor = Executor::new(netlink, target_netns, &ctx.interrupt);
     match installation.create_and_activate(&mut executor, steps, write_guards) {
-        Ok(active) => {
+        Ok(active_record) => {
             executor.commit();
-            Ok(active)
+            Ok(active_record)
         }
         Err(error) => {
             let failed_undo_steps = executor.roll_back();
+            // The executor has borrowed `netlink`, which the rest of the rollback needs.
             drop(executor);
             Err(installation.finish_rollback(netlink, error, failed_undo_steps))
         }
@@ -316,6 +321,7 @@ impl<T: RecordedPortRouteOrTunnel> Installation<'_, T> {
         let ctx = self.ctx;
         failed_undo_steps.extend(self.record.clean_up_after_rollback(ctx, netlink));
 
+        // If the kernel is clean again, the store goes back to how it was too.
         let record_rollback_result = if failed_undo_steps.is_empty() {
             restore_previous_record(ctx, self.record, self.previous)
         } else {
@@ -345,6 +351,8 @@ fn mark_record_active<T: RecordedPortRouteOrTunnel>(ctx: &Context, record: &T) -
 }
 
 /// Replaces `record` with `previous`, or deletes `record` if there was no previous version.
+///
+/// The caller supplies `previous`, whereas `delete_or_revert_record` works it out from the record.
 fn restore_previous_record<T: RecordedPortRouteOrTunnel>(
     ctx: &Context,
     record: &T,
@@ -374,6 +382,15 @@ fn is_valid_in_this_boot<T: RecordedPortRouteOrTunnel>(ctx: &Context, record: &T
 /// Recovers a record after a crash: activates a complete object, rolls back a partial one, and
 /// finishes a removal.
 ///
+/// The record's state and its boot decide, in this order:
+/// - Leaving, as after a killed `tunnel del`: the removal is finished (`Removed`).
+/// - Active: nothing is done (`Unchanged`). A port's or route's record from an earlier boot is
+///   reported as `Outdated`.
+/// - Pending in an earlier boot, as after a power failure during the creation: a tunnel's record
+///   becomes active (`Kept`), and a port's or route's is deleted or reverted (`Discarded`).
+/// - Pending in this boot, as after a killed `tunnel add`: the record becomes active if the kernel
+///   has the whole object (`Completed`). Otherwise the object is removed (`RolledBack`).
+///
 /// # Errors
 /// The store or the kernel failed. The record is kept for a later attempt.
 pub fn finish_or_undo_interrupted_record<T: RecordedPortRouteOrTunnel>(
@@ -384,7 +401,6 @@ pub fn finish_or_undo_interrupted_record<T: RecordedPortRouteOrTunnel>(
     reject_record_of_other_netns(ctx, record)?;
 
     let phase = record.lifecycle().phase();
-    // A removal was interrupted. Removals are not undone, so finish it.
     if phase == LifecyclePhase::Leaving {
         remove_port_route_or_tunnel(ctx, netlink, record)?;
         return Ok(CrashRecoveryOutcome::Removed(T::REMOVED_MESSAGE));
@@ -449,14 +465,14 @@ pub fn remove_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
     reject_record_of_other_netns(ctx, record)?;
     let _removal_lock = record.lock_for_removal(ctx)?;
 
-    let leaving = record.with_lifecycle(record.lifecycle().to_leaving());
+    let leaving_record = record.with_lifecycle(record.lifecycle().to_leaving());
     // The record is already marked if an earlier removal was interrupted and is being continued.
     if record.lifecycle().phase() != LifecyclePhase::Leaving {
-        ctx.registry()?.update_record(record, &leaving)?;
+        ctx.registry()?.update_record(record, &leaving_record)?;
     }
     fault_injection::inject_if_due("the mark of the removal")?;
 
-    delete_from_kernel_and_store(ctx, netlink, &leaving)
+    delete_from_kernel_and_store(ctx, netlink, &leaving_record)
 }
 
 /// Deletes the object and its record. A record that was being restored after a reboot is reverted
@@ -475,6 +491,8 @@ fn delete_from_kernel_and_store<T: RecordedPortRouteOrTunnel>(
         Vec::new()
     };
 
+    // Run every step, even after one has failed. The first failure becomes the error and the others
+    // its hints, and the record stays for another attempt.
     let target_netns = None;
     let mut failed_steps = Executor::new(netlink, target_netns, &ctx.interrupt)
         .run_steps_best_effort(&steps)
@@ -507,6 +525,8 @@ pub fn recover_or_delete_abandoned_resource<T: RecordedPortRouteOrTunnel>(
     };
 
     let mut netlink = ctx.open_host_netlink()?;
+    // An active record needs no recovery, and counts as unchanged even if it is from an earlier
+    // boot.
     let recovered = if record.lifecycle().is_active() {
         CrashRecoveryOutcome::Unchanged(record)
     } else {
@@ -517,6 +537,7 @@ pub fn recover_or_delete_abandoned_resource<T: RecordedPortRouteOrTunnel>(
         return Ok(recovery_message);
     };
 
+    // A record in good order may still describe an object that `gc` should remove.
     let removal_reason = record.gc_reason(ctx, &mut netlink)?;
     if removal_reason.is_some() {
         remove_port_route_or_tunnel(ctx, &mut netlink, &record)?;
@@ -531,6 +552,8 @@ pub fn describe_kernel_drift_from_record(
     record: &impl RecordedPortRouteOrTunnel,
 ) -> Result<Vec<String>> {
     let lifecycle = record.lifecycle();
+    // Each of these checks makes the later ones meaningless, so just the first that applies is
+    // reported.
     if ctx.is_other_host_netns(&lifecycle.boot_id, lifecycle.host_cookie)? {
         return Ok(vec!["it was created in another network namespace".into()]);
     }
@@ -585,6 +608,7 @@ pub fn repair_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
         was_rolled_back = matches!(outcome, CrashRecoveryOutcome::RolledBack);
     }
 
+    // Read the record again, because the recovery may have changed or deleted it.
     if let Some(recovered_record) = read_record()? {
         return recovered_record.repair(ctx, &mut netlink);
     }

@@ -33,6 +33,8 @@ pub(super) fn reject_or_reclaim_used_ips(
     query: &AddressConflictQuery<'_>,
 ) -> Result<()> {
     let mut conflicts = find_owners_and_prune_stale(ctx, query)?;
+    // A host link's address can also collide with a container on that link whose address is
+    // recorded elsewhere, or not at all.
     if let AddressRequesterKind::Link(link, _) = query.requester {
         conflicts.extend(find_unregistered_ip_users_on_link(ctx, query, link)?);
     }
@@ -44,6 +46,13 @@ pub(super) fn reject_or_reclaim_used_ips(
 }
 
 /// Fails if the recorded owner of one address keeps `requester` from getting it.
+///
+/// `conflict.existing` is that owner's record. Each kind of requester tolerates different owners:
+/// - A network's gateway: any but a container or Compose service; see `reject_gateway_in_use`.
+/// - A bridge, port or tunnel: see `judge_for_host_link`.
+/// - A container whose engine asks just for an address: that engine's own reservation for it.
+/// - A manual reservation: a bridge, port or tunnel.
+/// - An attachment or a Compose service: none.
 fn reject_or_reclaim_used_ip(
     ctx: &Context,
     requester: AddressRequesterKind<'_>,
@@ -76,6 +85,7 @@ pub(super) fn find_owners_and_prune_stale(
     query: &AddressConflictQuery<'_>,
 ) -> Result<Vec<AddressConflict>> {
     let registry = ctx.registry()?;
+    // Look up each requested address in each of the query's address spaces.
     let address_keys = query
         .ips
         .iter()
@@ -84,6 +94,8 @@ pub(super) fn find_owners_and_prune_stale(
     let may_delete = !ctx.records.purpose().is_read_only();
     let mut conflicts = Vec::new();
     for conflict in registry.find_address_owners(address_keys)? {
+        // An entry for a host link is stale if the link's own record is gone, or no longer lists
+        // the address.
         let is_stale = match conflict.as_host_address() {
             Some(entry) => registry.find_or_free_stale_address(&entry, may_delete)?,
             None => false,
@@ -112,6 +124,7 @@ fn find_unregistered_ip_users_on_link(
     };
 
     // First, search this host's attachments that were made with `--no-register`.
+    // With `--no-register`, an attachment's record names no network.
     let is_unregistered =
         |record: &AttachmentRecord| record.network.is_none() && is_on_segment(record);
     let mut conflicts = Vec::new();
@@ -119,6 +132,8 @@ fn find_unregistered_ip_users_on_link(
         for address in record.static_and_leased_addresses() {
             let ip = address.ip();
             if query.ips.contains(&ip) {
+                // Such an attachment has no address record, so make one up to describe the
+                // conflict.
                 let address_record = AddressRecord::new_owned_by(&record.owner);
                 conflicts.push(registry.build_address_conflict(
                     address_record,
@@ -172,6 +187,8 @@ fn try_read_target_state(ctx: &Context, record: &AttachmentRecord) -> Result<Opt
 
 /// Returns whether the attachment that owns an address is known to no longer exist, so that the
 /// address can be reclaimed. Always false for another host's attachment.
+///
+/// This is not the opposite of `is_owner_running`: for another host's attachment, both are false.
 pub fn is_owner_gone(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
     if owner.host != ctx.host {
         return Ok(false);
@@ -198,7 +215,8 @@ fn is_owner_running(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
         return Ok(false);
     }
 
-    // A target whose state cannot be read counts as running.
+    // `Here` means that the recorded container or namespace is still there. One whose state cannot
+    // be read (`None`) counts as running too.
     let state = try_read_target_state(ctx, &record)?;
     Ok(matches!(state, None | Some(TargetState::Here(_))))
 }
@@ -213,8 +231,14 @@ enum Verdict<'a> {
     Abandoned(&'a AttachmentId),
 }
 
-/// Fails if an address's recorded owner keeps the host link `link` from getting the address. At the
-/// `Recorded` stage, frees the address if its attachment no longer exists.
+/// Fails if an address's recorded owner keeps the host link `link` from getting the address.
+///
+/// `stage` says how far the link has got:
+/// - `Planned`: nothing is recorded yet, as in a dry run. An abandoned address counts as free, but
+///   its records are left alone.
+/// - `Recorded`: the address is about to be added in the kernel. An abandoned address is freed.
+/// - `Restoring`: a repair gives the link an address that it had before. It yields just to a
+///   running container of this host.
 fn reject_or_reclaim_for_host_link(
     ctx: &Context,
     conflict: AddressConflict,
@@ -223,8 +247,6 @@ fn reject_or_reclaim_for_host_link(
 ) -> Result<()> {
     match judge_for_host_link(ctx, &conflict.existing, link, stage)? {
         Verdict::InUse => Err(host_link_ip_held_by_other_error(conflict)),
-        // At the `Planned` stage, which dry runs use too, an abandoned address counts as free but
-        // its records are left alone.
         Verdict::Abandoned(owner) if stage == HostLinkIpAssignmentStage::Recorded => {
             reclaim_abandoned_address(ctx, owner, &conflict)
         }
@@ -303,6 +325,7 @@ fn host_link_ip_held_by_other_error(conflict: AddressConflict) -> Error {
         return conflict.into();
     };
 
+    // `conflict.host` names the host that asks, and `host` the one that has the container.
     let this_host = &conflict.host;
     let is_local = host == this_host;
     let host_suffix = if is_local {
@@ -341,6 +364,8 @@ fn reject_gateway_in_use(ctx: &Context, conflict: &AddressConflict) -> Result<()
         existing: address_record,
         ..
     } = conflict;
+    // An engine's or a Compose service's reservation stands for a container, although it names no
+    // attachment.
     let is_engine_or_service =
         address_record.is_engine_reservation() || address_record.service_name().is_some();
     let is_used = is_engine_or_service || is_held_by_ordinary_attachment(ctx, conflict)?;

@@ -5,10 +5,15 @@
 //! run `ip address add 10.0.0.5/24 dev br0` while a container on `br0` has that address. Or two
 //! hosts that each have `10.0.0.1` on their bridge may be joined by a tunnel.
 //!
-//! `find` first collects the owners on this host, from the records of containers' interfaces
-//! (*attachments*) and of host links, and from the kernel. It then looks each address up in the
-//! database, which other hosts may share, and reports the pairs that really collide. For conflicts
-//! between two containers, see `registry::address_conflict`.
+//! `find` works in three steps:
+//! - It collects the *local* owners, those on this host, from the records of containers' interfaces
+//!   (*attachments*) and of host links, and from the kernel.
+//! - It looks each of their addresses up in the database, which other hosts may share. That gives
+//!   the *recorded* owners, which may be on any host.
+//! - It pairs each local owner with the other owners of its address, and reports the pairs that
+//!   really collide. `are_conflicting_owners` has the rules.
+//!
+//! For conflicts between two containers, see `registry::address_conflict`.
 //!
 //! An owner is represented by an `AddressRecord`, which names an attachment (its field `owner`) or
 //! a host link (`host_link`), or else is a reservation.
@@ -46,13 +51,17 @@ pub fn find(ctx: &Context, attachments: &[&AttachmentRecord]) -> Result<Vec<Dupl
     let mut duplicates = Vec::new();
     for (segment, local_owners_by_ip) in segments {
         let extra_network = None;
-        let spaces = list_segment_address_spaces(ctx, &networks, Some(&segment), extra_network)?;
+        let address_spaces =
+            list_segment_address_spaces(ctx, &networks, Some(&segment), extra_network)?;
         // Ask the database who else has each local address. A segment's addresses can be filed
-        // under several names (`spaces`), such as those of its networks, so look under each.
+        // under several names (*address spaces*), such as those of its networks, so look under
+        // each.
         let address_keys = local_owners_by_ip
             .keys()
-            .flat_map(|ip| spaces.iter().map(move |space| (space, *ip)));
+            .flat_map(|ip| address_spaces.iter().map(move |space| (space, *ip)));
         let mut recorded_owners_by_ip: BTreeMap<IpAddr, Vec<AddressRecord>> = BTreeMap::new();
+        // Despite its type's name, each result is just an address with the record of its owner
+        // (`existing`).
         for conflict in registry.find_address_owners(address_keys)? {
             recorded_owners_by_ip
                 .entry(conflict.ip)
@@ -83,24 +92,26 @@ fn list_conflicting_pairs(
 ) -> Result<Vec<[AddressRecord; 2]>> {
     let mut pairs = Vec::new();
     let mut listed_names = BTreeSet::new();
-    for local in local_owners {
-        for other in local_owners.iter().chain(recorded_owners) {
-            if !are_conflicting_owners(ctx, ip, local, other)? {
+    for local_owner in local_owners {
+        // The comparison includes `local_owner` itself, which yields no conflict.
+        for other_owner in local_owners.iter().chain(recorded_owners) {
+            if !are_conflicting_owners(ctx, ip, local_owner, other_owner)? {
                 continue;
             }
             // Two local owners meet twice, as A and B and as B and A. A set of their names makes
             // the two orders equal.
-            let names = BTreeSet::from([local.describe_owner(), other.describe_owner()]);
+            let names =
+                BTreeSet::from([local_owner.describe_owner(), other_owner.describe_owner()]);
             let is_new = listed_names.insert(names);
             if is_new {
-                pairs.push([local.clone(), other.clone()]);
+                pairs.push([local_owner.clone(), other_owner.clone()]);
             }
         }
     }
     Ok(pairs)
 }
 
-/// Collects the address owners among `attachments` and this host's links.
+/// Collects who has which address on this host: the `attachments`, and the host's own links.
 fn collect_local_ip_owners_by_segment(
     ctx: &Context,
     attachments: &[&AttachmentRecord],
@@ -131,6 +142,7 @@ fn collect_local_ip_owners_by_segment(
         }
     }
 
+    // Add the host's links to the attachments, which are in the map already.
     for host_address in host_addresses {
         let segment = registry.canonical_segment(&host_address.owner.segment());
         let owners_by_ip = owners_by_segment.entry(segment).or_default();
@@ -178,6 +190,8 @@ fn collect_attachment_addresses(
         if record.is_unfinished() || !is_registered {
             continue;
         }
+        // Skip a dummy, veth or routed attachment, and one with an outer VLAN tag, which have no
+        // `Segment`.
         let Some(segment) = Segment::from_attachment(record) else {
             continue;
         };
@@ -235,6 +249,8 @@ fn are_conflicting_owners(
     other: &AddressRecord,
 ) -> Result<bool> {
     let registry = ctx.registry()?;
+    // A record without `host_link` is an attachment's or a reservation. `local` is never a
+    // reservation.
     let can_collide = match (&local.host_link, &other.host_link) {
         // Two host links collide only across hosts, through a tunnel.
         (Some(local_link), Some(other_link)) => {

@@ -4,10 +4,13 @@
 //! router by mistake. netpipe's database would not show that, so `reject_host_or_gateway_ip` asks
 //! the kernel whether the address is the host's own or that of its default gateway.
 //!
-//! A MAC from `--mac` must likewise be unique on its layer 2 segment. `reject_duplicate_macs`
-//! compares it with the other interfaces that netpipe has given to containers (*attachments*), with
-//! the host's link, and with the MACs that the bridge has recently seen. The user can skip that
-//! comparison with `--no-probe`.
+//! A MAC from `--mac` must likewise be unique on its layer 2 segment. Unless the user passes
+//! `--no-probe`, `reject_duplicate_macs` looks for it in these places:
+//! - The other interfaces that netpipe gives to containers (*attachments*), whether new in this
+//!   command or recorded earlier (`find_attachment_with_same_mac`).
+//! - The host's bridge or NIC itself (`reject_mac_used_on_link`).
+//! - The bridge's forwarding database (FDB), which has the MACs of the machines that the bridge has
+//!   recently seen, such as a VM (`reject_mac_in_fdb`).
 
 use std::net::IpAddr;
 
@@ -33,6 +36,7 @@ pub(super) fn reject_host_or_gateway_ip(
     netlink: &mut NetlinkSocket,
     query: &AddressConflictQuery<'_>,
 ) -> Result<()> {
+    // A query without a link of the host on the segment asks for no such check.
     let Some(segment_link) = query.segment_link else {
         return Ok(());
     };
@@ -41,6 +45,7 @@ pub(super) fn reject_host_or_gateway_ip(
     // to choose a free address. An address outside that list needs no route lookup.
     let cached_ips = ctx.probes.host_ips.get();
     for ip in query.ips {
+        // If no such list was made in this command, every address needs the lookup.
         let may_be_in_use = cached_ips.is_none_or(|host_ips| host_ips.contains(ip));
         if may_be_in_use
             && let Some(owner_description) =
@@ -87,6 +92,7 @@ fn add_host_ip_hints(
     ip: IpAddr,
     error: Error,
 ) -> Result<Error> {
+    // `auto` and `--no-probe` are suggested just to a user who is attaching a container.
     if !matches!(query.requester, AddressRequesterKind::Attachment(_)) {
         return Ok(error.with_hint("specify another address"));
     }
@@ -103,6 +109,7 @@ fn add_host_ip_hints(
     Ok(error.with_hint("to use it anyway, pass --no-probe"))
 }
 
+/// Returns whether `ip` is the gateway of one of the host's default routes over `segment_link`.
 fn is_default_gateway(
     netlink: &mut NetlinkSocket,
     segment_link: &Link,
@@ -114,7 +121,8 @@ fn is_default_gateway(
     Ok(default_routes.any(|route| route.link == segment_link.index && route.gateway == Some(ip)))
 }
 
-/// Returns the host's own link on an attachment's segment, if the host has one.
+/// Returns the host's own link on an attachment's segment, if the host has one. `attach_point` is
+/// the bridge, NIC or other object to which the container is attached.
 pub fn find_host_link_on_segment<'l>(
     request: &AttachRequest,
     attach_point: &'l AttachPoint,
@@ -161,17 +169,18 @@ pub fn reject_duplicate_macs(
     new_attachments: &[(&AttachRequest, &AttachmentRecord)],
 ) -> Result<()> {
     let has_explicit_mac = |request: &AttachRequest| !request.no_probe && request.mac.is_some();
-    let explicit_records: Vec<_> = new_attachments
+    let records_with_explicit_mac: Vec<_> = new_attachments
         .iter()
         .filter(|(request, _)| has_explicit_mac(request))
         .map(|(_, record)| *record)
         .collect();
-    if explicit_records.is_empty() {
+    if records_with_explicit_mac.is_empty() {
         return Ok(());
     }
 
+    // Fetch the stored attachments that have one of these MACs.
     let mac_filters = Vec::from_iter(
-        explicit_records
+        records_with_explicit_mac
             .iter()
             .map(|record| AttachmentFilter::Mac(record.mac)),
     );
@@ -180,7 +189,8 @@ pub fn reject_duplicate_macs(
         .iter()
         .map(|(_request, record)| *record)
         .collect();
-    for record in explicit_records {
+    // Compare each explicit MAC with the other attachments, and then with what the kernel knows.
+    for record in records_with_explicit_mac {
         if let Some(other) =
             find_attachment_with_same_mac(ctx, record, &new_records, &stored_records)
         {
@@ -238,9 +248,12 @@ fn mac_in_use_error(mac: Mac, owner: &str) -> Error {
 
 /// Returns whether two attachments share a segment. Each veth, dummy or routed attachment is a
 /// separate segment.
-fn is_same_segment(a: &AttachmentRecord, b: &AttachmentRecord) -> bool {
-    let is_shared_segment = !matches!(a.kind, LinkKind::Veth | LinkKind::Dummy | LinkKind::Routed);
-    is_shared_segment && a.link == b.link && a.access_vlan() == b.access_vlan()
+fn is_same_segment(record: &AttachmentRecord, other: &AttachmentRecord) -> bool {
+    let is_shared_segment = !matches!(
+        record.kind,
+        LinkKind::Veth | LinkKind::Dummy | LinkKind::Routed
+    );
+    is_shared_segment && record.link == other.link && record.access_vlan() == other.access_vlan()
 }
 
 /// The maximum age in seconds of a forwarding entry that counts as in use. A bridge remembers a MAC
@@ -254,6 +267,7 @@ fn reject_mac_used_on_link(
     netlink: &mut NetlinkSocket,
     record: &AttachmentRecord,
 ) -> Result<()> {
+    // The parent is the host's bridge or NIC on which the attachment sits.
     let parent_name: &IfName = record.parent_link();
     let parent = match record.kind {
         LinkKind::Bridge | LinkKind::Macvlan => links::find(netlink, parent_name)?,
@@ -300,6 +314,7 @@ fn reject_mac_in_fdb(
         if !is_recent_match(&entry) {
             continue;
         }
+        // Skip an entry whose port has disappeared since the entries were listed.
         let Some(port) = link::get_by_index(netlink, entry.port).or_fail_with(error_message)?
         else {
             continue;
@@ -313,6 +328,7 @@ fn reject_mac_in_fdb(
         }
 
         let mut error = mac_in_use_error(record.mac, &format!("a host behind `{}`", port.name));
+        // A learnt entry soon becomes too old to count, unlike a static one, so waiting may help.
         let is_learnt = entry.age_secs.is_some();
         if is_learnt {
             error = error.with_hint(format!(

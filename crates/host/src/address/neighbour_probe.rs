@@ -46,15 +46,17 @@ pub(super) fn reject_used_or_queue_probes(
     query: &AddressConflictQuery<'_>,
 ) -> Result<()> {
     for link in query.probe_links {
-        let Some(mac) = mac_if_running(link) else {
+        let Some(source_mac) = mac_if_running(link) else {
             continue;
         };
         for ip in query.ips {
             // No MAC means that the address is free, or that its probe has only now been queued.
-            let Some(owner_mac) = ctx.probes.owner_mac_or_queue_probe(*ip, link, mac) else {
+            let Some(owner_mac) = ctx.probes.owner_mac_or_queue_probe(*ip, link, source_mac) else {
                 continue;
             };
             let error = address_in_use_error(*ip, owner_mac, link);
+            // For an attachment, `reserved` has the addresses that the user has allowed with
+            // `--reserved`. Any other requester fails at once.
             let AddressRequesterKind::Attachment(reserved) = query.requester else {
                 return Err(error.with_hint("specify another address"));
             };
@@ -80,6 +82,8 @@ fn has_recorded_owner(
     reserved: &[IpAddr],
 ) -> Result<bool> {
     for conflict in conflicts::find_owners_and_prune_stale(ctx, query)? {
+        // A record that names neither a container's interface (`owner`) nor a link of a host is a
+        // reservation.
         let is_reservation =
             conflict.existing.owner.is_none() && conflict.existing.host_link.is_none();
         let may_take = is_reservation && reserved.contains(&ip);
@@ -100,11 +104,13 @@ pub fn reject_ips_taken_before_restore(
     ips: impl Iterator<Item = IpAddr>,
 ) -> Result<()> {
     let mut ips = ips.peekable();
+    // There is nothing to probe if the container was attached with `--no-probe`, or has no address
+    // to restore.
     if record.leasing.no_probe || ips.peek().is_none() {
         return Ok(());
     }
 
-    let Some((link, mac)) = find_probe_link(
+    let Some((link, source_mac)) = find_probe_link(
         ctx,
         netlink,
         record.nic_mode(),
@@ -117,7 +123,7 @@ pub fn reject_ips_taken_before_restore(
 
     for ip in ips {
         // Ignore the attachment's own MAC: its old link may still answer from a dying namespace.
-        let responder = ctx.probes.owner_mac_or_queue_probe(ip, link, mac);
+        let responder = ctx.probes.owner_mac_or_queue_probe(ip, link, source_mac);
         if let Some(owner_mac) = responder.filter(|owner_mac| *owner_mac != record.mac) {
             let AttachmentId { target, ifname, .. } = &record.owner;
             return Err(address_in_use_error(ip, owner_mac, link)
@@ -137,23 +143,25 @@ fn address_in_use_error(ip: IpAddr, owner_mac: Mac, link: &Link) -> Error {
     ))
 }
 
-/// Sends the queued probes, in one batch per link. Returns whether any were queued.
+/// Sends the probes in `scheduled`, in one batch per link. Returns whether there were any.
 pub fn send_queued_address_probes(ctx: &Context) -> Result<bool> {
     // Discard requests that were not scheduled. The next planning pass repeats those that it needs.
     ctx.probes.requested.take();
     let mut scheduled = ctx.probes.scheduled.take();
     let had_probes = !scheduled.is_empty();
 
-    while let Some(first) = scheduled.first() {
-        let link_index = first.link.index;
-        let source = ProbeSourceInterface::new(link_index, first.mac);
-        let name = first.link.name.parse()?;
+    // Each round takes all probes for the first probe's link out of `scheduled`, and sends them
+    // together.
+    while let Some(first_probe) = scheduled.first() {
+        let link_index = first_probe.link.index;
+        let source = ProbeSourceInterface::new(link_index, first_probe.mac);
+        let link_name = first_probe.link.name.parse()?;
         let batch = scheduled.extract_if(.., |probe| probe.link.index == link_index);
         let ips: Vec<IpAddr> = batch.map(|probe| probe.ip).collect();
 
-        let replies = probe_link_or_warn(ctx, &name, link_index, source, &ips)?;
+        let replies = probe_link_or_warn(ctx, &link_name, link_index, source, &ips)?;
         store_answers(ctx, link_index, &ips, &replies);
-        reject_too_many_answers(ctx, &name)?;
+        reject_too_many_answers(ctx, &link_name)?;
     }
     Ok(had_probes)
 }
@@ -166,6 +174,7 @@ fn store_answers(
     replies: &arp_probe::NeighbourReplies,
 ) {
     let mut answers = ctx.probes.answers.borrow_mut();
+    // Mark every address as free first, and then overwrite those for which a machine has replied.
     for ip in probed_ips {
         answers.insert((link_index, *ip), None);
     }
@@ -177,6 +186,7 @@ fn store_answers(
 /// Fails if so many addresses are in use that one machine probably answers for all of them. `name` is
 /// the link that was probed last.
 fn reject_too_many_answers(ctx: &Context, name: &IfName) -> Result<()> {
+    // `flatten` skips the free addresses, whose answer is `None`.
     let used_count = ctx.probes.answers.borrow().values().flatten().count();
     if used_count <= MAX_IN_USE_ADDRESSES {
         return Ok(());
@@ -246,6 +256,7 @@ fn probe_with_retries(
     for _ in 0..MAX_PROBE_ROUNDS {
         replies = arp_probe::probe_addresses_in_use(source, &probed_ips, &ctx.interrupt)?;
         process::close_sockets_in_background(std::mem::take(&mut replies.used_sockets));
+        // Without a router, silence cannot be told from a blocked port, so one round has to do.
         if router.is_none() || !replies.responders.is_empty() {
             break;
         }
@@ -260,8 +271,11 @@ fn find_default_gateway(netlink: &mut NetlinkSocket, link_index: u32) -> Option<
     route.gateway
 }
 
-/// Probes a link, and returns whether any machine answers for the address. Returns false without
-/// probing if the link is not running, or cannot lead to machines without a record.
+/// Probes a link at once, without queueing, and returns whether any machine answers for the
+/// address.
+///
+/// Returns false without probing if the link is not running, or cannot lead to machines without a
+/// record.
 pub fn is_address_in_use(ctx: &Context, ip: IpAddr, link: &IfName) -> Result<bool> {
     let mut netlink = ctx.open_host_netlink()?;
     let Some(probe_link) = links::find(&mut netlink, link)? else {
@@ -287,6 +301,7 @@ pub fn may_reach_unrecorded_hosts(
     netlink: &mut NetlinkSocket,
     link: &Link,
 ) -> Result<bool> {
+    // Any machine may be behind a NIC. For a bridge, the answer depends on its ports.
     Ok(!link.is_bridge() || has_ports_to_unrecorded_hosts(ctx, netlink, link)?)
 }
 
@@ -322,6 +337,7 @@ pub fn find_probe_link<'l>(
     attach_point: &'l AttachPoint,
 ) -> Result<Option<(&'l Link, Mac)>> {
     let link = match attach_point {
+        // A sub-interface of a NIC, such as an ipvlan, in a mode that routes instead of bridging.
         AttachPoint::OnNic(nic) if mode.is_some_and(NicSubinterfaceMode::is_routed) => {
             tracing::debug!(
                 link = nic.link.name,
@@ -331,8 +347,11 @@ pub fn find_probe_link<'l>(
         }
         // A VLAN that does not exist yet has no link to probe on.
         AttachPoint::OnNic(nic) => nic.parent_link(),
+        // A NIC that is about to move into the container is probed while the host still has it.
         AttachPoint::Nic(LinkKind::Phys, link) => Some(link),
         AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)) => {
+            // The host sends the probe from the bridge itself, so it must be in the container's
+            // VLAN.
             let needs_probe =
                 is_host_in_vlan(vlan, link) && has_ports_to_unrecorded_hosts(ctx, netlink, link)?;
             needs_probe.then_some(link)
@@ -381,6 +400,12 @@ pub fn has_ports_to_unrecorded_hosts(
 }
 
 /// Returns whether the machines behind one bridge port may lack records in this store.
+///
+/// netpipe recognises its own ports by the *owner mark* in the link's alias:
+/// - A port without a mark, such as a NIC or a VM's tap: yes.
+/// - A port that a netpipe with another store has created: yes.
+/// - A tunnel: yes, unless the store has the other hosts' records.
+/// - Any other port of this store, such as a container's veth: no.
 fn may_lead_to_unrecorded_hosts(ctx: &Context, port: &Link, local_store_id: StoreId) -> bool {
     if !links::has_owner_mark(port) {
         return true;
@@ -389,12 +414,9 @@ fn may_lead_to_unrecorded_hosts(ctx: &Context, port: &Link, local_store_id: Stor
         return true;
     };
 
-    // The port was created by a netpipe with another store, whose addresses are unknown here. Owner
-    // marks of older releases have no store ID, and count as this store's.
+    // Owner marks of older releases have no store ID, and count as this store's.
     if StoreId::from_owner_mark(owner_mark).is_some_and(|store| store != local_store_id) {
         return true;
     }
-    // A tunnel leads to the containers of other hosts, which are known only if the store has their
-    // records.
     tunnel::is_tunnel_mark(owner_mark) && !ctx.records.has_other_hosts_records()
 }

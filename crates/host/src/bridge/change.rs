@@ -12,9 +12,12 @@
 //! repair can finish the change from it. If a step merely fails, the bridge and the record are put
 //! back as they were.
 //!
-//! The options appear in four forms. `desired` is the command's request, and `requested` is the
-//! same in the form of a record. `current` has the options that are recorded now, and `after` those
-//! that will be. Start at `create_or_reconfigure_bridge`.
+//! Start at `create_or_reconfigure_bridge`. The bridge's options appear under these names:
+//! - `desired` is the command's request.
+//! - `requested` is the same request, in the form in which options are recorded.
+//! - `before` is the bridge's whole record before the change, if it has one.
+//! - `current` has the options from that record, or else the defaults.
+//! - `after` has the options to record: `requested`, plus the list of pending removals.
 
 use std::net::IpAddr;
 
@@ -70,28 +73,34 @@ pub fn create_or_reconfigure_bridge_then(
     further_work: impl FnOnce() -> Result<()>,
 ) -> Result<BridgeAddOutcome> {
     let name = &desired.name;
+    // `change_lock` keeps out other changes of bridges and tunnels throughout, even while the
+    // bridge's own lock is released.
     let change_lock = ctx.lock_link_changes()?;
-    let lock = ctx.lock_bridge(name)?;
+    let bridge_lock = ctx.lock_bridge(name)?;
     let Some(change) = reclaim_ips_and_plan_change(ctx, desired)? else {
         // There is nothing to reconfigure: the bridge is missing, is not marked as netpipe's, or
         // already has these options. A plain `bridge add` handles each of those, and takes the
         // bridge's lock itself.
-        drop((lock, change_lock));
+        drop((bridge_lock, change_lock));
         let add_outcome = create_or_complete_bridge(ctx, desired)?;
         return further_work().map(|()| add_outcome);
     };
 
-    change.apply(ctx, desired, lock, further_work)
+    change.apply(ctx, desired, bridge_lock, further_work)
 }
 
 impl PlannedBridgeChange {
-    /// Carries out the change and `further_work`, and undoes the change if either fails. `lock` is the
-    /// bridge's lock.
+    /// Carries out the change and `further_work`, and undoes the change if either fails.
+    ///
+    /// The work has two halves, because of the order in which locks must be taken:
+    /// - `run_first_steps` changes the bridge itself, under `bridge_lock`.
+    /// - `finish` starts without that lock. It updates the containers' MTUs, runs `further_work`,
+    ///   and removes the old addresses.
     fn apply(
         self,
         ctx: &Context,
         desired: &DesiredBridgeConfig,
-        lock: FileLock,
+        bridge_lock: FileLock,
         further_work: impl FnOnce() -> Result<()>,
     ) -> Result<BridgeAddOutcome> {
         let name = &desired.name;
@@ -111,11 +120,11 @@ impl PlannedBridgeChange {
             self.run_first_steps(ctx, desired, &new_addresses, &mut executor, first_steps)
         {
             // Hold the lock through the undo, so that no other command relies on the reverted changes.
-            return Err(self.undo(ctx, name, &record, &mut executor, Some(lock), error)?);
+            return Err(self.undo(ctx, name, &record, &mut executor, Some(bridge_lock), error)?);
         }
         // Changing a container's MTU needs that container's lock, which must be taken before a
         // bridge's lock. So the bridge's lock is released here.
-        drop(lock);
+        drop(bridge_lock);
 
         if let Err(error) = self.finish(ctx, name, &mut executor, removals, further_work) {
             let held_lock = None;
@@ -123,6 +132,7 @@ impl PlannedBridgeChange {
         }
         executor.commit();
 
+        // The change has succeeded, so nothing below fails the command.
         crate::direct_route::enable_forwarding_on_new_link(ctx, name);
         let created = false;
         super::warn_of_network_managers(ctx, desired, created);
@@ -147,17 +157,18 @@ impl PlannedBridgeChange {
         record
     }
 
-    /// Checks the new addresses and runs `steps`, which remove no address. The caller holds the
-    /// bridge's lock.
+    /// Checks the new addresses and runs `first_steps`, which remove no address. The caller holds
+    /// the bridge's lock.
     fn run_first_steps(
         &self,
         ctx: &Context,
         desired: &DesiredBridgeConfig,
         new_addresses: &[IpAddr],
         executor: &mut Executor<'_>,
-        steps: &[Step],
+        first_steps: &[Step],
     ) -> Result<()> {
         let name = &desired.name;
+        // Tests can make the command fail here, just after the record has been written.
         fault_injection::inject_if_due("the record")?;
         addresses::reclaim_and_check_addresses(
             ctx,
@@ -166,7 +177,9 @@ impl PlannedBridgeChange {
             HostLinkIpAssignmentStage::Recorded,
         )?;
 
-        executor.run_steps(steps)?;
+        executor.run_steps(first_steps)?;
+        // Skip that function's own loop probe, because `check_no_bridge_loop` decides whether one
+        // is needed.
         recorded_vlans::apply_port_vlans_and_probe_for_loop(ctx, executor, name, LoopCheck::Skip)?;
         self.check_no_bridge_loop(ctx, name)
     }
@@ -212,12 +225,15 @@ impl PlannedBridgeChange {
         // Read the MTU that the failed change gives to containers before it is rolled back, so that
         // the containers that already got it can be recognised afterwards.
         let failed_mtu = mtu::find_default_attachment_mtu(ctx, name).ok().flatten();
+        // Undo the kernel's changes first, and then put the old record back.
         let failed_undo_steps = executor.roll_back();
         let record_result = ctx
             .registry()?
             .roll_back_record(written_record, self.before.as_ref());
         drop(lock);
 
+        // The `Ok(())` leaves the record's rollback out of these hints, because it is reported
+        // below.
         let error = add_failed_undo_hints(error, failed_undo_steps, Ok(()))
             .with_prefix(&format!("cannot change bridge `{name}`"));
         let undo_result = record_result.and_then(|()| self.roll_back_ports(ctx, name, failed_mtu));
@@ -231,13 +247,13 @@ impl PlannedBridgeChange {
 
     /// Probes for a loop if the change adds a port, or turns STP off and so may unblock a port.
     fn check_no_bridge_loop(&self, ctx: &Context, name: &IfName) -> Result<()> {
-        let before = self
+        let old_options = self
             .before
             .as_ref()
             .and_then(|record| record.config.as_ref());
-        let is_new = |nic| before.is_none_or(|recorded| !recorded.ports.contains(nic));
-        if self.after.ports.iter().any(is_new)
-            || before.is_some_and(|recorded| recorded.stp && !self.after.stp)
+        let is_new_port = |nic| old_options.is_none_or(|recorded| !recorded.ports.contains(nic));
+        if self.after.ports.iter().any(is_new_port)
+            || old_options.is_some_and(|recorded| recorded.stp && !self.after.stp)
         {
             loop_detection::send_probe_and_reject_loop(ctx, name)?;
         }
@@ -252,9 +268,13 @@ impl PlannedBridgeChange {
             return Ok(());
         };
 
+        // The change may have released ports. The old record is back by now, so a repair adds them
+        // again.
         if !pending_removal.ports.is_empty() {
             repair::restore_bridge_from_record(ctx, name)?;
         }
+        // If the change could alter the MTU, give the old one back to the containers that got
+        // `failed_mtu`.
         match failed_mtu {
             Some(failed_mtu) if pending_removal.mtu.is_some() => {
                 mtu::update_bridge_and_port_mtus(ctx, name, failed_mtu)
@@ -307,6 +327,7 @@ fn plan_change(
         return Ok(None);
     };
     let current = build_current_options(ctx, desired, before.as_ref(), &bridge)?;
+    // Refuse a bridge that netpipe created from another network namespace during this boot.
     require_same_host_netns(ctx, &current.boot_id, current.host_cookie)?;
 
     let requested = bridge_record::desired_to_recorded_config(ctx, desired)?;
@@ -316,11 +337,14 @@ fn plan_change(
         return Ok(None);
     }
 
+    // Record the request, together with what has to be removed. A bridge that a Compose service
+    // created stays that service's.
     let after = RecordedBridgeConfig {
         compose: current.compose,
         replaces: Some(pending_removal),
         ..requested
     };
+    // Plan the steps, and check the new settings and addresses before anything is changed.
     let steps = change_steps::plan_bridge_reconfiguration(ctx, name, &after)?;
     validate_new_settings(ctx, name, &current, &after)?;
     let new_addresses = addresses::find_new_addresses(ctx, desired, &steps)?;
@@ -350,6 +374,8 @@ fn list_shell_commands(
     steps: &[Step],
 ) -> Result<Vec<String>> {
     let mut commands = steps_to_shell_commands(steps, super::NO_NETNS_PREFIX);
+    // `pending_removal.mtu` is the MTU that containers have now. It is set if the change may alter
+    // that.
     if let Some(pending_removal) = &after.replaces
         && let Some(old_mtu) = pending_removal.mtu
     {
@@ -375,6 +401,7 @@ fn find_own_bridge(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<Optio
         return Ok(is_own.then_some(OwnBridge { runs_stp: link.stp }));
     }
 
+    // An Open vSwitch bridge has its owner mark and its STP setting in Open vSwitch's database.
     let Some(ovs_state) = ovs_bridge::find(ctx, &desired.name)? else {
         return Ok(None);
     };
@@ -544,6 +571,7 @@ fn describe_differences_from_request(
     for ip in &pending_removal.addresses {
         reasons.push(format!("it has the address {ip}"));
     }
+    // A recorded address that is neither requested nor to be removed is a protected gateway.
     for ip in difference(&current.addresses, &requested.addresses) {
         if !pending_removal.addresses.contains(ip) {
             reasons.push(format!(
@@ -575,6 +603,7 @@ fn describe_differences_from_request(
             if current.stp { "on" } else { "off" }
         ));
     }
+    // The datapath is an option of Open vSwitch bridges.
     if current.datapath.is_some() && requested.datapath.is_none() {
         reasons.push("its datapath is recorded".into());
     }
@@ -646,6 +675,7 @@ fn dry_run_attachment_mtu_changes(
     } else {
         bridge_mtus.configured_mtu = after.mtu;
     }
+    // Take out the ports that the change releases, and then add the requested ones.
     for nic in after
         .replaces
         .iter()
@@ -659,6 +689,7 @@ fn dry_run_attachment_mtu_changes(
             .extend(links::find(&mut ctx.open_host_netlink()?, nic)?);
     }
 
+    // Check that each container whose MTU would change can have the new one.
     for (record, mtu) in bridge_mtus.list_attachments_to_resize(ctx, old_mtu)? {
         let error_prefix = format!("`{}` cannot get the MTU {mtu}", record.owner.target);
         mtu::check_attachment_accepts_mtu(&record, mtu).map_err(|error| {

@@ -1,10 +1,13 @@
 //! Works out the kernel steps with which `netpipe bridge add --exact` changes an existing bridge.
 //!
-//! The input is the bridge's new *record*, the options that netpipe stores for it. The record's
-//! field `replaces` (`replaced` here) lists the old settings that have yet to be removed. If the
-//! user swaps the port `eth1` for `eth2`, the record has the port `eth2`, and `replaces` has
-//! `eth1`. In `replaces`, `mac` says whether a recorded MAC is being dropped, and `mtu` has the
-//! containers' old MTU if the MTU may change.
+//! The input is the bridge's new *record*, the options that netpipe stores for it. If the user
+//! swaps the port `eth1` for `eth2`, the code sees that in three forms:
+//! - `config` has all options that the bridge will have, here the port `eth2`.
+//! - `replaced`, stored as `config.replaces`, lists the old settings that have yet to be removed,
+//!   here `eth1`. Its `mac` says whether a recorded MAC is being dropped, and its `mtu` has the
+//!   containers' old MTU if the MTU may change.
+//! - `add_options` is the part of `config` that only adds to the bridge. The planner of a plain
+//!   `bridge add` is reused for it.
 //!
 //! The steps are planned from that record and from what the kernel has now. So if the command is
 //! killed after releasing `eth1`, a repair can plan again and gets just the remaining steps. Linux
@@ -50,6 +53,8 @@ pub(super) fn plan_bridge_reconfiguration(
     };
     let replaced = config.replaces.clone().unwrap_or_default();
 
+    // Plan the changes to the bridge's ports and settings. A MAC change carries the old MAC along
+    // with the new one.
     let add_options = build_add_options(netlink, name, config)?;
     let new_mac = choose_new_mac(ctx, name, config, &replaced, link.mac)?;
     let change = BridgeChange {
@@ -68,22 +73,22 @@ pub(super) fn plan_bridge_reconfiguration(
 
     // Neighbours cache which MAC has an address, so a new MAC or a new address is announced to
     // them.
-    let current_addresses = addresses::list_current(ctx, name)?;
-    let announced = list_addresses_to_announce(&change, &current_addresses, new_mac);
+    let addresses_in_kernel = addresses::list_current(ctx, name)?;
+    let ips_to_announce = list_addresses_to_announce(&change, &addresses_in_kernel, new_mac);
     if let Some(mac) = new_mac.or(link.mac)
-        && !announced.is_empty()
+        && !ips_to_announce.is_empty()
     {
         steps.push(Step::Lan(HostIpConfigStep::Announce {
             dev: name.clone(),
             mac,
-            addresses: announced,
+            addresses: ips_to_announce,
         }));
     }
 
     // Remove the old addresses, after all other steps.
     steps = addresses::plan_replacement(
         name,
-        &current_addresses,
+        &addresses_in_kernel,
         &replaced.addresses,
         &config.addresses,
         steps,
@@ -167,21 +172,23 @@ fn list_addresses_to_announce(
     current_addresses: &[IpNetwork],
     new_mac: Option<Mac>,
 ) -> Vec<IpAddr> {
-    let mut announced = Vec::new();
+    let mut ips_to_announce = Vec::new();
+    // If the MAC changes, announce every address that stays on the bridge.
     if new_mac.is_some() {
         let kept = current_addresses
             .iter()
             .filter(|ip| !change.replaced.addresses.contains(ip));
-        announced.extend(kept.map(IpNetwork::ip));
+        ips_to_announce.extend(kept.map(IpNetwork::ip));
     }
 
+    // Announce the new addresses in any case.
     let added = change
         .config
         .addresses
         .iter()
         .filter(|ip| !current_addresses.contains(ip));
-    announced.extend(added.map(IpNetwork::ip));
-    announced
+    ips_to_announce.extend(added.map(IpNetwork::ip));
+    ips_to_announce
 }
 
 /// Plans the changes to a Linux bridge's ports, STP, MAC, MTU and VLAN filtering, and adds its
@@ -231,6 +238,7 @@ fn plan_linux_bridge_change(ctx: &Context, change: &BridgeChange<'_>) -> Result<
         change,
         &mut simulated_bridge,
     ));
+    // The request drops VLAN filtering, so turn that off unless it is still in use.
     if replaced.vlan_filtering {
         steps.extend(vlan_filtering::plan_disable_if_unused(ctx, name)?);
     }
@@ -245,20 +253,21 @@ fn plan_linux_bridge_change(ctx: &Context, change: &BridgeChange<'_>) -> Result<
 }
 
 /// Plans releasing the `nics` that are ports of the Linux bridge `name`, and removes them from
-/// `bridge`.
+/// `simulated_bridge`.
 fn plan_and_simulate_port_removals(
     name: &IfName,
     nics: &[IfName],
-    bridge: &mut LinuxBridge,
+    simulated_bridge: &mut LinuxBridge,
 ) -> Vec<Step> {
     let mut steps = Vec::new();
     for nic in nics {
-        if let Some(position) = bridge
+        if let Some(position) = simulated_bridge
             .ports
             .iter()
             .position(|port| port.name == nic.as_str())
         {
-            bridge.ports.remove(position);
+            simulated_bridge.ports.remove(position);
+            // Release the port, by changing its master from this bridge to none.
             let new_master = None;
             steps.push(Step::new_set_master(nic, new_master, Some(name)));
         }
@@ -266,25 +275,25 @@ fn plan_and_simulate_port_removals(
     steps
 }
 
-/// Plans setting the requested VLAN protocol, or the default one if VLAN filtering is being dropped.
-/// Updates `bridge` to match.
+/// Plans setting the requested VLAN protocol, or the default one if VLAN filtering is being
+/// dropped. Updates `simulated_bridge` to match.
 fn plan_and_simulate_vlan_protocol(
     change: &BridgeChange<'_>,
-    bridge: &mut LinuxBridge,
+    simulated_bridge: &mut LinuxBridge,
 ) -> Option<Step> {
     // A request that neither has nor drops VLAN filtering says nothing about the protocol, so the
     // protocol is left as it is.
     let manages_protocol = change.config.vlans.is_some() || change.replaced.vlan_filtering;
     let protocol = change.config.vlans.unwrap_or_default();
-    if !manages_protocol || protocol == bridge.link.vlan_protocol {
+    if !manages_protocol || protocol == simulated_bridge.link.vlan_protocol {
         return None;
     }
 
-    let before = std::mem::replace(&mut bridge.link.vlan_protocol, protocol);
+    let old_protocol = std::mem::replace(&mut simulated_bridge.link.vlan_protocol, protocol);
     Some(Step::Vlan(VlanStep::SetProtocol {
         bridge: change.add_options.name.clone(),
         protocol,
-        before,
+        before: old_protocol,
     }))
 }
 
@@ -299,7 +308,7 @@ fn plan_ovs_bridge_change(ctx: &Context, change: &BridgeChange<'_>) -> Result<Ve
         return Ok(Vec::new());
     };
 
-    // Remove the old ports, and then change STP, the MAC and the MTU.
+    // Remove the old ports that the bridge still has.
     let mut steps = Vec::new();
     for nic in &replaced.ports {
         if ovs_state
@@ -315,6 +324,7 @@ fn plan_ovs_bridge_change(ctx: &Context, change: &BridgeChange<'_>) -> Result<Ve
         }
     }
 
+    // Change STP, the MAC and the MTU. Each step also carries the old value, for its undo.
     let mut updates = Vec::new();
     if config.stp != ovs_state.bridge.stp {
         updates.push(OvsSettingUpdate {
@@ -341,6 +351,7 @@ fn plan_ovs_bridge_change(ctx: &Context, change: &BridgeChange<'_>) -> Result<Ve
         }));
     }
 
+    // Finally, add what the bridge lacks, as a plain `bridge add` would.
     steps.extend(ovs_bridge::plan_add(
         ctx,
         Some(&ovs_state),
@@ -364,6 +375,7 @@ fn plan_ovs_mtu_updates(ctx: &Context, change: &BridgeChange<'_>) -> Result<Vec<
         from: OvsBridgeSetting::Mtu(from),
         to: OvsBridgeSetting::Mtu(to),
     };
+    // From one explicit MTU to another, a single update is enough.
     if old_mtu.is_some() && new_mtu.is_some() {
         return Ok(vec![update(old_mtu, new_mtu)]);
     }
@@ -423,8 +435,10 @@ pub(super) fn resume_interrupted_change(
     else {
         return Ok(None);
     };
+    // Refuse a bridge that netpipe created from another network namespace during this boot.
     require_same_host_netns(ctx, &config.boot_id, config.host_cookie)?;
 
+    // The remaining steps may add a port, so probe for a loop if the bridge is to have any.
     super::run_steps_and_restore_port_vlans(
         ctx,
         name,
@@ -465,5 +479,6 @@ pub(super) fn record_change_as_complete(
     if replaced.mtu.is_some() {
         mtu::clear_bridge_mtu_in_tunnel_records(ctx, name)?;
     }
+    // Clearing `replaces` is what marks the change as complete, so that comes last.
     bridge_record::update_recorded_options(ctx, name, |recorded| recorded.replaces = None)
 }

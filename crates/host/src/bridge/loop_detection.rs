@@ -11,7 +11,10 @@
 //! and not in another, so each uplink is probed per VLAN, and a VLAN of `None` stands for frames
 //! that are in no VLAN.
 //!
-//! Start at `send_probe_and_reject_loop`.
+//! Start at `send_probe_and_reject_loop`. It reads the bridge into a `LiveBridge`, and then:
+//! - `list_probes` picks the pairs of an uplink and a VLAN in which a loop is possible.
+//! - `probe_egress` finds the link and the VLAN tag with which each broadcast has to be sent.
+//! - `probe_for_loop` sends the broadcasts, and describes one that comes back.
 
 use super::ovs_port_owner::OvsPortOwner;
 use netpipe_base::{Error, Result};
@@ -26,6 +29,42 @@ use netpipe_sys::{bridge_vlan, ovsdb};
 /// The advice that accompanies an error about a loop.
 pub const LOOP_FIX_HINT: &str = "join three or more hosts with one tunnel that has several --remote, on every host; or give \
      the bridges --stp";
+
+/// Fails with a conflict if broadcasts loop through the bridge. Succeeds if the bridge runs STP or
+/// cannot be probed.
+pub fn send_probe_and_reject_loop(ctx: &Context, bridge: &IfName) -> Result<()> {
+    // With the spanning tree protocol (STP), the bridge breaks loops itself.
+    let evidence = match LiveBridge::read(ctx, bridge.as_str()) {
+        Some(live_bridge) if !live_bridge.link.stp => {
+            live_bridge.probe_for_loop(LoopProbeWait::Short, &ctx.interrupt)
+        }
+        _ => None,
+    };
+
+    match evidence {
+        Some(evidence) => Err(
+            Error::conflict(format!("it would close a loop: {evidence}")).with_hint(LOOP_FIX_HINT),
+        ),
+        // Ctrl-C may have cut the probe short, and must not pass for the absence of a loop.
+        None => ctx.interrupt.fail_if_interrupted(),
+    }
+}
+
+/// Fails if STP currently blocks a port of a Linux bridge, because turning STP off would then close
+/// a loop. No probe would find that loop, because the port starts forwarding only after its timers
+/// expire.
+pub(super) fn check_can_disable_stp(ctx: &Context, bridge: &IfName) -> Result<()> {
+    let live_bridge = LiveBridge::read(ctx, bridge.as_str()).unwrap_or_default();
+    let mut ports = live_bridge.ports.into_iter().filter_map(|port| port.link);
+    match ports.find(|port| port.port_state == Some(BR_STATE_BLOCKING)) {
+        Some(port) => Err(Error::conflict(format!(
+            "without STP, its blocked port `{}` would close a loop",
+            escape_and_truncate(&port.name)
+        ))
+        .with_hint("keep --stp, or take that port out first")),
+        None => Ok(()),
+    }
+}
 
 /// The maximum number of VLANs to probe on one port.
 const MAX_PROBED_VLANS: usize = 32;
@@ -90,6 +129,8 @@ impl PortWithVlansAndIsolation {
             link: None,
             vlans: port.to_linux_bridge_vlans(),
             is_isolated: port.protected,
+            // A port counts as a container's unless netpipe added it for itself, or its owner is
+            // unknown.
             is_container: !matches!(owner, OvsPortOwner::Netpipe | OvsPortOwner::Unknown),
         }
     }
@@ -111,6 +152,8 @@ impl PortWithVlansAndIsolation {
 
     /// Returns whether the port carries `vlan`. `None` means frames that are in no VLAN.
     pub fn carries_vlan(&self, vlan: Option<VlanId>) -> bool {
+        // A port without VLAN settings carries everything. One with settings carries just its
+        // listed VLANs, and so not `None`.
         let contains_vlan = |port_vlans: &PortVlans| vlan.is_some_and(|id| port_vlans.contains(id));
         self.vlans.as_ref().is_none_or(contains_vlan)
     }
@@ -136,40 +179,6 @@ struct Probe<'a> {
     vlan: Option<VlanId>,
 }
 
-/// Fails with a conflict if broadcasts loop through the bridge. Succeeds if the bridge runs STP or
-/// cannot be probed.
-pub fn send_probe_and_reject_loop(ctx: &Context, bridge: &IfName) -> Result<()> {
-    let evidence = match LiveBridge::read(ctx, bridge.as_str()) {
-        Some(live_bridge) if !live_bridge.link.stp => {
-            live_bridge.probe_for_loop(LoopProbeWait::Short, &ctx.interrupt)
-        }
-        _ => None,
-    };
-
-    match evidence {
-        Some(evidence) => Err(
-            Error::conflict(format!("it would close a loop: {evidence}")).with_hint(LOOP_FIX_HINT),
-        ),
-        None => ctx.interrupt.fail_if_interrupted(),
-    }
-}
-
-/// Fails if STP currently blocks a port of a Linux bridge, because turning STP off would then close
-/// a loop. No probe would find that loop, because the port starts forwarding only after its timers
-/// expire.
-pub(super) fn check_can_disable_stp(ctx: &Context, bridge: &IfName) -> Result<()> {
-    let live_bridge = LiveBridge::read(ctx, bridge.as_str()).unwrap_or_default();
-    let mut ports = live_bridge.ports.into_iter().filter_map(|port| port.link);
-    match ports.find(|port| port.port_state == Some(BR_STATE_BLOCKING)) {
-        Some(port) => Err(Error::conflict(format!(
-            "without STP, its blocked port `{}` would close a loop",
-            escape_and_truncate(&port.name)
-        ))
-        .with_hint("keep --stp, or take that port out first")),
-        None => Ok(()),
-    }
-}
-
 impl LiveBridge {
     /// Reads a Linux or Open vSwitch bridge. Returns `None` if it is missing or cannot be read.
     pub fn read(ctx: &Context, name: &str) -> Option<Self> {
@@ -189,15 +198,16 @@ impl LiveBridge {
             return Some(Self { link, ports });
         }
 
-        let memberships = if link.vlan_filtering {
+        // On a Linux bridge, the ports' VLANs matter only if the bridge filters VLANs.
+        let vlans_by_port = if link.vlan_filtering {
             bridge_vlan::list(&mut netlink).ok()?
         } else {
             Vec::new()
         };
         let mut ports = Vec::new();
         for port in link::list_bridge_ports(&mut netlink, link.index).ok()? {
-            let membership = memberships.iter().find(|entry| entry.index == port.index);
-            let vlans = membership.map(|entry| entry.vlans.clone());
+            let port_entry = vlans_by_port.iter().find(|entry| entry.index == port.index);
+            let vlans = port_entry.map(|entry| entry.vlans.clone());
             ports.push(PortWithVlansAndIsolation::from_linux_port(port, vlans));
         }
         Some(Self { link, ports })
@@ -230,6 +240,7 @@ impl LiveBridge {
             _ => vlan,
         };
         ProbeLinkAndVlanTag {
+            // An Open vSwitch port has no `link` here, so the bridge's own interface stands in.
             link: port.link.as_ref().unwrap_or(&self.link),
             tag,
             protocol: self.link.vlan_protocol,
@@ -283,13 +294,16 @@ impl LiveBridge {
     /// Probes for a loop, and returns a description of the evidence if there is one.
     pub fn probe_for_loop(&self, wait: LoopProbeWait, interrupt: &Interrupt) -> Option<String> {
         let expects_storm = wait == LoopProbeWait::Long;
-        let egress_of = |probe: &Probe<'_>| self.probe_egress(probe.port, probe.vlan).link.index;
+        let egress_link_index =
+            |probe: &Probe<'_>| self.probe_egress(probe.port, probe.vlan).link.index;
 
         // All Open vSwitch ports are probed through one interface, so one probe per VLAN is enough.
         let mut probes = self.list_probes();
         probes.sort_by_key(|probe| probe.vlan);
-        probes.dedup_by_key(|probe| (egress_of(probe), probe.vlan));
+        probes.dedup_by_key(|probe| (egress_link_index(probe), probe.vlan));
 
+        // Send all probes together. The result is the position of a probe that came back, or `None`
+        // if there is no loop.
         let egresses = Vec::from_iter(
             probes
                 .iter()
@@ -299,15 +313,17 @@ impl LiveBridge {
             segment_probe::probe_for_broadcast_loop(&egresses, expects_storm, interrupt)?;
         let Probe { port, vlan } = probes[looping_index];
 
+        // Name the port if it is a Linux bridge's. On Open vSwitch, the probe was flooded out of
+        // all ports.
         let via_port = port
             .link
             .as_ref()
             .map(|link| format!(" by `{}`", link.name))
             .unwrap_or_default();
-        let vlan = vlan.map(|id| format!(" in VLAN {id}")).unwrap_or_default();
+        let in_vlan = vlan.map(|id| format!(" in VLAN {id}")).unwrap_or_default();
         let name = &self.link.name;
         Some(format!(
-            "a broadcast that leaves `{name}`{via_port}{vlan} keeps coming back"
+            "a broadcast that leaves `{name}`{via_port}{in_vlan} keeps coming back"
         ))
     }
 }

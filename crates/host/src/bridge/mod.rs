@@ -13,6 +13,13 @@
 //! that, it leaves an *unfinished* bridge, which the next command recognises, for example by its
 //! MAC, and completes.
 //!
+//! `bridge add` therefore finds a bridge in one of these states:
+//! - Missing: it is created.
+//! - Automatic or unfinished: it gets the missing settings and the permanent mark. Its *record*,
+//!   the settings that netpipe stores for it, is replaced.
+//! - Permanent: it gets the missing settings, and the request is merged into its record.
+//! - Someone else's: the command fails.
+//!
 //! Start at `add` and `delete`. Messages that other modules share are at the end.
 
 pub mod addresses;
@@ -133,17 +140,20 @@ pub fn add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<BridgeAddOutc
     })
 }
 
+/// Does the work of `add` under the bridge's lock: plans, records, and then runs the steps.
 fn lock_and_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<BridgeAddOutcome> {
     let _lock = ctx.lock_bridge(&desired.name)?;
     let PlannedAdd { state, steps } = plan_add(ctx, desired)?;
 
+    // Check the new addresses before anything is recorded.
     let new_addresses = addresses::find_new_addresses(ctx, desired, &steps)?;
     let check_addresses =
         |stage| addresses::reclaim_and_check_addresses(ctx, desired, &new_addresses, stage);
     check_addresses(HostLinkIpAssignmentStage::Planned)?;
 
-    // Unless the bridge is permanent already, its stored settings (its record) are replaced instead
-    // of merged. If a topology file is being applied, that file becomes the bridge's owner.
+    // Write the record, and then change the kernel. Unless the bridge is permanent already, its
+    // record is replaced instead of merged. If a topology file is being applied, that file becomes
+    // the bridge's owner.
     let replaces_record = state != BridgeState::Permanent;
     bridge_record::record_then_create(ctx, desired, replaces_record, || {
         // A container may have taken an address since the first check. The record now keeps
@@ -153,6 +163,7 @@ fn lock_and_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<BridgeAd
         run_steps_and_restore_port_vlans(ctx, &desired.name, &steps, loop_check)
     })?;
 
+    // The bridge is ready, and nothing below fails the command.
     crate::direct_route::enable_forwarding_on_new_link(ctx, &desired.name);
     let created = state == BridgeState::Missing;
     warn_of_network_managers(ctx, desired, created);
@@ -189,6 +200,7 @@ pub(crate) fn run_steps_and_restore_port_vlans(
     let result = executor.run_steps(steps).and_then(|()| {
         recorded_vlans::apply_port_vlans_and_probe_for_loop(ctx, &mut executor, bridge, loop_check)
     });
+    // No record is written here, so a rollback has just the kernel steps to undo.
     let restore_no_record = || Ok(());
     keep_or_roll_back_steps(executor, result, restore_no_record)
 }
@@ -199,11 +211,11 @@ fn warn_of_network_managers(ctx: &Context, desired: &DesiredBridgeConfig, was_cr
     // Warn about matching systemd-networkd files only for a new bridge. An existing bridge may rely
     // on a catch-all file for the host's addresses.
     if was_created {
-        let own_links = [
+        let netpipe_links = [
             (desired.name.as_str(), "bridge"),
             network_manager::VETH_LINK_PATTERN,
         ];
-        if let Some(advice) = network_manager::advice_for_catch_all_network_file(&own_links) {
+        if let Some(advice) = network_manager::advice_for_catch_all_network_file(&netpipe_links) {
             ctx.warn(advice.to_string());
         }
     }
@@ -263,6 +275,8 @@ impl BridgeState {
 
 /// Looks at the bridge, and plans the steps that make it match the request. Changes nothing.
 fn plan_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<PlannedAdd> {
+    // An Open vSwitch bridge has its owner mark in that switch's database, and a Linux bridge in
+    // its link alias.
     if desired.ovs {
         let existing = ovs_bridge::find(ctx, &desired.name)?;
         let steps = ovs_bridge::plan_add(ctx, existing.as_ref(), desired)?;
@@ -386,6 +400,7 @@ fn plan_creation_and_settings(
         Some(bridge) => {
             check_matches_request(ctx, bridge, desired, mac)?;
         }
+        // The MTU is set by a step of its own below, and the owner mark by the caller's last step.
         None => steps.push(Step::AddBridge {
             name: desired.name.clone(),
             mac,
@@ -395,6 +410,8 @@ fn plan_creation_and_settings(
         }),
     }
 
+    // Find the value that `accept_ra` has or will start with, so that the bridge can be made to
+    // ignore IPv6 router advertisements. A finished bridge is left alone.
     let accept_ra = match existing {
         None => read_default_accept_ra(),
         // A bridge without an owner mark was left unfinished by a crash, so its sysctl may still
@@ -427,17 +444,27 @@ fn plan_creation_and_settings(
 fn plan_enslave_port(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
-    bridge: Option<&LinuxBridge>,
-    name: &IfName,
+    existing_bridge: Option<&LinuxBridge>,
+    bridge_name: &IfName,
     port: &IfName,
 ) -> Result<Option<Step>> {
     let port_link = links::require_link(netlink, port)?;
+    // A link's master is the bridge or bond of which it is a port, and it can have just one.
     match port_link.master {
-        Some(master) if bridge.is_some_and(|bridge| bridge.link.index == master) => Ok(None),
+        Some(master)
+            if existing_bridge
+                .is_some_and(|existing_bridge| existing_bridge.link.index == master) =>
+        {
+            Ok(None)
+        }
         Some(_) => Err(already_enslaved_error(ctx, port)),
         None => {
             let old_master = None;
-            Ok(Some(Step::new_set_master(port, Some(name), old_master)))
+            Ok(Some(Step::new_set_master(
+                port,
+                Some(bridge_name),
+                old_master,
+            )))
         }
     }
 }
@@ -476,6 +503,7 @@ fn check_matches_request(
     if desired.stp && !link.stp {
         differences.push("it is not running the spanning tree protocol".into());
     }
+    // If VLAN filtering is off, that is no difference: it is simply turned on.
     if let Some(desired_protocol) = desired.vlans
         && link.vlan_filtering
         && link.vlan_protocol != desired_protocol
@@ -526,6 +554,8 @@ fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
     // A port added with `--take-address` has moved the host's own addresses to the bridge. Deleting
     // the bridge would take those addresses with it.
     port::require_no_moved_addresses(ctx, name)?;
+    // Plan the removal: first netpipe's firewall rules for the bridge, and then the bridge if it
+    // still exists.
     let mut steps = Vec::new();
     let rules = firewall::list_own_bridge_accept_rules(Some(name.as_str()))?;
     if !rules.is_empty() {
@@ -591,6 +621,7 @@ fn delete_record_of_replaced_bridge(ctx: &Context, name: &IfName) -> Result<bool
     Ok(true)
 }
 
+/// Fails if a recorded tunnel is a port of `bridge`.
 fn require_no_tunnel_ports(ctx: &Context, bridge: &IfName) -> Result<()> {
     let tunnels = ctx.registry()?.tunnels()?;
     let tunnel = tunnels
@@ -611,6 +642,8 @@ fn require_no_tunnel_ports(ctx: &Context, bridge: &IfName) -> Result<()> {
 /// Fails if a port of the bridge has another store's owner mark, or has netpipe's mark and leads
 /// into a container. The caller has checked that no recorded attachment uses the bridge.
 fn reject_unrecorded_container_ports(ctx: &Context, bridge: &LinuxBridge) -> Result<()> {
+    // A mark starts with the ID of the store that made it. With an empty rest, the result is the
+    // prefix of this store's marks.
     let own_mark_prefix = format_owner_mark(Some(ctx.store_id()?), "");
     let has_port_of_other_store = bridge
         .ports
@@ -626,6 +659,7 @@ fn reject_unrecorded_container_ports(ctx: &Context, bridge: &LinuxBridge) -> Res
         );
     }
 
+    // A port that netpipe made for a container has outlived its record.
     let container_port = bridge
         .ports
         .iter()

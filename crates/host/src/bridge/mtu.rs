@@ -5,12 +5,16 @@
 //! netpipe therefore lowers the MTU of the bridge and of each container's interface (an
 //! *attachment*) to 1450, and raises it again when the tunnel goes.
 //!
-//! The MTU that an attachment gets by default is called the *limit* here. It follows from the
-//! bridge's configured MTU, its NICs and its tunnels; `old_limit` is its value before a change,
-//! 1500 in the example. An attachment with its own `--mtu` does not simply follow the limit: after
-//! being lowered, it rises no further than the value that the user asked for. The router of a
-//! *tenant* (an isolated group of networks) is a namespace with a veth pair into the bridge, and
-//! follows the limit too.
+//! Several MTUs are involved:
+//! - The *configured* MTU is the one that the user has set on the bridge, if any.
+//! - The *limit* is what an attachment gets by default (`default_attachment_mtu`). It follows from
+//!   the configured MTU, the bridge's NICs and its tunnels, and is 1450 in the example.
+//! - `old_limit` is the limit before a change, 1500 in the example.
+//! - An attachment's *original* MTU (`asked_mtu` in its record) is what it had before netpipe
+//!   lowered it. An attachment with its own `--mtu` rises no further than that.
+//!
+//! The router of a *tenant* (an isolated group of networks) is a namespace with a veth pair into
+//! the bridge, and follows the limit too.
 //!
 //! Start at `update_bridge_and_port_mtus`. To change an attachment's MTU, the caller must hold no
 //! bridge or tunnel lock, because the attachment's container or namespace must be locked first.
@@ -47,6 +51,7 @@ pub(crate) fn update_bridge_and_port_mtus(
     let Some(bridge_mtus) = BridgeAndPortMtus::read(ctx, bridge)? else {
         return Ok(());
     };
+    // Resize the ports first, because the bridge's own MTU may be taken from its smallest port.
     let select_all_ports = |_mtu| true;
     bridge_mtus.update_port_mtus(ctx, old_limit, select_all_ports)?;
     recompute_and_set_kernel_bridge_mtu(ctx, bridge)?;
@@ -85,6 +90,7 @@ impl BridgeAndPortMtus {
         }))
     }
 
+    /// Returns whether this is a Linux bridge, not an Open vSwitch one, and netpipe created it.
     fn is_own_linux_bridge(&self) -> bool {
         self.link.is_bridge() && is_created_by_netpipe(&self.link)
     }
@@ -119,9 +125,9 @@ impl BridgeAndPortMtus {
         old_limit: u32,
     ) -> Result<Vec<(AttachmentRecord, u32)>> {
         let limit = self.default_attachment_mtu();
-        let is_foreign = self.link.is_bridge() && !is_created_by_netpipe(&self.link);
+        let is_foreign_linux_bridge = self.link.is_bridge() && !is_created_by_netpipe(&self.link);
 
-        let mut resized = Vec::new();
+        let mut to_resize = Vec::new();
         for record in ctx.registry()?.attachments_on_link(&self.name)? {
             let is_explicit = record.own_mtu;
             let original_mtu = record.asked_mtu;
@@ -135,15 +141,18 @@ impl BridgeAndPortMtus {
             // On a bridge that is not netpipe's, raise a port's MTU only if it equals the old
             // default MTU. The kernel does not report whether an administrator has set the bridge's
             // MTU explicitly.
-            let may_exceed_bridge = is_foreign && mtu > record.mtu && record.mtu != old_limit;
+            let may_exceed_bridge =
+                is_foreign_linux_bridge && mtu > record.mtu && record.mtu != old_limit;
+            // Resize just the attachments that are ports of the bridge, not a macvlan on it, for
+            // example.
             if mtu != record.mtu
                 && !may_exceed_bridge
                 && matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs)
             {
-                resized.push((record, mtu));
+                to_resize.push((record, mtu));
             }
         }
-        Ok(resized)
+        Ok(to_resize)
     }
 
     /// Updates the MTU of the attachments and router links for whose current MTU `selects_mtu`
@@ -154,9 +163,11 @@ impl BridgeAndPortMtus {
         old_limit: u32,
         selects_mtu: impl Fn(u32) -> bool,
     ) -> Result<()> {
-        let mut resized = self.list_attachments_to_resize(ctx, old_limit)?;
-        resized.retain(|(record, _)| selects_mtu(record.mtu));
-        for (record, mtu) in resized {
+        let mut to_resize = self.list_attachments_to_resize(ctx, old_limit)?;
+        to_resize.retain(|(record, _)| selects_mtu(record.mtu));
+        // An attachment that cannot have the new MTU, because it uses IPv6, gets a warning and does
+        // not stop the others.
+        for (record, mtu) in to_resize {
             match check_attachment_accepts_mtu(&record, mtu) {
                 Ok(()) => set_attachment_mtu(ctx, &record, mtu)?,
                 Err(error) => ctx.warn(format!(
@@ -197,6 +208,8 @@ impl BridgeAndPortMtus {
                 continue;
             };
 
+            // Set the bridge's end on the host, and then the other end inside the router's
+            // namespace.
             steps.push(Step::new_set_mtu(NetnsSide::Host, &name, mtu, port.mtu));
             let router = HostOrRouterNetns::Router(names::router_netns_name(&tenant, store));
             let router_end_mtu = NetnsConfigObject::Mtu(name, mtu);
@@ -208,6 +221,8 @@ impl BridgeAndPortMtus {
     /// Returns the shell commands that [`update_bridge_and_port_mtus`] would run.
     pub fn dry_run_commands(&self, ctx: &Context, old_limit: u32) -> Result<Vec<String>> {
         let mut commands = Vec::new();
+        // Each attachment takes one command inside the container, and one for the host's end of its
+        // veth pair.
         for (record, mtu) in self.list_attachments_to_resize(ctx, old_limit)? {
             let owner = &record.owner;
             commands.push(format!(
@@ -219,6 +234,7 @@ impl BridgeAndPortMtus {
             }
         }
 
+        // Then come the routers' links, and the bridge itself.
         let limit = self.default_attachment_mtu();
         let differs_from_limit = |mtu| mtu != limit;
         let mut steps = self.plan_router_link_mtus(ctx, differs_from_limit)?;
@@ -336,6 +352,8 @@ pub(super) fn plan_bridge_mtu(bridge: &IfName, mtu: u32, before: u32) -> Vec<Ste
 pub(crate) fn clear_bridge_mtu_in_tunnel_records(ctx: &Context, bridge: &IfName) -> Result<()> {
     let registry = ctx.registry()?;
     for tunnel in registry.tunnels()? {
+        // `bridge_mtu` is the saved original MTU, and `replaces` is set while the tunnel is being
+        // changed.
         if tunnel.bridge.as_ref() == Some(bridge)
             && tunnel.bridge_mtu.is_some()
             && tunnel.replaces.is_none()
@@ -364,6 +382,8 @@ fn find_configured_mtu(
         let follows_nic = port::bridge_has_nic_addresses(ctx, name)?;
         return Ok(if follows_nic { None } else { config.mtu });
     }
+    // A bridge that netpipe created without recording options, such as an automatic one, has no
+    // configured MTU.
     if is_created_by_netpipe(link) {
         return Ok(None);
     }
@@ -388,6 +408,7 @@ fn read_bridge_and_port_links(ctx: &Context, name: &IfName) -> Result<Option<(Li
         return Ok(None);
     }
 
+    // Open vSwitch lists the ports by name, so pick the host's links that have those names.
     let mut ports = links::list(netlink)?;
     let Some(ovs_state) = ovs_bridge::find(ctx, name)? else {
         return Ok(None);
@@ -402,8 +423,12 @@ fn read_bridge_and_port_links(ctx: &Context, name: &IfName) -> Result<Option<(Li
 }
 
 /// Returns an attachment's MTU after the bridge's limit has changed from `old_limit` to `limit`.
+///
 /// `is_explicit` says whether the user requested the attachment's MTU, and is `None` in the records
-/// of earlier releases. `original_mtu` is the MTU before netpipe lowered it.
+/// of earlier releases. `original_mtu` is the MTU before netpipe lowered it. The cases are:
+/// - Attached without `--mtu`: it gets the new limit.
+/// - Attached with `--mtu`, and lowered since: it recovers as far as the limit allows.
+/// - Attached with `--mtu`, and never lowered: it keeps its MTU.
 fn attachment_mtu_after_bridge_change(
     is_explicit: Option<bool>,
     current_mtu: u32,
@@ -422,7 +447,6 @@ fn attachment_mtu_after_bridge_change(
         return limit;
     }
 
-    // An explicit MTU that netpipe had to lower recovers as far as the limit allows.
     match original_mtu {
         Some(original_mtu) => original_mtu.min(limit),
         None => current_mtu,
@@ -435,6 +459,7 @@ pub(super) fn check_attachment_accepts_mtu(record: &AttachmentRecord, mtu: u32) 
         return Ok(());
     }
 
+    // Look for an IPv6 sysctl of this interface, such as `net/ipv6/conf/eth0/accept_ra`.
     let link_infix = format!("/{}/", record.owner.ifname);
     let mut keys = record.sysctls.iter().map(|setting| &setting.key);
     if keys.any(|key| key.starts_with("net/ipv6/") && key.contains(&link_infix)) {
@@ -462,6 +487,8 @@ pub(crate) fn set_attachment_mtu(
     listed_record: &AttachmentRecord,
     mtu: u32,
 ) -> Result<()> {
+    // Lock the container, and go on with the record as it is under that lock instead of
+    // `listed_record`.
     let Some(locked) = target_state::query_and_lock_attachment(ctx, listed_record)? else {
         return Ok(());
     };
@@ -518,6 +545,7 @@ fn plan_veth_pair_mtu(
         needs_change.then(|| Step::new_set_mtu(side, name, mtu, link.mtu))
     };
 
+    // Plan the container's end, and then the host's.
     let dev = &record.owner.ifname;
     let mut steps = Vec::new();
     if let Some(link) = open_target.netns_state.link(dev) {

@@ -9,6 +9,12 @@
 //! while containers or tunnels use it, or *permanent*, and stays until it is deleted. Running
 //! `bridge add` on an automatic bridge makes it permanent.
 //!
+//! Open vSwitch has these kinds of ports:
+//! - The *local* port is the bridge's own kernel link.
+//! - A *system* port is an ordinary kernel link, such as a NIC or a veth, which outlives the
+//!   bridge.
+//! - A port of another type, such as a tunnel, exists only within Open vSwitch.
+//!
 //! `AttachmentOvsBridgesSnapshot` answers questions about the ports of many containers (their
 //! *attachments*) from a single reading of the database.
 
@@ -39,6 +45,7 @@ use netpipe_sys::sysctl;
 /// An Open vSwitch bridge, with its kernel link and addresses.
 #[derive(Debug)]
 pub struct OvsBridgeState {
+    /// The bridge's row in the Open vSwitch database, with its ports.
     pub bridge: OvsBridgeRow,
     /// The bridge's internal interface, or `None` if the kernel does not have it.
     pub link: Option<Link>,
@@ -73,16 +80,19 @@ pub fn list(ctx: &Context) -> Result<Vec<OvsBridgeState>> {
     let bridges = ovsdb::list_bridges(&mut ctx.connect_ovsdb()?)?;
     let mut netlink = ctx.open_host_netlink()?;
     let error_message = || "cannot list bridges".to_owned();
-    let links = link::list(&mut netlink).or_fail_with(error_message)?;
-    let addresses = addr::list(&mut netlink).or_fail_with(error_message)?;
-    let links_by_name: HashMap<&str, &Link> = links
+    let kernel_links = link::list(&mut netlink).or_fail_with(error_message)?;
+    let all_addresses = addr::list(&mut netlink).or_fail_with(error_message)?;
+    let links_by_name: HashMap<&str, &Link> = kernel_links
         .iter()
         .map(|link| (link.name.as_str(), link))
         .collect();
 
+    // Join each database row with what the kernel has under the same name.
     let states = bridges.into_iter().map(|bridge| {
         let link = links_by_name.get(bridge.name.as_str()).copied();
         let owners = bridge.ports_except_local().map(|port| {
+            // A system port's row can outlive its link, for example after a container's veth has
+            // gone.
             let is_link_missing =
                 port.is_system_port() && !links_by_name.contains_key(port.name.as_str());
             (OvsPortOwner::from_port(port), is_link_missing)
@@ -90,7 +100,7 @@ pub fn list(ctx: &Context) -> Result<Vec<OvsBridgeState>> {
         OvsBridgeState {
             owners: owners.collect(),
             addresses: link.map_or_else(Vec::new, |link| {
-                global_addresses_of_link(&addresses, link.index)
+                global_addresses_of_link(&all_addresses, link.index)
             }),
             link: link.cloned(),
             bridge,
@@ -126,8 +136,9 @@ pub fn name_refers_to_ovs(ctx: &Context, name: &IfName) -> Result<bool> {
     }
 }
 
-/// Plans creating an Open vSwitch bridge. An existing bridge is accepted if it is netpipe's and
-/// matches the request.
+/// Plans creating an Open vSwitch bridge, or adding what the `existing` one lacks.
+///
+/// An existing bridge is accepted if it is netpipe's and matches the request.
 pub(crate) fn plan_add(
     ctx: &Context,
     existing: Option<&OvsBridgeState>,
@@ -138,6 +149,8 @@ pub(crate) fn plan_add(
     let bridge_step = plan_create_or_make_permanent(ctx, &mut client, existing, desired)?;
     let mut steps = Vec::from_iter(bridge_step.map(Step::Ovs));
 
+    // Make the bridge ignore IPv6 router advertisements, so that a container cannot pose as the
+    // host's router. A new link starts with the host's default for `accept_ra`.
     let accept_ra = match existing {
         None => linux_bridge::read_default_accept_ra(),
         Some(_) => sysctl::get(&format!("net/ipv6/conf/{name}/accept_ra")),
@@ -161,7 +174,8 @@ pub(crate) fn plan_add(
         if links::require_link(&mut netlink, port)?.master.is_some() {
             return Err(already_enslaved_error(ctx, port));
         }
-        let port = ovsdb::OvsPortConfig {
+        // The link becomes a plain system port: it has no type, no VLAN settings and no isolation.
+        let port_config = ovsdb::OvsPortConfig {
             bridge: name.clone(),
             name: port.clone(),
             kind: None,
@@ -171,7 +185,10 @@ pub(crate) fn plan_add(
             mark: PORT_OWNER_MARK.into(),
         };
         let db = ctx.ovsdb_address();
-        steps.push(Step::Ovs(OvsStep::AddPort { db, port }));
+        steps.push(Step::Ovs(OvsStep::AddPort {
+            db,
+            port: port_config,
+        }));
     }
     Ok(steps)
 }
@@ -186,6 +203,7 @@ fn plan_create_or_make_permanent(
 ) -> Result<Option<OvsStep>> {
     let db = ctx.ovsdb_address();
     let name = desired.name.clone();
+    // An existing bridge of netpipe's that is not permanent yet just needs the permanent mark.
     if let Some(ovs_state) = existing {
         check_matches_request(ovs_state, desired)?;
         let current_mark = ovs_state.bridge.owner_mark().unwrap_or_default();
@@ -200,6 +218,7 @@ fn plan_create_or_make_permanent(
         }));
     }
 
+    // The bridge is missing. Ask the database which datapaths there are to choose from.
     let query_result = ovsdb::query_bridge_and_datapaths(client, name.as_str())?;
     let mac = desired.mac;
     let bridge = ovsdb::OvsBridgeConfig {
@@ -213,21 +232,26 @@ fn plan_create_or_make_permanent(
     Ok(Some(OvsStep::AddBridge { db, bridge }))
 }
 
-/// Returns whether a link already is a port of the bridge `name`.
+/// Returns whether the link `port` already is a port of the bridge `bridge_name`.
 ///
 /// # Errors
 /// Returns a conflict if the link is a port of another Open vSwitch bridge.
-fn is_port_of_bridge(client: &mut OvsdbClient, name: &IfName, port: &IfName) -> Result<bool> {
-    let Some((bridge, _port_row)) = ovsdb::find_port_and_bridge(client, port.as_str())? else {
+fn is_port_of_bridge(
+    client: &mut OvsdbClient,
+    bridge_name: &IfName,
+    port: &IfName,
+) -> Result<bool> {
+    let Some((current_bridge, _port_row)) = ovsdb::find_port_and_bridge(client, port.as_str())?
+    else {
         return Ok(false);
     };
-    if bridge == name.as_str() {
+    if current_bridge == bridge_name.as_str() {
         return Ok(true);
     }
 
     Err(Error::conflict(format!(
         "`{port}` is already a port of the Open vSwitch bridge `{}`",
-        escape_and_truncate(&bridge)
+        escape_and_truncate(&current_bridge)
     ))
     .with_hint(format!(
         "remove it from the bridge first: ovs-vsctl del-port {port}"
@@ -244,6 +268,8 @@ fn check_matches_request(existing: &OvsBridgeState, desired: &DesiredBridgeConfi
         .with_hint("attach to it as it is, or specify another name"));
     }
 
+    // Compare just the options that the request names. The MTU and the MAC are read from the kernel
+    // link, if there is one.
     let mut differences = Vec::new();
     let link = existing.link.as_ref();
     if let (Some(mtu), Some(link)) = (desired.mtu, link)
@@ -260,6 +286,8 @@ fn check_matches_request(existing: &OvsBridgeState, desired: &DesiredBridgeConfi
         differences.push("it is not running the spanning tree protocol".into());
     }
 
+    // The datapath (in the kernel, or in userspace with `netdev`) cannot be changed in place, so it
+    // gets an error of its own.
     let wants_userspace_datapath = desired.datapath == Some(OvsDatapath::Netdev);
     if desired.datapath.is_some()
         && wants_userspace_datapath != existing.bridge.has_userspace_datapath()
@@ -278,6 +306,7 @@ fn check_matches_request(existing: &OvsBridgeState, desired: &DesiredBridgeConfi
 /// Removes an Open vSwitch bridge, and returns whether it or its recorded options existed. The
 /// caller holds the bridge's lock and has checked that no attachment uses the bridge.
 pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
+    // If the bridge has been deleted by hand, just its record remains to be removed.
     let Some(ovs_state) = find(ctx, name)? else {
         return bridge_record::delete(ctx, name);
     };
@@ -288,6 +317,7 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
         );
     }
 
+    // `owners` has one entry for each of these ports, in the same order.
     let ports = ovs_state.bridge.ports_except_local();
     for (port, (owner, _is_link_missing)) in ports.zip(&ovs_state.owners) {
         reject_port_that_blocks_removal(port, owner)?;
@@ -297,6 +327,7 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
         db: ctx.ovsdb_address(),
         name: name.clone(),
         mark: ovs_state.bridge.owner_mark().unwrap_or_default().to_owned(),
+        // The remaining ports are system ports, which do not keep the bridge from being deleted.
         only_unused: false,
     });
     let remove = || run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &[step]);
@@ -315,8 +346,7 @@ fn reject_port_that_blocks_removal(port: &ovsdb::OvsPortRow, owner: &OvsPortOwne
         ))
         .with_hint("detach them with that --state-dir"));
     }
-    // A system port is an ordinary kernel link, such as a NIC, which outlives the bridge. A port of
-    // any other type exists only within Open vSwitch.
+    // A system port, such as a NIC, outlives the bridge.
     if port.is_system_port() {
         return Ok(());
     }
@@ -385,6 +415,8 @@ impl AttachmentOvsBridgesSnapshot {
         record: &AttachmentRecord,
         removed: &[AttachmentRecord],
     ) -> bool {
+        // The snapshot may still list the ports of the `removed` attachments, so those do not count
+        // as use.
         let is_removed_port = |port: &ovsdb::OvsPortRow| {
             let mut host_ends = removed
                 .iter()
@@ -396,6 +428,8 @@ impl AttachmentOvsBridgesSnapshot {
             .iter()
             .filter(|bridge| bridge.name == record.link.as_str());
         matching_bridges.any(|bridge| {
+            // An automatic bridge's mark names the store (netpipe's database) that created it,
+            // which must be the attachment's.
             bridge.owner_mark() == Some(&auto_bridge_owner_mark(record.store))
                 && bridge.ports_except_local().all(is_removed_port)
         })

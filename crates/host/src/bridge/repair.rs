@@ -2,9 +2,13 @@
 //!
 //! `netpipe bridge add` stores the bridge's options in a *record*. The kernel can later *drift*
 //! away from that record: a reboot removes the bridge, or someone deletes one of its addresses by
-//! hand. To find out what is wrong, this module turns the record back into a request and plans it
-//! as `bridge add` would. Each planned step stands for something that is missing. `find_drift`
-//! describes those steps, and `repair_bridge` runs them.
+//! hand. To find out what is wrong, `plan_repair` turns the record back into a request and plans it
+//! as `bridge add` would. Each planned step stands for something that is missing. These functions
+//! use that plan:
+//! - `find_drift` describes the steps, for `netpipe check`.
+//! - `restore_bridge_from_record` runs them.
+//! - `repair_bridge` does so too, and also finishes a change of options that was killed.
+//! - `recreate_if_missing` runs them just if the whole bridge is gone, for a command that needs it.
 //!
 //! A repair does as much as it can. Suppose `br0` is recorded with the ports `eth1` and `eth2`, and
 //! `eth2` has been unplugged. The bridge is recreated with `eth1`, so that its containers work
@@ -45,6 +49,8 @@ struct BridgeRepairPlan {
 /// Finishes a killed change of a recorded bridge, and recreates the bridge or its missing parts.
 pub fn repair_bridge(ctx: &Context, name: &IfName) -> Result<()> {
     let _link_changes_lock = ctx.lock_link_changes()?;
+    // A killed change, such as `bridge add --exact`, is finished first, because the record already
+    // has its new options.
     let resumed_change = change_steps::resume_interrupted_change(ctx, name)?;
     // Complete the resumed change even if part of the bridge, such as an unplugged port, cannot be
     // restored. That error is reported afterwards.
@@ -85,6 +91,7 @@ pub(super) fn restore_bridge_from_record(ctx: &Context, name: &IfName) -> Result
         bridge_record::point_compose_claims_at_new_link(ctx, name)?;
     }
 
+    // Whatever could be restored is in place by now, so report the first problem that remains.
     match repair_plan.unrepairable.first() {
         None => Ok(()),
         Some(problem) => Err(Error::failed(problem.clone())),
@@ -97,6 +104,7 @@ pub fn recreate_if_missing(ctx: &Context, name: &IfName) -> Result<bool> {
     if links::find(&mut ctx.open_host_netlink()?, name)?.is_some() {
         return Ok(false);
     }
+    // Without recorded options, there is nothing to recreate the bridge from.
     if bridge_record::find(ctx, name)?.is_none_or(|record| record.config.is_none()) {
         return Ok(false);
     }
@@ -144,6 +152,7 @@ fn plan_recorded_vlans(ctx: &Context, record: &BridgeRecord) -> Result<Vec<Step>
 /// Returns the shell commands that [`repair_bridge`] would run. For an unfinished change, returns
 /// only the commands that finish the bridge itself.
 pub fn dry_run(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
+    // `replaces` lists what an unfinished change has yet to remove.
     if let Some(config) = &record.config
         && config.replaces.is_some()
     {
@@ -227,6 +236,7 @@ fn plan_repair(ctx: &Context, record: &BridgeRecord) -> Result<BridgeRepairPlan>
     let Some(config) = &record.config else {
         return Ok(BridgeRepairPlan::default());
     };
+    // Refuse a bridge that netpipe created from another network namespace during this boot.
     require_same_host_netns(ctx, &config.boot_id, config.host_cookie)?;
 
     // Build the request that would create the bridge, without the ports that cannot be added.
@@ -246,6 +256,8 @@ fn plan_repair(ctx: &Context, record: &BridgeRecord) -> Result<BridgeRepairPlan>
         datapath: config.datapath,
         compose: config.compose,
     };
+    // Report the IPv6 addresses for which duplicate address detection (DAD) has failed. No step
+    // repairs those.
     unrepairable.extend(address_drift::describe_dad_failures(
         &mut ctx.open_host_netlink()?,
         name,
@@ -261,6 +273,8 @@ fn plan_repair(ctx: &Context, record: &BridgeRecord) -> Result<BridgeRepairPlan>
         Vec::new()
     };
 
+    // Plan the bridge itself, then the routes to its addresses' subnets, and then setting its ports
+    // up.
     let mut steps = if config.ovs {
         plan_ovs_repair(ctx, desired)?
     } else {
@@ -320,10 +334,10 @@ fn find_restorable_ports(
             continue;
         }
         let has_other_master = |link: &Link| {
-            let index = bridge.as_ref().map(|bridge| bridge.index);
+            let bridge_index = bridge.as_ref().map(|bridge| bridge.index);
             // Skip this check for Open vSwitch: all its ports share one kernel master, and only its
             // database knows their bridge.
-            !config.ovs && link.master.is_some() && link.master != index
+            !config.ovs && link.master.is_some() && link.master != bridge_index
         };
         match links::find(&mut netlink, port)? {
             None => problems.push(format!("its port `{port}` no longer exists")),
@@ -358,6 +372,8 @@ fn plan_linux_repair(ctx: &Context, desired: DesiredBridgeConfig) -> Result<Vec<
         return plan_linux_bridge_add(ctx, missing_bridge, &desired);
     };
 
+    // `bridge add` would reject an existing bridge whose settings differ, so those get their own
+    // steps first.
     let mut steps = Vec::new();
     steps.extend(plan_and_simulate_adoption(
         ctx,
@@ -378,8 +394,11 @@ fn plan_linux_repair(ctx: &Context, desired: DesiredBridgeConfig) -> Result<Vec<
     Ok(steps)
 }
 
-/// Plans marking an unmarked bridge as netpipe's if it holds a NIC's addresses, and updates `link` to
-/// match. The host's network manager creates such a bridge if it runs before netpipe.
+/// Plans *adopting* a bridge: marking it as netpipe's, if it has no owner mark but holds a NIC's
+/// addresses.
+///
+/// The host's network manager creates such a bridge if it runs before netpipe. `link` is updated to
+/// match, so that later planning sees the mark.
 fn plan_and_simulate_adoption(
     ctx: &Context,
     name: &IfName,
@@ -397,6 +416,7 @@ fn plan_and_simulate_adoption(
     )))
 }
 
+/// Plans turning STP back on if the record has it. A repair never turns STP off.
 fn plan_stp_repair(desired: &DesiredBridgeConfig, link: &Link) -> Option<Step> {
     (desired.stp && !link.stp).then(|| Step::SetStp {
         name: desired.name.clone(),
@@ -404,6 +424,7 @@ fn plan_stp_repair(desired: &DesiredBridgeConfig, link: &Link) -> Option<Step> {
     })
 }
 
+/// Plans setting the bridge's MTU, if that differs from the result of `compute_expected_mtu`.
 fn plan_mtu_repair(
     ctx: &Context,
     desired: &DesiredBridgeConfig,
@@ -431,7 +452,7 @@ fn plan_mac_repair(
     let Some(owner_mark) = &link.alias else {
         return Ok(None);
     };
-    let mac = match desired.mac {
+    let expected_mac = match desired.mac {
         Some(recorded_mac) => recorded_mac,
         // The repair of an attachment may have created an automatic bridge in place of the recorded
         // one. That bridge should get the default MAC.
@@ -440,15 +461,15 @@ fn plan_mac_repair(
     };
 
     // A bridge that has taken over a NIC's addresses has that NIC's MAC on purpose.
-    if let Some(before) = link.mac
-        && before != mac
+    if let Some(current_mac) = link.mac
+        && current_mac != expected_mac
         && !port::bridge_has_nic_addresses(ctx, name)?
     {
         let name = name.clone();
         return Ok(Some(Step::Lan(HostIpConfigStep::SetMac {
             name,
-            mac,
-            before,
+            mac: expected_mac,
+            before: current_mac,
         })));
     }
     Ok(None)
@@ -457,6 +478,8 @@ fn plan_mac_repair(
 /// Removes from the request the settings that have their own repair steps. `plan_linux_bridge_add`
 /// would report them as conflicts.
 fn without_repaired_settings(desired: DesiredBridgeConfig, link: &Link) -> DesiredBridgeConfig {
+    // A bridge without an owner mark is recognised as netpipe's by its MAC, so the request must
+    // keep that.
     let is_recognised_by_mac = link.alias.is_none();
     DesiredBridgeConfig {
         stp: false,

@@ -5,10 +5,13 @@
 //! is not an untagged member of the default VLAN would suddenly be cut off. The functions here
 //! check for that first, and refuse.
 //!
-//! On a bridge that netpipe has created, it enables filtering without asking. On a *foreign*
-//! bridge, which someone else has created, the user must pass `--vlan-filtering`. The container's
-//! record then notes that filtering is netpipe's doing, so that it can be turned off when the last
-//! container that needs it is detached.
+//! What netpipe may do depends on whose bridge it is:
+//! - On its own bridge, netpipe enables filtering without asking. `plan_disable_if_unused` turns it
+//!   off again when the bridge's options drop it and nothing else needs it.
+//! - On a *foreign* bridge, which someone else has created, the user must pass `--vlan-filtering`.
+//!   The record of the container's interface (its *attachment*) then notes that filtering is
+//!   netpipe's doing. `plan_disable_after_detach` turns it off when the last container that needs
+//!   it is detached.
 
 use super::{bridge_record, linux_bridge};
 use netpipe_base::{Error, Result, ResultExt as _};
@@ -38,12 +41,14 @@ pub fn plan_enable(
     }
 
     let mut steps = Vec::new();
-    let before = link.map(|link| link.vlan_protocol).unwrap_or_default();
-    if let Some(protocol) = protocol.filter(|protocol| *protocol != before) {
+    // Set the VLAN protocol (802.1Q or 802.1ad) before filtering starts, if another one is
+    // requested.
+    let current_protocol = link.map(|link| link.vlan_protocol).unwrap_or_default();
+    if let Some(protocol) = protocol.filter(|protocol| *protocol != current_protocol) {
         steps.push(Step::Vlan(VlanStep::SetProtocol {
             bridge: name.clone(),
             protocol,
-            before,
+            before: current_protocol,
         }));
     }
 
@@ -63,6 +68,8 @@ fn check_no_port_cut_off(
     ports: &[Link],
     memberships: &[BridgePortWithVlans],
 ) -> Result<()> {
+    // A port's PVID is the VLAN in which its untagged frames arrive. Untagged traffic keeps working
+    // if it both arrives in the bridge's default VLAN and leaves that VLAN without a tag.
     let is_untagged_in_default_vlan = |vlans: &PortVlans| {
         bridge
             .default_pvid
@@ -107,20 +114,24 @@ pub(crate) fn require_enabled_if_foreign(bridge: &Link) -> Result<()> {
     )))
 }
 
+/// Lists the ports of all bridges on the host, each with the VLANs that it is a member of.
 pub fn list_vlan_memberships(netlink: &mut NetlinkSocket) -> Result<Vec<BridgePortWithVlans>> {
     bridge_vlan::list(netlink).or_fail_with(|| "cannot read the VLANs of bridges".into())
 }
 
-/// Checks that VLAN filtering can be enabled for an attachment with VLANs. `has_filtering_option`
-/// says whether the user passed `--vlan-filtering`. A foreign bridge requires that option, and
-/// anything other than a bridge rejects it.
+/// Checks that VLAN filtering can be enabled for an attachment with VLANs. Unlike `plan_enable`,
+/// this plans no step.
+///
+/// `attach_point` is what the container is being attached to. `has_filtering_option` says whether
+/// the user passed `--vlan-filtering`. A foreign bridge with filtering off requires that option,
+/// and anything other than a bridge rejects it.
 pub fn check_can_enable(
     netlink: &mut NetlinkSocket,
     attach_point: &AttachPoint,
     has_filtering_option: bool,
 ) -> Result<()> {
-    let link = match attach_point {
-        AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)) => link,
+    let bridge = match attach_point {
+        AttachPoint::Bridge(ExistingOrMissingBridge::Existing(bridge)) => bridge,
         // netpipe is about to create the bridge, so it has no ports that could be cut off.
         AttachPoint::Bridge(ExistingOrMissingBridge::Missing(_)) => return Ok(()),
         other if has_filtering_option => {
@@ -133,28 +144,33 @@ pub fn check_can_enable(
         _ => return Ok(()),
     };
 
-    if link.vlan_filtering {
+    if bridge.vlan_filtering {
         return Ok(());
     }
-    if !has_filtering_option && !linux_bridge::is_created_by_netpipe(link) {
-        let name = &link.name;
+    if !has_filtering_option && !linux_bridge::is_created_by_netpipe(bridge) {
+        let name = &bridge.name;
         return Err(Error::conflict(format!(
             "`{name}` has VLAN filtering off, and it is not managed by netpipe"
         ))
         .with_hint("pass --vlan-filtering to turn it on: ports that need tags then need VLANs"));
     }
 
-    if link.supports_vlan_filtering {
-        let ports = link::list_bridge_ports(netlink, link.index)
-            .or_fail_with(|| format!("cannot look up the ports of `{}`", link.name))?;
-        check_no_port_cut_off(link, &ports, &list_vlan_memberships(netlink)?)?;
+    // Filtering will be turned on, so make sure that no port loses its traffic.
+    if bridge.supports_vlan_filtering {
+        let ports = link::list_bridge_ports(netlink, bridge.index)
+            .or_fail_with(|| format!("cannot look up the ports of `{}`", bridge.name))?;
+        check_no_port_cut_off(bridge, &ports, &list_vlan_memberships(netlink)?)?;
     }
     Ok(())
 }
 
 /// Returns whether the request has VLANs on a foreign bridge whose VLAN filtering is netpipe's
-/// doing. That is so if filtering is still off, because the request will then turn it on, or if an
-/// existing attachment has turned it on.
+/// doing.
+///
+/// For such a request, there are three cases:
+/// - Filtering is still off: true, because the request will turn it on.
+/// - It is on, and an existing attachment has `enabled_vlan_filtering` in its record: true.
+/// - It is on, and no attachment has that note, as when the administrator turned it on: false.
 pub fn is_enabled_only_for_attachments(
     ctx: &Context,
     request: &AttachRequest,
@@ -184,6 +200,7 @@ fn has_non_default_vlans(
     detached: &[AttachmentRecord],
 ) -> Result<bool> {
     let default_vlans = PortVlans::from_default_pvid(bridge.default_pvid);
+    // A port belongs to an attachment if it is the host's end of that attachment's veth pair.
     let is_detached = |port: &str| {
         detached
             .iter()
@@ -199,12 +216,16 @@ fn has_non_default_vlans(
 
 /// Plans turning a foreign bridge's VLAN filtering off when the last attachment that needed it is
 /// detached. Filtering stays on if someone has since put a port into other VLANs.
+///
+/// The bridge is that of `record`. The attachments in `detached` are going away, so their VLANs do
+/// not count.
 pub fn plan_disable_after_detach(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &AttachmentRecord,
     detached: &[AttachmentRecord],
 ) -> Result<Vec<Step>> {
+    // Filtering stays if it was not netpipe's doing, or if another container may still need it.
     if !record.enabled_vlan_filtering || other_attachment_may_need_filtering(ctx, record, detached)?
     {
         return Ok(Vec::new());
@@ -270,6 +291,8 @@ fn find_replacing_or_replaced_record<'a>(
     record: &'a AttachmentRecord,
     records: &'a [AttachmentRecord],
 ) -> Option<&'a AttachmentRecord> {
+    // The new record holds a copy of the old one in `replaces`. So look for a record that holds
+    // `record`, and otherwise take the one that `record` holds.
     let is_replacement = |other: &&AttachmentRecord| other.replaces.as_deref() == Some(record);
     records
         .iter()
@@ -304,11 +327,13 @@ fn is_filtering_used(
     let has_tunnel_with_vlans = tunnels
         .iter()
         .any(|tunnel| tunnel.bridge.as_ref() == Some(name) && tunnel.port_vlans().is_some());
+    // No attachment is being detached here, so every port counts.
     let detached = &[];
     if has_non_default_vlans(netlink, bridge, detached)? || has_tunnel_with_vlans {
         return Ok(true);
     }
 
+    // Recorded VLANs count even if the kernel lacks them now, as for a stopped container.
     let has_recorded_port_vlans =
         bridge_record::find(ctx, name)?.is_some_and(|record| !record.port_vlans.is_empty());
     if has_recorded_port_vlans {

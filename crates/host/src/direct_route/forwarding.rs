@@ -4,8 +4,10 @@
 //! A direct route leads to the containers of another host, say `10.2.0.0/24` via `eth0`. For it to
 //! work, this host must forward between its bridge `br0` and `eth0`, the route's *uplink*. The
 //! global sysctl would do that, but would also make the host route for all of its other networks.
-//! So forwarding is enabled per link, here on `br0` and `eth0`. That is possible for IPv4, and for
-//! IPv6 since Linux 6.17. On older kernels, IPv6 has only the global sysctl, and netpipe uses that.
+//! So forwarding is enabled per link where possible, here on `br0` and `eth0`:
+//! - IPv4: each link's `forwarding` decides. Changing the global sysctl overwrites all of them.
+//! - IPv6 since Linux 6.17: a link forwards if its `force_forwarding` or the global sysctl is on.
+//! - IPv6 on older kernels: there is just the global sysctl, so netpipe turns that on.
 //!
 //! There is a second reason to leave the global sysctl to the container engines. Docker sets the
 //! policy of FORWARD to DROP only if it finds that sysctl off (`setupIPv4Forwarding` in moby's
@@ -89,7 +91,8 @@ impl ForwardingPlanner<'_> {
             .collect()
     }
 
-    /// Plans enabling forwarding on one netpipe link, if the route needs that and it is off.
+    /// Plans enabling forwarding on one netpipe link, if the route needs that and it is off. This
+    /// is `plan_enable` for a single link, and never touches the global sysctl.
     pub fn plan_enable_on_link(
         &self,
         route: RouteUplinkAndSavedSysctls<'_>,
@@ -145,32 +148,37 @@ impl ForwardingPlanner<'_> {
         steps
     }
 
-    /// Plans disabling forwarding after a route is removed. `others` are the remaining routes,
-    /// whose links keep forwarding.
+    /// Plans disabling forwarding after `route` is removed. The links of the `remaining_routes`
+    /// keep forwarding.
+    ///
+    /// The first case that applies decides:
+    /// - netpipe has turned on the global IPv6 sysctl, on an older kernel: the saved values are
+    ///   restored, unless another route or a container engine depends on that sysctl.
+    /// - Someone else, such as a Docker daemon that started later, has turned on the global IPv4
+    ///   sysctl since the values were saved: nothing changes, because that would break their
+    ///   traffic.
+    /// - Otherwise each link that no route needs any more is turned off, unless it forwarded before
+    ///   the first route.
     pub fn plan_disable(
         &self,
         route: RouteUplinkAndSavedSysctls<'_>,
-        others: &[RouteUplinkAndSavedSysctls<'_>],
+        remaining_routes: &[RouteUplinkAndSavedSysctls<'_>],
     ) -> Vec<Step> {
         let saved = route.saved;
-        // On a kernel without per-link IPv6 forwarding, netpipe has turned on the global sysctl.
-        // That has to stay on while any other route or a container engine depends on it.
         if self.saved_global_sysctl(saved) == SavedGlobalSysctl::TurnedOnByNetpipe {
-            let is_still_needed = !others.is_empty() || self.is_needed_by_engine();
+            let is_still_needed = !remaining_routes.is_empty() || self.is_needed_by_engine();
             if is_still_needed {
                 return Vec::new();
             }
             return self.plan_restore_sysctls(saved);
         }
 
-        // Someone else, such as a Docker daemon that started later, has enabled forwarding globally
-        // since the values were saved. Turning links off now would break their traffic.
         if !self.are_saved_values_current(saved) && self.is_enabled_globally() {
             return Vec::new();
         }
 
         let mut steps = Vec::new();
-        for name in self.links_no_longer_needed(route, others) {
+        for name in self.links_no_longer_needed(route, remaining_routes) {
             if !self.was_enabled_on_link(saved, name) {
                 steps.extend(self.plan_sysctl_change(&link_sysctl_key(self.ipv6, name), OFF));
             }
@@ -178,21 +186,22 @@ impl ForwardingPlanner<'_> {
         steps
     }
 
-    /// Returns the links that forwarded for `route`, and that none of the `others` needs.
+    /// Returns the links that forwarded for `route`, and that none of the `remaining_routes` needs.
     fn links_no_longer_needed<'s>(
         &'s self,
         route: RouteUplinkAndSavedSysctls<'s>,
-        others: &[RouteUplinkAndSavedSysctls<'s>],
+        remaining_routes: &[RouteUplinkAndSavedSysctls<'s>],
     ) -> BTreeSet<&'s str> {
         let mut names = self.links_that_must_forward(route);
         // With the last route, include every netpipe link: a link may have lost its address or become
         // a port since its forwarding was enabled.
-        if others.is_empty() && !self.is_enabled_globally() {
+        if remaining_routes.is_empty() && !self.is_enabled_globally() {
             let netpipe_links = self.links.iter().filter(|link| self.is_netpipe_link(link));
             names.extend(netpipe_links.map(|link| link.name.as_str()));
         }
 
-        for other in others {
+        // Take out the links that a remaining route still needs.
+        for other in remaining_routes {
             names = &names - &self.links_that_must_forward(*other);
         }
         names
@@ -214,6 +223,7 @@ impl ForwardingPlanner<'_> {
     /// Plans restoring the saved sysctls. The global sysctl comes first and changes the others, so
     /// if any value differs, all are written.
     fn plan_restore_sysctls(&self, saved: &[Sysctl]) -> Vec<Step> {
+        // A sysctl differs from its saved value if restoring it would take a step.
         let differs = |setting: &Sysctl| {
             self.plan_sysctl_change(&setting.key, &setting.value)
                 .is_some()
@@ -245,6 +255,8 @@ impl ForwardingPlanner<'_> {
     /// Lists the forwarding sysctl of each link, after the global IPv4 sysctl if that is on.
     fn keys_to_save_per_link(&self) -> Vec<String> {
         let mut keys = Vec::new();
+        // The global IPv4 sysctl is saved only if it is on, so its absence from the list means that
+        // it was off.
         if !self.ipv6 && self.is_enabled_globally() {
             keys.push(global_sysctl_key(self.ipv6).to_owned());
         }
@@ -312,9 +324,13 @@ impl ForwardingPlanner<'_> {
             .collect()
     }
 
-    /// Returns the names of the interfaces that must forward for a route. If the global sysctl is
-    /// on, interfaces that are not netpipe's are left to whoever set that sysctl, except for the
-    /// uplink.
+    /// Returns the names of the interfaces that must forward for a route:
+    ///
+    /// - The uplink, in any case.
+    /// - netpipe's links that containers may use as their gateway.
+    /// - Foreign links that may route for containers, such as `docker0`, if their old value is
+    ///   saved and can be put back. While the global sysctl is on, they are left to whoever set
+    ///   that.
     fn links_that_must_forward<'s>(
         &'s self,
         route: RouteUplinkAndSavedSysctls<'s>,
@@ -325,8 +341,6 @@ impl ForwardingPlanner<'_> {
 
         let mut names = BTreeSet::from([uplink]);
         for link in self.links {
-            // One of netpipe's links must forward if containers may use it as their gateway. A
-            // foreign link is included only if its old value is saved, so that it can be put back.
             let must_forward = if self.is_netpipe_link(link) {
                 self.can_be_gateway_link(link)
             } else {
@@ -355,6 +369,8 @@ impl ForwardingPlanner<'_> {
         !self.sysctl_equals(global_sysctl_key(self.ipv6), OFF)
     }
 
+    /// Returns whether the kernel has a forwarding sysctl for each link, going by that of
+    /// `default`. For IPv6, that takes Linux 6.17.
     fn supports_per_link_forwarding(&self) -> bool {
         (self.read_sysctl)(&link_sysctl_key(self.ipv6, DEFAULT_CONF_INTERFACE)).is_some()
     }
@@ -370,6 +386,7 @@ impl ForwardingPlanner<'_> {
             .chain([DEFAULT_CONF_INTERFACE])
     }
 
+    /// Works out from `saved` what the global sysctl was before the first direct route.
     fn saved_global_sysctl(&self, saved: &[Sysctl]) -> SavedGlobalSysctl {
         let key = global_sysctl_key(self.ipv6);
         match saved.iter().find(|setting| setting.key == key) {
@@ -409,6 +426,8 @@ impl ForwardingPlanner<'_> {
             .as_deref()
             .and_then(parse_router_owner_mark)
             .is_some();
+        // An Open vSwitch bridge has no owner mark in the kernel, so it is recognised by its
+        // recorded name.
         (has_owner_mark(link) && !is_router_link)
             || self.bridges.iter().any(|name| name.as_str() == link.name)
     }
@@ -423,6 +442,7 @@ impl ForwardingPlanner<'_> {
             is_linux_or_ovs_bridge(link) && !link.alias.as_deref().is_some_and(is_auto_bridge_mark);
         let is_on_link =
             |address: &InterfaceAddress| address.link == link.index && !address.link_scope;
+        // `nic_mode` is set for a macvlan or ipvlan link, whose addresses do not count.
         let has_address = link.nic_mode.is_none() && self.addresses.iter().any(is_on_link);
         link.master.is_none() && (is_permanent_bridge || has_address)
     }
@@ -437,6 +457,7 @@ impl ForwardingPlanner<'_> {
             return master.name == uplink;
         }
 
+        // A VLAN link such as `br0.10` is judged by the link that it sits on, which `peer` names.
         let vlan_parent = if link.vlan.is_some() {
             link_by_index(link.peer)
         } else {
@@ -455,6 +476,7 @@ impl ForwardingPlanner<'_> {
     }
 }
 
+/// Builds the step that sets a host's sysctl to `value`. An undo writes `before`.
 fn set_host_sysctl_step(key: &str, value: &str, before: &str) -> Step {
     Step::new_set_sysctl(NetnsSide::Host, Sysctl::new(key, value), before)
 }

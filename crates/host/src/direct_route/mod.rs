@@ -43,6 +43,7 @@ use netpipe_sys::firewall::{self, RouteAcceptRule, RuleSubnet};
 use netpipe_sys::lock::FileLock;
 use netpipe_sys::netlink::NetlinkSocket;
 
+/// The arguments of `netpipe direct-route add`.
 #[derive(Debug, Clone)]
 pub struct DirectRouteRequest {
     /// The subnet of the other host's containers.
@@ -85,11 +86,16 @@ struct AddOutcome {
     record: DirectRouteRecord,
 }
 
+/// Adds the route under the lock for routes, starting from whatever its record says:
+///
+/// - An active record of this boot: the request must match it, and just the missing parts are
+///   added.
+/// - A record that a killed command left: that work is finished or undone first.
+/// - No record, or one from an earlier boot: the route is recorded and installed anew.
 fn lock_and_add(ctx: &Context, request: &DirectRouteRequest) -> Result<AddOutcome> {
     let _lock = ctx.lock_routes()?;
     let mut netlink = ctx.open_host_netlink()?;
 
-    // If the route is already recorded, add only its missing parts.
     if let Some(existing) = load_and_recover(ctx, &mut netlink, request.subnet)? {
         check_matches_request(request, &existing)?;
         let steps = plan_add(&existing, &HostRoutingSnapshot::read(ctx, &mut netlink)?)?;
@@ -102,8 +108,9 @@ fn lock_and_add(ctx: &Context, request: &DirectRouteRequest) -> Result<AddOutcom
 
     // Recovery may have deleted the record, so read it again. A record that is still stored is from
     // an earlier boot.
-    let previous = find_record(ctx, request.subnet)?;
-    let record = record_and_install_route(ctx, &mut netlink, request, previous.as_ref())?;
+    let earlier_boot_record = find_record(ctx, request.subnet)?;
+    let record =
+        record_and_install_route(ctx, &mut netlink, request, earlier_boot_record.as_ref())?;
     Ok(AddOutcome {
         changed: true,
         record,
@@ -133,6 +140,7 @@ fn record_and_install_route(
 ) -> Result<DirectRouteRecord> {
     let snapshot = HostRoutingSnapshot::read(ctx, netlink)?;
     let mut record = preconditions::build_route_record(ctx, request, &snapshot)?;
+    // A route that had a record before the reboot is marked as being restored, not as new.
     record.lifecycle.restoring = previous.is_some();
     let steps = plan_add(&record, &snapshot)?;
     install_port_route_or_tunnel(ctx, netlink, previous, &record, &steps)
@@ -175,6 +183,7 @@ pub fn dry_run_add(ctx: &Context, request: &DirectRouteRequest) -> Result<Vec<St
 /// Plans creating the missing parts of a direct route. Sysctls and firewall rules come before the
 /// route, so that no packet is dropped.
 fn plan_add(record: &DirectRouteRecord, snapshot: &HostRoutingSnapshot) -> Result<Vec<Step>> {
+    // Use the uplink as it is now, which may differ from the recorded one.
     let dev = snapshot.egress_dev(record)?;
     let mut steps = snapshot
         .forwarding_planner(record.subnet)
@@ -204,6 +213,7 @@ pub fn enable_forwarding_on_new_link(ctx: &Context, link: &IfName) {
     }
 }
 
+/// Does the work of `enable_forwarding_on_new_link`, for each route that is active in this boot.
 fn try_enable_forwarding_on_link(ctx: &Context, link: &IfName) -> Result<()> {
     // Without direct routes there is nothing to enable, and the lock need not be taken.
     if list_readable_records(ctx)?.is_empty() {
@@ -253,6 +263,7 @@ pub fn dry_run_delete(ctx: &Context, subnet: IpNetwork) -> Result<Vec<String>> {
         &record,
         &HostRoutingSnapshot::read(ctx, &mut ctx.open_host_netlink()?)?,
     )?;
+    // The empty prefix means that the commands run on the host, and enter no namespace.
     Ok(steps_to_shell_commands(&steps, ""))
 }
 
@@ -264,6 +275,7 @@ fn plan_delete(
     snapshot: &HostRoutingSnapshot,
 ) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
+    // An adopted route was in the kernel before netpipe recorded it, so it stays.
     if !record.adopted {
         for dev in snapshot.installed_route_devs(record) {
             let route = record.to_raw_route();
@@ -291,8 +303,9 @@ fn plan_disable_forwarding(
     let remaining_routes = list_remaining_routes(ctx, record)?;
     let mut steps = plan_disable_on_uplinks(record, &remaining_routes, snapshot);
 
-    // Leave on the sysctls that NAT needs. If NAT has switched on IPv6 forwarding for all links at
-    // once, no IPv6 sysctl may be restored at all.
+    // Leave on the sysctls that netpipe's networks with NAT need. A non-empty `nat_state.ipv6`
+    // means that NAT has switched on IPv6 forwarding for all links at once, so no IPv6 sysctl may
+    // be restored at all.
     let nat_state = NatUndoState::read(ctx)?.unwrap_or_default();
     let nat_needs_global_ipv6 = record.subnet.is_ipv6() && !nat_state.ipv6.is_empty();
     if nat_needs_global_ipv6 {
@@ -324,28 +337,30 @@ fn list_remaining_routes(
 /// uplink since it was added, so this covers the recorded uplink and the current one.
 fn plan_disable_on_uplinks(
     removed: &DirectRouteRecord,
-    remaining: &[DirectRouteRecord],
+    remaining_routes: &[DirectRouteRecord],
     snapshot: &HostRoutingSnapshot,
 ) -> Vec<Step> {
-    let remaining_uplinks: Vec<_> = remaining
+    // Pair each remaining route with the uplink that it has now, which has to keep forwarding.
+    let remaining_uplinks: Vec<_> = remaining_routes
         .iter()
         .map(|route| current_uplink(route, snapshot))
         .collect();
-    let mut others = Vec::new();
-    for (route, uplink) in remaining.iter().zip(&remaining_uplinks) {
-        others.push(RouteUplinkAndSavedSysctls::new(
+    let mut remaining_with_uplinks = Vec::new();
+    for (route, uplink) in remaining_routes.iter().zip(&remaining_uplinks) {
+        remaining_with_uplinks.push(RouteUplinkAndSavedSysctls::new(
             uplink.as_str(),
             &route.saved,
         ));
     }
 
-    let forwarding = snapshot.forwarding_planner(removed.subnet);
+    let planner = snapshot.forwarding_planner(removed.subnet);
     let plan_disable_on = |uplink: &IfName| {
-        forwarding.plan_disable(
+        planner.plan_disable(
             RouteUplinkAndSavedSysctls::new(uplink.as_str(), &removed.saved),
-            &others,
+            &remaining_with_uplinks,
         )
     };
+    // Plan for both uplinks of the removed route, and merge the plans without repeating a step.
     let mut current_uplink_steps = plan_disable_on(&current_uplink(removed, snapshot));
     let mut steps = plan_disable_on(&removed.dev);
     current_uplink_steps.retain(|step| !steps.contains(step));
@@ -395,6 +410,7 @@ impl RecordedPortRouteOrTunnel for DirectRouteRecord {
         plan_delete(ctx, self, &HostRoutingSnapshot::read(ctx, netlink)?)
     }
 
+    /// Removes what a failed creation has left of the route, going on after a step fails.
     fn clean_up_after_rollback(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> FailedSteps {
         match self.plan_deletion(ctx, netlink) {
             Ok(remaining_steps) => {
@@ -420,11 +436,13 @@ impl RecordedPortRouteOrTunnel for DirectRouteRecord {
             return record_and_install_route(ctx, netlink, &request, Some(self)).map(drop);
         }
 
+        // Within the same boot the record is still valid, so add just the missing parts.
         let steps = self.plan_creation(ctx, netlink)?;
         run_steps_or_roll_back(ctx, netlink, &steps)
     }
 }
 
+/// Lists this host's direct routes, with an error in place of each record that cannot be read.
 fn list_record_results(ctx: &Context) -> Result<Vec<Result<DirectRouteRecord>>> {
     ctx.registry()?
         .list_records(&keys::direct_routes_prefix(&ctx.host))

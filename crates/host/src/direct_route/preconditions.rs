@@ -1,11 +1,12 @@
 //! Checks a request of `netpipe direct-route add` against the host's links and routes, and turns it
 //! into a record to store.
 //!
-//! For `netpipe direct-route add 10.2.0.0/24 via
-//! 192.0.2.20`, the other host `192.0.2.20` must be in the subnet of a running link, say `eth0`, and no existing route may overlap `10.2.0.0/24`. If the user names the link with `--dev`,
-//! the route is *pinned* to it; otherwise it follows the host's addresses when they move to a
-//! bridge. If the kernel already has exactly this route, that is no conflict: the route is
-//! *adopted*.
+//! Take `netpipe direct-route add 10.2.0.0/24 via
+//! 192.0.2.20`. The other host, the *next hop* `192.0.2.20`, must be in the subnet of a running link, say `eth0`. No existing route may overlap `10.2.0.0/24`.
+//! The record then notes two special cases:
+//! - *Pinned*: the user has named the link with `--dev`, and the route must use it. Otherwise the
+//!   route follows the host's addresses when they move to a bridge.
+//! - *Adopted*: the kernel already has exactly this route. That is no conflict.
 //!
 //! The record's `saved` has the forwarding sysctls from before the first such route, so that
 //! removing the last one can restore them. Start at `build_route_record`.
@@ -65,6 +66,7 @@ pub fn build_route_record(
         firewall: request.firewall,
         rules,
     };
+    // These two checks compare the kernel's routes with the record, so they come after it is built.
     snapshot.reject_overlapping_route(&record)?;
     record.adopted = snapshot.has_identical_route(&record);
     Ok(record)
@@ -84,20 +86,20 @@ fn read_sysctls_to_save(
             .with_hint("check whether IPv6 is disabled: cat /proc/cmdline"));
     }
 
-    let boot = ctx.boot_id()?;
+    let boot_id = ctx.boot_id()?;
     let mut other_routes = super::list_records(ctx)?;
     other_routes.retain(|other| {
-        other.subnet.is_ipv4() == subnet.is_ipv4() && other.lifecycle.boot_id == boot
+        other.subnet.is_ipv4() == subnet.is_ipv4() && other.lifecycle.boot_id == boot_id
     });
 
-    let forwarding = snapshot.forwarding_planner(subnet);
+    let planner = snapshot.forwarding_planner(subnet);
     // If this boot has earlier routes, the present values already include netpipe's changes. The
     // originals are then copied from the records of those routes.
     if other_routes.is_empty() {
-        return Ok(forwarding.sysctls_to_save());
+        return Ok(planner.sysctls_to_save());
     }
-    let saved = other_routes.into_iter().flat_map(|other| other.saved);
-    Ok(forwarding.saved_sysctls_with_uplink(saved.collect(), dev.as_str()))
+    let earlier_saved = other_routes.into_iter().flat_map(|other| other.saved);
+    Ok(planner.saved_sysctls_with_uplink(earlier_saved.collect(), dev.as_str()))
 }
 
 /// The host's links, addresses, routes and recorded bridges at one moment.
@@ -116,6 +118,7 @@ impl HostRoutingSnapshot {
         let bridges = ctx
             .registry()?
             .list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?;
+        // Skip unreadable records, and those that hold no options of the bridge itself.
         let bridges = bridges
             .into_iter()
             .flatten()
@@ -148,8 +151,12 @@ impl HostRoutingSnapshot {
         }
     }
 
-    /// Returns the current outgoing interface of a recorded route. The recorded interface may have
-    /// become a bridge port since the record was written.
+    /// Returns the current outgoing interface of a recorded route.
+    ///
+    /// The recorded interface may have become a bridge port since the record was written, so:
+    /// - If the kernel has the route, its interface there is used.
+    /// - Otherwise a pinned route uses the recorded interface.
+    /// - Otherwise the interface is looked up again from the next hop.
     pub fn egress_dev(&self, record: &DirectRouteRecord) -> Result<IfName> {
         match self.installed_route_devs(record).into_iter().next() {
             Some(dev) => Ok(dev),
@@ -178,6 +185,8 @@ impl HostRoutingSnapshot {
     pub fn find_next_hop_dev(&self, via: IpAddr, dev: Option<&IfName>) -> Result<IfName> {
         self.validate_next_hop(via, dev)?;
 
+        // Several links may be in the next hop's subnet. Take the first one that is up and has
+        // carrier.
         let candidates = self.addresses_in_subnet_of(via, dev);
         for address in &candidates {
             let is_running = self
@@ -213,6 +222,7 @@ impl HostRoutingSnapshot {
         dev: Option<&IfName>,
         candidates: &[&InterfaceAddress],
     ) -> Error {
+        // A link is in the right subnet, so it must be down or without carrier.
         if let Some(address) = candidates.first() {
             if let Some(link) = self.find_link(address.link)
                 && let Err(link_down_error) = require_link_up(link)
@@ -241,6 +251,7 @@ impl HostRoutingSnapshot {
             );
         }
 
+        // An IPv6 link-local address can exist on every link, so it needs `--dev`.
         let Some(name) = dev else {
             return match via {
                 IpAddr::V6(v6) if v6.is_unicast_link_local() => Err(Error::usage(format!(
@@ -259,13 +270,16 @@ impl HostRoutingSnapshot {
         require_link_up(link)
     }
 
-    /// Fails if the recorded route overlaps a different route.
+    /// Fails if the record's subnet overlaps a route in the kernel, other than the recorded route
+    /// itself.
     fn reject_overlapping_route(&self, record: &DirectRouteRecord) -> Result<()> {
-        for (index, other) in &self.routes {
-            if overlaps(other, record.subnet) && !self.is_recorded_route(record, *index, other) {
-                let name = self.link_name(*index);
+        for (link_index, kernel_route) in &self.routes {
+            if overlaps(kernel_route, record.subnet)
+                && !self.is_recorded_route(record, *link_index, kernel_route)
+            {
+                let name = self.link_name(*link_index);
                 return Err(Error::conflict(format!(
-                    "it overlaps with the route `{other} dev {name}`"
+                    "it overlaps with the route `{kernel_route} dev {name}`"
                 ))
                 .with_hint("remove that one, or specify a subnet that no route leads to"));
             }
@@ -275,8 +289,8 @@ impl HostRoutingSnapshot {
 
     /// Returns whether the kernel already has the recorded route.
     fn has_identical_route(&self, record: &DirectRouteRecord) -> bool {
-        self.routes.iter().any(|(index, route)| {
-            overlaps(route, record.subnet) && self.is_recorded_route(record, *index, route)
+        self.routes.iter().any(|(link_index, route)| {
+            overlaps(route, record.subnet) && self.is_recorded_route(record, *link_index, route)
         })
     }
 
@@ -287,6 +301,7 @@ impl HostRoutingSnapshot {
         link_index: u32,
         route: &RawRoute,
     ) -> bool {
+        // A route that is not pinned may leave through any link.
         let has_allowed_link = !record.pinned || self.link_name(link_index) == record.dev.as_str();
         route.is_same(&record.to_raw_route()) && has_allowed_link
     }

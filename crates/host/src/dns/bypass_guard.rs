@@ -13,7 +13,12 @@
 //! the block lasts while any of them needs it. Each is identified by its *port*, the other end of
 //! its link, at the tenant's router or on a bridge.
 //!
-//! `must_block_docker_dns` has the rule, and `sync_docker_dns_block` applies it to one container.
+//! `must_block_docker_dns` has the rule for the block. These events apply it:
+//! - An attachment is created: `block_docker_dns_for_new_link`.
+//! - An attachment is removed: `release_docker_dns_block_of_link`.
+//! - A container's own list changes: `apply_attachment_acl_and_dns_block`.
+//! - A network's default list changes: `apply_network_acl_and_dns_block`.
+//! - A tenant's exit changes: `sync_dns_block_after_exit_change`.
 
 use std::io::ErrorKind;
 
@@ -36,8 +41,9 @@ use netpipe_sys::netns::Netns;
 /// Returns whether a container must not reach Docker's DNS server: its outbound list restricts
 /// which names it may look up, or its tenant has an exit.
 fn must_block_docker_dns(record: &AttachmentRecord, network: Option<&NetworkSpec>) -> bool {
-    let list = network.and_then(|network| record.effective_outbound_list(network));
-    list.is_some_and(|list| list.restricts_dns_lookups())
+    // The list in effect is the attachment's own, or else its network's default.
+    let outbound_list = network.and_then(|network| record.effective_outbound_list(network));
+    outbound_list.is_some_and(|outbound_list| outbound_list.restricts_dns_lookups())
         || network.is_some_and(NetworkSpec::uses_exit)
 }
 
@@ -102,13 +108,18 @@ pub fn release_docker_dns_block_of_link(record: &AttachmentRecord, netns: &Netns
 /// Makes `port` hold the block on Docker's DNS server, or release it. The block lasts while any port
 /// holds it. Returns whether anything changed.
 fn set_block_of_port(netns: &Netns, port: &IfName, is_needed: bool) -> Result<bool> {
+    // The port is first taken out of the table, and then put back if it needs the block.
     let ports_to_release = &[port];
     let port_to_block = is_needed.then_some(port);
     docker_dns_guard::update_docker_dns_reject_table(netns, ports_to_release, port_to_block)
 }
 
-/// Compares a namespace's DNS reject table with what a link requires. Returns `None` if they agree,
-/// and otherwise whether Docker's server should be blocked.
+/// Compares the nftables table that blocks Docker's DNS server in a container with what one
+/// attachment requires. Changes nothing.
+///
+/// - `None`: the table is correct.
+/// - `Some(true)`: the table is wrong, and the attachment needs the block.
+/// - `Some(false)`: the table is wrong, and the attachment needs no block.
 pub fn find_docker_dns_block_drift(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -117,7 +128,8 @@ pub fn find_docker_dns_block_drift(
     let Some(port) = record.tenant_port_name() else {
         return Ok(None);
     };
-    // The attachment connects the host itself to the network, so there is no container to restrict.
+    // A cookie is the kernel's ID of a network namespace. Equal cookies mean that the attachment
+    // connects the host itself to the network, so there is no container to restrict.
     let is_in_host_netns = record.netns_cookie == record.host_cookie;
     if is_in_host_netns {
         return Ok(None);
@@ -136,17 +148,25 @@ pub fn apply_attachment_acl_and_dns_block(
     update_router: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
     let network = find_tenant_network(ctx, record)?;
-    let list = network
+    let outbound_list = network
         .as_ref()
         .and_then(|network| record.effective_outbound_list(network));
-    let clients = record
+    let client_addresses = record
         .addresses
         .iter()
         .map(|address| address.ip().into())
         .collect();
-    preallow_resolved_ips_of_acl_domains(ctx, record.tenant.as_ref(), clients, list.as_ref());
+    // This comes before the router enforces the list, so that open connections to its domains
+    // survive.
+    preallow_resolved_ips_of_acl_domains(
+        ctx,
+        record.tenant.as_ref(),
+        client_addresses,
+        outbound_list.as_ref(),
+    );
 
     update_router()?;
+    // `Here` means that the recorded container is running.
     if let TargetState::Here(resolved_target) = target_state::query_for_record(ctx, record)? {
         sync_docker_dns_block(ctx, record, &resolved_target.netns)?;
         hide_or_show_resolv_conf_servers(ctx, record);
@@ -166,11 +186,14 @@ pub fn apply_network_acl_and_dns_block(
 ) -> Result<()> {
     let tenant = network.tenant.as_ref();
     let list = network.outbound.as_ref();
+    // Any address in the network's subnets may be a client of the default list.
     preallow_resolved_ips_of_acl_domains(ctx, tenant, network.subnets.clone(), list);
 
     update_router()?;
 
-    // Update only the attachments that have no outbound list of their own.
+    // The network's list is just a default, so update the attachments that have no outbound list of
+    // their own. A list that may come from the container's image merely narrows the default, and
+    // does not count.
     let mut records = ctx.registry()?.attachments()?.records;
     records.retain(|record| {
         record.network.as_ref() == Some(name)
@@ -236,6 +259,8 @@ fn sync_docker_dns_block_and_resolv_conf(
         }
     }
 
+    // Make the DNS server reload. The request names one container, by the kernel's ID of its
+    // namespace.
     if let Some(record) = records.last() {
         agent::make_dns_server_reload_container(&ctx.state_dir, record.netns_cookie);
     }
@@ -248,7 +273,8 @@ fn sync_docker_dns_block_and_resolv_conf(
 /// Listing netpipe's server first is not enough, because musl queries all servers at once. If
 /// another server answered, netpipe would not learn which addresses to allow.
 pub fn hide_or_show_resolv_conf_servers(ctx: &Context, record: &AttachmentRecord) {
-    // `described_in` is the directory in which the container's engine keeps its state.
+    // Find the container's `resolv.conf`: through its engine's state directory (`described_in`) if
+    // that is known, and otherwise by the recorded path.
     let file = match (&record.described_in, &record.container) {
         (Some(engine_dir), Some(id)) => starting::find_resolv_conf(engine_dir, id),
         _ => record.resolv_conf.clone(),
@@ -256,7 +282,8 @@ pub fn hide_or_show_resolv_conf_servers(ctx: &Context, record: &AttachmentRecord
     let Some(file) = file else { return };
 
     let result = ResolvConf::edit_file(&file, |conf| {
-        // If the store cannot be read, leave the file as it is.
+        // Setting `is_only_server` hides the other nameservers. If netpipe's server is not listed,
+        // or the store cannot be read, leave the file as it is.
         if conf.netpipe_server.is_some()
             && let Ok(is_needed) = target_needs_netpipe_dns(ctx, record)
         {
@@ -273,6 +300,9 @@ pub fn hide_or_show_resolv_conf_servers(ctx: &Context, record: &AttachmentRecord
 }
 
 /// Returns whether any attachment of the record's container works only with netpipe's DNS server.
+///
+/// This is a wider test than `must_block_docker_dns`: it also covers a list that names domains but
+/// allows all lookups.
 fn target_needs_netpipe_dns(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     let attachments = ctx
         .registry()?

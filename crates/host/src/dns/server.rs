@@ -8,8 +8,12 @@
 //!
 //! Pointing a container at a server that does not answer would break all of its lookups. The server
 //! may be switched off, another server may have port 53, or a firewall may be in the way. So
-//! netpipe first sends a test query for the name `netpipe` (a *probe*) from inside the container. A
-//! server that is just starting gets a few seconds.
+//! netpipe first sends a test query for the name `netpipe` (a *probe*) from inside the container.
+//! The probing functions build on each other:
+//! - `probe_server` sends one query from the current namespace, and tells who has answered.
+//! - `is_netpipe_dns_at` reduces that to whether netpipe has.
+//! - `answers_inside` asks the same from inside a container.
+//! - `probe_from_container` adds retries, and gives a server that is just starting a few seconds.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, UdpSocket};
@@ -69,7 +73,7 @@ pub fn list_listen_addresses(ctx: &Context) -> Result<Vec<(IfName, IpNetwork)>> 
     let mut netlink = ctx.open_host_netlink()?;
     let addresses = links::list_addresses(&mut netlink)?;
 
-    let mut servers = Vec::new();
+    let mut listen_addresses = Vec::new();
     for link in links::list(&mut netlink)? {
         if !link.is_bridge() {
             continue;
@@ -78,25 +82,29 @@ pub fn list_listen_addresses(ctx: &Context) -> Result<Vec<(IfName, IpNetwork)>> 
             continue;
         };
 
-        let is_network_on_bridge = |(_, spec): &(_, NetworkSpec)| {
+        let is_non_tenant_network_on_bridge = |(_, spec): &(_, NetworkSpec)| {
             spec.bridge.as_ref() == Some(&name) && spec.tenant.is_none()
         };
+        // netpipe's own bridges carry its owner mark. Someone else's bridge is served if netpipe
+        // uses it, unless a container engine may run its own DNS server there.
         let is_served = if links::has_owner_mark(&link) {
             true
         } else if is_engine_bridge(&link.name) {
             false
         } else {
-            networks.iter().any(is_network_on_bridge) || registry.link_is_used(&name)?
+            networks.iter().any(is_non_tenant_network_on_bridge) || registry.link_is_used(&name)?
         };
         if is_served {
+            // Leave out link-local addresses, and IPv6 addresses that are still being checked for
+            // duplicates (`tentative`).
             let usable_addresses = addresses
                 .iter()
                 .filter(|address| address.link == link.index)
                 .filter(|address| !address.link_scope && !address.tentative);
-            servers.extend(usable_addresses.map(|address| (name.clone(), address.ip)));
+            listen_addresses.extend(usable_addresses.map(|address| (name.clone(), address.ip)));
         }
     }
-    Ok(servers)
+    Ok(listen_addresses)
 }
 
 /// Returns whether a bridge's name shows that it belongs to a container engine or libvirt, which
@@ -120,10 +128,15 @@ pub fn find_usable_netpipe_nameserver(ctx: &Context, record: &AttachmentRecord) 
         .resolve_target(&record.owner.target, wait_timeout)
         .ok()?;
     let answers = probe_from_container(ctx, record, server, &resolved_target.netns);
+    // A container that depends on netpipe's DNS is pointed at it even if the server is silent for
+    // now.
     (answers || needs_netpipe_dns(ctx, record)).then_some(server)
 }
 
 /// Returns the address of netpipe's DNS server, if it answers the attachment from inside `netns`.
+///
+/// Unlike `find_usable_netpipe_nameserver`, this takes the namespace from the caller, and ignores
+/// whether the container depends on that server.
 pub fn find_server_answering_in_netns(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -144,6 +157,8 @@ fn find_server_ip_for_attachment(ctx: &Context, record: &AttachmentRecord) -> Op
 /// Returns the attachment's gateway in a managed network, preferring IPv4.
 pub fn find_attachment_gateway(ctx: &Context, record: &AttachmentRecord) -> Option<IpAddr> {
     let network = find_managed_network(ctx, record)?;
+    // Give each gateway the prefix length of its subnet, so that it can be matched with the
+    // attachment's addresses.
     let with_subnet_prefix = |gateway: &IpAddr| {
         let subnet = network
             .subnets
@@ -156,6 +171,7 @@ pub fn find_attachment_gateway(ctx: &Context, record: &AttachmentRecord) -> Opti
         .iter()
         .filter_map(with_subnet_prefix)
         .collect();
+    // `false` sorts before `true`, so the IPv4 gateways come first.
     gateways.sort_by_key(IpNetwork::is_ipv6);
     find_server_in_same_subnet(record, &gateways)
 }
@@ -199,6 +215,7 @@ pub fn find_managed_network(ctx: &Context, record: &AttachmentRecord) -> Option<
 /// Returns whether the attachment's outbound list, or its tenant's exit (a fixed way out for its
 /// traffic), works only if netpipe is the container's DNS server.
 pub fn needs_netpipe_dns(ctx: &Context, record: &AttachmentRecord) -> bool {
+    // Outbound lists and exits apply just to attachments in a tenant.
     if record.tenant_port_name().is_none() {
         return false;
     }
@@ -275,10 +292,12 @@ fn probe_tenant_router(ctx: &Context, server: IpAddr, netns: &Netns) -> bool {
 /// Gives the server time to start listening on a bridge that has just come into use.
 fn wait_for_listener_on_bridge(ctx: &Context, server: IpAddr) {
     let any_server_answers = || probe_server(server) != ProbeAnswer::Silence;
+    // Do not wait if some server has the port already, or if netpipe's DNS is switched off.
     if any_server_answers() || !is_dns_enabled_on_host(ctx) {
         return;
     }
 
+    // Wait only for an address at which netpipe's server is going to listen.
     let listen_addresses = list_listen_addresses(ctx).unwrap_or_default();
     if listen_addresses
         .iter()
@@ -305,6 +324,8 @@ fn warn_of_firewall_blocking_dns(ctx: &Context, record: &AttachmentRecord, serve
 /// restarts.
 pub fn is_dns_enabled_on_host(ctx: &Context) -> bool {
     let agent_has_dns = || agent::query_status(&ctx.state_dir).is_ok_and(|status| status.dns);
+    // The server marks the host with a directory, which outlasts a restart. An agent of version
+    // 0.4.0 or earlier is its own DNS server, and has to be asked instead.
     FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).is_active()
         || (agent::is_old_agent_serving_dns(&ctx.state_dir) && agent_has_dns())
 }
@@ -338,6 +359,7 @@ pub fn is_netpipe_dns_at(server: IpAddr) -> bool {
     probe_server(server) == ProbeAnswer::Netpipe
 }
 
+/// Sends one probe to `server` from the current network namespace, and tells who has answered.
 fn probe_server(server: IpAddr) -> ProbeAnswer {
     let Ok(answer) = exchange_probe_query(server) else {
         return ProbeAnswer::Silence;
@@ -355,6 +377,7 @@ fn probe_server(server: IpAddr) -> ProbeAnswer {
 
 /// Sends the probe query to `server`, and returns the raw answer.
 fn exchange_probe_query(server: IpAddr) -> std::io::Result<Vec<u8>> {
+    // Bind to `0.0.0.0` or `::`, whichever has the server's IP version.
     let unspecified_ip = default_route_prefix(server).ip();
     let socket = UdpSocket::bind((unspecified_ip, 0))?;
     socket.connect((server, DNS_PORT))?;

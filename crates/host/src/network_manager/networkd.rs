@@ -1,9 +1,12 @@
 //! Detects links that systemd-networkd configures (systemd.network(5)), and suggests commands to
 //! reconfigure them.
 //!
-//! networkd can get in netpipe's way twice. It may go on configuring `eth0` after netpipe has moved
-//! that NIC's addresses to `br0`. Or a catch-all `.network` file, say with `Name=*`, may match the
-//! links that netpipe creates, and networkd then takes them out of their bridges.
+//! networkd can get in netpipe's way twice:
+//! - It may go on configuring `eth0` after netpipe has moved that NIC's addresses to `br0`.
+//!   `detect_management` finds such a NIC, and `format_bridge_commands` suggests the fix.
+//! - A catch-all `.network` file, say with `Name=*`, may match the links that netpipe creates, and
+//!   networkd then takes them out of their bridges. `advice_for_catch_all_network_file` finds such
+//!   a file, and `format_unmanage_commands` suggests the fix.
 //!
 //! Both fixes rely on networkd using the first file, by name, that matches a link. The suggested
 //! commands add files such as `00-netpipe-eth0.network`, which sort before the user's own, so that
@@ -37,23 +40,30 @@ pub struct NetworkdConfig {
     settings: IniFile,
 }
 
-/// Returns how networkd treats the link. The state is `Undecided` if networkd is running, but has
-/// neither chosen a file for the link nor declared it unmanaged.
+/// Returns how networkd treats the link:
+///
+/// - `Unmanaged`: networkd is not running, or has declared the link unmanaged.
+/// - `Undecided`: it is running, but has not chosen a `.network` file for the link.
+/// - `WithoutAddresses`: the chosen file gives the link no addresses, or makes it a bridge port.
+/// - `WithAddresses`: the chosen file gives the link static or dynamic addresses.
 pub fn detect_management(link: &Link) -> LinkManagementState {
     if !config_files::is_systemd_service_running(SERVICE_NAME) {
         return LinkManagementState::Unmanaged;
     }
 
-    let state = IniFile::read(format!("/run/systemd/netif/links/{}", link.index));
-    let admin_state = state.get(NO_SECTION, "ADMIN_STATE");
+    let link_state_file = IniFile::read(format!("/run/systemd/netif/links/{}", link.index));
+    let admin_state = link_state_file.get(NO_SECTION, "ADMIN_STATE");
     if admin_state == Some("unmanaged") {
         return LinkManagementState::Unmanaged;
     }
-    let Some(path) = state.get(NO_SECTION, "NETWORK_FILE").map(PathBuf::from) else {
+    let Some(path) = link_state_file
+        .get(NO_SECTION, "NETWORK_FILE")
+        .map(PathBuf::from)
+    else {
         return LinkManagementState::Undecided;
     };
 
-    let drop_ins = state
+    let drop_ins = link_state_file
         .get(NO_SECTION, "NETWORK_FILE_DROPINS")
         .unwrap_or_default();
     let settings = read_with_drop_ins(&path, drop_ins);
@@ -89,6 +99,7 @@ fn is_enabled_value(value: Option<&str>) -> bool {
 /// bridge port.
 fn has_address_config(settings: &IniFile) -> bool {
     let get = |key| settings.get("Network", key);
+    // A static address is either `Address=` in `[Network]`, or an `[Address]` section of its own.
     let is_static = get("Address").is_some() || settings.get("Address", "Address").is_some();
     let is_dynamic = is_enabled_value(get("DHCP")) || is_enabled_value(get("IPv6AcceptRA"));
     get("Bridge").is_none() && (is_static || is_dynamic)
@@ -104,25 +115,29 @@ impl NetworkdConfig {
         let ProposedManagerBridgeConfig {
             bridge, nic, mac, ..
         } = bridge_config;
-        let Some(prefix) = path_prefix_sorting_before(&self.path) else {
+        let Some(path_prefix) = path_prefix_sorting_before(&self.path) else {
             return Vec::new();
         };
 
+        // Write three files: one that creates the bridge, one that makes the NIC its port, and one
+        // that gives the bridge the NIC's old settings.
         let name_line = format!("Name={bridge}");
         let mac_line = format!("MACAddress={mac}");
         let netdev_lines = ["[NetDev]", &name_line, "Kind=bridge", &mac_line];
-        let network_file = format!("{prefix}-{bridge}.network");
+        let bridge_network_file = format!("{path_prefix}-{bridge}.network");
         let mut commands = vec![
-            format_write_file_command(&format!("{prefix}-{bridge}.netdev"), netdev_lines),
+            format_write_file_command(&format!("{path_prefix}-{bridge}.netdev"), netdev_lines),
             format_write_file_command(
-                &format!("{prefix}-{nic}.network"),
+                &format!("{path_prefix}-{nic}.network"),
                 self.port_file_lines(nic, bridge),
             ),
-            format_write_file_command(&network_file, self.bridge_file_lines(bridge)),
+            format_write_file_command(&bridge_network_file, self.bridge_file_lines(bridge)),
         ];
 
+        // If the NIC's address is a DHCP lease, the bridge should ask for it with the same client
+        // ID. An ID that the user has set is copied with the other settings.
         if bridge_config.is_leased && !self.sets_dhcp_client_id() {
-            commands.push(format_keep_client_id_command(nic, &network_file));
+            commands.push(format_keep_client_id_command(nic, &bridge_network_file));
         }
         commands.push("networkctl reload".into());
         commands
@@ -154,6 +169,7 @@ impl NetworkdConfig {
         lines
     }
 
+    /// Returns whether the user's file chooses the DHCP client's identity itself.
     fn sets_dhcp_client_id(&self) -> bool {
         ["IAID", "ClientIdentifier"]
             .into_iter()
@@ -182,6 +198,7 @@ pub fn format_unmanage_commands<'a>(
     };
 
     let write_file_command = |pattern: &str| {
+        // A pattern's trailing `?` wildcards are left out of the file's name.
         let path = format!("{prefix}-{}.network", pattern.trim_end_matches('?'));
         format_write_file_command(
             &path,
@@ -213,6 +230,8 @@ fn path_prefix_sorting_before(user_file: &Path) -> Option<String> {
 /// naming them. Each link is given as its name, with `?` for any character, and its kind. The links
 /// need not exist.
 pub fn advice_for_catch_all_network_file(links: &[(&str, &str)]) -> Option<NetworkManagerAdvice> {
+    // networkd cannot interfere unless it is running, and netpipe is in the same network namespace
+    // as init.
     if links.is_empty()
         || !config_files::is_systemd_service_running(SERVICE_NAME)
         || !config_files::is_in_init_netns()
@@ -220,6 +239,7 @@ pub fn advice_for_catch_all_network_file(links: &[(&str, &str)]) -> Option<Netwo
         return None;
     }
 
+    // Find the links that a catch-all file would match, and those files.
     let files = read_network_files();
     let mut catching_files = Vec::new();
     let mut caught_patterns = Vec::new();
@@ -229,6 +249,8 @@ pub fn advice_for_catch_all_network_file(links: &[(&str, &str)]) -> Option<Netwo
             caught_patterns.push(pattern);
         }
     }
+    // The new files must sort before all of those files, so take the first by name. If there is
+    // none, no advice is needed.
     let path = catching_files
         .into_iter()
         .min_by_key(|path| path.file_name())?;
@@ -250,6 +272,7 @@ pub fn advice_for_catch_all_network_file(links: &[(&str, &str)]) -> Option<Netwo
 /// the same name in a directory of lower priority.
 fn read_network_files() -> Vec<(PathBuf, IniFile)> {
     let mut paths_by_name = BTreeMap::new();
+    // The directories are in ascending priority, so a later one overwrites an earlier one's entry.
     for root in ["/usr/lib", "/usr/local/lib", "/run", "/etc"] {
         for path in config_files::list_dir_sorted(Path::new(root).join("systemd/network")) {
             let name = config_files::file_name(&path).to_owned();
@@ -287,8 +310,12 @@ fn find_catch_all_file<'f>(
     Some(path.as_path())
 }
 
-/// Returns whether `value` satisfies the `[Match]` lines with the key `match_key`: no negated list
-/// has the value, and some plain list has it, if there is a plain list.
+/// Returns whether `value` satisfies the `[Match]` lines with the key `match_key`.
+///
+/// Each line has a list of patterns:
+/// - A negated list, such as `Name=!lo docker*`, rejects the values that it matches.
+/// - Of the plain lists, such as `Name=e* n*`, at least one must match.
+/// - If there is no plain list, every value that is not rejected is accepted.
 fn match_key_accepts(settings: &IniFile, match_key: &str, value: &str) -> bool {
     let contains_value = |list: &&str| {
         list.trim_start_matches('!')
@@ -327,6 +354,7 @@ fn match_section_applies(settings: &IniFile, name: &str, kind: &str) -> bool {
             .any(|(known_key, _)| *known_key == key)
     };
 
+    // A key such as `MACAddress` cannot be evaluated for a link that does not exist yet.
     let keys: Vec<&str> = settings
         .section_entries("Match")
         .map(|(key, _)| key)

@@ -13,7 +13,8 @@
 //! its link are rewritten. Tenants of the same name become one, provided that they have the same
 //! *exit*, a fixed address or interface for outbound traffic.
 //!
-//! Start at `plan_merge`.
+//! Start at `plan_merge`. Throughout this file, `host_records` and `record` come from the moving
+//! host, while `stored` and `existing` come from the destination.
 
 use std::collections::BTreeMap;
 
@@ -75,30 +76,35 @@ struct Merge<'a> {
     destination: &'a str,
     /// Maps each tenant's number on the host to its number in the destination.
     new_tenant_numbers: BTreeMap<u16, u16>,
+    /// The keys and values to write to the destination, if no conflict is found.
     writes: KeyValueMap,
+    /// One description for each conflict found so far.
     conflicts: Vec<String>,
 }
 
 impl Merge<'_> {
     /// Merges the host's networks with the destination's, and notes the tenants' new numbers.
     fn merge_networks(&mut self, host_networks: NamedNetworkRecords) -> Result<()> {
-        let mut networks = decode_networks(self.stored);
+        // Start with the destination's networks, and add the host's to that list one by one.
+        let mut merged_networks = decode_networks(self.stored);
+        // The destination also remembers which tenant numbers it has handed out.
         let tenant_numbers = match self.stored.get_key_value(&keys::tenant_numbers_key()) {
             Some((key, value)) => decode::<UsedOrRetiredTenantNumbers>(key, value)?,
             None => UsedOrRetiredTenantNumbers::default(),
         };
 
         for (name, record) in host_networks {
-            let local_number = record.router;
+            let number_on_host = record.router;
             match merge_network_into_list(
-                &mut networks,
+                &mut merged_networks,
                 &name,
                 record,
                 &tenant_numbers,
                 self.destination,
             ) {
                 Ok(merged_number) => {
-                    if let Some(old_number) = local_number
+                    // A network without a tenant has no number to translate.
+                    if let Some(old_number) = number_on_host
                         && let Some(new_number) = merged_number
                     {
                         self.new_tenant_numbers.insert(old_number, new_number);
@@ -109,11 +115,17 @@ impl Merge<'_> {
         }
 
         self.writes
-            .extend(plan_network_writes(networks, self.stored)?);
+            .extend(plan_network_writes(merged_networks, self.stored)?);
         Ok(())
     }
 
     /// Merges one of the host's records other than a network.
+    ///
+    /// If the destination has the same key, the kind of record decides:
+    /// - A service, or the list of the services' ports: the two values are merged.
+    /// - An IP address: a different value is a conflict, unless the destination's record is this
+    ///   host's own.
+    /// - Anything else: the host's value replaces the destination's.
     fn merge_other_record(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
         if !is_transferable_key(self.host, key) {
             return Err(Error::usage(format!(
@@ -161,6 +173,8 @@ impl Merge<'_> {
 /// Returns whether a key of the host's local store moves with the host. The index of agents, for
 /// example, does not.
 pub fn is_transferable_key(host: &str, key: &[u8]) -> bool {
+    // Networks and addresses are shared by all hosts. The other prefixes hold this host's own
+    // records.
     let shared_prefixes = [keys::networks_prefix(), keys::all_addresses_prefix()];
     let mut prefixes = shared_prefixes
         .into_iter()
@@ -177,6 +191,7 @@ pub fn is_transferable_key(host: &str, key: &[u8]) -> bool {
     !is_bookkeeping
 }
 
+/// Decodes the networks among `pairs`, and skips all other entries.
 fn decode_networks(pairs: &KeyValueMap) -> NamedNetworkRecords {
     let decode_pair =
         |(key, value): (&Vec<u8>, &Vec<u8>)| NetworkRecord::from_key_value(key, value);
@@ -233,9 +248,10 @@ fn merge_conflicts_error(mut conflicts: Vec<String>, destination: &str) -> Error
 
 /// Merges the users and owners of `record` into `existing`, a network with the same definition.
 fn merge_users_and_owners(existing: &mut NetworkRecord, mut record: NetworkRecord) {
-    // A network with `users` is removed along with the last of them, while an empty list means that
-    // someone added it explicitly. So an empty list in `existing` stays empty. An empty list in
-    // `record` empties the merged list only if a Docker network has declared `existing`.
+    // `users` lists the container engines' networks for which the network was added. The network is
+    // removed along with the last of them, while an empty list means that someone added it
+    // explicitly. So an empty list in `existing` stays empty. An empty list in `record` empties the
+    // merged list only if a Docker network has declared `existing`.
     if record.users.is_empty() && existing.is_declared_by_docker() {
         existing.users.clear();
     }
@@ -244,6 +260,7 @@ fn merge_users_and_owners(existing: &mut NetworkRecord, mut record: NetworkRecor
         existing.users.extend(record.users);
     }
 
+    // Add the addresses that are withheld for those engines' networks, without duplicates.
     record
         .engine_exclusions
         .retain(|entry| !existing.engine_exclusions.contains(entry));
@@ -253,6 +270,8 @@ fn merge_users_and_owners(existing: &mut NetworkRecord, mut record: NetworkRecor
     // containers that an earlier release attached under those settings would never be updated.
     existing.original = existing.original.take().or(record.original);
 
+    // `sharing` says who else needs the network: a user who added it with a command (`permanent`),
+    // or topology files. Keep those of both sides.
     if record.sharing.permanent {
         existing.sharing.permanent = true;
     }
@@ -272,6 +291,7 @@ fn merge_network_into_list(
     tenant_numbers: &UsedOrRetiredTenantNumbers,
     destination: &str,
 ) -> Result<Option<u16>> {
+    // The destination has a network of this name, which must have the same definition (`spec`).
     if let Some((_, existing)) = networks.iter_mut().find(|(other, _)| other == name) {
         if existing.spec != record.spec {
             return Err(Error::conflict(format!(
@@ -304,6 +324,8 @@ fn merge_network_into_list(
     record.router = record
         .router
         .filter(|number| !tenant_numbers.is_used(*number));
+    // A tenant that the destination has already keeps its number there. A new one gets a free
+    // number if its own clashes.
     let record =
         renumber::with_free_tenant_and_segment_numbers(name, record, networks, tenant_numbers)?;
     let tenant_number = record.router;
@@ -324,6 +346,7 @@ fn describe_address_conflict(
     if local_value == existing {
         return None;
     }
+    // A key that names no IP address cannot have this kind of conflict.
     let (network, ip) = keys::parse_network_and_ip(key)?;
 
     let describe_owner = |value| {
@@ -332,6 +355,8 @@ fn describe_address_conflict(
             |address: AddressRecord| address.describe_owner(),
         )
     };
+    // `rival` is a second owner, which arises if a store lost records and handed the address out
+    // again.
     let is_owned_by_host = decode(key, existing).is_ok_and(|address: AddressRecord| {
         address.owner_host() == Some(host) && address.rival.is_none()
     });

@@ -8,11 +8,13 @@
 //! same time. Podman's hook for annotations is rendered here too.
 //!
 //! The commands that add networks need to know where the file is, and which program its hooks run.
-//! `netpipe setup` decides both. It writes the file below a root directory, normally `/` but
-//! possibly the root of another system, and leaves a symbolic link to it in the state directory.
-//! Without that link, the host is not set up and there is nothing to update. The state directory
-//! also gets a backup of the file, from which the hook's command can be read if the file itself is
-//! lost.
+//! `netpipe setup` decides both, and leaves three things behind:
+//! - The spec itself, below a root directory. That is normally `/`, but may be the root of another
+//!   system.
+//! - A symbolic link to the spec, in the state directory. Without that link, the host is not set up
+//!   and there is nothing to update.
+//! - A backup of the spec, also in the state directory. The hook's command can be read from it if
+//!   the spec itself is lost.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -42,6 +44,7 @@ const CDI_SPEC_BACKUP_FILE: &str = "devices.json";
 /// Updates the CDI devices and Podman's networks to match the current networks, if this host is set
 /// up.
 pub fn sync_cdi_and_podman_networks(ctx: &Context) -> Result<()> {
+    // Most of the work needs a lock, which a host that is not set up need not take.
     if spec_path_under_saved_setup_root(ctx).is_none() {
         return Ok(());
     }
@@ -56,12 +59,13 @@ pub fn sync_cdi_and_podman_networks(ctx: &Context) -> Result<()> {
         write_atomically(&path, &text)?;
     }
 
-    let podman = find_podman_network_dirs(ctx);
+    // Podman's network files are written for the same program that the CDI hooks run.
+    let podman_dirs = find_podman_network_dirs(ctx);
     let hook_command = read_hook_command(ctx, read_if_exists(&path)?.as_deref())?;
-    if let Some(podman) = podman
+    if let Some(podman_dirs) = podman_dirs
         && let Some(hook_command) = hook_command
     {
-        podman.sync_network_files(ctx, &hook_command.program)?;
+        podman_dirs.sync_network_files(ctx, &hook_command.program)?;
     }
     Ok(())
 }
@@ -77,10 +81,10 @@ pub fn sync_cdi_and_podman_networks_or_warn(ctx: &Context) {
 
 /// Lists the Podman network files that need to be written or removed.
 pub fn list_out_of_sync_podman_network_files(ctx: &Context) -> Result<Vec<PathBuf>> {
-    let Some(podman) = find_podman_network_dirs(ctx) else {
+    let Some(podman_dirs) = find_podman_network_dirs(ctx) else {
         return Ok(Vec::new());
     };
-    let changes = podman.plan_network_file_changes(ctx)?;
+    let changes = podman_dirs.plan_network_file_changes(ctx)?;
     Ok(changes.into_iter().map(|(path, _)| path).collect())
 }
 
@@ -117,9 +121,14 @@ fn read_hook_command(ctx: &Context, current_text: Option<&str>) -> Result<Option
     Ok(None)
 }
 
-/// Points the symbolic link in the state directory at the CDI file and refreshes the backup, or
-/// removes both if the linked file no longer exists. A CDI file written for another system's root
-/// does not replace this host's.
+/// Brings the symbolic link and the backup in the state directory in line with the CDI file under
+/// `paths`.
+///
+/// - The link points to that file: the backup is refreshed, or both are removed if the file no
+///   longer exists.
+/// - The link is missing or broken: it is pointed at that file, if the file exists.
+/// - The link points to another root's file: this host's own file takes it over, but the file of
+///   another system's root does not.
 pub(super) fn update_spec_symlink_and_copy(ctx: &Context, paths: &SetupPaths) -> Result<()> {
     let symlink_path = spec_symlink_path(&ctx.state_dir);
     let spec_path = paths.cdi_spec_file();
@@ -135,9 +144,9 @@ pub(super) fn update_spec_symlink_and_copy(ctx: &Context, paths: &SetupPaths) ->
 
     let Some(text) = spec_text else {
         return Ok(());
-        // The link does not point to this CDI file yet. The host's own file may always take it over,
-        // and the file of another system's root only if no working link exists.
     };
+    // `is_host` means that the root is this host's own `/`. `exists` follows the link, so a broken
+    // link counts as missing.
     let may_take_over_symlink = paths.is_host || !symlink_path.exists();
     if may_take_over_symlink {
         write_backup(ctx, &text)?;
@@ -226,6 +235,7 @@ pub(super) fn render_cdi_spec(
         json!({ "name": name, "containerEdits": { "hooks": [hook] } })
     };
 
+    // The first device names no network: its hook takes the container's links from its labels.
     let mut devices = vec![build_device(LABEL_DEVICE_NAME, None)];
     // Declare CDI version 0.3.0 if possible, because every engine with CDI reads it. A device name
     // that starts with a digit needs 0.5.0, which Podman reads from 4.3 on.
@@ -246,6 +256,7 @@ pub(super) fn render_cdi_spec(
 fn is_valid_device_name(name: &NetworkName) -> bool {
     let name = name.as_str();
     let is_alphanumeric = |c: char| c.is_ascii_alphanumeric();
+    // A network called `label` would duplicate the name of the built-in device.
     name != LABEL_DEVICE_NAME
         && name.starts_with(is_alphanumeric)
         && name.ends_with(is_alphanumeric)
@@ -274,6 +285,8 @@ pub fn warn_if_network_name_invalid_for_cdi(ctx: &Context, name: &NetworkName) {
     ));
 }
 
+/// Builds the OCI hook that runs `program` as `netpipe hook`, followed by `network` if there is
+/// one, and by `options`.
 fn build_hook_json(program: &Path, network: Option<&str>, options: &[String]) -> Value {
     let mut arguments = vec!["netpipe", "hook"];
     arguments.extend(network);

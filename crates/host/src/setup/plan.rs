@@ -2,10 +2,13 @@
 //! changes it all or nothing.
 //!
 //! `SetupPlan::new` merges the command line with the saved settings, and compares each file that
-//! netpipe needs with what is on disk. `plan_undo` does the reverse. `run` then writes the files
-//! and starts or stops the systemd units, such as that of netpipe's daemon, the *agent*. A
-//! half-finished setup could keep containers from starting. So `run` saves the old contents first,
-//! and puts them back if, say, the agent fails to start.
+//! netpipe needs with what is on disk. `plan_undo` does the reverse. A half-finished setup could
+//! keep containers from starting, so a plan is carried out in layers:
+//! - `run` moves the host's records if it changes stores, and looks after the DNS server.
+//! - `run_steps` saves the files' old contents, and puts them back if, say, the agent fails to
+//!   start.
+//! - `apply_changes` writes the files, and starts or stops the systemd units, such as that of
+//!   netpipe's daemon, the *agent*.
 //!
 //! A setup can also change where the host keeps its records. By default that is a local file, the
 //! *embedded store*. With `netpipe setup --kv http://192.0.2.9:2379`, the host switches to a shared
@@ -81,27 +84,30 @@ impl SetupPlan {
         paths: SetupPaths,
         interrupt: Interrupt,
     ) -> Result<Self> {
-        let file = SettingsFile::load_from_root(&paths.root)?;
-        let mut options = merge_options(cli_options, &file)?;
+        // Merge the command line into the saved settings. If the result names another store, both
+        // the new and the former store are opened.
+        let saved_file = SettingsFile::load_from_root(&paths.root)?;
+        let mut options = merge_options(cli_options, &saved_file)?;
 
-        let dropped = list_dropped_store_settings(cli_options, &options, &file.options)?;
+        let dropped_settings =
+            list_dropped_store_settings(cli_options, &options, &saved_file.options)?;
         let OpenedStores { ctx, former } =
-            open_new_and_former_stores(&mut options, &file, &paths, interrupt)?;
-        if !dropped.is_empty() {
+            open_new_and_former_stores(&mut options, &saved_file, &paths, interrupt)?;
+        if !dropped_settings.is_empty() {
             ctx.warn(format!(
                 "settings of the former store are dropped: {}",
-                dropped.join(", ")
+                dropped_settings.join(", ")
             ));
         }
 
         // Find out which networks the store will have, including those that move there with the host.
-        let has_member = member.is_some() || file.member.is_some();
+        let has_member = member.is_some() || saved_file.member.is_some();
         // The store may be down without that being an error, if the host has used it before or if
         // it is the host's own member, which this setup may have yet to start.
-        let is_known_store = has_member || options.remote.is_same_store(&file.options.remote);
+        let is_known_store = has_member || options.remote.is_same_store(&saved_file.options.remote);
         let mut networks = list_networks_for_cdi(&ctx, &paths, is_known_store)?;
         let store_move = match former {
-            Some(former) => StoreMove::plan(&ctx, former, &file, member)?,
+            Some(former) => StoreMove::plan(&ctx, former, &saved_file, member)?,
             None => None,
         };
         if let Some(store_move) = &store_move {
@@ -109,10 +115,12 @@ impl SetupPlan {
         }
         let has_networks = !networks.is_empty() && !ctx.records.is_offline();
 
+        // Plan the files: first the settings, and then those through which other programs run
+        // netpipe.
         let program = runc_wrapper::current_exe_path()?;
-        let text = settings::render_settings_file(&file, &options, member)?;
-        let new_file = SettingsFile::parse(file.path.clone(), text.clone())?;
-        let mut steps = vec![plan_settings_file(&file, text)?];
+        let new_text = settings::render_settings_file(&saved_file, &options, member)?;
+        let new_file = SettingsFile::parse(saved_file.path.clone(), new_text.clone())?;
+        let mut steps = vec![plan_settings_file(&saved_file, new_text)?];
         steps.extend(plan_integration_files(
             &ctx,
             &options,
@@ -130,7 +138,7 @@ impl SetupPlan {
             is_undo: false,
             has_member,
             has_networks,
-            units_to_restart: list_units_with_changed_settings(&file, &options, &new_file),
+            units_to_restart: list_units_with_changed_settings(&saved_file, &options, &new_file),
             store_move,
         })
     }
@@ -148,6 +156,8 @@ impl SetupPlan {
             .as_ref()
             .map(|file| cli_options.with_defaults_from(&file.options));
         let options = merged_options.as_ref().unwrap_or(cli_options);
+        // Build a context without any shared store or fabric, from just the state directory, the
+        // engine and the host's name.
         let settings = ResolvedHostOptions {
             state_dir: options.state_dir_or_default(),
             engine: options.engine.clone(),
@@ -156,6 +166,8 @@ impl SetupPlan {
         };
         let ctx = settings.build_context(StoreAccessMode::Claim, interrupt)?;
 
+        // Plan removing each file that a setup may have written. Docker networks that still use
+        // netpipe get a stub of its plugin instead.
         let mut steps = vec![
             plan_settings_file_removal(&paths),
             SetupFileStep::plan_remove(paths.cdi_spec_file()),
@@ -225,6 +237,7 @@ impl SetupPlan {
     pub fn run(&self, use_systemd: bool) -> Result<Vec<&'static str>> {
         let state_dir = &self.ctx.state_dir;
         let is_host = self.paths.is_host;
+        // Note whether the host uses netpipe's DNS server, before the steps can change that.
         let fallbacks = FallbackDnsBlockSymlinkDir::new(state_dir);
         let had_dns = fallbacks.is_active();
         // An agent of an old release lets DNS queries fall back to Docker's server when it stops,
@@ -234,6 +247,7 @@ impl SetupPlan {
             fallbacks.block_docker_dns_for_upgrade();
         }
 
+        // If the host changes stores, the steps run as part of the move.
         let units = match &self.store_move {
             Some(store_move) => {
                 store_move.run(&self.ctx, || self.run_steps(use_systemd, had_dns))?
@@ -339,6 +353,7 @@ impl SetupPlan {
         }
     }
 
+    /// Tidies up once the changes have succeeded. Failures here do not fail the setup.
     fn clean_up_after_success(&self, use_systemd: bool) {
         if use_systemd && !self.has_member && !is_taken_over_by_member(&self.ctx.state_dir) {
             // Disable the member's unused unit. Otherwise the member would take over the embedded
@@ -349,6 +364,7 @@ impl SetupPlan {
         }
 
         self.remove_emptied_dirs();
+        // Podman's network files are not among the steps, so write them now.
         if !self.is_undo && self.has_networks {
             cdi_devices::sync_cdi_and_podman_networks_or_warn(&self.ctx);
         }
@@ -377,6 +393,8 @@ impl SetupPlan {
 
     /// Restores the services and files after a failure. Warns about what cannot be restored.
     fn roll_back(&self, before: &StateBeforeSetup, units: &[UnitStatus], use_systemd: bool) {
+        // First stop what this setup has started, then put the files back, and finally return the
+        // units to their old states.
         systemd::undo_start_and_enable(units);
         if !before.had_dns {
             self.stop_dns_server();
@@ -384,6 +402,7 @@ impl SetupPlan {
                 self.stop_dns_unit();
             }
         }
+        // The member that this setup has started has already imported the embedded store.
         if !before.had_member && is_taken_over_by_member(&self.ctx.state_dir) {
             self.reclaim_embedded_store();
         }
@@ -399,6 +418,8 @@ impl SetupPlan {
         }
     }
 
+    /// Puts back the old contents of the files that the steps have changed, and deletes the new
+    /// ones.
     fn restore_files(&self, before: &StateBeforeSetup) {
         for (step, old_contents) in self.changing_steps().zip(&before.file_contents) {
             if fs::read(&step.path).ok() == *old_contents {
@@ -493,6 +514,7 @@ fn merge_options(
     Ok(options)
 }
 
+/// Plans writing the settings file, unless it has `new_text` already.
 fn plan_settings_file(file: &SettingsFile, new_text: String) -> Result<SetupFileStep> {
     let path = file.path.clone();
     if file.text.as_ref() == Some(&new_text) {
@@ -604,6 +626,8 @@ fn plan_docker_runtime(
     is_requested: bool,
 ) -> Result<Option<SetupFileStep>> {
     let path = paths.docker_daemon_json();
+    // A file that cannot be read is an error only if the runtime has to be written, so the result
+    // is checked later.
     let read_result = read_if_exists(&path);
     let has_runtime =
         matches!(&read_result, Ok(Some(text)) if docker_daemon_json::has_netpipe_runtime(text));
@@ -639,27 +663,31 @@ fn list_networks_for_cdi(
 /// prefix the host would not find its records.
 fn list_dropped_store_settings(
     cli_options: &HostGlobalOptions,
-    new: &HostGlobalOptions,
-    old: &HostGlobalOptions,
+    new_options: &HostGlobalOptions,
+    old_options: &HostGlobalOptions,
 ) -> Result<Vec<&'static str>> {
-    if new.remote.is_same_store(&old.remote) {
+    if new_options.remote.is_same_store(&old_options.remote) {
         return Ok(Vec::new());
     }
 
+    // Both lists name the same options in the same order. Find those that had a value, and have
+    // none now.
     let mut dropped = Vec::new();
-    let pairs = new
+    let pairs = new_options
         .name_value_pairs()
         .into_iter()
-        .zip(old.name_value_pairs());
+        .zip(old_options.name_value_pairs());
     for ((key, new_value), (_, old_value)) in pairs {
         if key.starts_with("kv-") && old_value.is_some() && new_value.is_none() {
             dropped.push(key);
         }
     }
 
+    // Losing the prefix is intended if the user has passed `--kv-prefix`, or returns to the
+    // embedded store.
     let is_prefix_explicit =
         cli_options.remote.kv_prefix.is_some() || cli_options.remote.is_embedded();
-    match &old.remote.kv_prefix {
+    match &old_options.remote.kv_prefix {
         Some(prefix) if dropped.contains(&"kv-prefix") && !is_prefix_explicit => {
             Err(Error::usage(format!(
                 "the former store has the prefix `{}`, and none is specified for the new one",
@@ -758,12 +786,14 @@ fn ensure_cdi_symlink(ctx: &Context, cli_options: &HostGlobalOptions) -> Result<
 
 /// Saves the options of a host that has no settings file.
 fn write_missing_settings_file(ctx: &Context, file: &SettingsFile) -> Result<()> {
-    // Without options to save, the file may only be missing because an editor is replacing it.
+    // If there is no option to save other than the state directory, the file may only be missing
+    // because an editor is replacing it.
     if file.option_sources.keys().all(|key| key == "state-dir") {
         return Ok(());
     }
 
     let _lock = cdi_devices::lock_spec_file(ctx)?;
+    // Another process may have written the file while this one waited for the lock.
     if file.path.exists() {
         return Ok(());
     }

@@ -14,7 +14,10 @@
 //! For a shared store, the host also keeps a *local copy* to read during an outage (the store is
 //! then "offline"), and a *journal* of its own writes. Both describe the former store, and have to
 //! be discarded. A *member* is a `netpipe kv serve` server on this host, which can take over the
-//! embedded store and share it. A context's `records` is its handle on a store.
+//! embedded store and share it.
+//!
+//! Throughout this file, `ctx` is the context for the new store, and `former` that for the old one.
+//! A context's `records` is its handle on its store.
 
 use std::collections::BTreeSet;
 
@@ -55,8 +58,15 @@ struct EarlierDeparture {
 
 impl StoreMove {
     /// Plans the move and checks that the new store can take the records, without changing
-    /// anything. Returns `None` if there is nothing to move, or, with a warning, if the former
-    /// store cannot be read.
+    /// anything.
+    ///
+    /// `member` has the member's settings from the command line. The result is `None`, meaning no
+    /// move, in these cases:
+    /// - The former store cannot be read. The user gets a warning.
+    /// - The new store does not answer, but there is nothing to move, or it is this host's own
+    ///   member, which will have the records without a copy.
+    /// - The new store is the former one at another address.
+    /// - The host has no records, and has left none behind in the new store on an earlier visit.
     pub fn plan(
         ctx: &Context,
         former: Context,
@@ -71,8 +81,6 @@ impl StoreMove {
 
         let new_store = match NewStore::open(ctx, &former.host) {
             Err(error) if error.kind() == ErrorKind::Unreachable => {
-                // The new store does not answer. That is fine if there is nothing to move, or if
-                // the store is this host's own member, which will have the records without a copy.
                 if moving_records.is_empty()
                     || local_kv_server_will_have_records(&former, file, member)
                 {
@@ -80,15 +88,15 @@ impl StoreMove {
                 }
                 return Err(unreachable_store_error(error, member));
             }
-            opened => opened?,
+            result => result?,
         };
         let kv = new_store.kv;
         let earlier_departure = find_earlier_departure(ctx, kv)?;
         let knows_host = new_store.knows_host(&former.host)?;
 
         if earlier_departure.is_none() {
-            // The new store may be the former store at another address. If that store was restored
-            // from a backup, the host's journal supplies the missing records.
+            // Two shared stores count as one if both have the same last write of this host. If that
+            // store was restored from a backup, the host's journal supplies the missing records.
             let are_both_shared = ctx.records.is_shared() && former.records.is_shared();
             let is_same_store =
                 are_both_shared && knows_host && new_store.has_same_last_write(&former)?;
@@ -140,14 +148,16 @@ impl StoreMove {
 
     /// Fails if the former store has this host's records under another name than the new one.
     fn reject_changed_host_name(&self, ctx: &Context) -> Result<()> {
-        let mut own_names = host::list_host_names(self.former.records.kv()?)?;
+        let mut former_names = host::list_host_names(self.former.records.kv()?)?;
         // Every name in an embedded store is this host's, but a shared store has other hosts too.
         if self.former.records.is_shared() {
-            own_names.retain(|name| *name == self.former.host);
+            former_names.retain(|name| *name == self.former.host);
         }
 
-        if !own_names.contains(&ctx.host)
-            && let Some(name) = own_names.first()
+        // The host has records in the former store, and none of them is under the name that it is
+        // about to use.
+        if !former_names.contains(&ctx.host)
+            && let Some(name) = former_names.first()
         {
             let name = escape_and_truncate(name);
             return Err(Error::conflict(format!(
@@ -173,6 +183,8 @@ impl StoreMove {
         let mut unmoved_networks = Vec::new();
         for (name, _) in self.former.registry()?.network_record_results()? {
             let key = keys::network_key(&name);
+            // A network stays behind if it neither moves with the host nor is in the new store
+            // already.
             if !self.moving_records.contains_key(&key) && ctx.records.kv()?.get(&key)?.is_none() {
                 unmoved_networks.push(name);
             }
@@ -200,6 +212,8 @@ impl StoreMove {
 
         let mut pairs = kv.get_prefix(&keys::networks_prefix())?;
         pairs.extend(kv.get_prefix(&keys::all_addresses_prefix())?);
+        // Keep the entries that were created before the departure marker was written, and that the
+        // host does not bring along anyway.
         pairs.retain(|pair| {
             pair.create_revision < departure.marker.mod_revision
                 && !self.moving_records.contains_key(&pair.key)
@@ -216,6 +230,7 @@ impl StoreMove {
         Ok(())
     }
 
+    /// Counts the records to move, leaving out the entries of indexes.
     pub fn count_records_to_move(&self) -> usize {
         self.moving_records
             .keys()
@@ -226,6 +241,7 @@ impl StoreMove {
     /// Changes a list of the new store's networks into the list that the store will have after the
     /// move.
     pub fn adjust_network_name_list(&self, networks: &mut Vec<NetworkName>) {
+        // The stale networks will be deleted, and those that the host brings along will be added.
         networks.retain(|name| {
             self.leftovers()
                 .all(|pair| pair.key != keys::network_key(name))
@@ -243,20 +259,22 @@ impl StoreMove {
     /// records again.
     pub fn run<T>(&self, ctx: &Context, switch_settings: impl FnOnce() -> Result<T>) -> Result<T> {
         let kv = &*open_store_bypassing_journal(ctx)?;
-        let mut log = ImportUndoLog::default();
+        let mut undo_log = ImportUndoLog::default();
         let result = self
-            .write_records(ctx, kv, &mut log)
+            .write_records(ctx, kv, &mut undo_log)
             .map_err(|error| error.with_hint("the host keeps its former store"))
             .and_then(|()| switch_settings());
-        let value = result.map_err(|error| self.undo_after_error(kv, &log, error))?;
+        let switch_outcome = result.map_err(|error| self.undo_after_error(kv, &undo_log, error))?;
 
+        // The host uses the new store by now, so a failure to tidy up the former one is just a
+        // warning.
         if let Err(error) = self.leave_former_store(ctx, kv) {
             ctx.warn(format!(
                 "the last changes in the former store may be missing: {error}; see \
                          `netpipe check`"
             ));
         }
-        Ok(value)
+        Ok(switch_outcome)
     }
 
     /// Reverts the writes in `log`. Returns `error`, with a hint if that fails too.
@@ -274,6 +292,8 @@ impl StoreMove {
         }
     }
 
+    /// Deletes the host's stale records from the new store `kv`, and imports the current ones.
+    /// Every write is noted in `log`, so that it can be undone.
     fn write_records(&self, ctx: &Context, kv: &dyn Kv, log: &mut ImportUndoLog) -> Result<()> {
         for pair in self.leftovers() {
             log.delete_key(kv, pair)?;
@@ -310,6 +330,8 @@ impl StoreMove {
                 )?;
             }
 
+            // The marker holds this host's store ID, by which `find_earlier_departure` recognises
+            // it if the host returns.
             let put_moved_marker = Op::put(
                 keys::host_moved_to_other_store_key(&self.former.host),
                 ctx.store_id()?.to_string(),
@@ -336,6 +358,7 @@ pub(super) fn open_former_store(
         return None;
     }
 
+    // Rebuild the options as they were, with the saved store and host name.
     let saved_options = HostGlobalOptions {
         remote: file.options.remote.clone(),
         host_name: file.options.host_name.clone().or(options.host_name.clone()),
@@ -347,6 +370,8 @@ pub(super) fn open_former_store(
     {
         Ok(former) => former,
         Err(error) => {
+            // The former store cannot be opened. That deserves a warning only if the host is really
+            // leaving it.
             if !options.remote.is_same_store(&saved_options.remote) {
                 warn_of_unreadable_store(ctx, &error);
             }
@@ -359,12 +384,12 @@ pub(super) fn open_former_store(
 
 /// Returns whether the old and the new settings refer to the same store.
 fn uses_same_store(former: &Context, ctx: &Context) -> bool {
-    let Some(new) = ctx.records.shared_store_config() else {
+    let Some(new_store_config) = ctx.records.shared_store_config() else {
         // The new store is the embedded one.
         return former.records.shared_store_config().is_none();
     };
-    if let Some(old) = former.records.shared_store_config() {
-        return old.is_same_store(new);
+    if let Some(former_store_config) = former.records.shared_store_config() {
+        return former_store_config.is_same_store(new_store_config);
     }
 
     // The settings name a shared store for the first time. The host may have been using it through
@@ -379,6 +404,7 @@ fn warn_of_unreadable_store(ctx: &Context, error: &Error) {
     ));
 }
 
+/// Builds the error for a new store that does not answer although records have to move there.
 fn unreachable_store_error(error: Error, member: Option<&KvServeSettings>) -> Error {
     let error = error
         .with_prefix("cannot move this host's records into the new store")
@@ -501,13 +527,16 @@ fn open_store_bypassing_journal(ctx: &Context) -> Result<Box<dyn Kv>> {
 /// Reads the records that the host takes along from its former store.
 fn read_records_to_move(former: &Context) -> Result<KeyValueMap> {
     let kv = former.records.kv()?;
+    // `None` asks for all address records, so that the host's reservations are included.
     let mut records = host_republish::read_records_to_republish(kv, &former.host, None)?;
+    // An embedded store has no other hosts, so everything transferable moves.
     if !former.records.is_shared() {
         records.retain(|key, _| is_transferable_key(&former.host, key));
         return Ok(records);
     }
 
-    // The last host to leave a shared store also takes the networks that no host uses.
+    // The last host to leave a shared store also takes the networks that no host uses. This host is
+    // the last if every other one has a marker that it has moved away.
     let mut is_last = true;
     for name in host::list_host_names(kv)? {
         if name == former.host {
@@ -527,6 +556,7 @@ fn read_records_to_move(former: &Context) -> Result<KeyValueMap> {
 /// settings.
 fn find_earlier_departure(ctx: &Context, kv: &dyn Kv) -> Result<Option<EarlierDeparture>> {
     let local_store_id = ctx.store_id()?.to_string();
+    // A marker counts only if it holds this host's own store ID.
     let Some(moved_marker) = kv
         .get(&keys::host_moved_to_other_store_key(&ctx.host))?
         .filter(|pair| pair.value == local_store_id.as_bytes())

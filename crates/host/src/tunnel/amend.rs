@@ -12,7 +12,12 @@
 //! rules that must exist before a new link carries a packet. Finally, a test broadcast checks that
 //! the change has not closed a loop. If anything fails, the old state is restored.
 //!
-//! Start at `lock_and_change_peers_or_vlans`.
+//! Start at `lock_and_change_peers_or_vlans`. A `PeerAndVlanChange` holds three versions of the
+//! record:
+//! - `stored` is in the store now, and is put back after a failure.
+//! - `after` is what the change will store.
+//! - `outdated` is compared with `after` to find what to remove. It equals `stored`, unless the
+//!   caller has added a peer or VLAN that only the kernel has.
 
 use super::{
     TunnelAddOutcome, key_conflict, lock_bridge_if_any, mtu, ovs_tunnel, port_mtu, reconcile,
@@ -44,9 +49,13 @@ pub fn lock_and_change_peers_or_vlans(
 
     let outcome = {
         let _tunnel_lock = ctx.lock_tunnel(name)?;
+        // Get a sound record to start from: create one for an Open vSwitch tunnel that has none,
+        // and finish or undo an interrupted creation or removal.
         ovs_tunnel::adopt_if_unrecorded(ctx, name)?;
         let record =
             reconcile::load_and_recover(ctx, name)?.ok_or_else(|| tunnel_not_found_error(name))?;
+        // `replaces` holds the tunnel's previous settings while a change of its options is
+        // unfinished.
         if record.replaces.is_some() {
             return Err(
                 Error::conflict(format!("a command that changed `{name}` did not finish"))
@@ -140,7 +149,8 @@ impl PeerAndVlanChange {
         })
     }
 
-    /// Plans the change. The steps that remove peers come first.
+    /// Returns the change's steps as one list, without running them. The steps that remove peers
+    /// come first.
     pub fn plan_steps(&self, ctx: &Context) -> Result<Vec<Step>> {
         let steps = self.plan_phases(ctx)?;
         Ok([steps.peer_removals, steps.remaining].concat())
@@ -166,21 +176,24 @@ impl PeerAndVlanChange {
             outdated, after, ..
         } = self;
 
+        // A mesh has a link for each peer, so delete the links that the new record lacks.
         if outdated.is_mesh() {
             let removed_links = outdated
                 .per_link_records()
                 .into_iter()
                 .filter(|link| !after.has_link(link.name.as_str()));
-            let delete = |link| {
+            let plan_deletion = |link| {
                 if after.ovs {
                     ovs_tunnel::plan_port_deletion(ctx, &link)
                 } else {
                     plan::delete_link_step(&link)
                 }
             };
-            return removed_links.map(delete).collect();
+            return removed_links.map(plan_deletion).collect();
         }
 
+        // A kernel VXLAN tunnel has a single link, so delete the entries that flood frames to the
+        // removed peers.
         outdated
             .peers
             .iter()
@@ -210,7 +223,8 @@ impl PeerAndVlanChange {
         let target_netns = None;
         let mut executor = Executor::new(&mut netlink, target_netns, &ctx.interrupt);
 
-        // First phase: remove the peers and store the new record.
+        // First phase: remove the peers and store the new record. A failure is kept in `result`, so
+        // that it skips the later steps and reaches the rollback below.
         let changes_record = stored != after;
         let mut result = executor.run_steps(&steps.peer_removals);
         if result.is_ok() && changes_record {
@@ -220,12 +234,14 @@ impl PeerAndVlanChange {
 
         // Second phase: everything that needs the new record.
         if is_record_updated {
+            // Tests can make the command fail here, just after the record has been written.
             result = fault_injection::inject_if_due("the record");
         }
         if result.is_ok() {
             result = self.run_second_phase(ctx, &mut executor, &steps.remaining, write_guards);
         }
 
+        // On failure, the steps are rolled back and `restore` puts the old record back.
         let restore = || {
             if is_record_updated {
                 registry.update_record(after, stored)?;
@@ -266,6 +282,7 @@ impl PeerAndVlanChange {
     fn reject_new_loop(&self, ctx: &Context) -> Result<()> {
         let Self { stored, after, .. } = self;
         let adds_peer = after.remotes().any(|host| !stored.has_remote(host));
+        // Removing a peer or VLAN cannot close a loop, so probe only after an addition.
         let old_vlans = stored.vlans.added.all_vlans();
         let adds_vlan = !after.vlans.added.all_vlans().is_subset(&old_vlans);
 
@@ -321,6 +338,8 @@ pub(crate) fn apply_lower_link_mtu_for_vlan_tag(
         &before,
         &mut as_bridge_port,
     )?;
+    // If the tags need room, store just the lower MTU in the real record, and let the bridge's
+    // containers follow.
     if as_bridge_port.mtu != before.mtu {
         lock_and_change_peers_or_vlans(ctx, port, NO_FIREWALL_GUARD_UPDATE, |record| {
             let mut after = record.clone();

@@ -1,15 +1,18 @@
 //! Turns a request of `netpipe tunnel add` into the record that netpipe stores and the steps that
 //! create the tunnel.
 //!
-//! A request such as `netpipe tunnel add vxlan vx7 --vni 7 --remote
-//! 192.0.2.20` leaves much unsaid. `reclaim_ips_and_plan_tunnel` looks up the route to the remote
-//! host, to find the interface that will carry the encapsulated packets (the *underlay*). From that
-//! it chooses the local address and the MTU. It also checks that the name and the VNI are free.
+//! Take the request `netpipe tunnel add vxlan vx7 --vni 7 --remote
+//! 192.0.2.20`, which the code calls a `spec`. It leaves much unsaid. `reclaim_ips_and_plan_tunnel`
+//! looks up the route to the remote host, to find the interface that will carry the encapsulated
+//! packets (the *underlay*). From that it chooses the local address and the MTU. It also checks
+//! that the name and the VNI are free.
 //!
 //! The command may be repeated, and must then tell "the same tunnel again" from "another tunnel of
-//! this name". That is the job of `check_matches_request`. It must not take netpipe's own choices
-//! for differences: a request without `--local` matches a record in which netpipe has filled in the
-//! local address.
+//! this name". That is the job of `check_matches_request`. These do not count as differences:
+//! - An omitted `--local`, `--dev`, `--mtu` or `--trunk`, whatever the record has there.
+//! - An `--mtu` that repeats the original value, which netpipe has lowered since.
+//! - Further remote hosts, as long as the request also names the recorded one.
+//! - Further VLANs on a trunk.
 
 use std::net::IpAddr;
 
@@ -41,21 +44,6 @@ pub struct TunnelDraft {
     pub warnings: Vec<String>,
 }
 
-/// Returns whether the requested name belongs to a fallback device, such as `gre0`, which the kernel
-/// creates by itself. `existing_link` is the link that has the name now.
-fn is_name_reserved(spec: &TunnelSpec, existing_link: Option<&Link>) -> bool {
-    if !tunnel::is_fallback_device(spec.name.as_str()) {
-        return false;
-    }
-
-    match existing_link {
-        // netpipe gives its own links an alias, and the kernel does not.
-        Some(link) => link.alias.is_none(),
-        // The first GRE tunnel loads the kernel module, which then creates its fallback devices.
-        None => spec.kind.is_gre() && kernel_module::find_unloaded_for_link_kind("gre").is_some(),
-    }
-}
-
 /// Builds the record and steps for a new tunnel, and releases its IP addresses from stale records.
 /// `ovs` says whether the tunnel's bridge is an Open vSwitch bridge.
 ///
@@ -69,7 +57,10 @@ pub fn reclaim_ips_and_plan_tunnel(
     ovs: bool,
     existing_policy: ExistingTunnelPolicy,
 ) -> Result<TunnelDraft> {
+    // The name must not be that of one of the per-peer links of another tunnel.
     super::reject_mesh_peer_link(ctx, &spec.name)?;
+    // The name need not be free if the existing tunnel is being replaced (`Ignore`). This check is
+    // for kernel links, so it is skipped for Open vSwitch.
     if existing_policy == ExistingTunnelPolicy::Respect && !ovs {
         reject_name_in_use(ctx, netlink, spec)?;
     }
@@ -93,8 +84,11 @@ pub fn reclaim_ips_and_plan_tunnel(
     )?);
     warnings.extend(forwarding_disabled_warning(spec));
     warnings.extend(routed_traffic_firewall_warnings(spec));
+    // If the bridge's MTU is too large for the tunnel, record it as the value from before it is
+    // lowered.
     record.bridge_mtu = plan::bridge_mtu_if_too_large(bridge.as_ref(), record.mtu);
 
+    // Check that nobody else has the addresses that the host is to get on the tunnel.
     host_link::free_stale_claims_and_check_link_ips(
         ctx,
         &record.host_addresses(),
@@ -108,6 +102,21 @@ pub fn reclaim_ips_and_plan_tunnel(
         steps,
         warnings,
     })
+}
+
+/// Returns whether the requested name belongs to a fallback device, such as `gre0`, which the kernel
+/// creates by itself. `existing_link` is the link that has the name now.
+fn is_name_reserved(spec: &TunnelSpec, existing_link: Option<&Link>) -> bool {
+    if !tunnel::is_fallback_device(spec.name.as_str()) {
+        return false;
+    }
+
+    match existing_link {
+        // netpipe gives its own links an alias, and the kernel does not.
+        Some(link) => link.alias.is_none(),
+        // The first GRE tunnel loads the kernel module, which then creates its fallback devices.
+        None => spec.kind.is_gre() && kernel_module::find_unloaded_for_link_kind("gre").is_some(),
+    }
 }
 
 /// Fails if a link has the requested name, or if the kernel reserves the name for a fallback
@@ -126,6 +135,8 @@ fn reject_name_in_use(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelS
     let Some(existing_link) = existing_link else {
         return Ok(());
     };
+    // The link may be a tunnel that netpipe created, and whose record is gone. Anything else is
+    // someone else's.
     if key_conflict::is_tunnel_mark_of_this_host(ctx, existing_link.alias.as_deref())? {
         return Err(Error::conflict("it exists, but has lost its record")
             .with_hint("`netpipe gc` removes it"));
@@ -140,6 +151,8 @@ fn plan_new_links(
     bridge: Option<Link>,
     existing_policy: ExistingTunnelPolicy,
 ) -> Result<Vec<Step>> {
+    // Plan as if no link existed yet: the kernel has just the bridge, and a new link starts with
+    // the default `accept_ra`.
     let missing_link_state = TunnelKernelState {
         bridge,
         accept_ra: linux_bridge::read_default_accept_ra(),
@@ -169,6 +182,7 @@ fn build_pending_record(
 ) -> Result<TunnelRecord> {
     // Derive the MAC instead of drawing a random one, so that the same request gets the same MAC.
     let seed = format!("tunnel {} {} {:?}", ctx.host, spec.name, local);
+    // A bridge can adopt the lowest MAC of its ports, so a port gets a deliberately high one.
     let mac = match spec.bridge {
         Some(_) => Mac::from_seed_for_bridge_port(seed.as_bytes()),
         None => Mac::from_seed(seed.as_bytes()),
@@ -176,6 +190,8 @@ fn build_pending_record(
 
     let base_record = TunnelRecord {
         state: RecordState::Pending,
+        // `chosen_local` notes that netpipe picked the address, so that the tunnel follows changes
+        // of the host's address.
         chosen_local: if spec.local.is_none() { local } else { None },
         dev: spec.dev.clone(),
         mac: (spec.kind.carries_ethernet() && !ovs).then_some(mac),
@@ -188,6 +204,7 @@ fn build_pending_record(
         topology: ctx.origin.topology_name().cloned(),
         ..build_minimal_record(ctx, &spec.name, spec.encap(local))?
     };
+    // Finally, add the further remote hosts and the VLANs.
     Ok(amend::with_requested_peers_and_vlans(&base_record, spec))
 }
 
@@ -298,6 +315,8 @@ fn record_with_requested_options(record: &TunnelRecord, spec: &TunnelSpec) -> Tu
         ..record.clone()
     };
 
+    // `encap.remote` holds just one remote host. If the request names it among others, the order
+    // does not matter.
     if requests_recorded_remote(record, spec) {
         requested.encap.remote = record.encap.remote;
     }
@@ -347,33 +366,36 @@ pub(super) fn describe_differing_tunnel_options(
 }
 
 /// Returns one sentence for each encapsulation parameter that differs.
-fn describe_encap_differences(old: &TunnelEncapParams, new: &TunnelEncapParams) -> Vec<String> {
+fn describe_encap_differences(
+    recorded: &TunnelEncapParams,
+    requested: &TunnelEncapParams,
+) -> Vec<String> {
     let format_on_off = |enabled: bool| Some(if enabled { "on" } else { "off" });
-    let id_label = if old.kind.is_gre() { "key" } else { "VNI" };
+    let id_label = if recorded.kind.is_gre() { "key" } else { "VNI" };
 
     let differences = [
         describe_difference(
             "kind",
-            Some(old.to_kernel_form().kind),
-            Some(new.to_kernel_form().kind),
+            Some(recorded.to_kernel_form().kind),
+            Some(requested.to_kernel_form().kind),
         ),
-        describe_difference("local end", old.local, new.local),
-        describe_difference("remote end", old.remote, new.remote),
-        describe_difference(id_label, old.id, new.id),
-        describe_difference("UDP port", old.port, new.port),
-        describe_difference("TTL", Some(old.ttl), Some(new.ttl)),
-        describe_difference("type of service", Some(old.tos), Some(new.tos)),
+        describe_difference("local end", recorded.local, requested.local),
+        describe_difference("remote end", recorded.remote, requested.remote),
+        describe_difference(id_label, recorded.id, requested.id),
+        describe_difference("UDP port", recorded.port, requested.port),
+        describe_difference("TTL", Some(recorded.ttl), Some(requested.ttl)),
+        describe_difference("type of service", Some(recorded.tos), Some(requested.tos)),
         describe_difference(
             "learning",
-            format_on_off(old.learning),
-            format_on_off(new.learning),
+            format_on_off(recorded.learning),
+            format_on_off(requested.learning),
         ),
     ];
     differences.into_iter().flatten().collect()
 }
 
 /// Returns one sentence for each setting of the tunnel's link that differs.
-fn describe_link_differences(old: &TunnelRecord, new: &TunnelRecord) -> Vec<String> {
+fn describe_link_differences(recorded: &TunnelRecord, requested: &TunnelRecord) -> Vec<String> {
     let format_list = |networks: &[IpNetwork]| {
         let mut texts: Vec<String> = networks.iter().map(ToString::to_string).collect();
         texts.sort();
@@ -381,20 +403,28 @@ fn describe_link_differences(old: &TunnelRecord, new: &TunnelRecord) -> Vec<Stri
     };
 
     let differences = [
-        describe_difference("device", old.dev.as_ref(), new.dev.as_ref()),
-        describe_difference("MTU", Some(old.mtu), Some(new.mtu)),
-        describe_difference("bridge", old.bridge.as_ref(), new.bridge.as_ref()),
-        describe_difference("VLAN", old.vlan, new.vlan),
-        describe_difference("trunk", old.vlans.as_trunk(), new.vlans.as_trunk()),
+        describe_difference("device", recorded.dev.as_ref(), requested.dev.as_ref()),
+        describe_difference("MTU", Some(recorded.mtu), Some(requested.mtu)),
+        describe_difference(
+            "bridge",
+            recorded.bridge.as_ref(),
+            requested.bridge.as_ref(),
+        ),
+        describe_difference("VLAN", recorded.vlan, requested.vlan),
+        describe_difference(
+            "trunk",
+            recorded.vlans.as_trunk(),
+            requested.vlans.as_trunk(),
+        ),
         describe_difference(
             "address list",
-            format_list(&old.addresses),
-            format_list(&new.addresses),
+            format_list(&recorded.addresses),
+            format_list(&requested.addresses),
         ),
         describe_difference(
             "route list",
-            format_list(&old.routes),
-            format_list(&new.routes),
+            format_list(&recorded.routes),
+            format_list(&requested.routes),
         ),
     ];
     differences.into_iter().flatten().collect()

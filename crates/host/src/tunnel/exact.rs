@@ -12,8 +12,10 @@
 //! the first peer's link has the tunnel's name. Another first peer can thus mean renaming links,
 //! which Open vSwitch cannot do, and older kernels cannot do while a link is up.
 //!
-//! Start at `create_or_reconfigure_tunnel`; `transition` carries out the change. A *topology* is a
-//! file of `netpipe apply`, which owns the objects that it has created.
+//! Start at `create_or_reconfigure_tunnel`; `transition` carries out the change. These names recur:
+//! - `request` is what the user asked for, and `spec` is its validated form.
+//! - `before` is the stored record, and `after` the one that the tunnel will have.
+//! - A *topology* is a file of `netpipe apply`, which owns the objects that it has created.
 
 use std::net::IpAddr;
 
@@ -58,6 +60,8 @@ impl CheckedTunnelUpdate {
             let Some(mut bridge_mtus) = BridgeAndPortMtus::read(ctx, bridge)? else {
                 continue;
             };
+            // Replace the tunnel in the bridge's list with its new version, or leave it out if it
+            // leaves that bridge.
             bridge_mtus
                 .tunnels
                 .retain(|tunnel| tunnel.name != after.name);
@@ -70,6 +74,7 @@ impl CheckedTunnelUpdate {
             commands.extend(mtu_commands);
         }
 
+        // The old bridge may be unused once the tunnel has left it, and is then deleted last.
         commands.extend(steps_to_shell_commands(
             &link_changes::plan_unused_bridge_deletion(ctx, before, after)?,
             NO_NETNS_PREFIX,
@@ -92,6 +97,8 @@ pub fn create_or_reconfigure_tunnel(
         return super::add(ctx, request, write_guards);
     }
 
+    // The bridge may be missing, as after a reboot. Recreate it before the tunnel's locks are
+    // taken.
     if let Some(bridge) = &spec.bridge {
         repair::recreate_if_missing(ctx, bridge)?;
     }
@@ -110,6 +117,7 @@ pub fn create_or_reconfigure_tunnel(
         return super::add(ctx, request, write_guards);
     };
 
+    // The bridge's containers must not send larger packets than the tunnel now carries.
     if may_lower_bridge_mtu {
         port_mtu::lower_attachment_mtus(ctx, &record);
     }
@@ -169,10 +177,13 @@ pub fn build_new_record_if_options_differ(
     request: &TunnelSpec,
 ) -> Result<Option<CheckedTunnelUpdate>> {
     let ValidatedRequest { mut spec, is_ovs } = normalise_and_validate(ctx, request)?;
+    // `contradicts_record` means that a plain `tunnel add` would refuse the request, for example
+    // because it has another VNI.
     let contradicts_record = draft::check_matches_request(before, &spec).is_err();
     keep_separately_added_vlans(before, &mut spec);
 
     // Build the record that a new tunnel would get, to compare it with the existing record.
+    // `Ignore` lets the draft reuse the existing tunnel's name.
     let netlink = &mut ctx.open_host_netlink()?;
     let draft_result = draft::reclaim_ips_and_plan_tunnel(
         &super::context_with_tunnel_ovs_db(ctx, before),
@@ -211,6 +222,8 @@ pub fn build_new_record_if_options_differ(
 fn keep_separately_added_vlans(before: &TunnelRecord, spec: &mut TunnelSpec) {
     let has_vlan_options = !spec.vlans.is_empty() || spec.vlan.is_some();
     let is_trunk = before.vlans.no_default;
+    // A trunk's VLANs are the request's to define. A tunnel that moves to another bridge does not
+    // take its VLANs along.
     if !has_vlan_options && !is_trunk && spec.bridge == before.bridge {
         spec.vlans = before.vlans.clone();
     }
@@ -236,6 +249,7 @@ fn check_bridge_mtu_allows_ipv6(
 /// Returns whether the request lists exactly the recorded peers and VLANs, and does not omit a
 /// recorded local address or device.
 fn adds_and_omits_nothing(record: &TunnelRecord, spec: &TunnelSpec) -> bool {
+    // The request adds nothing if merging it into the record leaves the record as it is.
     amend::with_requested_peers_and_vlans(record, spec) == *record
         && list_omitted_options_that_stay(record, spec).is_empty()
 }
@@ -268,6 +282,8 @@ fn merge_old_record_into_requested(before: &TunnelRecord, requested: TunnelRecor
 /// Keeps the local address that netpipe chose earlier, if a remaining peer still sends to it.
 fn keep_chosen_local_address(before: &TunnelRecord, after: &mut TunnelRecord) {
     let keeps_a_peer = before.remotes().any(|host| after.has_remote(host));
+    // `chosen_local` is set if the user gave no `--local`, so this means that neither command had
+    // that option.
     let was_and_is_chosen = before.chosen_local.is_some() && after.chosen_local.is_some();
     if keeps_a_peer && was_and_is_chosen && after.dev == before.dev {
         after.chosen_local = before.chosen_local;
@@ -285,6 +301,7 @@ fn keep_mac(before: &TunnelRecord, after: &mut TunnelRecord) {
 /// Keeps the recorded order of the peers, so that a different order alone does not count as a
 /// change. If the peers differ and links cannot be renamed, picks an order that avoids renames.
 fn keep_peer_order(before: &TunnelRecord, after: &mut TunnelRecord) {
+    // The first peer is stored in `encap.remote`, and the others in `peers`.
     let had_remote_end = before.encap.remote.is_some();
     let has_remote_end = after.encap.remote.is_some();
     if has_same_peers(before, after) && had_remote_end == has_remote_end {
@@ -302,6 +319,7 @@ fn keep_lowered_mtu(before: &TunnelRecord, after: &mut TunnelRecord) {
         && after.vlans == before.vlans
         && after.bridge == before.bridge
         && after.encap == before.encap;
+    // The request must also ask for the very MTU that the tunnel had before it was lowered.
     if before.asked_mtu == Some(after.mtu) && has_same_mtu_inputs {
         after.mtu = before.mtu;
         after.asked_mtu = before.asked_mtu;
@@ -334,10 +352,17 @@ fn reorder_peers_to_avoid_renames(before: &TunnelRecord, after: &mut TunnelRecor
 }
 
 /// Chooses the first peer of a tunnel with one link per peer, so that no link has to be renamed.
-/// Returns the old first peer if it stays, or else a newly added peer, or else `None`.
-fn choose_first_peer_avoiding_renames(before: &[IpAddr], after: &[IpAddr]) -> Option<IpAddr> {
-    let kept_first_peer = before.first().filter(|host| after.contains(host));
-    let new_peer = after.iter().find(|host| !before.contains(host));
+///
+/// The first peer's link has the tunnel's name, so:
+/// - If the old first peer stays, it remains the first.
+/// - Otherwise a newly added peer becomes the first, since it has no link yet.
+/// - Otherwise the result is `None`, and a rename cannot be avoided.
+fn choose_first_peer_avoiding_renames(
+    old_peers: &[IpAddr],
+    new_peers: &[IpAddr],
+) -> Option<IpAddr> {
+    let kept_first_peer = old_peers.first().filter(|host| new_peers.contains(host));
+    let new_peer = new_peers.iter().find(|host| !old_peers.contains(host));
     kept_first_peer.or(new_peer).copied()
 }
 
@@ -425,6 +450,7 @@ fn list_omitted_options_that_stay(record: &TunnelRecord, spec: &TunnelSpec) -> V
         kept.push(format!("the VLANs {}", omitted_vlans.all_vlans()));
     }
 
+    // A local address that netpipe chose is no option of the user's, so it is not reported.
     if spec.local.is_none()
         && record.chosen_local.is_none()
         && let Some(local) = record.encap.local

@@ -8,10 +8,11 @@
 //! The hard case is a *mesh*, a tunnel with one link or Open vSwitch port per peer, whose first
 //! link has the tunnel's name. Suppose `wan` has the peers `192.0.2.2` and `192.0.2.3`, and the
 //! user removes the first. `192.0.2.3` is *promoted* to first peer, so its link should now be
-//! called `wan`. On a recent kernel, netpipe deletes the old `wan` and renames the other link.
-//! Older kernels cannot rename a link that is up, and Open vSwitch cannot rename a port at all.
-//! There, a GRE link or an Open vSwitch port *takes over* instead: `wan` is pointed at `192.0.2.3`,
-//! and then that peer's own link is deleted.
+//! called `wan`:
+//! - On a recent kernel, netpipe deletes the old `wan` and renames the other link.
+//! - Older kernels cannot rename a link that is up. There, a GRE link *takes over* instead: `wan`
+//!   is pointed at `192.0.2.3`, and then that peer's own link is deleted.
+//! - Open vSwitch cannot rename a port at all, so its port takes over in the same way.
 //!
 //! A killed command may have done part of the work, so the plan starts from what the kernel has,
 //! which can be any state between the two records. Start at `plan_links_from_old_to_new_record`.
@@ -67,6 +68,8 @@ pub(super) fn plan_links_from_old_to_new_record(
     before: &TunnelRecord,
     after: &TunnelRecord,
 ) -> Result<Vec<Step>> {
+    // Delete what cannot stay. This plans nothing for a tunnel that has kernel links before and
+    // after.
     let PlannedDeletions {
         mut steps,
         recreates_links,
@@ -75,6 +78,7 @@ pub(super) fn plan_links_from_old_to_new_record(
 
     // Create or update the new ports or links.
     if after.ovs {
+        // Ports that replace deleted ones are planned as if their names were free.
         let existing_policy = ExistingTunnelPolicy::ignore_if(recreates_links);
         steps.extend(ovs_tunnel::plan_create_or_update_ports(
             ctx,
@@ -86,6 +90,7 @@ pub(super) fn plan_links_from_old_to_new_record(
         steps.extend(plan_kernel_links(ctx, before, after)?);
     }
 
+    // An Open vSwitch port takes over a promoted peer with an extra step, ahead of all others.
     if has_promoted_peer && let Some(local) = find_local_ip_for_takeover(ctx, before, after)? {
         plan_ovs_port_taking_over_peer(&mut steps, &after.name, local);
     }
@@ -117,9 +122,10 @@ fn plan_kernel_links(
 
     let mut steps = Vec::new();
     if !can_rename_links_while_up(after)
-        && let Some(takeover) = plan_gre_link_taking_over_peer(before, after, &mut link_states)
+        && let Some(takeover_steps) =
+            plan_gre_link_taking_over_peer(before, after, &mut link_states)
     {
-        steps.extend(takeover);
+        steps.extend(takeover_steps);
     }
     steps.extend(plan_kernel_tunnel_link_changes(before, after, link_states));
     Ok(steps)
@@ -168,6 +174,7 @@ fn plan_old_port_deletions(
         } else if port.encap.remote == after.encap.remote {
             deletions.has_promoted_peer = true;
         }
+        // A port is deleted only if the old record has a link of its name.
         if let Some(link) = old_links
             .iter()
             .find(|link| link.name.as_str() == port.name)
@@ -203,14 +210,22 @@ fn plan_old_kernel_link_deletions(
 /// (`tnl_port_add__` in ofproto/tunnel.c), so in the meantime only one of the two ports sets
 /// `local_ip`. Making both changes in one transaction would lose packets.
 fn plan_ovs_port_taking_over_peer(steps: &mut Vec<Step>, first_port: &IfName, local: IpAddr) {
+    // Find the step that gives the first port its final configuration. Without one, there is
+    // nothing to take over.
     let first_port_update = steps.iter_mut().find(
         |step| matches!(step, Step::Ovs(OvsStep::SetPort { port, .. }) if port.name == *first_port),
     );
-    let Some(Step::Ovs(OvsStep::SetPort { db, port, before })) = first_port_update else {
+    let Some(Step::Ovs(OvsStep::SetPort {
+        db,
+        port,
+        before: config_before_update,
+    })) = first_port_update
+    else {
         return;
     };
 
-    // The interim configuration is the final one with `local_ip` toggled.
+    // The interim configuration is the final one with `local_ip` toggled, and with the port
+    // isolated (`protected`).
     let mut interim = port.clone();
     interim.protected = true;
     let had_local_ip = interim.options.remove("local_ip").is_some();
@@ -220,7 +235,7 @@ fn plan_ovs_port_taking_over_peer(steps: &mut Vec<Step>, first_port: &IfName, lo
 
     // The port update that was already planned now runs second, so make it start from the interim
     // configuration.
-    let original = std::mem::replace(before, interim.clone());
+    let original = std::mem::replace(config_before_update, interim.clone());
     let handover = OvsStep::SetPort {
         db: db.clone(),
         before: original,
@@ -295,8 +310,9 @@ fn is_link_reusable(
 
     let has_same_encap = has_same_encap_except_remote(kernel_tunnel, after);
 
-    // Reuse a GRE link only if it already has the right underlay device. A command that was killed
-    // while pointing the link at another peer may have left the wrong device.
+    // `kernel_tunnel.dev` is the underlay device that the link has, and `kernel_state.dev` the one
+    // that it should have. A GRE link is reused only if they are equal, because a command that was
+    // killed while pointing it at another peer may have left the wrong device.
     let has_usable_device = kernel_tunnel.dev == kernel_state.dev
         || (before.dev == after.dev && !after.encap.kind.is_gre());
 
@@ -341,42 +357,54 @@ fn plan_gre_link_taking_over_peer(
         return None;
     }
 
-    let remote = after.encap.remote?;
-    let (first, others) = link_states.split_first_mut()?;
-    let old_first_peer = first.remote()?;
+    let new_first_peer = after.encap.remote?;
+    let (first_link, other_links) = link_states.split_first_mut()?;
+    let old_first_peer = first_link.remote()?;
     // A takeover is needed only if the first link's present peer is leaving the tunnel.
     if after.has_remote(old_first_peer) {
         return None;
     }
 
-    let promoted = others
+    // Find the link that reaches the promoted peer now. Both links must be ports of the bridge, and
+    // fit the new record.
+    let promoted_link = other_links
         .iter_mut()
-        .find(|link| link.remote() == Some(remote))?;
+        .find(|link| link.remote() == Some(new_first_peer))?;
     let is_usable = |link: &TunnelLinkState| {
         is_port_of_desired_bridge(&link.kernel_state)
             && is_link_reusable(before, after, &link.kernel_state)
     };
-    if !is_usable(first) || !is_usable(promoted) {
+    if !is_usable(first_link) || !is_usable(promoted_link) {
         return None;
     }
 
-    first.kernel_state.tunnel.as_mut()?.encap.remote = Some(remote);
-    promoted.kernel_state.tunnel = None;
+    // Simulate the takeover, so that later planning sees the first link with its new peer, and the
+    // other link gone.
+    first_link.kernel_state.tunnel.as_mut()?.encap.remote = Some(new_first_peer);
+    promoted_link.kernel_state.tunnel = None;
     let take_over = TunnelStep::TakeOverPeer {
         name: after.name.clone(),
         kind: after.encap.link_kind(),
-        from: promoted.record.name.clone(),
-        remote,
+        from: promoted_link.record.name.clone(),
+        remote: new_first_peer,
     };
     Some([
         Step::Tunnel(take_over),
-        plan::delete_link_step(&promoted.record),
+        plan::delete_link_step(&promoted_link.record),
     ])
 }
 
-/// Plans the changes to a kernel tunnel's links. A reusable link keeps its peer, even if the link
-/// must be renamed, so that the peer loses no packets. `existing_links` starts with one entry for
-/// each link of `after`.
+/// Plans the changes to a kernel tunnel's links. `existing_links` starts with one entry for each
+/// link of `after`.
+///
+/// Each link in the kernel meets one of these fates:
+/// - Its settings cannot be changed in place, as with a new VNI: it is deleted.
+/// - It is the first link, its peer leaves, and the new first peer has no link: it is pointed at
+///   that peer, if possible.
+/// - Its peer stays: it keeps that peer, even if it must be renamed, so that no packets are lost.
+/// - Its peer leaves: it is deleted.
+///
+/// The desired links that are left without an existing link are then created.
 fn plan_kernel_tunnel_link_changes(
     before: &TunnelRecord,
     after: &TunnelRecord,
@@ -406,7 +434,6 @@ fn plan_kernel_tunnel_link_changes(
             continue;
         }
 
-        // If the first link's peer leaves and the new first peer needs a link, reuse the first link.
         let is_first_link = link.record.name == after.name;
         let loses_its_peer = link.position_in(&desired_links).is_none();
         if is_first_link && loses_its_peer && !first_peer_has_link {
@@ -429,6 +456,7 @@ fn plan_kernel_tunnel_link_changes(
         forget_flood_entry_of_demoted_peer(before, after, first_link_state);
     }
 
+    // Delete first, so that the names are free for the renames and for the new links.
     let configuration = plan_link_configuration(before, after, &planned_states);
     [deletions, in_place_changes, configuration].concat()
 }
@@ -467,6 +495,7 @@ fn plan_link_configuration(
     };
 
     let mut steps = plan_peer_and_route_removals(before, after, first_link_state);
+    // Wrap the additions in the steps that replace the old addresses with the new ones.
     steps.extend(addresses::plan_replacement(
         &after.name,
         &first_link_state.addresses,
@@ -546,6 +575,7 @@ fn plan_and_simulate_rename(link: &mut TunnelLinkState, desired: &TunnelRecord) 
         return None;
     }
 
+    // The step carries the link's old identity too, for its undo.
     let before = MeshLinkNameAliasMac {
         name: link.record.name.clone(),
         alias: link.record.owner_mark(),

@@ -10,8 +10,12 @@
 //! and are then called a *mesh*.
 //!
 //! netpipe labels its links and ports with an *owner mark*, so that it does not delete someone
-//! else's. A tunnel without the mark is *foreign*, and one with this host's mark but no record is
-//! *unrecorded*.
+//! else's. A tunnel on the host is therefore one of these:
+//! - *Recorded*: it has a record, as after `tunnel add`.
+//! - *Foreign*: it lacks the mark, as after `ip link add`. It is listed, but never removed.
+//! - *Unrecorded*: it has this host's mark but no record. Old releases created Open vSwitch tunnels
+//!   like that, and those get a record when a command changes them. A kernel tunnel that has lost
+//!   its record is left to `netpipe gc`.
 //!
 //! Some firewall rules, the *guards*, are derived from the records and must exist before a new link
 //! can carry a packet. The caller supplies the function that writes them, `write_guards`. Start at
@@ -118,6 +122,8 @@ pub fn add(
     let ValidatedRequest { spec, is_ovs } = &normalise_and_validate(ctx, spec)?;
     // Another command may be changing this tunnel, or may have been killed while doing so.
     transition::await_or_finish_pending_change(ctx, &spec.name, write_guards)?;
+    // The bridge may be missing, as after a reboot. Recreating it takes the bridge's lock, so that
+    // comes before `lock_and_add`.
     if let Some(bridge_name) = &spec.bridge {
         bridge::repair::recreate_if_missing(ctx, bridge_name)?;
     }
@@ -126,6 +132,8 @@ pub fn add(
         lock_and_add(ctx, spec, *is_ovs, write_guards)
     })?;
 
+    // The tunnel exists now. Fit the bridge's containers to its MTU, and warn of what may block its
+    // traffic.
     port_mtu::lower_attachment_mtus(ctx, &outcome.record);
     crate::direct_route::enable_forwarding_on_new_link(ctx, &spec.name);
     warn_of_firewall_and_networkd(ctx, spec, &outcome.record);
@@ -198,6 +206,8 @@ fn warn_of_firewall_and_networkd(ctx: &Context, spec: &TunnelSpec, record: &Tunn
         crate::firewall_check::warn_nat_networks_unreachable_by_route(ctx);
     }
 
+    // An Open vSwitch tunnel is no kernel link of this name, so systemd-networkd is no concern for
+    // it.
     let tunnel_links = [(spec.name.as_str(), record.encap.link_kind())];
     let advice = crate::network_manager::advice_for_catch_all_network_file(&tunnel_links);
     if let Some(advice) = advice
@@ -215,6 +225,7 @@ fn warn_of_firewall_and_networkd(ctx: &Context, spec: &TunnelSpec, record: &Tunn
         if let Some(bridge) = &spec.bridge
             && !record.ovs
         {
+            // The containers' subnets are not known here, hence the empty list.
             collector.check_bridge(bridge.as_str(), &[])?;
         }
         Ok(())
@@ -230,6 +241,8 @@ pub fn dry_run_add(
     let ValidatedRequest { spec, is_ovs } = &normalise_and_validate(ctx, spec)?;
 
     plan_to_shell_commands(&cannot_add_tunnel_error_prefix(spec), || {
+        // Follow the same two paths as `lock_and_add`. `find` also sees an unrecorded Open vSwitch
+        // tunnel, without giving it a record.
         let existing_record = if *is_ovs {
             find(ctx, &spec.name)?
         } else {
@@ -322,6 +335,9 @@ pub fn reject_tagged_only_trunk(ctx: &Context, spec: &TunnelSpec) -> Result<()> 
 
 /// Removes a tunnel that netpipe created, and returns whether it existed.
 ///
+/// The record is marked first, so that a killed removal can be finished. Then the containers' MTUs
+/// are raised, the links and the record are deleted, and the bridge's own MTU is restored.
+///
 /// # Errors
 /// Returns a conflict if netpipe did not create the tunnel, or else the error of the step that
 /// failed.
@@ -350,6 +366,8 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
 /// and returns it. Returns `None` if there is no such tunnel.
 fn mark_for_removal(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
     let _tunnel_lock = ctx.lock_tunnel(name)?;
+    // Without a record, the name is either a tunnel that must not be removed, or an old Open
+    // vSwitch tunnel, which gets a record now.
     if ctx.registry()?.tunnel(name)?.is_none() {
         reject_foreign_tunnel(ctx, name)?;
         ovs_tunnel::adopt_if_unrecorded(ctx, name)?;
@@ -393,6 +411,7 @@ fn restore_bridge_after_removal(
         bridge::mtu::recompute_and_set_kernel_bridge_mtu(ctx, bridge)?;
     }
 
+    // A tunnel with an MTU too small for IPv6 has reset the bridge's IPv6 sysctls.
     bridge::mtu::disable_accept_ra_again(ctx, bridge, removed.mtu)?;
     bridge::bridge_record::delete_if_auto_bridge_gone(ctx, bridge)?;
     Ok(())
@@ -415,6 +434,7 @@ fn reject_foreign_tunnel(ctx: &Context, name: &IfName) -> Result<()> {
 
     let lookup = tunnel::find(&mut ctx.open_host_netlink()?, name.as_str());
     match lookup.or_fail_with(|| format!("cannot look up the link `{name}`"))? {
+        // The kernel has no tunnel of this name, but Open vSwitch may.
         None => ovs_tunnel::reject_foreign_port(ctx, name),
         Some(kernel_tunnel) if key_conflict::is_own_unrecorded_tunnel(ctx, &kernel_tunnel)? => {
             Err(Error::conflict("it has lost its record").with_hint("`netpipe gc` removes it"))
@@ -440,6 +460,7 @@ pub fn list_recorded_and_foreign(ctx: &Context) -> Result<Vec<TunnelListEntry>> 
         Vec::new()
     });
 
+    // Match each record with its links. Those are taken out of the two lists.
     let mut entries = Vec::new();
     for record in ctx.registry()?.tunnel_record_results()? {
         match record {
@@ -476,9 +497,11 @@ fn take_links_of_record(
     kernel_tunnels: &mut Vec<KernelTunnel>,
     ports: &mut Vec<OvsTunnelPort>,
 ) -> TunnelListEntry {
-    let links = record.per_link_records();
+    let link_records = record.per_link_records();
+    // A kernel link is recognised by the owner mark in its alias. An Open vSwitch port must be
+    // netpipe's (`owned`), and have one of the record's names.
     let is_recorded_link = |tunnel: &mut KernelTunnel| {
-        links
+        link_records
             .iter()
             .any(|link| tunnel.link.alias == Some(link.owner_mark()))
     };
@@ -486,7 +509,8 @@ fn take_links_of_record(
     let matching_tunnels: Vec<_> = kernel_tunnels.extract_if(.., is_recorded_link).collect();
     let matching_ports: Vec<_> = ports.extract_if(.., is_recorded_port).collect();
 
-    let has_all_links = matching_tunnels.len() + matching_ports.len() == links.len();
+    // If any link of the tunnel is missing, the entry shows just the record.
+    let has_all_links = matching_tunnels.len() + matching_ports.len() == link_records.len();
     if !has_all_links {
         return TunnelListEntry {
             record: Some(record),
@@ -571,6 +595,7 @@ pub fn resume_interrupted_command(
         lifecycle::reject_record_of_other_netns(ctx, record)?;
         port_mtu::raise_attachment_mtus(ctx, record);
     }
+    // `replaces` holds the tunnel's previous settings while a change is unfinished.
     if record.replaces.is_some() {
         transition::await_or_finish_pending_change(ctx, &record.name, write_guards)?;
     }

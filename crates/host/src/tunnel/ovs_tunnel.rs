@@ -7,7 +7,12 @@
 //!
 //! `plan_create_or_update_ports` compares those ports with the tunnel's record. An administrator
 //! may have added options or VLANs with `ovs-vsctl`, so an update keeps what netpipe does not
-//! manage. A port is changed or deleted only if it has netpipe's *owner mark*.
+//! manage. A port is changed or deleted only if it has netpipe's *owner mark*. One port appears in
+//! these forms:
+//! - `link` is a `TunnelRecord` for just that port, split off from the tunnel's record.
+//! - `OvsPortConfig` is the configuration to write.
+//! - `OvsPortRow` is what the database has now.
+//! - `OvsTunnelPort` is such a row, translated into netpipe's terms for listing.
 //!
 //! The second half of the file lists tunnel ports. Releases up to 0.4.0 created them without a
 //! record, so it can also *adopt* such a port, by building a record from its options.
@@ -79,9 +84,12 @@ pub(super) fn plan_create_or_update_ports(
     let ctx = &context_with_tunnel_ovs_db(ctx, record);
     let bridge = resolve_ovs_bridge_by_name(ctx, bridge_name)?;
 
+    // First make sure that the bridge exists and is finished.
     let mut steps = plan_missing_bridge(ctx, &bridge)?;
     steps.extend(plan_finishing_auto_bridge(ctx, &bridge)?);
 
+    // Look up the port that has each link's name. With `Ignore`, the tunnel is being replaced, so
+    // every port counts as missing.
     let tunnel_links = record.per_link_records();
     let mut client = ctx.connect_ovsdb()?;
     let mut existing_ports = Vec::new();
@@ -108,6 +116,7 @@ pub(super) fn plan_create_or_update_ports(
         bridge_name,
         bridge: &bridge,
     };
+    // Update the ports that exist, and add the others.
     for (link, existing_port) in tunnel_links.iter().zip(existing_ports) {
         if let Some(existing_port) = existing_port {
             steps.extend(planner.plan_update(link, &existing_port)?);
@@ -152,21 +161,23 @@ impl PortPlanner<'_> {
             return Err(port_name_in_use_error(&existing.bridge, row));
         }
 
-        let mut port = self.desired_config(link, row.access_or_trunk_vlan());
+        let mut desired = self.desired_config(link, row.access_or_trunk_vlan());
         // Keep an existing `protected` flag, unless netpipe set it because the old tunnel was a mesh.
         if row.protected && !self.old_record.is_mesh() {
-            port.protected = true;
+            desired.protected = true;
         }
-        keep_existing_options(&mut port, row, link.encap.kind);
+        keep_existing_options(&mut desired, row, link.encap.kind);
 
-        let before = with_current_settings(&port, row);
-        if port == before {
+        // The port needs a step only if the desired configuration differs from the one in the
+        // database.
+        let current = with_current_settings(&desired, row);
+        if desired == current {
             return Ok(None);
         }
         Ok(Some(Step::Ovs(OvsStep::SetPort {
             db: self.bridge.db.clone(),
-            port: Box::new(port),
-            before: Box::new(before),
+            port: Box::new(desired),
+            before: Box::new(current),
         })))
     }
 
@@ -266,9 +277,14 @@ fn with_current_settings(port: &OvsPortConfig, port_row: &OvsPortRow) -> OvsPort
     }
 }
 
-/// Returns the VLAN mode that the port should have when `record` replaces `old_record`. A trunk
-/// gets the recorded VLANs, and keeps any unrecorded VLANs of `current_mode`. If neither record has
-/// VLANs, returns `current_mode`.
+/// Returns the VLAN mode that the port should have when `record` replaces `old_record`.
+///
+/// `current_mode` is the port's mode in the database, which someone else may have changed:
+/// - The new record has trunk VLANs: the port gets those, and keeps any that someone else has
+///   added.
+/// - The new record has an access VLAN: the port gets that.
+/// - The new record has no VLANs, but the old one had: the port loses its VLAN settings.
+/// - Neither record has VLANs: `current_mode` stays.
 fn desired_port_vlan(
     old_record: &TunnelRecord,
     record: &TunnelRecord,
@@ -286,8 +302,6 @@ fn desired_port_vlan(
     if let Some(access_vlan) = record.vlan {
         return Some(PortVlanMode::Access(access_vlan));
     }
-    // The new record has no VLANs. A trunk that netpipe set up is removed, while a mode that
-    // someone else has set stays.
     let was_trunk = !old_record.vlans.is_empty();
     if was_trunk { None } else { inherited_mode }
 }
@@ -301,6 +315,8 @@ fn desired_trunk(
 ) -> Option<PortVlanMode> {
     // Unlike a Linux bridge, Open vSwitch puts new ports in no default VLAN.
     let default_pvid = None;
+    // Take the old record's VLANs out of the port's, which leaves someone else's. Then add the new
+    // record's.
     let current_vlans = current_mode.map(PortVlans::from).unwrap_or_default();
     let unrecorded_vlans = old_record.vlans.reverted_from(current_vlans, default_pvid);
     let merged_vlans = record.vlans.applied_to(unrecorded_vlans, default_pvid);
@@ -311,6 +327,8 @@ fn desired_trunk(
     Some(PortVlanMode::Trunk(trunk))
 }
 
+/// Looks up the Open vSwitch bridge `name`, which may have yet to be created. Fails if the name
+/// refers to something else.
 pub(super) fn resolve_ovs_bridge_by_name(ctx: &Context, name: &IfName) -> Result<OvsBridge> {
     let mut netlink = ctx.open_host_netlink()?;
     let existing_link = links::find(&mut netlink, name)?;
@@ -439,6 +457,8 @@ pub(super) fn plan_teardown(ctx: &Context, record: &TunnelRecord) -> Result<Vec<
             .map(|link| plan_port_deletion(ctx, link)),
     );
 
+    // If no attachment uses the bridge, try deleting it too. The step's mark and `only_unused`
+    // restrict that to an automatically created bridge without ports or addresses.
     if let Some(bridge) = &record.bridge
         && !ctx.registry()?.link_is_used(bridge)?
     {
@@ -567,11 +587,13 @@ fn parse_encap_options(kind: TunnelKind, options: &BTreeMap<String, String>) -> 
 /// Returns synthesised records for Open vSwitch tunnels that have netpipe's owner mark but no
 /// record. Releases up to 0.4.0 created such tunnels.
 pub fn list_unrecorded(ctx: &Context) -> Result<Vec<TunnelRecord>> {
-    let recorded = ctx.registry()?.tunnels()?;
-    let mut records = Vec::new();
+    let stored_records = ctx.registry()?.tunnels()?;
+    let mut synthesised_records = Vec::new();
     for port in list(ctx)? {
+        // A port is recorded if a tunnel has it now, or had it before a change that is still
+        // unfinished.
         let is_unrecorded = port.owned
-            && !recorded
+            && !stored_records
                 .iter()
                 .flat_map(TunnelRecord::current_and_replaced)
                 .any(|record| record.has_link(&port.name));
@@ -581,9 +603,9 @@ pub fn list_unrecorded(ctx: &Context) -> Result<Vec<TunnelRecord>> {
         let Ok(name) = port.name.parse() else {
             continue;
         };
-        records.push(build_record_from_port(ctx, &name, port)?);
+        synthesised_records.push(build_record_from_port(ctx, &name, port)?);
     }
-    Ok(records)
+    Ok(synthesised_records)
 }
 
 /// Builds the record that describes the existing port `name`.

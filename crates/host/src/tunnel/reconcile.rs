@@ -105,28 +105,31 @@ fn describe_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
 
     let mut netlink = ctx.open_host_netlink()?;
     let name = &record.name;
-    let mut lines = describe_broken_links(ctx, &mut netlink, record)?;
+    let mut problems = describe_broken_links(ctx, &mut netlink, record)?;
     // If a link is missing altogether, there is no point in listing each setting that it lacks.
-    if lines.is_empty() {
-        lines = describe_missing_settings(ctx, &mut netlink, record)?;
+    if problems.is_empty() {
+        problems = describe_missing_settings(ctx, &mut netlink, record)?;
     }
 
-    lines.extend(address_drift::describe_dad_failures(
+    // Report the IPv6 addresses for which duplicate address detection (DAD) has failed.
+    problems.extend(address_drift::describe_dad_failures(
         &mut netlink,
         name,
         &record.addresses,
     )?);
 
+    // Compare the address from which the tunnel sends with the host's addresses now. The host may
+    // have moved to another one, as after a new DHCP lease, or have lost it without a replacement.
     match underlay::detect_moved_or_lost_source_ip(&mut netlink, record)? {
         SourceAddressStatus::Recorded => {}
         SourceAddressStatus::Moved { from, to } => {
-            lines.push(format!(
+            problems.push(format!(
                 "it sends from {from}, but the host's address is {to}"
             ));
         }
-        SourceAddressStatus::Lost(local) => lines.push(format_lost_local_address(local)),
+        SourceAddressStatus::Lost(local) => problems.push(format_lost_local_address(local)),
     }
-    Ok(lines)
+    Ok(problems)
 }
 
 /// Returns one line for each step that a repair would run on the tunnel's existing links.
@@ -163,18 +166,18 @@ fn describe_broken_links(
     }
 
     let kernel_states = underlay::read_kernel_state_per_tunnel_link(netlink, record)?;
-    let mut lines = Vec::new();
+    let mut problems = Vec::new();
     for (link, kernel_state) in record.per_link_records().iter().zip(&kernel_states) {
         if plan::link_matches_record(link, kernel_state) {
             continue;
         }
         let name = &link.name;
-        lines.push(match kernel_state.tunnel {
+        problems.push(match kernel_state.tunnel {
             None => format!("the link `{name}` is missing"),
             Some(_) => format!("the endpoints of link `{name}` differ from the record"),
         });
     }
-    Ok(lines)
+    Ok(problems)
 }
 
 fn format_lost_local_address(local: IpAddr) -> String {
@@ -211,6 +214,8 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
         lock_bridge_if_any(ctx, self.bridge.as_ref())
     }
 
+    /// Restores the recorded VLANs of the bridge's ports, and probes for a loop if the tunnel is
+    /// new.
     fn finish_install(
         &self,
         ctx: &Context,
@@ -248,26 +253,33 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
 
     fn repair(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<()> {
         let _bridge_lock = lock_bridge_if_any(ctx, self.bridge.as_ref())?;
-        let record = record_with_current_boot_and_local_ip(ctx, netlink, self)?;
-        if record != *self {
-            ctx.registry()?.update_record(self, &record)?;
+        // Update the record first, so that the links are recreated with the host's present address.
+        let updated_record = record_with_current_boot_and_local_ip(ctx, netlink, self)?;
+        if updated_record != *self {
+            ctx.registry()?.update_record(self, &updated_record)?;
         }
 
         // Recreate the links, and then the subnet routes of their addresses.
-        let steps = plan_missing_parts(ctx, netlink, &record)?;
-        run_steps_or_roll_back(ctx, netlink, &steps)
-            .map_err(|error| key_conflict::add_key_used_in_other_netns_hint(ctx, &record, error))?;
-        if let Some(problem) = describe_broken_links(ctx, netlink, &record)?.pop() {
+        let steps = plan_missing_parts(ctx, netlink, &updated_record)?;
+        run_steps_or_roll_back(ctx, netlink, &steps).map_err(|error| {
+            key_conflict::add_key_used_in_other_netns_hint(ctx, &updated_record, error)
+        })?;
+        // If a link is still missing or wrong after the steps, the repair cannot fix it.
+        if let Some(problem) = describe_broken_links(ctx, netlink, &updated_record)?.pop() {
             return Err(Error::failed(problem)
                 .with_hint(format!("recreate it: netpipe tunnel del {}", self.name)));
         }
 
-        let route_steps =
-            address_drift::plan_missing_subnet_routes(netlink, &record.name, &record.addresses)?;
+        let route_steps = address_drift::plan_missing_subnet_routes(
+            netlink,
+            &updated_record.name,
+            &updated_record.addresses,
+        )?;
         run_steps_or_roll_back(ctx, netlink, &route_steps)?;
-        crate::direct_route::enable_forwarding_on_new_link(ctx, &record.name);
+        crate::direct_route::enable_forwarding_on_new_link(ctx, &updated_record.name);
 
-        match underlay::detect_moved_or_lost_source_ip(netlink, &record)? {
+        // The links are restored, but cannot work while the host lacks their source address.
+        match underlay::detect_moved_or_lost_source_ip(netlink, &updated_record)? {
             SourceAddressStatus::Lost(local) => {
                 Err(Error::failed(format_lost_local_address(local)).with_hint(
                     "give the host that address again, or repeat `netpipe tunnel add` with --exact",
@@ -305,9 +317,12 @@ pub fn load_and_recover(ctx: &Context, name: &IfName) -> Result<Option<TunnelRec
     )
 }
 
-/// Returns a copy of the record in which the facts about the host are up to date: the boot ID, the
-/// cookie that identifies the host's network namespace, the local address if the host's source
-/// address has changed, and the bridge's original MTU if that is larger than the tunnel's.
+/// Returns a copy of the record in which the facts about the host are up to date:
+///
+/// - The boot ID, and the cookie that identifies the host's network namespace.
+/// - The local address, if the host's source address has changed.
+/// - `bridge_mtu`, the bridge's MTU from before the tunnel lowered it. A value from this boot is
+///   kept. Otherwise it is the bridge's present MTU, if that is larger than the tunnel's.
 pub(super) fn record_with_current_boot_and_local_ip(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -319,7 +334,6 @@ pub(super) fn record_with_current_boot_and_local_ip(
     };
     let current_bridge_mtu = plan::bridge_mtu_if_too_large(bridge.as_ref(), record.mtu);
 
-    // Discard the recorded bridge MTU if it was saved in an earlier boot, because it is stale.
     let is_same_boot = record.boot_id == ctx.boot_id()?;
     let recorded_bridge_mtu = if is_same_boot {
         record.bridge_mtu
@@ -384,10 +398,10 @@ pub fn list_unrecorded(ctx: &Context) -> Result<Vec<String>> {
     for kernel_tunnel in kernel_tunnels.or_fail_with(|| "cannot list tunnels".into())? {
         // A record that cannot be read may well describe this link, so the link must not be treated
         // as abandoned.
-        let owns_link = |name: &String| {
+        let is_tunnel_of_link = |name: &String| {
             *name == kernel_tunnel.link.name || is_mesh_peer_link(&kernel_tunnel, name)
         };
-        if !unreadable_names.iter().any(owns_link)
+        if !unreadable_names.iter().any(is_tunnel_of_link)
             && key_conflict::is_own_unrecorded_tunnel(ctx, &kernel_tunnel)?
         {
             names.push(kernel_tunnel.link.name);
@@ -446,10 +460,13 @@ fn find_own_unrecorded_tunnel(
     Ok(is_unrecorded.then_some(kernel_tunnel))
 }
 
-/// Stores a record for a tunnel that has this host's owner mark but no record. Uses the copy in the
-/// host's journal (the records as this host last wrote them during this boot) if there is one, and
-/// otherwise builds the record from the kernel's state. Does nothing for any other link, including
-/// a tunnel's additional per-peer links.
+/// Stores a record for a tunnel that has this host's owner mark but no record.
+///
+/// - If the host's *journal*, the records as this host last wrote them during this boot, has a
+///   copy, that copy is stored.
+/// - Otherwise the record is built from the kernel's state.
+/// - Nothing is stored for a mesh's additional per-peer link, or for a link that is not such a
+///   tunnel.
 pub fn adopt_unrecorded(ctx: &Context, name: &IfName) -> Result<()> {
     let _lock = ctx.lock_tunnel(name)?;
     let mut netlink = ctx.open_host_netlink()?;
@@ -457,8 +474,8 @@ pub fn adopt_unrecorded(ctx: &Context, name: &IfName) -> Result<()> {
         return Ok(());
     };
 
-    let tunnels = tunnel::list(&mut netlink).or_fail_with(|| format_lookup_error(name))?;
-    if tunnels
+    let all_tunnels = tunnel::list(&mut netlink).or_fail_with(|| format_lookup_error(name))?;
+    if all_tunnels
         .iter()
         .any(|mesh| is_mesh_peer_link(&kernel_tunnel, &mesh.link.name))
     {
@@ -474,7 +491,7 @@ pub fn adopt_unrecorded(ctx: &Context, name: &IfName) -> Result<()> {
             .insert_record(&decode::<TunnelRecord>(&key, value)?);
     }
 
-    insert_record_from_kernel_state(ctx, &mut netlink, name, kernel_tunnel, &tunnels)
+    insert_record_from_kernel_state(ctx, &mut netlink, name, kernel_tunnel, &all_tunnels)
 }
 
 /// Stores a record that describes `kernel_tunnel` as it is, except for its routes. `tunnels` has
@@ -492,6 +509,7 @@ fn insert_record_from_kernel_state(
         link.name.parse().ok()
     };
 
+    // Record the link's own addresses, except the link-local and temporary ones.
     let mut addresses = links::list_addresses(netlink)?;
     addresses.retain(|address| {
         address.link == kernel_tunnel.link.index && !address.link_scope && !address.temporary
@@ -521,9 +539,12 @@ fn read_additional_peers(
     kernel_tunnel: &KernelTunnel,
     tunnels: &[KernelTunnel],
 ) -> Vec<IpAddr> {
+    // A VXLAN link has its peers in its flood entries. Leave out the first peer, and a multicast
+    // group.
     let mut peers = fdb::list_flood_remotes(netlink, kernel_tunnel.link.index).unwrap_or_default();
     peers.retain(|peer| Some(*peer) != kernel_tunnel.encap.remote && !peer.is_multicast());
 
+    // A mesh has its further peers in links of their own.
     for other in tunnels {
         if is_mesh_peer_link(other, name.as_str()) {
             peers.extend(other.encap.remote);

@@ -4,10 +4,14 @@
 //! takes many steps, including some inside the containers on the bridge, and the command may fail
 //! or be killed after any of them.
 //!
-//! So `change_tunnel` first stores the tunnel's new *record*, with the old one embedded in its
-//! field `replaces`. It then changes the links, adjusts the containers' MTUs, and finally clears
-//! `replaces`. A repair that finds `replaces` set knows both ends of the change, and can finish it.
-//! If a step fails, the change is undone by the same code, with the two records swapped.
+//! So `change_tunnel` goes through these stages:
+//! - `write_record` stores the tunnel's new *record*, with the old one embedded in its field
+//!   `replaces`. The change is now *pending*.
+//! - `change_links` changes the links or ports.
+//! - `update_mtus_and_commit` adjusts the containers' MTUs, and finally clears `replaces`.
+//!
+//! A repair that finds `replaces` set knows both ends of the change, and can finish it. If a step
+//! fails, the change is undone by the same code, with the two records swapped.
 //!
 //! Locks are taken in this order: the lock on link changes, the tunnel's lock, the bridges' locks.
 //! A container must be locked before a tunnel, so the tunnel's lock is released while the
@@ -67,7 +71,9 @@ pub(super) fn change_tunnel(
     let _link_changes_lock = ctx.lock_link_changes()?;
     finish_killed_change(ctx, name, write_guards)?;
 
-    let lock = ctx.lock_tunnel(name)?;
+    // Get a sound record to start from: create one for an old Open vSwitch tunnel that has none,
+    // and finish or undo an interrupted creation or removal.
+    let tunnel_lock = ctx.lock_tunnel(name)?;
     ovs_tunnel::adopt_if_unrecorded(ctx, name)?;
     let Some(before) = reconcile::load_and_recover(ctx, name)? else {
         return Ok(None);
@@ -85,7 +91,7 @@ pub(super) fn change_tunnel(
         mode: TransitionMode::First,
     };
     transition.write_record(&before)?;
-    transition.finish_or_undo(lock)?;
+    transition.finish_or_undo(tunnel_lock)?;
     Ok(Some(after))
 }
 
@@ -113,7 +119,7 @@ fn finish_killed_change(
     name: &IfName,
     write_guards: WriteFirewallGuardsFn,
 ) -> Result<()> {
-    let lock = ctx.lock_tunnel(name)?;
+    let tunnel_lock = ctx.lock_tunnel(name)?;
     let Some(mut after) = ctx.registry()?.tunnel(name)? else {
         return Ok(());
     };
@@ -122,6 +128,8 @@ fn finish_killed_change(
     if after.removing {
         return Ok(());
     }
+    // Split the pending record into the two ends of the change. Without `replaces`, no change is
+    // pending.
     let Some(before) = after.replaces.take() else {
         return Ok(());
     };
@@ -134,7 +142,7 @@ fn finish_killed_change(
         write_guards,
         mode: TransitionMode::Resumed,
     };
-    transition.finish_or_undo(lock)
+    transition.finish_or_undo(tunnel_lock)
 }
 
 fn concurrent_change_error() -> Error {
@@ -172,6 +180,8 @@ impl TunnelTransition<'_> {
         let is_pending = |record: &TunnelRecord| {
             !record.removing && record.replaces.as_deref() == Some(self.before)
         };
+        // The record is still this change's if it is pending with the same old record, or has been
+        // committed as `after`.
         Ok(record.filter(|record| record == self.after || is_pending(record)))
     }
 
@@ -219,6 +229,8 @@ impl TunnelTransition<'_> {
             mode: TransitionMode::Undo,
             ..self
         };
+        // Make the reverse change pending first, so that a repair would finish the undo if this
+        // command is killed.
         let stored_record = self.read_record()?.ok_or_else(concurrent_change_error)?;
         reverse.write_record(&stored_record)?;
         reverse.change_links()?;
@@ -246,6 +258,8 @@ impl TunnelTransition<'_> {
     fn may_close_loop(self) -> bool {
         let Self { before, after, .. } = self;
         let adds_peer = after.remotes().any(|host| !before.has_remote(host));
+        // A new bridge, key or VNI, or other VLANs, connect the tunnel to a different layer 2
+        // segment.
         let changes_segment = before.bridge != after.bridge
             || before.encap.id != after.encap.id
             || before.port_vlans() != after.port_vlans();
@@ -256,6 +270,8 @@ impl TunnelTransition<'_> {
     fn change_links(self) -> Result<()> {
         let Self { ctx, after, .. } = self;
 
+        // Recreating a missing bridge takes that bridge's lock, so it comes before the bridges are
+        // locked.
         if let Some(bridge) = &after.bridge {
             repair::recreate_if_missing(ctx, bridge)?;
         }
@@ -335,6 +351,7 @@ impl TunnelTransition<'_> {
             ctx, before, after, ..
         } = self;
 
+        // No tunnel or bridge lock is held here, because each container has to be locked first.
         for bridge in list_bridges_with_mtu_change(before, after) {
             mtu::update_bridge_and_port_mtus(
                 &context_with_tunnel_ovs_db(ctx, after),
@@ -343,6 +360,8 @@ impl TunnelTransition<'_> {
             )?;
         }
 
+        // Take the locks again, and make sure that no other command has touched the record in
+        // between.
         let _lock = ctx.lock_tunnel(&after.name)?;
         let _bridge_locks = self.lock_bridges()?;
         let record = self.read_record()?.ok_or_else(concurrent_change_error)?;
@@ -365,9 +384,13 @@ impl TunnelTransition<'_> {
             self.clean_up_old_bridge(bridge)?;
         }
 
+        // The tunnel's own record now has its VLANs, so drop any that the bridge's record has for
+        // this port.
         if let Some(bridge) = &after.bridge {
             recorded_vlans::delete_recorded_vlans_of_port(ctx, bridge, &after.name)?;
         }
+        // An MTU that a tunnel saved for these bridges earlier is obsolete now, and must not be
+        // restored.
         for bridge in list_bridges_with_mtu_change(before, after) {
             mtu::clear_bridge_mtu_in_tunnel_records(ctx, bridge)?;
         }

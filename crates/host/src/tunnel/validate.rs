@@ -7,7 +7,9 @@
 //! warning.
 //!
 //! The checks concentrate on what the command adds. Adding `192.0.2.30` to a tunnel should not fail
-//! because an older peer happens to be unreachable today.
+//! because an older peer happens to be unreachable today. So most functions get two records:
+//! `record` is the tunnel as it will be, and `before` is the tunnel as it is, or `None` for a new
+//! one.
 
 use std::net::IpAddr;
 
@@ -40,6 +42,7 @@ pub(super) fn check_peers_and_vlans(
     reject_too_many_peers(record)?;
 
     let mut warnings = Vec::new();
+    // `peers` has the remote hosts besides the first one, which is `encap.remote`.
     for &peer in &record.peers {
         if is_new_peer(before, peer) {
             check_peer_address(record, peer)?;
@@ -102,10 +105,12 @@ fn reject_used_keys_of_new_links(
     before: Option<&TunnelRecord>,
     record: &TunnelRecord,
 ) -> Result<()> {
+    // An Open vSwitch tunnel has no kernel links of its own.
     if record.ovs {
         return Ok(());
     }
 
+    // Check every link of a new tunnel, and otherwise just the links to new peers.
     for link in record.per_link_records() {
         let has_new_peer = link
             .encap
@@ -123,6 +128,7 @@ fn reject_used_keys_of_new_links(
 /// (`vxlan_snoop` in drivers/net/vxlan/vxlan_core.c).
 pub(super) fn shared_mac_learning_warning(record: &TunnelRecord) -> Option<String> {
     let remote = record.encap.remote;
+    // A multicast group stands for any number of hosts.
     let has_several_hosts = remote.iter().chain(&record.peers).count() > 1
         || remote.is_some_and(|ip| ip.is_multicast());
     let has_several_vlans = record
@@ -159,10 +165,13 @@ fn check_route_to_peer(
 ) -> Result<Option<String>> {
     let path = match underlay::resolve_for_tunnel_peer(netlink, record, peer) {
         Ok(path) => path,
+        // An invalid request fails in any case, and so does a mesh's peer without a route.
         Err(error) if error.kind() == ErrorKind::Usage || record.is_mesh() => return Err(error),
         // A VXLAN peer is accepted without a route, because the route may be added later.
         Err(_) => return Ok(None),
     };
+    // The warning below concerns a kernel tunnel without `--local`, for which netpipe chose the
+    // address.
     if record.chosen_local.is_none() || record.ovs {
         return Ok(None);
     }
@@ -242,7 +251,8 @@ fn check_bridge(
     record: &TunnelRecord,
     bridge_name: &IfName,
 ) -> Result<Option<String>> {
-    // A bridge that does not exist yet will be created without STP.
+    // Check that the bridge can carry the tunnel's VLANs, and find out whether it runs the spanning
+    // tree protocol (STP). A bridge that does not exist yet will be created without STP.
     let has_stp = if record.ovs {
         check_ovs_vlans(record)?;
         ovs_bridge_runs_stp(ctx, record, bridge_name)?
@@ -256,6 +266,7 @@ fn check_bridge(
     };
 
     let registry = ctx.registry()?;
+    // A mesh works neither with STP nor with isolated containers on the bridge.
     if record.is_mesh() {
         if has_stp {
             return Err(Error::conflict(format!(
@@ -271,6 +282,7 @@ fn check_bridge(
     if !has_stp {
         return Ok(None);
     }
+    // With STP, look for another tunnel on the same bridge that carries other VLANs.
     let conflicting_tunnel = tunnels.iter().find(|other| {
         other.name != record.name
             && other.bridge == record.bridge

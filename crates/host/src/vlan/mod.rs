@@ -6,12 +6,15 @@
 //! change is planned as "undo the old edits, then apply the new ones", which leaves alone any VLAN
 //! that someone has added by hand.
 //!
-//! What happens depends on the port. A tunnel keeps its edits in its own record, and an ordinary
-//! port in the bridge's. The port of a container (an *attachment*) is refused, because its VLANs
-//! belong to its `netpipe attach` command. On Open vSwitch, netpipe changes only tunnels that are
-//! trunks, and merely checks other ports.
+//! What happens depends on the port:
+//! - An ordinary port of a Linux bridge, such as a NIC, keeps its edits in the bridge's record.
+//! - A tunnel keeps its edits in its own record.
+//! - The port of a container (an *attachment*) is refused, because its VLANs belong to its
+//!   `netpipe attach` command. So is a tunnel that was created with `--vlan`.
+//! - On Open vSwitch, netpipe changes only tunnels that are trunks, and merely checks other ports.
 //!
-//! Start at `change_port_vlans`.
+//! Start at `change_port_vlans`. A port's *PVID* is the VLAN to which its untagged incoming frames
+//! are assigned.
 
 mod ovs_trunk;
 
@@ -75,6 +78,8 @@ pub fn change_port_vlans(
     with_error_context(&cannot_change_vlans_error_prefix(op, request), || {
         let VlanChangeRequest { bridge, port, .. } = request;
         let is_ovs = ovs_bridge::exists(ctx, bridge)?;
+        // On Open vSwitch, any port but a trunk tunnel is left as it is: the command succeeds
+        // without a step if the port already matches.
         if is_ovs {
             let tunnel = find_tunnel_for_port(ctx, bridge, port)?;
             let is_trunk_tunnel = tunnel.is_some_and(|tunnel| !tunnel.vlans.is_empty());
@@ -84,16 +89,16 @@ pub fn change_port_vlans(
             }
         }
 
-        apply_and_record_port_vlan_edits(ctx, bridge, port, dry_run, |recorded| {
+        apply_and_record_port_vlan_edits(ctx, bridge, port, dry_run, |recorded_edits| {
             let new = if is_ovs {
-                compute_ovs_tunnel_edits(op, request, recorded)?
+                compute_ovs_tunnel_edits(op, request, recorded_edits)?
             } else {
-                compute_edits_of_present_or_missing_port(ctx, op, request, recorded)?
+                compute_edits_of_present_or_missing_port(ctx, op, request, recorded_edits)?
             };
 
             // Undo the requested VLANs too, which resets them in the kernel even if they were not
             // recorded.
-            let mut to_undo = recorded.clone();
+            let mut to_undo = recorded_edits.clone();
             to_undo.added.add_tagged(&request.vlans);
             Ok(EditReplacement { to_undo, new })
         })
@@ -105,12 +110,12 @@ pub fn change_port_vlans(
 pub fn replace_port_vlans(
     ctx: &Context,
     bridge: &IfName,
-    name: &IfName,
+    port: &IfName,
     edits: &VlanEdits,
     dry_run: bool,
 ) -> Result<Vec<String>> {
     let compute_edits = |recorded: &VlanEdits| {
-        if let Err(error) = require_editable_port(ctx, bridge, name) {
+        if let Err(error) = require_editable_port(ctx, bridge, port) {
             // A port that is missing gets its VLANs when it joins the bridge. And clearing a port's
             // edits is allowed even if the port could not be given new ones.
             let is_acceptable = error.kind() == ErrorKind::NotFound || edits.is_empty();
@@ -123,9 +128,9 @@ pub fn replace_port_vlans(
             new: edits.clone(),
         })
     };
-    let error_prefix = format!("cannot set the VLANs of `{name}` of `{bridge}`");
+    let error_prefix = format!("cannot set the VLANs of `{port}` of `{bridge}`");
     with_error_context(&error_prefix, || {
-        apply_and_record_port_vlan_edits(ctx, bridge, name, dry_run, compute_edits)
+        apply_and_record_port_vlan_edits(ctx, bridge, port, dry_run, compute_edits)
     })
 }
 
@@ -146,6 +151,7 @@ fn apply_and_record_port_vlan_edits(
         None if dry_run => plan_port_change(ctx, bridge, port, compute_edits)?.steps,
         None => change_ordinary_port_vlans(ctx, bridge, port, compute_edits)?,
     };
+    // The empty prefix means that the commands run on the host, and enter no namespace.
     Ok(steps_to_shell_commands(&steps, ""))
 }
 
@@ -154,10 +160,12 @@ struct PortChange {
     record_before: Option<BridgeRecord>,
     record_after: BridgeRecord,
     new_edits: VlanEdits,
+    /// Whether the port gains a VLAN, which could close a loop.
     adds_vlans: bool,
     steps: Vec<Step>,
 }
 
+/// Plans the change of an ordinary port: the bridge's new record, and the steps. Changes nothing.
 fn plan_port_change(
     ctx: &Context,
     bridge: &IfName,
@@ -208,6 +216,7 @@ fn change_ordinary_port_vlans(
     Ok(change.steps)
 }
 
+/// Plans the change of a tunnel's VLANs. Changes nothing.
 fn plan_tunnel_change(
     ctx: &Context,
     record: &TunnelRecord,
@@ -219,6 +228,8 @@ fn plan_tunnel_change(
         ..record.clone()
     };
     let mut change = PeerAndVlanChange::new(ctx, record, after)?;
+    // Removals are planned against `outdated`, so this also removes requested VLANs that were never
+    // recorded.
     change.outdated.vlans = to_undo;
     Ok(change)
 }
@@ -291,6 +302,8 @@ fn compute_edits_of_present_or_missing_port(
     edits: &VlanEdits,
 ) -> Result<VlanEdits> {
     match compute_linux_port_edits(ctx, op, request, edits) {
+        // The port or its bridge is gone. `vlan del` then just updates the edits, and fails if they
+        // have none of the VLANs.
         Err(error) if error.kind() == ErrorKind::NotFound && op == VlanOp::Del => {
             let mut after = edits.clone();
             after.added.remove(&request.vlans);
@@ -314,28 +327,30 @@ fn compute_linux_port_edits(
 ) -> Result<VlanEdits> {
     let (bridge, port) = require_editable_port(ctx, &request.bridge, &request.port)?;
     let default_pvid = bridge.link.default_pvid;
-    let before = edits.applied_to(
+    // Start from the port's VLANs as they should be now: the kernel's, with the recorded edits
+    // applied.
+    let old_vlans = edits.applied_to(
         read_port_vlans(&mut ctx.open_host_netlink()?, &port)?,
         default_pvid,
     );
-    let after = match op {
-        VlanOp::Add => compute_vlans_after_add(&before, request)?,
-        VlanOp::Del => compute_vlans_after_delete(&before, request, &bridge, &port)?,
+    let new_vlans = match op {
+        VlanOp::Add => compute_vlans_after_add(&old_vlans, request)?,
+        VlanOp::Del => compute_vlans_after_delete(&old_vlans, request, &bridge, &port)?,
     };
 
     // The port has a new PVID, but is still an untagged member of the old one, which the user may
     // not expect.
-    if let Some(old_pvid) = before
-        .pvid
-        .filter(|old_pvid| after.pvid != Some(*old_pvid) && after.untagged.contains(*old_pvid))
-    {
+    if let Some(old_pvid) = old_vlans.pvid.filter(|old_pvid| {
+        new_vlans.pvid != Some(*old_pvid) && new_vlans.untagged.contains(*old_pvid)
+    }) {
         let VlanChangeRequest { bridge, port, .. } = request;
         ctx.warn(format!(
             "`{port}` still gets the frames of VLAN {old_pvid}; to stop that: netpipe vlan del \
              {bridge} {port} {old_pvid}"
         ));
     }
-    Ok(edits.updated_for_vlan_command(&request.vlans, &after, default_pvid))
+    // Turn the outcome back into edits, for the VLANs that this command names.
+    Ok(edits.updated_for_vlan_command(&request.vlans, &new_vlans, default_pvid))
 }
 
 /// Returns a port's VLANs after an addition. Fails if that would make an untagged VLAN tagged.
@@ -374,6 +389,7 @@ fn compute_vlans_after_delete(
     after.remove(&request.vlans);
 
     let is_netpipe_owned = bridge.is_owned_by_netpipe() || links::has_owner_mark(port);
+    // The removal takes away the port's PVID, and with it the port's untagged traffic.
     if let Some(pvid) = before.pvid.filter(|pvid| after.pvid != Some(*pvid))
         && !is_netpipe_owned
         && !request.pvid
@@ -415,6 +431,7 @@ fn find_tunnel_for_port(
         .filter(|tunnel| tunnel.bridge.as_ref() == Some(bridge)))
 }
 
+/// Reads the VLANs that `port` has in the kernel. Empty if it has none.
 fn read_port_vlans(netlink: &mut NetlinkSocket, port: &Link) -> Result<PortVlans> {
     let mut members = list_vlan_memberships(netlink)?.into_iter();
     let member = members.find(|member| member.index == port.index);
@@ -429,6 +446,7 @@ pub fn require_editable_port(
 ) -> Result<(LinuxBridge, Link)> {
     let linux_bridge = linux_bridge::require_bridge(ctx, bridge)?;
     vlan_filtering::require_enabled_if_foreign(&linux_bridge.link)?;
+    // The bridge's own name stands for the host's membership in the VLANs.
     let link = if name == bridge {
         linux_bridge.link.clone()
     } else {
@@ -522,6 +540,7 @@ pub fn list(ctx: &Context, bridge: Option<&IfName>) -> Result<Vec<VlanListEntry>
         }
     };
 
+    // Index the attachments by the host's end of their veth pair, which is their port's name.
     let attachments = ctx.registry()?.attachments()?;
     let key_by_host_end = |record: AttachmentRecord| {
         let host_end = record.host_ifname.as_ref()?.to_string();
@@ -547,6 +566,7 @@ pub fn list(ctx: &Context, bridge: Option<&IfName>) -> Result<Vec<VlanListEntry>
         });
     }
 
+    // Sort by bridge, with the bridge's own row before those of its ports.
     entries.sort_by_key(|entry| {
         (
             entry.member.bridge,
@@ -562,6 +582,7 @@ pub fn list(ctx: &Context, bridge: Option<&IfName>) -> Result<Vec<VlanListEntry>
 fn list_restored_ports(ctx: &Context) -> Result<Vec<(IfName, IfName)>> {
     let registry = ctx.registry()?;
     let mut ports = Vec::new();
+    // Tunnels, except those with an access VLAN, which `vlan add` refuses.
     for tunnel in registry.tunnels()? {
         if let Some(bridge) = tunnel.bridge
             && tunnel.vlan.is_none()
@@ -570,11 +591,13 @@ fn list_restored_ports(ctx: &Context) -> Result<Vec<(IfName, IfName)>> {
         }
     }
 
+    // NICs from `bridge port add`.
     let nics = registry.list_records::<NicPortRecord>(&keys::host_nic_ports_prefix(&ctx.host))?;
     for record in nics.into_iter().flatten() {
         ports.push((record.bridge, record.nic));
     }
 
+    // Ports from `bridge add --port`, and the recorded bridges themselves.
     let bridges = registry.list_records(&keys::one_host_bridges_prefix(&ctx.host))?;
     for BridgeRecord { name, config, .. } in bridges.into_iter().flatten() {
         let Some(config) = config else { continue };
@@ -599,6 +622,8 @@ pub fn list_unrecorded_port_vlans(ctx: &Context) -> Result<Vec<(IfName, IfName, 
             continue;
         };
 
+        // Take the kernel's VLANs, minus the recorded ones and the bridge's default VLAN, which a
+        // new port gets anyway.
         let mut vlans = read_port_vlans(netlink, &link)?;
         let recorded = read_recorded_edits_of_port(ctx, &bridge, &port)?;
         vlans.remove(&recorded.added.all_vlans());

@@ -8,9 +8,14 @@
 //! gateways answer, and undoes the move unless they answer again within ten seconds. What has moved
 //! is stored in a `NicPortRecord`, from which `delete` gives it back.
 //!
-//! A port can also come from `netpipe bridge add br0 --port eth1`. Such a port has no record of its
-//! own; its name is merely *listed* in the bridge's record. *Unrecorded* means any port without a
-//! record of its own, whether it is listed or was added by someone else.
+//! A bridge thus has three kinds of ports, and `delete` treats each differently:
+//! - A *recorded* port comes from `bridge port add`. It has a `NicPortRecord`, and gets its
+//!   addresses back if they were moved.
+//! - A *listed* port comes from `netpipe bridge add br0 --port eth1`. Just its name is in the
+//!   bridge's record, from which it is deleted even if the link has gone.
+//! - Any other port is simply released, unless it is one of netpipe's own links, such as a tunnel.
+//!
+//! *Unrecorded* covers the last two kinds.
 //!
 //! A *topology* is a file of `netpipe apply`. A port that such a file has added names it as its
 //! owner.
@@ -122,18 +127,20 @@ pub fn add(ctx: &Context, request: &NicPortAddRequest) -> Result<PortAddOutcome>
         .map_err(|error| error.with_prefix(&format!("cannot add `{nic}` to `{bridge}`")))
 }
 
+/// Does the work of `add`, under the locks for the bridge, the port and the routes.
 fn lock_and_add(ctx: &Context, request: &NicPortAddRequest) -> Result<PortAddOutcome> {
     let _lock = ctx.lock_bridge_port_and_routes(&request.bridge, &request.nic)?;
     let mut netlink = ctx.open_host_netlink()?;
     let outcome = match recover_and_reuse_existing(ctx, &mut netlink, request)? {
         Some(existing_outcome) => existing_outcome,
         None => {
-            let previous = find_record(ctx, &request.bridge, &request.nic)?;
+            // The NIC has no record that is still in effect, but may have one from before a reboot.
+            let earlier_boot_record = find_record(ctx, &request.bridge, &request.nic)?;
             enslave_nic_and_write_record(
                 ctx,
                 &mut netlink,
                 request,
-                previous.as_ref(),
+                earlier_boot_record.as_ref(),
                 AddMode::Command,
             )?
         }
@@ -158,8 +165,11 @@ fn enslave_nic_and_write_record(
     mode: AddMode,
 ) -> Result<PortAddOutcome> {
     let is_repair = mode == AddMode::Repair;
+    // Read both links from the kernel, and work out from them what has to move.
     let snapshot = preconditions::read_bridge_and_nic(ctx, netlink, &request.bridge, &request.nic)?;
     let mut record = preconditions::build_port_record(ctx, request, &snapshot, is_repair)?;
+    // After a reboot, the host's network manager may still be giving the NIC the addresses that are
+    // to move.
     if is_repair && request.take_addresses {
         network_managers::require_manager_done_with_nic(&record, &snapshot)?;
     }
@@ -185,6 +195,7 @@ fn enslave_nic_and_write_record(
     };
 
     let steps = plan_enslave_nic(&record, &snapshot, gateway_check);
+    // Write the record and run the steps, and roll both back on failure.
     install_port_route_or_tunnel(ctx, netlink, previous, &record, &steps)?;
     Ok(PortAddOutcome {
         created: true,
@@ -198,14 +209,15 @@ fn mark_as_restoring(record: &mut NicPortRecord, previous: &NicPortRecord, mode:
     record.lifecycle.restoring = true;
 
     // The port keeps the topology that owned it, unless the user adds it again by hand.
+    // A command's new record has no topology unless that command is applying a topology file.
     let is_added_by_hand = mode == AddMode::Command && record.topology.is_none();
     if !is_added_by_hand {
         record.topology.clone_from(&previous.topology);
     }
 }
 
-/// Returns the outcome for a NIC that is already recorded as a port, or `None` if it is not.
-/// Recovers the record after a crash first, and fails if it does not match the request.
+/// Returns the outcome for a NIC that is already recorded as a port, or `None` if it has yet to be
+/// added. Fails if the record does not match the request.
 fn recover_and_reuse_existing(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -214,6 +226,8 @@ fn recover_and_reuse_existing(
     let Some(record) = find_record(ctx, &request.bridge, &request.nic)? else {
         return Ok(None);
     };
+    // If a killed command left the record half done, finish or undo its work first. No record
+    // remains if that removes the port, or if the record is from an earlier boot.
     let Some(record) = lifecycle::finish_or_undo_interrupted_record(ctx, netlink, &record)?
         .into_remaining_record()
     else {
@@ -247,6 +261,7 @@ fn check_existing_port_matches_request(
 ) -> Result<()> {
     let bridge = &record.bridge;
     let nic = &record.nic;
+    // `moved` is set if the port was added with `--take-address`.
     if record.moved.is_some() != request.take_addresses {
         let mode = match record.moved {
             Some(_) => "with its addresses",
@@ -271,6 +286,7 @@ fn check_existing_port_matches_request(
 /// Returns whether the kernel has the port, and its moved addresses, exactly as recorded.
 fn is_installed_as_recorded(record: &NicPortRecord, snapshot: &BridgeAndNicSnapshot) -> bool {
     let gateway_check = None;
+    // The kernel matches the record if adding the port again would take no steps.
     add_nic_to_bridge_steps(record, snapshot, gateway_check).is_empty()
 }
 
@@ -295,6 +311,7 @@ fn plan_enslave_nic(
             .chain(added_addresses)
             .map(|address| address.ip.ip())
             .collect();
+        // The bridge takes over the NIC's MAC, so that is the MAC to announce.
         steps.extend(plan_address_announcement(
             &record.bridge,
             record.nic_mac,
@@ -362,6 +379,7 @@ fn probe_gateways_before_move(
             ));
         }
     }
+    // Afterwards, wait just for the gateways that have answered now.
     queries.retain(|query| answers.responders.contains(&query.neighbour));
     Ok(GatewayCheck::new(queries, seconds))
 }
@@ -391,6 +409,7 @@ pub fn dry_run_add(ctx: &Context, request: &NicPortAddRequest) -> Result<Vec<Str
             &record,
             previous.as_ref(),
         )?;
+        // For a port that has no record yet, check that nobody else has the addresses.
         if previous.is_none() {
             host_link::free_stale_claims_and_check_link_ips(
                 ctx,
@@ -448,6 +467,8 @@ fn delete_unrecorded_port(
 ) -> Result<bool> {
     let snapshot = preconditions::read_bridge_and_nic(ctx, netlink, bridge, nic)?;
     let listed_ports = list_ports_in_bridge_record(ctx, bridge)?;
+    // A listed port of an Open vSwitch bridge is removed through that switch's database. The code
+    // below handles Linux bridges.
     if let Some(steps) = plan_listed_ovs_port_removal(ctx, bridge, nic, &listed_ports)? {
         run_steps_or_roll_back(ctx, netlink, &steps)?;
         remove_from_bridge_record(ctx, bridge, nic)?;
@@ -533,9 +554,10 @@ fn plan_nic_restore(
         return steps;
     };
 
-    // The NIC's link-local addresses were copied to the bridge, and its others were moved.
+    // Find the addresses that stay on the bridge: those that did not come from the NIC. The NIC's
+    // link-local addresses were `copied` to the bridge, and its others were moved.
     let nic_addresses = moved.addresses.iter().chain(&moved.copied);
-    let kept: Vec<_> = snapshot
+    let remaining_bridge_ips: Vec<_> = snapshot
         .addresses_on_link(snapshot.bridge.as_ref())
         .into_iter()
         .filter(|address| {
@@ -547,11 +569,11 @@ fn plan_nic_restore(
         .collect();
     // The bridge gets its original MAC back, so neighbours must learn that MAC for the addresses
     // that stay on it. That is pointless if the bridge goes back down or nothing changes.
-    if moved.bridge_up && !kept.is_empty() && !steps.is_empty() {
+    if moved.bridge_up && !remaining_bridge_ips.is_empty() && !steps.is_empty() {
         steps.extend(plan_address_announcement(
             &record.bridge,
             moved.bridge_mac,
-            kept,
+            remaining_bridge_ips,
         ));
     }
     steps

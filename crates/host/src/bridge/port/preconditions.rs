@@ -7,8 +7,12 @@
 //! moves and of the bridge's original settings, so that the move can be reversed.
 //!
 //! Routes from `netpipe direct-route add`, which lead to another host's containers, need special
-//! care because they have records of their own. Such a route is *pinned* if the user named its
-//! interface, and then the addresses must not move. It is *adopted* if the kernel already had it.
+//! care because they have records of their own:
+//! - A *pinned* route is one whose interface the user has named. It keeps the addresses from
+//!   moving.
+//! - An *adopted* route is one that the kernel already had. It moves like any other route.
+//! - Any other direct route follows the addresses through its own record, and is left out of the
+//!   port's.
 
 use std::collections::BTreeSet;
 
@@ -32,6 +36,8 @@ use netpipe_sys::sysctl;
 const COPIED_IPV6_SYSCTLS: [&str; 4] = ["disable_ipv6", "accept_ra", "autoconf", "use_tempaddr"];
 
 /// Reads the two links with their addresses, the host's routes, and the bridge's IPv6 sysctls.
+///
+/// A missing link is not an error, but is `None` in the snapshot.
 pub fn read_bridge_and_nic(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -42,20 +48,22 @@ pub fn read_bridge_and_nic(
     let bridge_link = link::find(netlink, bridge.as_str()).or_fail_with(error_message)?;
     let nic_link = link::find(netlink, nic.as_str()).or_fail_with(error_message)?;
 
-    let indices = [&bridge_link, &nic_link].map(|link| link.as_ref().map(|link| link.index));
+    // Keep the addresses of these two links, and the routes of all links except the kernel's own
+    // local and multicast ones.
+    let link_indices = [&bridge_link, &nic_link].map(|link| link.as_ref().map(|link| link.index));
     let mut addresses =
         raw_ip_config::list_addresses_of_all_links(netlink).or_fail_with(error_message)?;
-    addresses.retain(|(link, _)| indices.contains(&Some(*link)));
+    addresses.retain(|(link, _)| link_indices.contains(&Some(*link)));
     let mut routes =
         raw_ip_config::list_routes_of_all_links(netlink).or_fail_with(error_message)?;
     routes.retain(|(_, route)| !route.is_kernel_local_or_multicast());
 
-    let settings = COPIED_IPV6_SYSCTLS.iter().filter_map(|name| {
+    let bridge_sysctls = COPIED_IPV6_SYSCTLS.iter().filter_map(|name| {
         let key = format!("net/ipv6/conf/{bridge}/{name}");
         sysctl::get(&key).map(|value| Sysctl::new(key, value))
     });
-    // A direct route that is neither pinned nor adopted follows the addresses through its own record,
-    // so the port's record must leave it out.
+    // List the direct routes that the port's record must leave out, because they follow the
+    // addresses through their own records.
     let separately_recorded = direct_route::list_readable_records(ctx)?
         .into_iter()
         .filter(|route| !route.pinned && !route.adopted)
@@ -69,7 +77,7 @@ pub fn read_bridge_and_nic(
         nic: nic_link,
         addresses,
         routes,
-        bridge_sysctls: settings.collect(),
+        bridge_sysctls: bridge_sysctls.collect(),
         separately_recorded: separately_recorded.collect(),
     })
 }
@@ -84,6 +92,8 @@ pub fn build_port_record(
 ) -> Result<NicPortRecord> {
     let bridge = require_bridge(request, snapshot)?;
     let nic = require_usable_nic(request, snapshot)?;
+    // The NIC may be a port of this bridge already (`was_port`), but not of any other bridge or
+    // bond.
     let was_port = nic.master == Some(bridge.index);
     if let Some(master) = nic.master
         && !was_port
@@ -92,6 +102,7 @@ pub fn build_port_record(
     }
     reject_port_of_other_bridge(ctx, request)?;
 
+    // Either the NIC's addresses move to the bridge, or it must have none that would stop working.
     let moved = if request.take_addresses {
         check_take_address_request(ctx, request, snapshot, bridge, nic, is_repair)?;
         Some(collect_nic_ip_config_to_move(
@@ -163,20 +174,24 @@ fn require_usable_nic<'a>(
 /// Always fails, because the NIC is a port of the link with the index `master_index`.
 fn reject_port_of_other_master<T>(ctx: &Context, nic: &Link, master_index: u32) -> Result<T> {
     let master = link::get_by_index(&mut ctx.open_host_netlink()?, master_index);
-    let name = master.ok().flatten().map_or("?".into(), |link| link.name);
+    let master_name = master.ok().flatten().map_or("?".into(), |link| link.name);
     let command = format_port_removal_command(ctx, &nic.name);
-    Err(
-        Error::conflict(format!("`{}` is already a port of `{name}`", nic.name))
-            .with_hint(format!("remove it from the bridge first: {command}")),
-    )
+    Err(Error::conflict(format!(
+        "`{}` is already a port of `{master_name}`",
+        nic.name
+    ))
+    .with_hint(format!("remove it from the bridge first: {command}")))
 }
 
-/// Fails if an active record of this boot has the NIC as a port of another bridge, because the
-/// repairs of the two records would keep taking the NIC from each other.
+/// Fails if an active record of this boot has the NIC as a port of another bridge. Unlike
+/// `reject_port_of_other_master`, this goes by netpipe's records, not by the kernel.
+///
+/// The repairs of two such records would keep taking the NIC from each other.
 fn reject_port_of_other_bridge(ctx: &Context, request: &NicPortAddRequest) -> Result<()> {
     let records = ctx
         .registry()?
         .list_records(&keys::host_nic_ports_prefix(&ctx.host))?;
+    // `flatten` skips the records that cannot be read.
     for other in records.into_iter().flatten() {
         let NicPortRecord { bridge, nic, .. } = &other;
         if *nic == request.nic
@@ -217,6 +232,8 @@ fn reject_nic_with_addresses(
 }
 
 /// Fails if the bridge cannot take over the NIC's addresses.
+///
+/// `check_can_move_addresses` checks the bridge. The rest checks the addresses themselves.
 fn check_take_address_request(
     ctx: &Context,
     request: &NicPortAddRequest,
@@ -236,6 +253,8 @@ fn check_take_address_request(
         return Ok(());
     }
 
+    // The NIC must have something to move, and the bridge must have none of it yet. Link-local IPv6
+    // addresses do not count, because they are merely copied.
     let mut addresses = snapshot
         .addresses_on_link(Some(nic))
         .into_iter()
@@ -273,6 +292,8 @@ fn collect_nic_ip_config_to_move(
         nic_addresses.partition(|address| address.is_ipv6_link_local());
     copied_addresses.retain(|address| !has_address(snapshot, bridge, address));
 
+    // The routes to the NIC's own subnets are kept apart from the others, such as the default
+    // route.
     let (subnet_routes, other_routes) = nic_routes_to_move(snapshot);
     reject_multipath_routes(nic, &other_routes)?;
     reject_if_direct_route_pinned_to_link(ctx, &request.nic)?;
@@ -297,7 +318,8 @@ fn collect_nic_ip_config_to_move(
     })
 }
 
-/// Checks that the bridge may take over the NIC's MAC and addresses.
+/// Fails if the bridge is unfit to take over a NIC's MAC and addresses: it is not netpipe's, runs
+/// STP, or has the addresses of another NIC.
 fn check_can_move_addresses(
     ctx: &Context,
     request: &NicPortAddRequest,
@@ -380,13 +402,16 @@ fn list_sysctls_to_copy(
     request: &NicPortAddRequest,
     snapshot: &BridgeAndNicSnapshot,
 ) -> Vec<Sysctl> {
-    let to_copy = snapshot.bridge_sysctls.iter().filter_map(|current| {
-        let name = current.key.rsplit('/').next()?;
-        let value = sysctl::get(&format!("net/ipv6/conf/{}/{name}", request.nic))?;
+    let to_copy = snapshot.bridge_sysctls.iter().filter_map(|bridge_sysctl| {
+        // Read the NIC's value of the same sysctl. The name is the key's last part, such as
+        // `accept_ra`.
+        let name = bridge_sysctl.key.rsplit('/').next()?;
+        let nic_value = sysctl::get(&format!("net/ipv6/conf/{}/{name}", request.nic))?;
         // Never disable IPv6 on the bridge, which may have IPv6 addresses that did not come from
         // the NIC.
-        let disables_ipv6 = name == "disable_ipv6" && value != "0";
-        (value != current.value && !disables_ipv6).then(|| Sysctl::new(current.key.clone(), value))
+        let disables_ipv6 = name == "disable_ipv6" && nic_value != "0";
+        (nic_value != bridge_sysctl.value && !disables_ipv6)
+            .then(|| Sysctl::new(bridge_sysctl.key.clone(), nic_value))
     });
     to_copy.collect()
 }
@@ -413,8 +438,10 @@ fn find_managing_bridge(ctx: &Context, nic: &str) -> Option<IfName> {
     (is_recorded || linux_bridge::is_created_by_netpipe(&bridge)).then_some(name)
 }
 
-/// Builds one neighbour query for each gateway of the NIC's routes, with a source address in the
-/// gateway's subnet, or else in its family. Skips a gateway without either.
+/// Builds an ARP or neighbour discovery query for each gateway of the NIC's routes.
+///
+/// Its source is an address of the NIC in the gateway's subnet, or else in the gateway's family. A
+/// gateway without either is skipped.
 pub fn build_gateway_probes(
     moved: &MovedNicConfig,
     snapshot: &BridgeAndNicSnapshot,
