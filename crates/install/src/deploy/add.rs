@@ -12,9 +12,11 @@
 //! a *manager*, a host that admits new ones. The change is committed once the host's *agent*,
 //! netpipe's daemon, runs and packets reach it.
 //!
-//! If `h3` fails, it is rolled back, `h2` stays, and the same command continues later. A join may
-//! change the *voters*, the hosts that form the store's Raft quorum, so the command lets them
-//! settle before the next one.
+//! A join may change the *voters*, the hosts that form the store's Raft quorum, so the command lets
+//! them settle before the next one. A failure is rolled back as far as it reaches:
+//! - A check fails: no host has been changed.
+//! - `h2` fails: it is rolled back, and so is the fabric if this command has created it.
+//! - `h3` fails: it is rolled back, `h2` stays, and the same command continues later.
 
 use std::net::{IpAddr, TcpListener};
 use std::time::Duration;
@@ -53,8 +55,10 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(45);
 /// The `stable_for` argument with which `poll_until_ok` returns at the first success.
 const AT_FIRST_SUCCESS: Duration = Duration::ZERO;
 
+/// The action that the error names if this host is not a manager.
 const ADMIN_ACTION_LABEL: &str = "add a host";
 
+/// The arguments of one `netpipe fabric add`.
 pub struct FabricAddCommand<'a> {
     pub options: &'a HostGlobalOptions,
     pub destinations: &'a [SshDestination],
@@ -104,10 +108,12 @@ impl CheckedHost {
     /// believes it is a member has passed the connectivity checks before, and still occupies the
     /// fabric's ports.
     fn needs_connectivity_check(&self) -> bool {
+        // `facts` is what the host has reported about itself over the session.
         self.method.is_some() && self.session.facts.fabric.is_none()
     }
 }
 
+/// Returns a function that prefixes an error with the host that could not be added.
 fn cannot_add_error_prefixer(destination: &SshDestination) -> impl Fn(Error) -> Error {
     move |error| error.with_prefix(&format!("cannot add `{destination}`"))
 }
@@ -129,31 +135,33 @@ impl FabricAddCommand<'_> {
     /// Adds the hosts, after creating a fabric on this host if it is in none. `report` lists what
     /// was kept, even after an error.
     pub fn run(&self, report: &mut FabricAddReport) -> Result<()> {
-        let (hosts, requirements) = self
+        let (hosts, fabric_config) = self
             .connect_and_check_hosts()
             .map_err(|error| error.with_hint("no host was changed"))?;
 
-        let mut before_new_fabric = None;
+        // The snapshot of this host is taken only if the command creates the fabric, so it also
+        // tells whether that has happened.
+        let mut snapshot_before_new_fabric = None;
         let result = self
-            .ensure_fabric(&requirements, &mut before_new_fabric)
+            .ensure_fabric(&fabric_config, &mut snapshot_before_new_fabric)
             .and_then(|()| self.add_hosts(hosts, report));
 
         match result {
             Ok(()) => {
-                report.created = before_new_fabric.is_some();
+                report.created = snapshot_before_new_fabric.is_some();
                 if report.newly_added_hosts().next().is_some() {
                     self.warn_of_faults();
                 }
                 Ok(())
             }
             // If no host has been added or found in the fabric, undo the new fabric too.
-            Err(error) if report.hosts.is_empty() => match before_new_fabric {
+            Err(error) if report.hosts.is_empty() => match snapshot_before_new_fabric {
                 Some(baseline) => Err(self.roll_back_new_fabric(&baseline, error)),
                 None => Err(error),
             },
             // Otherwise keep what was done.
             Err(error) => {
-                report.created = before_new_fabric.is_some();
+                report.created = snapshot_before_new_fabric.is_some();
                 Err(self.add_progress_hints(error, report))
             }
         }
@@ -170,6 +178,8 @@ impl FabricAddCommand<'_> {
             error = error.with_hint(format!("added: {added}"));
         }
 
+        // The hosts are handled in order and each success is reported, so the rest of the list is
+        // what remains.
         let remaining = join_with_commas(&self.destinations[report.hosts.len()..]);
         error.with_hint(format!(
             "not added: {remaining}; run the same command again to continue"
@@ -190,7 +200,7 @@ impl FabricAddCommand<'_> {
     /// Checks that this host can add others. Returns the configuration of its fabric, or `None` if it
     /// is in no fabric yet.
     fn check_this_host(&self, ctx: &Context) -> Result<Option<FabricPreflightConfig>> {
-        let existing = match &ctx.membership {
+        let existing_fabric = match &ctx.membership {
             Some(membership) => {
                 // Opening the client fails unless this host may administer the fabric.
                 FabricAdminClient::open_for_command(ctx, ADMIN_ACTION_LABEL)?;
@@ -199,14 +209,18 @@ impl FabricAddCommand<'_> {
             None => None,
         };
 
-        if let Some(current) = existing.as_ref().map(FabricPreflightConfig::transport)
+        if let Some(current) = existing_fabric
+            .as_ref()
+            .map(FabricPreflightConfig::transport)
             && self.transport.is_some_and(|requested| requested != current)
         {
             let message = format!("the fabric uses {current}, and its transport cannot be changed");
             return Err(Error::conflict(message).with_hint("leave --transport out"));
         }
 
-        let will_have_agent = existing.is_none() && systemd::is_init_system();
+        // Creating a fabric starts the agent through systemd. In any other case, the agent must be
+        // running already.
+        let will_have_agent = existing_fabric.is_none() && systemd::is_init_system();
         if !will_have_agent && agent::running_pid(&ctx.state_dir).is_none() {
             return Err(Error::failed(
                 "no agent is running on this host, so no packets would reach a new host",
@@ -217,7 +231,7 @@ impl FabricAddCommand<'_> {
             ));
         }
 
-        Ok(existing)
+        Ok(existing_fabric)
     }
 
     /// Opens a session to one host, and decides whether and how to install netpipe there.
@@ -231,6 +245,7 @@ impl FabricAddCommand<'_> {
         let session =
             InstallerSession::open(&label, Some(destination), self.releases, self.interrupt)?;
 
+        // Compare the host with the fabric's hosts, and with the earlier hosts of this command.
         let earlier = Vec::from_iter(
             earlier_hosts
                 .iter()
@@ -254,7 +269,7 @@ impl FabricAddCommand<'_> {
     /// temporary directories.
     fn connect_and_check_hosts(&self) -> Result<(Vec<CheckedHost>, FabricPreflightConfig)> {
         let ctx = self.fabric_monitor().open_context()?;
-        let existing = self.check_this_host(&ctx)?;
+        let existing_fabric = self.check_this_host(&ctx)?;
 
         let known_hosts = self.fabric_monitor().read_known_hosts()?;
         let mut hosts = Vec::<CheckedHost>::new();
@@ -266,11 +281,11 @@ impl FabricAddCommand<'_> {
         }
 
         // The listener of a planned fabric must stay open during the connectivity check.
-        let (mut requirements, _listener) = match existing {
-            Some(requirements) => (requirements, None),
+        let (mut fabric_config, _listener) = match existing_fabric {
+            Some(fabric_config) => (fabric_config, None),
             None => {
-                let (requirements, listener) = self.plan_fabric_and_listen(&ctx, &hosts)?;
-                (requirements, Some(listener))
+                let (fabric_config, listener) = self.plan_fabric_and_listen(&ctx, &hosts)?;
+                (fabric_config, Some(listener))
             }
         };
 
@@ -280,12 +295,12 @@ impl FabricAddCommand<'_> {
             .map(|host| &mut host.session);
         connectivity::check_new_hosts_can_reach_fabric(
             &ctx,
-            &mut requirements,
+            &mut fabric_config,
             new_hosts.collect(),
             self.advertise,
         )?;
 
-        Ok((hosts, requirements))
+        Ok((hosts, fabric_config))
     }
 
     /// Plans a new fabric, and listens on its port so that `hosts` can test their connection.
@@ -294,6 +309,8 @@ impl FabricAddCommand<'_> {
         ctx: &Context,
         hosts: &[CheckedHost],
     ) -> Result<(FabricPreflightConfig, TcpListener)> {
+        // Plan the fabric towards the first new host: its advertised address, or else that of its
+        // SSH server.
         let first_ssh_server = hosts.first().and_then(|host| host.session.server);
         let peer = self.advertise.or(first_ssh_server);
         let planned = FabricPreflightConfig::plan_fabric_and_listen(ctx, peer, self.transport);
@@ -305,7 +322,7 @@ impl FabricAddCommand<'_> {
     /// `baseline`, so that the caller can roll back even if the creation fails.
     fn ensure_fabric(
         &self,
-        requirements: &FabricPreflightConfig,
+        fabric_config: &FabricPreflightConfig,
         baseline: &mut Option<PreInstallSnapshot>,
     ) -> Result<()> {
         if self.fabric_monitor().open_context()?.membership.is_some() {
@@ -314,7 +331,7 @@ impl FabricAddCommand<'_> {
 
         print("creating a fabric on this host");
         *baseline = Some(PreInstallSnapshot::capture(self.options)?);
-        let created = requirements.create_fabric(self.options, self.interrupt)?;
+        let created = fabric_config.create_fabric(self.options, self.interrupt)?;
         // If a concurrent command created the fabric first, this command must not roll it back.
         if !created.is_new {
             *baseline = None;
@@ -334,6 +351,8 @@ impl FabricAddCommand<'_> {
         self.interrupt.fail_if_interrupted()?;
         let name = session.facts.name.clone();
 
+        // A host that was in the fabric already is reported with the address and the release that
+        // it has.
         let (address, version, action) = match method {
             Some(method) => (
                 self.install_and_join(&mut session, method)?,
@@ -355,6 +374,8 @@ impl FabricAddCommand<'_> {
             }
         };
 
+        // A failure to save the SSH destination is just a warning, because the host is in the
+        // fabric by now.
         let save_destination = |options: HostGlobalOptions| {
             ssh_destination::save(&options.state_dir_or_default(), &name, destination)
         };
@@ -375,6 +396,7 @@ impl FabricAddCommand<'_> {
         })
     }
 
+    /// Looks up the address at which the other hosts reach the existing host `name`.
     fn read_fabric_address(&self, name: &str) -> Result<IpAddr> {
         self.fabric_monitor()
             .poll_until_ok(JOIN_TIMEOUT, AT_FIRST_SUCCESS, |ctx| {
@@ -403,6 +425,8 @@ impl FabricAddCommand<'_> {
                 .create_token(JOIN_TOKEN_LIFETIME_SECS, Some(JOIN_TOKEN_USES))
         })?;
 
+        // Have the host install netpipe and join. That stays provisional until it is committed
+        // below, once packets pass.
         let request = InstallerRequest::Install {
             method,
             token: Some(token.to_string()),
@@ -419,6 +443,8 @@ impl FabricAddCommand<'_> {
             Err(error) => error,
         };
 
+        // Undo both sides: the installation on the new host, and then its token or its entry in the
+        // fabric.
         let rollback_hint = format!("`{}` was left as it was", session.label);
         let error = session.undo(error, &rollback_hint);
         Err(match self.revoke_token_or_expel_host(&token, &name) {
@@ -436,6 +462,7 @@ impl FabricAddCommand<'_> {
     /// token may then never have been used.
     fn revoke_token_or_expel_host(&self, token: &JoinToken, name: &str) -> Result<()> {
         let options = self.options;
+        // Use a new `Interrupt`, so that the cleanup also runs after Ctrl-C.
         let interrupt = &Interrupt::default();
         FabricMonitor { options, interrupt }.poll_until_ok(JOIN_TIMEOUT, AT_FIRST_SUCCESS, |ctx| {
             let admin = FabricAdminClient::open_for_command(ctx, ADMIN_ACTION_LABEL)?;
@@ -461,6 +488,7 @@ impl FabricAddCommand<'_> {
     /// Removes the fabric that this command created, unless another host has joined it meanwhile or
     /// its hosts cannot be read. Returns `error` with a hint about the result.
     fn roll_back_new_fabric(&self, baseline: &PreInstallSnapshot, error: Error) -> Error {
+        // The failure may be a Ctrl-C, which must not interrupt the rollback too.
         self.interrupt.clear_received_signal();
         let known_hosts = self.fabric_monitor().read_known_hosts();
         let is_alone = known_hosts.is_ok_and(|fabric| fabric.hosts.len() <= 1);

@@ -2,10 +2,13 @@
 //! other. Start at `check_new_hosts_can_reach_fabric`.
 //!
 //! A working SSH login proves little, because a *fabric*, a group of hosts joined by tunnels and a
-//! shared database, uses other ports and needs them in both directions. So each new host checks its
-//! kernel, ports and firewall, and tries to connect to a *manager*, a host at which new ones join.
-//! These checks are run by the *installer*, a copy of netpipe that answers requests over SSH. If a
-//! firewall is in the way, the user is shown the rules that would open it.
+//! shared database, uses other ports and needs them in both directions. So this host sends requests
+//! to each new host's *installer*, a copy of netpipe that answers over SSH:
+//! - `Check`: test the kernel and the ports, and report the host's address.
+//! - `Firewall`: list the rules that the host's firewall lacks. The user is shown those rules.
+//! - `Connect`: try to connect to a *manager*, a host at which new ones join.
+//!
+//! `requirements` has the settings of the fabric, which may exist or merely be planned.
 //!
 //! NAT complicates the first join. A cloud machine may have only `10.0.0.4` on its interface, while
 //! others reach it at a public address. If a new host cannot reach the planned manager, the address
@@ -22,6 +25,30 @@ use netpipe_host::firewall_check::sample_external_address;
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_spec::is_public_ip;
 use netpipe_sys::wait_notice::print;
+
+/// Fails if a new host certainly could not join. The error's hints list the firewall rules that
+/// each host lacks.
+pub fn check_new_hosts_can_reach_fabric(
+    ctx: &Context,
+    requirements: &mut FabricPreflightConfig,
+    mut new_hosts: Vec<&mut InstallerSession>,
+    advertise: Option<IpAddr>,
+) -> Result<()> {
+    let addresses = collect_addresses(ctx, requirements, &mut new_hosts, advertise)?;
+    let obstacles = find_obstacles(ctx, requirements, &mut new_hosts, &addresses)?;
+    fail_or_warn(obstacles, &addresses)?;
+
+    if !new_hosts.is_empty()
+        && let Some(warning) = requirements
+            .transport()
+            .unencrypted_traffic_warning(&addresses.list)
+    {
+        let text =
+            format!("{warning}; to encrypt it, create the fabric with --transport wireguard");
+        print(&format!("warning: {text}"));
+    }
+    Ok(())
+}
 
 /// The addresses that the hosts have, or will have, in the fabric.
 struct HostAddresses {
@@ -53,6 +80,7 @@ struct Obstacles {
     connect_error: Option<Error>,
 }
 
+/// Sends `request` to a new host, and returns its reply. An error names that host.
 fn send_installer_request(
     host: &mut InstallerSession,
     request: &InstallerRequest,
@@ -87,6 +115,7 @@ fn plan_manager_at_nat_ip_if_unreachable(
     requirements: &mut FabricPreflightConfig,
     host: &mut InstallerSession,
 ) {
+    // A planned fabric has one manager, which is this host.
     let local_address = requirements.managers()[0];
     let is_alternative =
         |ip: &IpAddr| *ip != local_address && ip.is_ipv6() == local_address.is_ipv6();
@@ -107,6 +136,7 @@ fn plan_manager_at_nat_ip_if_unreachable(
     }
 }
 
+/// Asks `host` to connect to a manager in `requirements`, and returns whether it could.
 fn can_reach_manager(host: &mut InstallerSession, requirements: &FabricPreflightConfig) -> bool {
     host.send_and_expect_done(&InstallerRequest::Connect(requirements.clone()))
         .is_ok()
@@ -123,6 +153,7 @@ fn unreachable_manager_hint(
     if addresses.has_other_hosts() {
         return "it needs a route to the addresses that the fabric uses, such as a VPN".into();
     }
+    // The address that SSH reported has been tried as the manager's, and has failed too.
     if let Some(ssh_client_address) = ssh_client_address
         && addresses.is_manager_guessed
         && requirements.managers().contains(&ssh_client_address)
@@ -134,6 +165,7 @@ fn unreachable_manager_hint(
         );
     }
 
+    // Suggest the address that SSH reports, unless that is the one that has just failed.
     let ssh_client_address = ssh_client_address.filter(|ip| !requirements.managers().contains(ip));
     let address = ssh_client_address.map_or("ADDRESS".into(), |ip| ip.to_string());
     format!(
@@ -141,30 +173,6 @@ fn unreachable_manager_hint(
          --advertise {address} --transport {}",
         requirements.transport()
     )
-}
-
-/// Fails if a new host certainly could not join. The error's hints list the firewall rules that
-/// each host lacks.
-pub fn check_new_hosts_can_reach_fabric(
-    ctx: &Context,
-    requirements: &mut FabricPreflightConfig,
-    mut new_hosts: Vec<&mut InstallerSession>,
-    advertise: Option<IpAddr>,
-) -> Result<()> {
-    let addresses = collect_addresses(ctx, requirements, &mut new_hosts, advertise)?;
-    let obstacles = find_obstacles(ctx, requirements, &mut new_hosts, &addresses)?;
-    fail_or_warn(obstacles, &addresses)?;
-
-    if !new_hosts.is_empty()
-        && let Some(warning) = requirements
-            .transport()
-            .unencrypted_traffic_warning(&addresses.list)
-    {
-        let text =
-            format!("{warning}; to encrypt it, create the fabric with --transport wireguard");
-        print(&format!("warning: {text}"));
-    }
-    Ok(())
 }
 
 /// Collects the hosts' addresses. A new host checks its kernel and ports before it reports its
@@ -176,7 +184,9 @@ fn collect_addresses(
     advertise: Option<IpAddr>,
 ) -> Result<HostAddresses> {
     let planned_managers = requirements.managers().to_vec();
-    let mut list = if ctx.membership.is_some() {
+    // Start with the existing hosts. If the fabric is only planned, that is just this host, whose
+    // address may have to change because of NAT.
+    let mut addresses = if ctx.membership.is_some() {
         let FabricHosts(hosts) = FabricHosts::read(ctx.records.kv()?)?;
         hosts
             .values()
@@ -188,18 +198,18 @@ fn collect_addresses(
         }
         requirements.managers().to_vec()
     };
-    let existing_count = list.len();
+    let existing_count = addresses.len();
 
     for host in new_hosts {
         let request = InstallerRequest::Check(requirements.clone());
         let InstallerReply::Address(address) = send_installer_request(host, &request)? else {
             return Err(unexpected_reply_error());
         };
-        list.push(advertise.unwrap_or(address));
+        addresses.push(advertise.unwrap_or(address));
     }
 
     Ok(HostAddresses {
-        list,
+        list: addresses,
         existing_count,
         is_manager_guessed: requirements.managers() != planned_managers,
     })
@@ -213,6 +223,8 @@ fn find_obstacles(
     new_hosts: &mut [&mut InstallerSession],
     addresses: &HostAddresses,
 ) -> Result<Obstacles> {
+    // Check this host's firewall first. Without a fabric, this host's address is the first in the
+    // list.
     let local_address = ctx
         .membership
         .as_ref()
@@ -220,6 +232,8 @@ fn find_obstacles(
     let local_peers = predict_peer_source_ips_after_nat(local_address, addresses.of_new_hosts());
     let local_rules = requirements.check_firewall(ctx, &local_peers);
     let mut obstacles = Obstacles {
+        // `blocked` may also hold the sample addresses that stand in for NAT. Only a real host's
+        // address counts.
         is_local_path_blocked: local_rules
             .blocked
             .iter()
@@ -228,6 +242,7 @@ fn find_obstacles(
         connect_error: None,
     };
 
+    // Then check each new host's firewall against all other hosts, and its connection to a manager.
     for (host, address) in new_hosts.iter_mut().zip(addresses.of_new_hosts()) {
         let peers = predict_peer_source_ips_after_nat(*address, &addresses.list);
         let request = InstallerRequest::Firewall(requirements.clone(), peers);

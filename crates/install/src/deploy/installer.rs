@@ -8,9 +8,12 @@
 //! and joins the fabric. If they are running, it also restarts the *agent*, netpipe's daemon, and
 //! the *controller*, the process that keeps a host in its fabric.
 //!
-//! An installation is provisional until the session has found the host healthy and commits it. If
-//! the connection is lost before that, nobody could ask for a rollback any more, so the installer
-//! rolls back by itself.
+//! An installation is provisional until the session has found the host healthy. It ends in one of
+//! three ways:
+//! - The session sends `Commit`: the backups of the replaced programs are deleted.
+//! - The session sends `Undo`: the host is restored.
+//! - The connection is lost, or the session stays silent for too long: nobody could ask for a
+//!   rollback any more, so the installer restores the host by itself.
 
 use std::fs;
 use std::io::Write as _;
@@ -69,14 +72,18 @@ impl Drop for InstallLock {
 
 /// An installation that the session has not confirmed yet, with the state needed to roll it back.
 struct UncommittedInstall {
+    /// The state of the host before the installation.
     baseline: PreInstallSnapshot,
     programs: BinaryInstallUndoLog,
     _lock: InstallLock,
 }
 
+/// The state of the installer between requests.
 struct Installer<'a> {
     options: &'a HostGlobalOptions,
+    /// Writes a line to the session.
     write: &'a dyn Fn(&str),
+    /// The installation that awaits a commit or a rollback, if any.
     pending: Option<UncommittedInstall>,
 }
 
@@ -95,6 +102,7 @@ pub fn serve_stdin_requests(options: &HostGlobalOptions, write: &dyn Fn(&str)) -
         pending: None,
     };
 
+    // The installer speaks first: it describes this host without being asked.
     installer.send_reply(&match read_host_facts(options, &interrupt) {
         Ok(facts) => InstallerReply::Facts(facts.into()),
         Err(error) => InstallerReply::Failed(error.into()),
@@ -113,6 +121,8 @@ pub fn serve_stdin_requests(options: &HostGlobalOptions, write: &dyn Fn(&str)) -
         installer.send_reply(&reply.unwrap_or_else(|error| InstallerReply::Failed(error.into())));
     }
 
+    // The input has ended, timed out or become unreadable. After a commit, there is nothing left to
+    // undo.
     installer.undo()
 }
 
@@ -198,6 +208,8 @@ impl Installer<'_> {
             rollback_snapshot::leave_fabric_without_drain(self.options, force)?;
         }
 
+        // Take the snapshot and set `pending` before anything is installed, so that a failure at
+        // any later point can be undone. `Keep` leaves the existing executable in place.
         let baseline = PreInstallSnapshot::capture(self.options)?;
         let programs = BinaryInstallUndoLog::default();
         if !matches!(method, InstallMethod::Keep(_)) {
@@ -215,17 +227,19 @@ impl Installer<'_> {
             self.restart_services(method, agent_pid, &state_dir)?;
         }
 
+        // Without a token, as in an upgrade, the host has no fabric to join.
         let Some(token) = token else {
             return Ok(());
         };
 
         self.send_progress("joining the fabric");
-        let advertise = advertise.map(|address| format!("--advertise={address}"));
-        let mut args = vec!["fabric", "join", "-"];
-        if let Some(option) = &advertise {
-            args.push(option);
+        // The `-` makes `fabric join` read the token from its standard input.
+        let advertise_option = advertise.map(|address| format!("--advertise={address}"));
+        let mut join_args = vec!["fabric", "join", "-"];
+        if let Some(option) = &advertise_option {
+            join_args.push(option);
         }
-        self.run_installed_program(program, &args, token)
+        self.run_installed_program(program, &join_args, token)
     }
 
     /// Runs `netpipe setup`, and restarts the agent and the controller if they still run the
@@ -270,6 +284,7 @@ impl Installer<'_> {
         }
         let output = child.wait_with_output().or_file_error("run", program)?;
 
+        // Pass the program's warnings on to the session, whether or not it has succeeded.
         let stderr = String::from_utf8_lossy(&output.stderr);
         for text in stderr
             .lines()
@@ -294,6 +309,8 @@ impl Installer<'_> {
         else {
             return Ok(());
         };
+        // The programs' package may be purged, with netpipe's records and settings, only if netpipe
+        // was unused on this host before.
         baseline.restore(|| programs.undo(baseline.was_unused))
     }
 }
@@ -301,6 +318,8 @@ impl Installer<'_> {
 /// Reconstructs the error that a failed netpipe printed. Drops its "nothing has changed" hints,
 /// because the session reports that for the installation as a whole.
 fn parse_error_from_stderr(stderr: &str, code: Option<i32>) -> Error {
+    // The output has any warnings, then `error: ` with the message, and then one `hint: ` for each
+    // hint.
     let message = stderr.split_once("error: ").map(|(_, rest)| rest);
     let mut parts = message
         .unwrap_or("netpipe has crashed")

@@ -7,11 +7,16 @@
 //! commits. A new host must run its agent and answer a ping. An upgraded host must run the new
 //! version and stay healthy for three seconds.
 //!
-//! Health is judged by *findings*, the results of netpipe's health checks. A problem that existed
-//! before the upgrade is excused, but a *fault*, a finding about the fabric itself, is not.
+//! Health is judged by *findings*, the results of netpipe's health checks. After an upgrade:
+//! - A *fault*, a finding about the fabric itself, fails the check in any case.
+//! - A problem that existed before the upgrade is excused, and so is another host's.
+//! - A container that is missing from service discovery may just be starting, so that problem is
+//!   watched over several checks.
+//! - Any other problem fails the check.
 //!
 //! Adding hosts can also change the *managers*, the hosts that keep a copy of the store, and the
-//! *voters*, those managers that form its Raft quorum. The monitor can wait for that to settle too.
+//! *voters*, those managers that form its Raft quorum. `wait_until_voters_settle` waits for a
+//! change that is under way. `wait_until_stable` also waits for promotions that have yet to start.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -111,6 +116,7 @@ impl FabricMonitor<'_> {
             }
             Ok(status)
         });
+        // A timeout is no error here: settle for the status once the voters are no longer changing.
         stable_status.or_else(|_| {
             self.interrupt.fail_if_interrupted()?;
             self.wait_until_voters_settle()
@@ -126,6 +132,8 @@ impl FabricMonitor<'_> {
         mut check: impl FnMut(&Context) -> Result<T>,
     ) -> Result<T> {
         let timer = self.interrupt.retry_timer(timeout, POLL_INTERVAL);
+        // `ok_since` is the start of the current run of successes. The timeout is checked only
+        // after a failure, so a run that has begun may outlast it.
         let mut ok_since = None;
         loop {
             match self.open_context().and_then(|ctx| check(&ctx)) {
@@ -149,11 +157,14 @@ impl FabricMonitor<'_> {
     /// Waits until a new host's agent is running and packets reach the host. Returns the host's
     /// address.
     pub fn wait_until_joined(&self, name: &str, timeout: Duration) -> Result<std::net::IpAddr> {
+        // One success is enough, hence the zero duration.
         self.poll_until_ok(timeout, Duration::ZERO, |ctx| {
             let status = collect_fabric_status(ctx)?;
             let host = status.hosts.iter().find(|host| host.name == name);
             if let Some(host) = host {
                 let runs_agent = host.agent == Some(true);
+                // `small` says whether a small ping has been answered, whatever happens to
+                // full-sized packets.
                 let answers_small_ping = host.probe.is_some_and(|probe| probe.small);
                 if runs_agent && answers_small_ping {
                     return Ok(host.address);
@@ -233,13 +244,15 @@ impl UpgradeWatch<'_> {
             return Err(finding_to_error(problem));
         }
 
-        // The debouncer decides whether incomplete discovery counts as a problem.
+        // Only incomplete discovery can be left. The debouncer decides whether it has lasted long
+        // enough to count, and returns a pause if it needs another round.
         let elapsed = observation.started.elapsed();
         let is_undecided = observation
             .debouncer
             .record_check_round(&mut findings, elapsed)
             .is_some();
         let problem = findings.iter().find(|finding| finding.is_problem());
+        // Keep the observation for the next check, unless it has just confirmed a problem.
         if is_undecided || problem.is_none() {
             self.observation = Some(observation);
         }
@@ -277,6 +290,7 @@ fn lacks_voters(ctx: &Context, status: &FabricStatus) -> bool {
         .iter()
         .filter(|host| host.role == FabricHostRole::Voter)
         .count();
+    // A host behind NAT is no candidate for a vote.
     let candidates = hosts.iter().filter(|host| !host.behind_nat).count();
     let runs_embedded_store =
         matches!(&ctx.membership, Some(membership) if membership.etcd.is_none());
@@ -306,6 +320,8 @@ fn retain_new_problems(findings: &mut Vec<Finding>, known_problems: &[FindingId]
     }
 }
 
+/// Probes all hosts of the fabric, without retrying those that do not respond, and returns the
+/// fabric's status.
 fn collect_fabric_status(ctx: &Context) -> Result<FabricStatus> {
     let membership = ctx.membership.as_ref().ok_or_else(not_in_fabric_error)?;
     let max_hosts = None;

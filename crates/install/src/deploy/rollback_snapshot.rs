@@ -1,10 +1,12 @@
 //! Remembers how a host was before an installation, so that a failed `netpipe fabric add` or
 //! `netpipe fabric upgrade` can put it back.
 //!
-//! What must be undone depends on where the host started. A machine that never had netpipe leaves
-//! the *fabric* (the group of hosts joined by tunnels and a shared database, the store), and
-//! netpipe is uninstalled. A machine that used netpipe on its own also leaves, but keeps its data.
-//! A host that was in the fabric already stays in it, and gets its previous programs back.
+//! What must be undone depends on where the host started:
+//! - A machine that never had netpipe (`was_unused`) leaves the *fabric*, the group of hosts joined
+//!   by tunnels and a shared database, the store. netpipe is then uninstalled.
+//! - A machine that used netpipe on its own also leaves, but keeps its data.
+//! - A host that was in the fabric already (`was_in_fabric`) stays in it, and gets its previous
+//!   programs back.
 //!
 //! The rollback also clears up what ran in the meantime: the Docker networks of a newly started
 //! *agent*, netpipe's daemon, the backups that the host made as a *voter* in the store's Raft
@@ -28,6 +30,7 @@ use netpipe_tenants::drain::DrainWaitOptions;
 /// A host's state before an installation, as far as a rollback needs it.
 pub struct PreInstallSnapshot {
     options: HostGlobalOptions,
+    /// The part of the state that belongs to `netpipe setup`.
     snapshot: SetupRollbackSnapshot,
     was_in_fabric: bool,
     had_agent: bool,
@@ -38,6 +41,8 @@ pub struct PreInstallSnapshot {
     pub was_unused: bool,
 }
 
+/// Returns whether the executable of the process `pid` has been deleted or replaced. The kernel
+/// then appends ` (deleted)` to the target of `/proc/<PID>/exe`.
 fn is_running_deleted_binary(pid: u32) -> bool {
     let program = fs::read_link(format!("/proc/{pid}/exe"));
     program.is_ok_and(|path| path.to_string_lossy().ends_with(" (deleted)"))
@@ -46,6 +51,8 @@ fn is_running_deleted_binary(pid: u32) -> bool {
 /// Returns the store's backup directory and its entries; empty if the directory does not exist.
 fn list_existing_store_backups(options: &HostGlobalOptions) -> BTreeSet<PathBuf> {
     let directory = membership::backup_dir_path(&options.state_dir_or_default());
+    // The first `flatten` skips a directory that cannot be read, and the second an entry that
+    // cannot.
     fs::read_dir(&directory)
         .into_iter()
         .flatten()
@@ -68,6 +75,7 @@ pub fn leave_fabric_without_drain(options: &HostGlobalOptions, force: bool) -> R
 }
 
 impl PreInstallSnapshot {
+    /// Records the host's present state. Changes nothing.
     pub fn capture(options: &HostGlobalOptions) -> Result<Self> {
         let options = options.with_settings_file_defaults()?;
         let state_dir = options.state_dir_or_default();
@@ -105,6 +113,8 @@ impl PreInstallSnapshot {
     pub fn restore(&self, restore_programs: impl FnOnce() -> Result<()>) -> Result<()> {
         let options = &self.options;
         let interrupt = Interrupt::default();
+        // Leave the fabric first, while the new programs are still in place. `outcome` keeps the
+        // first error, so that the later steps run regardless.
         let mut outcome = self.leave_newly_joined_fabric();
         // This lock keeps the agent from recreating its Docker networks until the end.
         let mut _suspend_lock = None;
@@ -115,8 +125,8 @@ impl PreInstallSnapshot {
                 .and_then(|uninstaller| uninstaller.run(&interrupt, &|_| ()));
             outcome = outcome.and(removed.map(drop));
         } else if !self.had_agent && agent::running_pid(&options.state_dir_or_default()).is_some() {
-            // Remove the agent's Docker networks now, because Docker can remove them only while the
-            // agent is running.
+            // The installation has started the agent. Remove its Docker networks now, because
+            // Docker can remove them only while the agent is running.
             let ctx = options.build_context(StoreAccessMode::Claim, interrupt);
             _suspend_lock = ctx
                 .and_then(|ctx| mirrored_network::suspend_and_remove_unused(&ctx))
@@ -131,12 +141,15 @@ impl PreInstallSnapshot {
     /// Leaves the fabric if the host has joined it since the snapshot, by force if necessary.
     fn leave_newly_joined_fabric(&self) -> Result<()> {
         let options = &self.options;
+        // The fabric's directory shows that a join has at least begun.
         if self.was_in_fabric
             || !membership::fabric_dir_path(&options.state_dir_or_default()).exists()
         {
             return Ok(());
         }
 
+        // Try an orderly leave, which needs the fabric's managers. If that fails, leave without
+        // them.
         let force = false;
         if leave_fabric_without_drain(options, force).is_ok() {
             return self.remove_new_backups();

@@ -6,10 +6,15 @@
 //! with the uploaded netpipe, the *installer*. All of that passes through the stdin and stdout of a
 //! single `ssh`.
 //!
-//! The remote command is `sh`, which every login shell can start. It runs two constant scripts:
-//! `BECOME_ROOT_SCRIPT`, and then `STAGE_BINARIES_SCRIPT`. Scripts and data share one stream, so a
-//! shell that read ahead would swallow data. Each script therefore prints a marker line such as
-//! `@netpipe size` before it waits for input, and that input is sent only after the marker.
+//! The remote command is `sh`, which every login shell can start. The stream then has three stages:
+//! - `BECOME_ROOT_SCRIPT` reports the login, and runs `sudo` if necessary.
+//! - `STAGE_BINARIES_SCRIPT` receives the binaries, and starts the installer.
+//! - The installer reads requests and writes replies, each as one line of JSON.
+//!
+//! Scripts and data share one stream, so a shell that read ahead would swallow data. Each script
+//! therefore prints a marker line such as `@netpipe size` before it waits for input, and that input
+//! is sent only after the marker. `RemoteShell` deals with these lines (*messages*), and
+//! `InstallerSession` with the installer's requests and replies.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -137,7 +142,8 @@ impl InstallerSession {
     ) -> Result<Self> {
         print(&format!("{label}: connecting"));
 
-        // Shield the shell from Ctrl-C, because the connection is needed to roll back the changes.
+        // Run `sh` over SSH, or locally for this host. Shield the shell from Ctrl-C, because the
+        // connection is needed to roll back the changes.
         let mut command = Command::new(destination.map_or("sh", |_| "ssh"));
         if let Some(destination) = destination {
             command.args(SSH_OPTIONS);
@@ -147,6 +153,7 @@ impl InstallerSession {
             command.process_group(0);
         }
 
+        // Log in and become root. The host's architecture then decides which binaries are uploaded.
         let mut shell = RemoteShell::start(command, interrupt)?;
         let Login {
             machine,
@@ -196,6 +203,7 @@ impl InstallerSession {
         }
     }
 
+    /// Works like `send_and_receive`, for a request whose only successful reply is `Done`.
     pub fn send_and_expect_done(&mut self, request: &InstallerRequest) -> Result<()> {
         match self.send_and_receive(request)? {
             InstallerReply::Done => Ok(()),
@@ -203,6 +211,7 @@ impl InstallerSession {
         }
     }
 
+    /// Sends `request`, and returns the installer's final reply. A `Failed` reply becomes an error.
     pub fn send_and_receive(&mut self, request: &InstallerRequest) -> Result<InstallerReply> {
         self.send_request(request)?;
         match self.receive_final_reply()? {
@@ -214,6 +223,7 @@ impl InstallerSession {
     /// Makes the installation permanent. Signals are ignored meanwhile, because interrupting would
     /// leave the outcome unknown.
     pub fn commit(&mut self) -> Result<()> {
+        // Swap in a default `Interrupt` for the duration of the request.
         let interrupt = std::mem::take(&mut self.shell.interrupt);
         self.shell.read_timeout = Some(COMMIT_TIMEOUT);
         let result = self.send_and_expect_done(&InstallerRequest::Commit);
@@ -272,6 +282,7 @@ struct Login {
 /// A shell on the remote host, and the pipes to it.
 struct RemoteShell {
     child: Child,
+    /// The shell's input. `None` once it has been closed, or a write has failed.
     input: Option<ChildStdin>,
     output: InterruptibleLineReader<ChildStdout>,
     /// The last output line without a marker, which is used to explain a failure.
@@ -315,7 +326,9 @@ impl RemoteShell {
                         self.input = None;
                     }
                 }
+                // The host has accepted no input for too long, so give up the connection.
                 Ok(false) => self.close_input(),
+                // A signal has arrived, or the wait has failed.
                 Err(_) => return,
             }
         }
@@ -337,6 +350,8 @@ impl RemoteShell {
     /// Reads output up to the next marker line, and returns the text after the marker.
     fn receive_message(&mut self) -> Result<String> {
         while let Some(line) = self.output.read_line(&self.interrupt, self.read_timeout)? {
+            // Other output, such as an error from the shell, is kept in case it explains a later
+            // failure.
             match line.split_once(MESSAGE_PREFIX) {
                 Some((_, message)) => return Ok(message.trim_end().into()),
                 None if line.trim().is_empty() => {}
@@ -385,9 +400,12 @@ impl RemoteShell {
         let client = parse_field(0);
         let server = parse_field(2);
 
+        // The login is complete, so the host must now answer in time. Any greeting that it has
+        // printed explains no failure.
         self.read_timeout = Some(IDLE_TIMEOUT);
         self.last_line.clear();
 
+        // Answer sudo's prompts until the root shell reports the system's name and architecture.
         let mut prompt = format!("Password for sudo on {label}: ");
         loop {
             let message = self
@@ -476,23 +494,26 @@ impl RemoteShell {
         let message = self.receive_message()?;
         let hint = format!("pass a release archive of netpipe {VERSION} with --from");
 
-        let message = match message.strip_prefix("version netpipe ") {
+        let problem = match message.strip_prefix("version netpipe ") {
+            // The version is right. The script waits for an empty line before it starts the
+            // installer.
             Some(VERSION) => {
                 self.send(b"\n");
                 return Ok(());
             }
-            Some(other) => format!(
+            Some(remote_version) => format!(
                 "{source} has version {}, and this program has {VERSION}",
-                escape_and_truncate(other)
+                escape_and_truncate(remote_version)
             ),
             None => format!(
                 "the programs of {source} do not run there: {}",
                 self.last_line
             ),
         };
-        Err(Error::failed(message).with_hint(hint))
+        Err(Error::failed(problem).with_hint(hint))
     }
 
+    /// Receives one reply of the installer, which may be a progress message or a warning.
     fn receive_reply(&mut self) -> Result<InstallerReply> {
         serde_json::from_str(&self.receive_message()?).map_err(|_| unexpected_reply_error())
     }
@@ -500,6 +521,8 @@ impl RemoteShell {
 
 impl Drop for RemoteShell {
     fn drop(&mut self) {
+        // Closing the input makes the installer exit. Give the host time to clean up, unless the
+        // login never completed.
         self.input = None;
         let timer = Interrupt::default().retry_timer(CLEANUP_TIMEOUT, Duration::from_millis(10));
         while matches!(self.child.try_wait(), Ok(None)) {

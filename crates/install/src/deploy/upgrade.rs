@@ -32,6 +32,7 @@ use netpipe_spec::{escape_and_truncate, join_with_commas};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::wait_notice::print;
 
+/// The arguments of one `netpipe fabric upgrade`.
 pub struct FabricUpgradeCommand<'a> {
     pub options: &'a HostGlobalOptions,
     pub releases: &'a AvailableReleases,
@@ -44,6 +45,7 @@ pub struct FabricUpgradeCommand<'a> {
     pub interrupt: &'a Interrupt,
 }
 
+/// The report on one host that the command has finished, whether or not it needed a change.
 #[derive(Debug, Serialize)]
 pub struct UpgradedHost {
     pub host: String,
@@ -83,10 +85,14 @@ fn add_progress_hints(
         )
 }
 
-/// Chooses a host's SSH destination: the `explicit` one, else the `saved` one, else the host's
-/// address. Returns `None` if all three are missing.
+/// Chooses a host's SSH destination. Returns `None` if there is none.
 ///
-/// `user` applies unless the explicit destination has a user.
+/// The first of these that exists is used:
+/// - `explicit`, from `--ssh`.
+/// - `saved`, which `netpipe fabric add` has remembered.
+/// - `address`, the host's address in the fabric.
+///
+/// `user`, from `--user`, applies unless the explicit destination has a user.
 fn choose_ssh_destination(
     explicit: Option<&SshDestination>,
     saved: Option<&SshDestination>,
@@ -128,6 +134,8 @@ impl FabricUpgradeCommand<'_> {
                 Ok(upgraded) => report.push(upgraded),
                 Err(error) => {
                     let error = cannot_upgrade_error(name, error);
+                    // `report` has one entry for each finished host, so the failed host is the
+                    // first of the remaining ones.
                     let (upgraded_names, remaining_names) = names.split_at(report.len());
                     return Err(add_progress_hints(error, upgraded_names, remaining_names));
                 }
@@ -139,6 +147,8 @@ impl FabricUpgradeCommand<'_> {
     /// Returns the hosts in upgrade order, with their SSH destinations. This host comes last, and
     /// has no destination. Fails if the fabric has a fault.
     fn list_hosts_in_upgrade_order(&self) -> Result<Vec<(String, Option<SshDestination>)>> {
+        // Wait for any change of the store's voters to end. The zero duration accepts the first
+        // good status.
         let mut status = self.fabric_monitor().wait_until_stable(Duration::ZERO)?;
         if let Some(fault) = status.faults.first() {
             let error = finding_to_error(fault).with_prefix("the fabric has a fault");
@@ -154,7 +164,7 @@ impl FabricUpgradeCommand<'_> {
             .options
             .with_settings_file_defaults()?
             .state_dir_or_default();
-        let saved = ssh_destination::load_saved(&state_dir);
+        let saved_destinations = ssh_destination::load_saved(&state_dir);
 
         // `false` sorts first, so this host comes last.
         status.hosts.sort_by_key(|host| host.this_host);
@@ -170,7 +180,7 @@ impl FabricUpgradeCommand<'_> {
             let address = (!host.behind_nat).then_some(host.address);
             let explicit = self.destinations.get(name);
             let destination =
-                choose_ssh_destination(explicit, saved.get(name), address, self.user)?;
+                choose_ssh_destination(explicit, saved_destinations.get(name), address, self.user)?;
             if destination.is_none() {
                 let error = cannot_upgrade_error(name, Error::usage("it is behind NAT"));
                 return Err(error.with_hint(format!(
@@ -211,6 +221,8 @@ impl FabricUpgradeCommand<'_> {
             self.releases,
             self.interrupt,
         );
+        // If SSH has failed, say which destination was tried, since the user may not have chosen
+        // it.
         opened.map_err(|error| match destination {
             Some(tried) if error.kind() == netpipe_base::ErrorKind::Unreachable => error.with_hint(
                 format!("the destination was `{tried}`; --user and --ssh specify another one"),
@@ -222,23 +234,24 @@ impl FabricUpgradeCommand<'_> {
     /// Opens a session to each host and checks it, in upgrade order. Fails if the new release is
     /// older than a running agent's.
     fn connect_and_check_hosts(&self) -> Result<Vec<CheckedHost>> {
-        let hosts = self.list_hosts_in_upgrade_order()?;
+        let ordered_hosts = self.list_hosts_in_upgrade_order()?;
         let known_hosts = self.fabric_monitor().read_known_hosts()?;
         let agents =
             host::list_running_agents(self.fabric_monitor().open_context()?.records.kv()?)?;
+        // Rule out a downgrade on any host before connecting to the first.
         for (name, agent) in &agents {
             checks::reject_downgrade(&agent.release)
                 .map_err(|error| cannot_upgrade_error(name, error))?;
         }
 
         let mut checked_hosts = Vec::new();
-        for (name, destination) in &hosts {
-            let from = agents
+        for (name, destination) in &ordered_hosts {
+            let old_version = agents
                 .get(name)
                 .map(|agent| agent.release.clone())
                 .unwrap_or_default();
             let checked = self
-                .connect_and_check_host(name, destination.as_ref(), &known_hosts, from)
+                .connect_and_check_host(name, destination.as_ref(), &known_hosts, old_version)
                 .map_err(|error| cannot_upgrade_error(name, error))?;
             checked_hosts.push(checked);
         }
@@ -251,7 +264,7 @@ impl FabricUpgradeCommand<'_> {
         name: &str,
         destination: Option<&SshDestination>,
         known_hosts: &checks::KnownFabricHosts,
-        from: String,
+        old_version: String,
     ) -> Result<CheckedHost> {
         let session = self.open_session(name, destination)?;
         known_hosts.require_expected_host(name, &session.facts)?;
@@ -259,7 +272,7 @@ impl FabricUpgradeCommand<'_> {
         Ok(CheckedHost {
             session,
             method,
-            from,
+            from: old_version,
         })
     }
 
@@ -272,7 +285,7 @@ impl FabricUpgradeCommand<'_> {
             from,
         } = host;
         self.interrupt.fail_if_interrupted()?;
-        let outcome = |action| UpgradedHost {
+        let report_entry = |action| UpgradedHost {
             host: name.into(),
             from: from.clone(),
             action,
@@ -284,16 +297,18 @@ impl FabricUpgradeCommand<'_> {
         if keeps_programs
             && (session.facts.installed.as_ref()).is_some_and(|installed| installed.is_running)
         {
-            return Ok(outcome(HostDeployOutcome::Unchanged));
+            return Ok(report_entry(HostDeployOutcome::Unchanged));
         }
 
+        // Have the host install the programs. It is in the fabric already, so it needs no join
+        // token. The installation stays provisional until it is committed below.
         let request = InstallerRequest::Install {
             method,
             token: None,
             advertise: None,
             commit_timeout: self.timeout + COMMIT_TIMEOUT_MARGIN,
         };
-        let healthy = session.send_and_expect_done(&request).and_then(|()| {
+        let health_result = session.send_and_expect_done(&request).and_then(|()| {
             print(&format!(
                 "{}: waiting until the host is healthy",
                 session.label
@@ -303,14 +318,15 @@ impl FabricUpgradeCommand<'_> {
             self.fabric_monitor()
                 .wait_until_upgraded(name, known_problems, self.timeout)
         });
-        let error = match healthy {
+        let error = match health_result {
             Ok(()) => {
                 session.commit()?;
-                return Ok(outcome(HostDeployOutcome::Upgraded));
+                return Ok(report_entry(HostDeployOutcome::Upgraded));
             }
             Err(error) => error,
         };
 
+        // The installation or the health check has failed, so roll the host back.
         let rollback_state = if keeps_programs {
             "keeps the new programs, because they were installed before this command"
         } else {

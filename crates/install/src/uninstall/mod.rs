@@ -1,11 +1,13 @@
 //! `netpipe setup --undo --all`: removes what netpipe has put on this host, except its programs, a
 //! custom state directory, and store data that other hosts may need.
 //!
-//! The order matters. A host that is in a *fabric*, a group of hosts joined by tunnels, leaves it
-//! first. Then netpipe's networks are removed from Docker and from the kernel, while the *agent*,
-//! netpipe's daemon, can still answer Docker. Then the setup's files are removed and the agent is
-//! stopped. The *store*, the database of netpipe's records, and the settings file go last, so that
-//! a failed or interrupted removal can be repeated.
+//! The order matters:
+//! - A host that is in a *fabric*, a group of hosts joined by tunnels, leaves it first.
+//! - netpipe's networks are removed from Docker and from the kernel, while the *agent*, netpipe's
+//!   daemon, can still answer Docker.
+//! - The setup's files are removed, and the agent is stopped.
+//! - The *store*, the database of netpipe's records, and the settings file go last, so that a
+//!   failed or interrupted removal can be repeated.
 //!
 //! This cannot be undone, so `Uninstaller::new` and `describe_removals` make their checks before
 //! anything is removed. For example, a store may be shared between hosts and served by processes
@@ -58,6 +60,8 @@ impl Uninstaller {
             let message = "--all removes the links of this host, but --root names another system";
             return Err(Error::usage(message).with_hint("use only one of them"));
         }
+        // Either the settings file configures a member, or a member has taken over the host's own
+        // store.
         if file.member.is_some() || is_taken_over_by_member(&options.state_dir_or_default()) {
             return Err(Error::conflict(
                 "this host runs a member of a shared store, which other hosts may need",
@@ -91,6 +95,7 @@ impl Uninstaller {
         let ctx = self.open_context(StoreAccessMode::Report, &interrupt)?;
 
         let mut removals = Vec::new();
+        // List the removals in the order in which `run` makes them, starting with the fabric.
         if ctx.membership.is_some() {
             let FabricHosts(hosts) = mesh::read_fabric_hosts(&ctx)?;
             if hosts.len() > 1 {
@@ -131,14 +136,16 @@ impl Uninstaller {
     pub fn run(&self, interrupt: &Interrupt, warn: &dyn Fn(&str)) -> Result<Vec<SetupFileStep>> {
         let state_dir = self.options.state_dir_or_default();
         // The host may use up to three stores during the removal: the current one, the one after
-        // leaving the fabric, and its own. Note the journal file of each, to delete them at the
-        // end.
+        // leaving the fabric, and its own. Each has a *journal*, a file of this host's writes. Note
+        // those files, to delete them at the end.
         let initial_journal = self
             .open_context(StoreAccessMode::Report, interrupt)?
             .records
             .journal_path();
         let mut journals = vec![initial_journal];
 
+        // An interrupted `join` or `leave` can leave fabric files without a membership, and
+        // `leave_fabric` cleans those up too.
         let was_in_fabric = FabricFileName::Membership.path(&state_dir).exists();
         if has_fabric_files(&state_dir) {
             self.leave_fabric(interrupt, warn)?;
@@ -154,15 +161,18 @@ impl Uninstaller {
 
         // Undo the setup and stop the agent. Keep the settings file until the end, because a second
         // attempt would need it.
-        let settings = self.paths.root.join(settings_file::SETTINGS_FILE);
+        let settings_path = self.paths.root.join(settings_file::SETTINGS_FILE);
         let mut plan = self.plan_setup_undo(interrupt)?;
-        plan.steps.retain(|step| step.path != settings);
+        plan.steps.retain(|step| step.path != settings_path);
         let uses_systemd = self.paths.is_host && systemd::is_init_system();
-        let undone = plan.run(uses_systemd);
-        let stopped = undone.and_then(|_| sigterm_non_systemd_agent(&state_dir, interrupt));
-        finish_step(&plan.ctx, stopped, warn)?;
+        let undo_result = plan.run(uses_systemd);
+        let stop_result =
+            undo_result.and_then(|_| sigterm_non_systemd_agent(&state_dir, interrupt));
+        finish_step(&plan.ctx, stop_result, warn)?;
         drop(suspend_lock);
 
+        // With the agent gone, remove what it has left behind, and finally the records and the
+        // settings.
         remove_agent_leftovers(&state_dir);
         let standalone_journal = self.remove_network_leftovers(interrupt, warn)?;
         journals.push(standalone_journal);
@@ -173,7 +183,7 @@ impl Uninstaller {
             files::remove_backups(&state_dir)?;
         }
         files::remove_state_and_journals(&state_dir, &journals, warn)?;
-        files::remove_settings_file(&settings)?;
+        files::remove_settings_file(&settings_path)?;
         Ok(plan.steps)
     }
 
@@ -197,6 +207,7 @@ impl Uninstaller {
         Ok(ctx.records.journal_path())
     }
 
+    /// Leaves the fabric in the orderly way, with its managers' consent and a drain of connections.
     #[cfg(feature = "cluster")]
     fn leave_fabric(&self, interrupt: &Interrupt, warn: &dyn Fn(&str)) -> Result<()> {
         let wait = netpipe_tenants::drain::DrainWaitOptions {
@@ -232,7 +243,7 @@ fn has_fabric_files(state_dir: &Path) -> bool {
         .any(|file| file.path(state_dir).exists())
 }
 
-/// Passes on a step's warnings, and adds a hint to its error.
+/// Passes the warnings in `ctx` on to `warn`, and returns `result` with a hint added to its error.
 fn finish_step(ctx: &Context, result: Result<()>, warn: &dyn Fn(&str)) -> Result<()> {
     for warning in ctx.take_warnings() {
         warn(&warning);
@@ -277,6 +288,7 @@ fn sigterm_non_systemd_agent(state_dir: &Path, interrupt: &Interrupt) -> Result<
         && let Ok(pidfd) = watch::open_pidfd(pid)
         && kill(Pid::from_raw(pid.cast_signed()), Signal::SIGTERM).is_ok()
     {
+        // The pidfd becomes readable when the process exits.
         interrupt.wait_readable(&pidfd, AGENT_EXIT_TIMEOUT)?;
     }
 

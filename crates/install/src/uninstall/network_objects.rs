@@ -32,6 +32,7 @@ use netpipe_spec::{IfName, NetworkName, escape_and_truncate};
 use netpipe_store::{Op, Txn};
 use netpipe_tenants::ipam::network;
 
+/// Something that netpipe has created on this host. The variants are in the order of their removal.
 pub(super) enum ObjectToRemove {
     Attachment(Box<AttachmentRecord>),
     Route(IpNetwork),
@@ -66,21 +67,26 @@ pub(super) fn list_in_removal_order(ctx: &Context) -> Result<Vec<ObjectToRemove>
     let registry = ctx.registry()?;
     let mut objects = Vec::new();
 
+    // First come the containers' interfaces, the direct routes and the tunnels. `flatten` skips the
+    // records that cannot be read.
     let attachments = registry.attachments()?.records.into_iter();
     objects.extend(attachments.map(|record| ObjectToRemove::Attachment(record.into())));
     let routes = direct_route::list_readable_records(ctx)?.into_iter();
     objects.extend(routes.map(|record| ObjectToRemove::Route(record.subnet)));
     let tunnels = registry.tunnel_record_results()?.into_iter().flatten();
     objects.extend(tunnels.map(|record| ObjectToRemove::Tunnel(record.name)));
+    // Old releases created Open vSwitch tunnels without a record.
     let ovs_tunnels = ovs_tunnel::list_unrecorded(ctx)?.into_iter();
     objects.extend(ovs_tunnels.map(|record| ObjectToRemove::Tunnel(record.name)));
 
+    // Then come the networks. In a shared store they stay, and so may some of their bridges.
     let mut bridges = list_netpipe_bridges(ctx)?;
     let networks = registry.readable_networks()?;
     if ctx.records.is_shared() {
         for (_, spec) in networks {
-            // Outside a fabric, the bridge has the network's gateway for as long as the host uses
-            // this store, so it must stay.
+            // `is_managed` means that netpipe provides the network's gateway. Unless the host is in
+            // a *fabric* (`membership`), a group of hosts joined by tunnels, the bridge has that
+            // gateway for as long as the host uses this store, so it must stay.
             let bridge_has_gateway = spec.is_managed() && ctx.membership.is_none();
             if bridge_has_gateway {
                 bridges.retain(|bridge| spec.bridge.as_ref() != Some(bridge));
@@ -94,6 +100,7 @@ pub(super) fn list_in_removal_order(ctx: &Context) -> Result<Vec<ObjectToRemove>
         );
     }
 
+    // Finally, the NICs leave their bridges, and the bridges go.
     let ports = registry.list_records::<NicPortRecord>(&keys::host_nic_ports_prefix(&ctx.host))?;
     let ports = ports.into_iter().flatten();
     objects.extend(
@@ -105,21 +112,28 @@ pub(super) fn list_in_removal_order(ctx: &Context) -> Result<Vec<ObjectToRemove>
 
 /// Lists the bridges that have a record or netpipe's owner mark.
 fn list_netpipe_bridges(ctx: &Context) -> Result<BTreeSet<IfName>> {
-    let recorded = ctx
+    let bridge_records = ctx
         .registry()?
         .list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?;
-    let recorded = recorded
+    // Skip a record that has just the VLANs of ports, and says nothing about the bridge itself.
+    let bridge_records = bridge_records
         .into_iter()
         .flatten()
         .filter(BridgeRecord::records_bridge_itself);
-    let mut names = BTreeSet::from_iter(recorded.map(|record| record.name));
+    let mut names = BTreeSet::from_iter(bridge_records.map(|record| record.name));
 
-    let mut marked = links::list(&mut ctx.open_host_netlink()?)?;
-    marked.retain(|link| {
+    // Add the permanent Linux bridges, whose owner mark is their alias.
+    let mut marked_links = links::list(&mut ctx.open_host_netlink()?)?;
+    marked_links.retain(|link| {
         link.is_bridge() && link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK)
     });
-    names.extend(marked.iter().filter_map(|link| link.name.parse().ok()));
+    names.extend(
+        marked_links
+            .iter()
+            .filter_map(|link| link.name.parse().ok()),
+    );
 
+    // Add the Open vSwitch bridges, whose owner mark is in that switch's database.
     if ctx.has_ovs() {
         let mut ovs_bridges = ovs_bridge::list(ctx)?;
         ovs_bridges.retain(|state| ovs_port_owner::is_netpipe_bridge(&state.bridge));
@@ -225,7 +239,8 @@ fn disconnect_from_podman_network(
 /// Prunes this host's objects, and removes orphans: objects that have netpipe's owner mark but no
 /// record.
 pub(super) fn remove_orphans(ctx: &Context) -> Result<()> {
-    // With `force` set, orphans that containers still use are removed too.
+    // With `force` set, orphans that containers still use are removed too. The two callbacks are
+    // left empty.
     let force = true;
     let pruned =
         netpipe_reconcile::prune_objects_and_remove_orphans(ctx, force, |_, _| Ok(()), |_, _| {})?;
