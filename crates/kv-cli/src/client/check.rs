@@ -1,9 +1,12 @@
 //! `netpipe kv check perf`: measures whether the cluster keeps up with a fixed rate of writes.
 //!
 //! This answers the question whether a new cluster's disks and network are fast enough. With the
-//! default load, 50 clients write 150 keys a second between them for a minute. The check passes if
-//! nearly that rate is reached and the writes are neither slow nor uneven. The report is worded as
-//! in etcdctl.
+//! default load, 50 clients write 150 keys a second between them for a minute. The report is worded
+//! as in etcdctl. The check passes if:
+//! - no put fails,
+//! - more than 90 % of the requested rate is reached,
+//! - no put takes more than 500 ms, and
+//! - the standard deviation of the puts' latencies is at most 100 ms.
 //!
 //! The keys go below a prefix that must be empty at the start, because everything below it is
 //! deleted at the end, even after a Ctrl-C. In `call_rpc!`, `kv` stands for the client of etcd's KV
@@ -99,8 +102,11 @@ impl KvCheckSubcommand {
 }
 
 impl CheckPerfArgs {
+    /// Runs the check: opens the clients, applies the load, deletes the test keys, and prints the
+    /// report.
     async fn run(self, remote: &KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
         self.require_empty_prefix(remote).await?;
+        // Each client has a connection of its own, and all share one rate limiter.
         let (client_count, rate) = self.load.clients_and_rate();
         let clients = try_join_all((0..client_count).map(|_| remote.open_new_connection())).await?;
         let results = PutResults::default();
@@ -108,6 +114,8 @@ impl CheckPerfArgs {
 
         let interrupted = self.run_load(&clients, &limiter, &results, printer).await;
 
+        // Delete the test keys even after a Ctrl-C. The interruption is then reported in preference
+        // to a failed cleanup.
         let cleanup = self.clean_up_test_keys(remote, printer).await;
         if interrupted {
             return Err(Error::interrupted(nix::libc::SIGINT));
@@ -128,10 +136,10 @@ impl CheckPerfArgs {
         let duration = self.duration;
         let seconds = usize::try_from(duration.as_secs()).unwrap_or(usize::MAX);
         let bar = printer.out.progress_bar(seconds, "seconds");
-        let puts = clients
+        let client_tasks = clients
             .iter()
             .map(|client| self.send_rate_limited_puts(client, limiter, results));
-        let ticks = async {
+        let progress_task = async {
             let start = Instant::now();
             while start.elapsed() < duration {
                 tokio::time::sleep(Duration::from_secs(1).min(duration)).await;
@@ -139,15 +147,21 @@ impl CheckPerfArgs {
             }
         };
 
+        // All clients and the progress bar run concurrently in this one task, until they finish or
+        // the user presses Ctrl-C.
         let interrupted = tokio::select! {
-            _ = join(join_all(puts), ticks) => false,
+            _ = join(join_all(client_tasks), progress_task) => false,
             _ = tokio::signal::ctrl_c() => true,
         };
         bar.finish_and_clear();
         interrupted
     }
 
-    /// Returns the key of the put with this number. The keys are scattered over the prefix.
+    /// Returns the key of the put with this number: the prefix, 16 hexadecimal digits, and a
+    /// filler.
+    ///
+    /// The digits are scrambled, so that successive puts land in different parts of the prefix's
+    /// range.
     fn build_test_key(&self, number: u64) -> String {
         const HEX_DIGITS: usize = 16;
         let scattered = number.wrapping_mul(GOLDEN_RATIO_STEP);
@@ -156,6 +170,7 @@ impl CheckPerfArgs {
         format!("{}{scattered:016x}{:0>1$}", self.prefix, filler_len)
     }
 
+    /// Fails if any key exists below the prefix, because the cleanup would delete it.
     async fn require_empty_prefix(&self, remote: &KvServerConnection) -> Result<()> {
         let keys = RangeRequest::for_range(
             self.prefix.clone(),
@@ -209,6 +224,7 @@ impl CheckPerfArgs {
             let revision = header_revision(deleted.header);
             let request = pb::CompactionRequest {
                 revision,
+                // Wait until the old revisions have really been removed from the database.
                 physical: true,
             };
             call_rpc!(remote.call_at_most_once(kv.compact(request)))?;
@@ -227,12 +243,16 @@ impl CheckPerfArgs {
     }
 }
 
-/// Limits the rate of requests, without bursts.
+/// Limits the rate of requests, without bursts. The clients take turns to claim the next *slot*,
+/// the time at which a request may be sent.
 struct RateLimiter {
     start: Instant,
     end: Instant,
+    /// The time between two slots.
     interval: Duration,
+    /// The earliest slot that no client has claimed yet.
     next_slot: Cell<Instant>,
+    /// The number of slots claimed so far.
     count: Cell<u64>,
 }
 
@@ -257,6 +277,7 @@ impl RateLimiter {
         if slot >= self.end {
             return None;
         }
+        // Claim the slot before sleeping, so that the next client gets the one after it.
         self.next_slot.set(slot + self.interval);
         let number = self.count.replace(self.count.get() + 1);
         tokio::time::sleep_until(slot.into()).await;
@@ -310,6 +331,7 @@ impl PutResults {
 
         let passed = errors.is_empty() && is_rate_ok && is_latency_ok && is_stddev_ok;
         print(if passed { "PASS" } else { "FAIL" }.into());
+        // The JSON report writes each fraction with six decimals.
         let number = |value: f64| OrderedJson::Text(format!("{value:.6}"));
         printer.out.print_json(&json_object! {
                         "passed": passed,
@@ -367,6 +389,7 @@ fn print_stddev_verdict(deviation: f64, printer: ResponsePrinter<'_>) -> bool {
 }
 
 fn standard_deviation(values: &[f64]) -> f64 {
+    // `max(1)` avoids a division by zero if no put has succeeded.
     let count = values.len().max(1) as f64;
     let mean = values.iter().sum::<f64>() / count;
     let squared_deviations: f64 = values.iter().map(|value| (value - mean).powi(2)).sum();

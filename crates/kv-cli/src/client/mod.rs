@@ -1,14 +1,15 @@
 //! The client subcommands of `netpipe kv`, which are compatible with etcdctl. This file decides
 //! which store a subcommand talks to, and runs it.
 //!
-//! With `--endpoints`, that is any etcd v3 server. Without it, `netpipe kv get --prefix ''` should
-//! show the records of this host, wherever they are. On a single host, they are in the *embedded
-//! store*, a database file that needs no server. That is enough for subcommands that only read and
-//! write keys, but not for one like `watch`.
-//!
-//! The host may also run a *member*, one `netpipe kv serve` process of a cluster, which has *taken
-//! over* the embedded store and now serves those records instead of the file. The subcommand then
-//! goes to that member, or to the rest of its cluster while it is down.
+//! `netpipe kv get --prefix ''` should show the records of this host, wherever they are. The first
+//! case that applies decides:
+//! - `--endpoints` or `--discovery-srv` names a server: that is any etcd v3 server.
+//! - The host's settings name a shared store: that store is used.
+//! - The host runs a *member*, one `netpipe kv serve` process of a cluster, which has *taken over*
+//!   the host's records. The subcommand goes to that member, or to the rest of its cluster while
+//!   the member is down.
+//! - Otherwise the records are in the *embedded store*, a database file that needs no server. That
+//!   is enough for subcommands that only read and write keys, but not for one like `watch`.
 
 mod alarm;
 mod auth;
@@ -160,6 +161,10 @@ impl KvClientCommand {
         )
     }
 
+    /// Chooses the store for the subcommand, and runs it.
+    ///
+    /// `connect` has the options that say how to reach a server and how to print its replies.
+    /// `tenants` is used by `kv service` alone.
     pub fn run(
         self,
         connect: &KvConnectionArgs,
@@ -178,75 +183,83 @@ impl KvClientCommand {
         let has_explicit_server = names_server(connect);
         let connect =
             &args_with_local_member_endpoint(connect, global, self.is_maintenance_command())?;
+        // Without endpoints, the subcommand works on the store in the host's settings, where a
+        // `--kv-prefix` might be expected to apply.
         if self.has_key_arguments() && connect.endpoints.is_empty() {
             reject_kv_prefix_option(global)?;
         }
 
-        // `store` opens the embedded store or a server, for subcommands that work with either.
-        // `server` requires a server, and takes the subcommand's name for its error message.
-        let store = |mode| LocalOrRemoteStore::open(connect, global, mode);
-        let server = |name| KvServerConnector::from_options(connect, global, name);
+        // `open_store` opens the embedded store or a server, for subcommands that work with either.
+        // `require_server` insists on a server, and takes the subcommand's name for its error
+        // message.
+        let open_store = |mode| LocalOrRemoteStore::open(connect, global, mode);
+        let require_server = |name| KvServerConnector::from_options(connect, global, name);
         match self {
-            Self::Get(command) => command.run(&store(StoreReadOrWriteMode::Read)?, printer),
-            Self::Put(command) => command.run(&store(StoreReadOrWriteMode::Write)?, printer),
-            Self::Del(command) => command.run(&store(StoreReadOrWriteMode::Write)?, printer),
-            Self::Txn(command) => command.run(&store(StoreReadOrWriteMode::Write)?, printer),
-            Self::Compact(command) => command.run(&store(StoreReadOrWriteMode::Write)?, printer),
+            Self::Get(command) => command.run(&open_store(StoreReadOrWriteMode::Read)?, printer),
+            Self::Put(command) => command.run(&open_store(StoreReadOrWriteMode::Write)?, printer),
+            Self::Del(command) => command.run(&open_store(StoreReadOrWriteMode::Write)?, printer),
+            Self::Txn(command) => command.run(&open_store(StoreReadOrWriteMode::Write)?, printer),
+            Self::Compact(command) => {
+                command.run(&open_store(StoreReadOrWriteMode::Write)?, printer)
+            }
             Self::Lease(command) => {
-                let store = store(command.required_open_mode())?;
+                let store = open_store(command.required_open_mode())?;
                 command.run(store, printer)
             }
             Self::Watch(command) => {
-                server("watch")?.connect_and_run(|remote| command.run(remote, printer))
+                require_server("watch")?.connect_and_run(|remote| command.run(remote, printer))
             }
             Self::Lock(command) => {
-                server("lock")?.connect_and_run(|remote| command.run(remote, printer))
+                require_server("lock")?.connect_and_run(|remote| command.run(remote, printer))
             }
             Self::Elect(command) => {
-                server("elect")?.connect_and_run(|remote| command.run(remote, printer))
+                require_server("elect")?.connect_and_run(|remote| command.run(remote, printer))
             }
-            Self::Queue(command) => command.run(store(StoreReadOrWriteMode::Write)?, printer),
-            Self::Barrier(command) => command.run(store(StoreReadOrWriteMode::Write)?, printer),
-            Self::Status(command) => command.run(server("status")?, printer),
-            Self::Discovery(command) => command.run(server("discovery")?, printer),
+            Self::Queue(command) => command.run(open_store(StoreReadOrWriteMode::Write)?, printer),
+            Self::Barrier(command) => {
+                command.run(open_store(StoreReadOrWriteMode::Write)?, printer)
+            }
+            Self::Status(command) => command.run(require_server("status")?, printer),
+            Self::Discovery(command) => command.run(require_server("discovery")?, printer),
             Self::Service(command) => {
                 command.run(connect, global, has_explicit_server, printer, tenants)
             }
             Self::Member(command) => {
-                server("member")?.connect_and_run(|remote| command.run(remote, printer))
+                require_server("member")?.connect_and_run(|remote| command.run(remote, printer))
             }
-            Self::Endpoint(command) => command.run(server("endpoint")?, printer),
-            Self::MoveLeader(command) => command.run(server("move-leader")?, printer),
-            Self::Snapshot(command) => command.run(|| server("snapshot save"), printer),
-            Self::Defrag(command) => command.run(server("defrag")?, printer),
+            Self::Endpoint(command) => command.run(require_server("endpoint")?, printer),
+            Self::MoveLeader(command) => command.run(require_server("move-leader")?, printer),
+            // The server is passed as a closure, because just `snapshot save` needs one.
+            Self::Snapshot(command) => command.run(|| require_server("snapshot save"), printer),
+            Self::Defrag(command) => command.run(require_server("defrag")?, printer),
             Self::Alarm(command) => {
-                server("alarm")?.connect_and_run(|remote| command.run(remote, printer))
+                require_server("alarm")?.connect_and_run(|remote| command.run(remote, printer))
             }
             Self::Auth(command) => {
-                server("auth")?.connect_and_run(|remote| command.run(remote, printer))
+                require_server("auth")?.connect_and_run(|remote| command.run(remote, printer))
             }
             Self::User(command) => {
-                server("user")?.connect_and_run(|remote| command.run(remote, printer))
+                require_server("user")?.connect_and_run(|remote| command.run(remote, printer))
             }
             Self::Role(command) => {
-                server("role")?.connect_and_run(|remote| command.run(remote, printer))
+                require_server("role")?.connect_and_run(|remote| command.run(remote, printer))
             }
             Self::Check(command) => {
-                server("check")?.connect_and_run(|remote| command.run(remote, printer))
+                require_server("check")?.connect_and_run(|remote| command.run(remote, printer))
             }
         }
     }
 }
 
+/// Returns whether the command line names a server, directly or through DNS SRV records.
 fn names_server(connect: &KvConnectionArgs) -> bool {
     !connect.endpoints.is_empty() || connect.discovery_srv.is_some()
 }
 
-/// Fills in the endpoint if neither the options nor the host's settings name a server.
+/// Returns a copy of `connect` with the endpoints of this host's member, if there is one and
+/// neither the options nor the host's settings name a server.
 ///
-/// Uses the local server that has taken over this host's store, or the other cluster members while
-/// that server is down. A maintenance command may also use a local server that has its own data
-/// directory.
+/// `find_local_member` chooses the member, and `use_local_member` its endpoints.
 fn args_with_local_member_endpoint(
     connect: &KvConnectionArgs,
     global: &GlobalOptions,
@@ -268,6 +281,7 @@ fn args_with_local_member_endpoint(
 
 /// A member on this host that a command may talk to.
 struct LocalMember {
+    /// The path of the member's Unix socket.
     socket: PathBuf,
     is_running: bool,
 }
@@ -275,6 +289,7 @@ struct LocalMember {
 /// Returns the member that has taken over the embedded store, even if it is down. Otherwise, for a
 /// maintenance command, returns a running member that has its own data directory.
 fn find_local_member(state_dir: &Path, is_maintenance: bool) -> Option<LocalMember> {
+    // A member counts as running if its socket accepts a connection.
     let probe = |socket: PathBuf| LocalMember {
         is_running: UnixStream::connect(&socket).is_ok(),
         socket,
@@ -310,6 +325,7 @@ fn use_local_member(connect: &mut KvConnectionArgs, member: &LocalMember) {
         .map(ToString::to_string)
         .collect();
 
+    // The user's own TLS options win. The certificate and its key are filled in only as a pair.
     let tls = client_config.tls;
     if connect.cacert.is_none() {
         connect.cacert = tls.ca;

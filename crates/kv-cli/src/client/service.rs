@@ -4,11 +4,13 @@
 //! address for containers. This crate knows nothing about tenants, so `list` and `show` get those
 //! from a `TenantServiceLister`.
 //!
-//! An *announced address* needs no containers at all. `netpipe service register shop 10.0.0.5:8080`
-//! writes a key below `services/shop/`, with a lease that it keeps alive, so the key disappears if
-//! the host fails. On any other host, `netpipe service resolve shop` then prints one of the
-//! addresses, and `watch` follows them as they come and go. If `resolve` runs a command, it also
-//! records which address that command uses, so that the next one can pick the least used.
+//! An *announced address* needs no containers at all:
+//! - `netpipe service register shop 10.0.0.5:8080` writes a key below `services/shop/`, with a
+//!   lease that it keeps alive, so the key disappears if the host fails.
+//! - `netpipe service resolve shop`, on any host, prints one of the addresses. If it runs a command
+//!   instead, it records which address that command uses, so that the next one can pick the least
+//!   used.
+//! - `netpipe service watch shop` follows the addresses as they come and go.
 //!
 //! Start at `ServiceSubcommand::run`. In `call_rpc!`, `kv` and `lease` before the dot stand for the
 //! clients of etcd's services of those names.
@@ -207,6 +209,8 @@ impl ServiceSubcommand {
             }
             Self::List(list) => list.run(connect, global, printer, tenants),
             Self::Show { name, tenant } => {
+                // With etcdctl's option for JSON output, use a console printer in JSON mode
+                // (`true`) instead of the usual one.
                 let as_json =
                     (printer.format == WriteOutFormat::Json).then(|| ConsolePrinter::new(true));
                 let out = as_json.as_ref().unwrap_or(printer.out);
@@ -236,6 +240,8 @@ fn validate_service_name_chars(text: &str) -> Result<String, String> {
     }
 }
 
+/// Validates the length and the characters of an address. Unlike `validate_host_and_port`, this
+/// requires no port.
 fn validate_address_chars(text: &str) -> Result<String, String> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-:[]%".contains(c);
     if (1..=253).contains(&text.len()) && text.chars().all(is_allowed) {
@@ -262,12 +268,14 @@ fn validate_host_and_port(text: &str) -> Result<String, String> {
     validate_address_chars(text)
 }
 
-/// Returns the announced addresses in the watcher's next snapshot. Skips keys with an invalid name
-/// or address.
+/// Returns the announced addresses in the next snapshot from `watcher`. Skips keys with an invalid
+/// name or address.
+///
+/// A new watcher's first snapshot is the present state, so this also serves for a single read.
 async fn next_announced_address_set(
-    changes: &mut KeyRangeWatcher<'_>,
+    watcher: &mut KeyRangeWatcher<'_>,
 ) -> Result<BTreeSet<AnnouncedAddress>> {
-    let kvs = changes.next_snapshot().await?.kvs;
+    let kvs = watcher.next_snapshot().await?.kvs;
     Ok(kvs
         .iter()
         .filter_map(|kv| parse_announcement_key(&kv.key))
@@ -330,6 +338,8 @@ impl ServiceListArgs {
     ) -> Result<()> {
         let out = printer.out;
         let tenant = self.tenant.as_ref();
+        // Ask for the tenants' services, and note whether the store is unreachable, so that they
+        // come from a local copy.
         let ctx = global.build_context(StoreAccessMode::Report, Interrupt::default());
         let tenant_services = ctx.and_then(|ctx| {
             ctx.run_final_operation(&|warning| out.print_warning(warning), |ctx| {
@@ -397,6 +407,8 @@ fn print_combined_list(
         .map(|announced| serde_json::json!(announced_address_to_json(announced)));
     let entries = Vec::from_iter(announced_json.chain(services.json));
 
+    // JSON can be requested in two ways: with netpipe's own option, or with etcdctl's
+    // `--write-out`.
     if out.is_json() {
         out.print_json(&entries);
     } else if printer.format == WriteOutFormat::Json {
@@ -430,6 +442,8 @@ impl ServiceRegisterArgs {
         let announce = self.keep_address_announced(remote, &announcement);
         tokio::pin!(announce);
 
+        // Keep the announcement running, and react to whatever happens first. The loop's result is
+        // the exit status.
         let outcome = loop {
             tokio::select! {
                 result = &mut announce => break result.map(|()| 0),
@@ -448,6 +462,7 @@ impl ServiceRegisterArgs {
             }
         };
 
+        // However the loop has ended, withdraw the address at once instead of letting it expire.
         if let Some(lease_id) = announcement.lease_id.get() {
             self.withdraw_or_warn(remote, lease_id, printer).await;
         }
@@ -504,6 +519,8 @@ impl ServiceRegisterArgs {
                     if is_first_attempt {
                         announcement.first_success.notify_one();
                     }
+                    // This returns when the lease is lost, and the loop then announces the address
+                    // again.
                     let result = run_keep_alive_loop(remote, lease_id, |_| Ok(())).await;
                     tracing::info!("the address is announced again: {result:?}");
                 }
@@ -513,9 +530,11 @@ impl ServiceRegisterArgs {
         }
     }
 
+    /// Gets a new lease, and announces the address under it. Returns the lease's ID.
     async fn grant_lease_and_announce(&self, remote: &KvServerConnection) -> Result<i64> {
         let request = pb::LeaseGrantRequest {
             ttl: self.ttl,
+            // An ID of 0 lets the server choose one.
             id: 0,
         };
         let lease_id = call_rpc!(remote.call_with_failover(lease.lease_grant(request)))?.id;
@@ -540,18 +559,19 @@ async fn put_service_address_with_lease(
     call_rpc!(remote.call_with_failover(kv.put(request))).map(drop)
 }
 
+/// Implements `service watch`: prints the present addresses as additions, and then every change.
 async fn print_address_changes(
     remote: &KvServerConnection,
     name: &str,
     printer: ResponsePrinter<'_>,
 ) -> Result<()> {
-    let mut changes = KeyRangeWatcher::new(
+    let mut watcher = KeyRangeWatcher::new(
         remote,
         prefix_to_key_range(format!("{SERVICES_KEY_PREFIX}{name}/")),
     );
     let mut previous = BTreeSet::new();
     loop {
-        let current = next_announced_address_set(&mut changes).await?;
+        let current = next_announced_address_set(&mut watcher).await?;
         for (event, sign, announced_addresses) in [
             ("removed", '-', previous.difference(&current)),
             ("added", '+', current.difference(&previous)),
@@ -570,6 +590,8 @@ async fn print_address_changes(
     }
 }
 
+/// Implements `service resolve`: prints a random address, or runs `command` with the least used
+/// one.
 async fn pick_address_and_print_or_run(
     remote: &KvServerConnection,
     name: &str,
@@ -595,6 +617,8 @@ async fn pick_address_and_print_or_run(
         return printer.print(&ResolvedAddressOutput(chosen));
     };
 
+    // The use of the address is recorded under a lease, so that it ends even if this process is
+    // killed.
     let mut session = LeaseSession::start(remote, USAGE_LEASE_TTL_SECS).await?;
     let outcome =
         run_with_least_used_address(remote, &mut session, name, &addresses, command).await;
@@ -615,6 +639,8 @@ async fn run_with_least_used_address(
 ) -> Result<u8> {
     let address = claim_least_used_address(remote, name, addresses, session.lease_id()).await?;
     let mut program = SignalableChild::start(command, &[("SERVICE_ADDRESS", address.into())])?;
+    // Wait for the command while keeping the lease alive. A signal is passed on to the command, and
+    // the loss of the lease does not stop it.
     loop {
         let stop = tokio::select! {
             status = program.wait_for_exit() => return status,
@@ -647,6 +673,7 @@ async fn claim_least_used_address(
         let last_write = uses.iter().find(|kv| kv.key == shared_key.as_bytes());
         let is_unchanged = Compare::mod_revision_equals(
             shared_key.clone(),
+            // A key that does not exist has the revision 0.
             last_write.map_or(0, |kv| kv.mod_revision),
         );
         let usage_key = format!("{shared_key}/{address}/{lease:016x}");

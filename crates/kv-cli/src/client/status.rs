@@ -7,9 +7,13 @@
 //! Below the table come *problems*, such as a member that does not respond or a full database,
 //! which make the command fail. *Advice*, such as to defragment, does not.
 //!
-//! A missing answer need not mean a dead member. The member may be refusing this client, or be
-//! advertising a URL that cannot be reached from here. The code tries to tell those cases apart, so
-//! as not to send the user off to restart a healthy server.
+//! A missing status need not mean a dead member. The code tells these cases apart, so as not to
+//! send the user off to restart a healthy server:
+//! - The member refuses this client, which may lack root's rights: advice.
+//! - The cluster has a majority, but this client cannot reach one, as when the members advertise
+//!   URLs that do not work from here: advice.
+//! - The member has been added, but never started: a problem.
+//! - The member does not respond: a problem.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -47,6 +51,7 @@ struct MemberStatusRow {
     status: Result<pb::StatusResponse, StatusQueryError>,
 }
 
+/// Why a member has given no status. Each variant has the error's text.
 enum StatusQueryError {
     /// The member is running, but refuses this client. Some etcd releases give their status only to
     /// root.
@@ -80,6 +85,7 @@ struct ClusterHealthReport {
 
 impl KvStatusArgs {
     pub fn run(self, server: KvServerConnector, printer: ResponsePrinter<'_>) -> Result<()> {
+        // Ask one member about the whole cluster, and then every member about itself.
         let ClusterOverview {
             members,
             has_majority,
@@ -169,8 +175,11 @@ struct ClusterOverview {
     alarms: pb::AlarmResponse,
 }
 
+/// Asks whichever member answers for the list of members, and works out whether the cluster has a
+/// majority and a leader.
 async fn fetch_cluster_overview(remote: KvServerConnection) -> Result<ClusterOverview> {
-    // A linearizable request succeeds only if a majority of the members is up.
+    // A linearizable request succeeds only if a majority of the members is up. If it fails, settle
+    // for the answering member's own list.
     let linearizable_list =
         list_members(&remote, pb::MemberListRequest { linearizable: true }).await;
     let majority_answered = linearizable_list.is_ok();
@@ -192,6 +201,7 @@ async fn fetch_cluster_overview(remote: KvServerConnection) -> Result<ClusterOve
     // Check for a leader separately: etcd 3.4 lists its members without contacting the other
     // members. A refusal says nothing about the leader, so assume that there is one.
     let has_leader = match &status {
+        // A leader ID of 0 means that the member knows no leader.
         Ok(status) => status.leader != 0,
         Err(reason) => matches!(reason, StatusQueryError::Refused(_)),
     };
@@ -233,10 +243,13 @@ async fn fetch_endpoint_status(
 }
 
 impl MemberStatusRow {
+    /// Returns whether the member has answered at all, even with a refusal.
     fn is_reachable(&self) -> bool {
         !matches!(self.status, Err(StatusQueryError::Unreachable(_)))
     }
 
+    /// Returns the member's name, or its hexadecimal ID if it has not started yet and so has no
+    /// name.
     fn name_or_id(&self) -> String {
         match self.member.name.as_str() {
             "" => format!("{:x}", self.member.id),
@@ -260,6 +273,7 @@ impl MemberStatusRow {
     }
 
     fn to_table_row(&self, max_index: u64) -> Vec<String> {
+        // A member without a status gets `-` in the cells that come from the status.
         let status_cell =
             |cell: fn(&pb::StatusResponse) -> String| self.status.as_ref().map_or("-".into(), cell);
         let behind = self
@@ -297,6 +311,7 @@ fn defrag_advice(name: &str, status: &pb::StatusResponse) -> Option<String> {
 }
 
 impl ClusterHealthReport {
+    /// Derives the problems and the advice from the members' statuses and the cluster's alarms.
     fn from_statuses(
         rows: Vec<MemberStatusRow>,
         has_majority: bool,
@@ -325,6 +340,7 @@ impl ClusterHealthReport {
         report
     }
 
+    /// Returns the highest Raft index that any member has applied, against which lag is measured.
     fn max_applied_index(&self) -> u64 {
         self.statuses()
             .map(|status| status.raft_applied_index)
@@ -339,6 +355,8 @@ impl ClusterHealthReport {
         (reachable, voters.count())
     }
 
+    /// Reports the gravest weakness of the cluster as a whole: no majority, no leader, or just two
+    /// voters.
     fn add_quorum_findings(&mut self, has_majority: bool) {
         let (reachable, voters) = self.reachable_and_total_voters();
         let needed = quorum_size(voters);
@@ -350,6 +368,8 @@ impl ClusterHealthReport {
                 "only {reachable} of {voters} voting members answer: nothing can be changed \
                  until {needed} do"
             ));
+        // Enough voters respond, but the cluster could not serve a linearizable request, and none
+        // of them knows a leader.
         } else if !has_majority && !self.rows.iter().any(knows_leader) {
             self.problems
                 .push("there is no leader: see the members' logs".into());
@@ -360,6 +380,7 @@ impl ClusterHealthReport {
         }
     }
 
+    /// Reports each member that has no status, lags behind, or could free much space.
     fn add_member_findings(&mut self) {
         let max_index = self.max_applied_index();
         for row in &self.rows {
@@ -415,6 +436,7 @@ impl ClusterHealthReport {
         errors
     }
 
+    /// Reports a full store and corrupt data. Other errors and alarms are ignored.
     fn add_alarm_findings(&mut self, alarm_response: &pb::AlarmResponse) {
         let revision = self.latest_revision(alarm_response);
         for error in self.list_errors_and_alarms(alarm_response) {

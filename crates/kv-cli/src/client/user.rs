@@ -5,7 +5,14 @@
 //! `alice` may use the keys that the role `web` allows.
 //!
 //! Most subcommands are a single request, followed by a message that is worded as in etcdctl. In
-//! `call_rpc!`, `auth` stands for the client of etcd's Auth service.
+//! `call_rpc!`, `auth` stands for the client of etcd's Auth service, and `call_at_most_once` sends
+//! a request that must not be applied twice.
+//!
+//! `user add` takes the password from the first of these that applies:
+//! - `--no-password`: there is none, and the user logs in with a certificate.
+//! - `--new-user-password`.
+//! - The argument itself, if it has the form `<NAME>:<PASSWORD>`.
+//! - A prompt, or stdin with `--interactive=false`.
 
 use clap::{ArgAction, Args, Subcommand};
 
@@ -153,6 +160,8 @@ async fn add_user(
         name: name.to_owned(),
         password,
         options: Some(UserAddOptions { no_password }),
+        // The password is sent as it is, so the field for a password that is already hashed stays
+        // empty.
         hashed_password: String::new(),
     };
     let header = call_rpc!(remote.call_at_most_once(auth.user_add(request)))?.header;
@@ -239,6 +248,7 @@ async fn fetch_and_print_user(
     let request = pb::AuthUserGetRequest { name: name.clone() };
     let response = call_rpc!(remote.call_at_most_once(auth.user_get(request)))?;
 
+    // The response names just the roles. With `--detail`, fetch each role's permissions too.
     let mut role_details = None;
     if detail {
         let mut roles = Vec::new();
@@ -265,6 +275,7 @@ struct UserWithRoles {
 impl PrintableResponse for UserWithRoles {
     fn write_simple_format(&self, output: &mut OutputBuffer) {
         output.push_line(format!("User: {}", self.name));
+        // With `--detail`, each role gets a paragraph. Otherwise their names share one line.
         if let Some(roles) = &self.role_details {
             for role in roles {
                 output.push_line("");
@@ -272,15 +283,16 @@ impl PrintableResponse for UserWithRoles {
             }
             return;
         }
-        let names: String = self
+        let role_names: String = self
             .response
             .roles
             .iter()
             .map(|role| format!(" {role}"))
             .collect();
-        output.push_line(format!("Roles:{names}"));
+        output.push_line(format!("Roles:{role_names}"));
     }
 
+    /// Returns the JSON in etcdctl's form, which has the roles' names even with `--detail`.
     fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
         let roles = OrderedJson::from_items(&self.response.roles);
         json_with_header(self.response.header, json_object! { "roles": roles })
