@@ -3,12 +3,17 @@
 //!
 //! Hosts in a *fabric* share their tenants. If `db` runs on `h2` with the address `10.1.0.7`, the
 //! tenant's router on `h1` needs a route to that address through `h2`, and its access lists need to
-//! know the name `db`. Normally all that is read from the store that the hosts share.
+//! know the name `db`.
 //!
-//! But containers must stay connected when the store fails. During an outage, the mesh comes from
-//! the *cache* that the agent (netpipe's daemon) keeps in memory, or else from the copy that the
-//! agent has *saved* in the state directory. Such a mesh is marked as not current, so that callers
-//! add to the kernel's state but remove nothing.
+//! Containers must stay connected when the hosts' shared store fails, so the mesh has three
+//! sources:
+//! - Normally it is read from the store.
+//! - During an outage, it comes from the *cache* that the agent (netpipe's daemon) keeps in memory.
+//! - Without a filled cache, it comes from the copy that the agent has *saved* in the state
+//!   directory.
+//!
+//! A mesh from the cache or the saved copy is marked as not current, so that callers add to the
+//! kernel's state but remove nothing.
 //!
 //! A store that is restored from a backup lacks the newer containers, until each host has written
 //! its own records again. Until then that host is *awaited*, and what this host has saved about it
@@ -42,6 +47,7 @@ use netpipe_store::{CacheContents, KeyValue, Kv, KvCache};
 use restore_pending::{HostsPendingRepublish, MeshStateFileContents};
 use services::MeshServices;
 
+/// The mesh as it was read, and whether it can be trusted to be complete.
 pub struct MeshSnapshot {
     pub mesh: Mesh,
     /// False if the data about the other hosts and their containers may be stale. Callers then add
@@ -70,6 +76,8 @@ pub(crate) fn read_hosts_and_container_names(ctx: &Context) -> Result<MeshSnapsh
 /// directory.
 pub fn read_with_services(ctx: &Context) -> Result<MeshSnapshot> {
     let mut snapshot = read_from_store_or_cache(ctx, MeshPart::Services)?;
+    // A host that is in no fabric has no other hosts, and so no remote backends. Its snapshot is
+    // current whenever its store responds.
     if ctx.fabric_overlay().is_none() {
         snapshot.mesh.services.backends.clear();
         snapshot.is_current = !ctx.records.is_offline();
@@ -86,6 +94,7 @@ pub fn read_with_services(ctx: &Context) -> Result<MeshSnapshot> {
 pub fn read_fabric_hosts(ctx: &Context) -> Result<FabricHosts> {
     let kv = ctx.records.kv()?;
     if ctx.records.is_offline() {
+        // The empty list of networks asks for no container addresses, just for the hosts.
         Ok(read_hosts_and_container_locations(ctx, &[])?.mesh.hosts)
     } else {
         FabricHosts::read(kv)
@@ -142,12 +151,15 @@ fn find_awaited_hosts(
     fabric_entries: &[KeyValue],
     stored_hosts: &FabricHosts,
 ) -> Result<Option<HostsPendingRepublish>> {
+    // A restore leaves a record of itself in the store.
     let restore_key = keys::last_restore_key();
     let restore_entry = fabric_entries.iter().find(|entry| entry.key == restore_key);
     let Some(restore) = restore_entry.and_then(RestoreRecord::from_key_value) else {
         return Ok(None);
     };
 
+    // Start from the hosts that this host has been waiting for since that restore, and drop those
+    // that need no more waiting.
     let mut awaited = HostsPendingRepublish::read(&ctx.state_dir, &restore);
     if !awaited.is_empty() {
         let agents = host::list_running_agents(kv)?;
@@ -189,6 +201,7 @@ fn read_part_from_store(
 fn read_mesh_during_outage(ctx: &Context, with_members: bool) -> Mesh {
     match ctx.records.config().cache.as_ref() {
         Some(cache) if cache.has_initial_list() => {
+            // Copy the entries while the cache is locked, and decode them afterwards.
             let copied = cache.read_contents(|contents| {
                 UndecodedMesh::copy_from_cache(contents, &ctx.state_dir, &ctx.host, with_members)
             });
@@ -218,6 +231,7 @@ fn finish_mesh(
 /// Drops the hosts that were removed from the fabric, and all backends without a host. A store that
 /// was restored from a backup, or from a Raft member that was offline, may still list them.
 fn drop_removed_hosts(mesh: &mut Mesh, state_dir: &Path, own_host: &str) {
+    // This host's own file of removed hosts lists them by the digest of their key.
     let removed_by_key = removed_hosts::read_removed_hosts_file(state_dir)
         .unwrap_or_default()
         .0;
@@ -227,6 +241,7 @@ fn drop_removed_hosts(mesh: &mut Mesh, state_dir: &Path, own_host: &str) {
     backends.retain(|backend| hosts.contains_key(&backend.owner.host));
 }
 
+/// Drops this host's containers, because the mesh describes just those of the other hosts.
 fn drop_own_containers(mesh: &mut Mesh, own_host: &str) {
     for locations in mesh.locations.values_mut() {
         locations.retain(|_, host| host != own_host);
@@ -238,6 +253,7 @@ fn drop_own_containers(mesh: &mut Mesh, own_host: &str) {
     backends.retain(|backend| backend.owner.host != own_host);
 }
 
+/// Returns whether the host `name` is among the mesh's hosts.
 fn lists_host(mesh: &Mesh, name: &str) -> bool {
     let FabricHosts(hosts) = &mesh.hosts;
     hosts.contains_key(name)
@@ -251,6 +267,7 @@ fn decode_address_locations<'k>(
 ) -> BTreeMap<IpAddr, String> {
     let locations = pairs.filter_map(|(key, value)| {
         let record: AddressRecord = decode(key, value.as_ref()).ok()?;
+        // If an address has owners on both this host and another one, this host wins.
         let host = remote_host_of_address(&record, own_host)
             .or_else(|| record.has_owner_on_host(own_host).then_some(own_host));
         let (_, ip) = keys::parse_network_and_ip(key)?;
@@ -335,6 +352,7 @@ impl UndecodedMesh {
             Vec::from_iter(pairs.map(|(key, value)| (key.to_vec(), value.into_owned())))
         };
 
+        // Copy the address records of each network that belongs to a tenant.
         let mut addresses = BTreeMap::new();
         for (key, value) in contents.iter_prefix(&keys::networks_prefix()) {
             let record = decode::<NetworkRecord>(key, &value);
@@ -352,11 +370,13 @@ impl UndecodedMesh {
             attachments = copy_prefix(keys::all_attachments_prefix());
         }
 
-        let restored = contents
+        // After a restore, find the hosts that have yet to republish their records. A host with a
+        // running agent has done so.
+        let restore_record = contents
             .get(&keys::last_restore_key())
             .and_then(|value| RestoreRecord::decode(&value));
-        let mut awaited =
-            restored.map(|restored| HostsPendingRepublish::read(state_dir, &restored));
+        let mut awaited = restore_record
+            .map(|restore_record| HostsPendingRepublish::read(state_dir, &restore_record));
         if let Some(awaited) = &mut awaited {
             let has_republished = |name: &str| {
                 name == own_host || contents.get(&keys::running_agent_key(name)).is_some()
@@ -365,7 +385,7 @@ impl UndecodedMesh {
         }
 
         // Note which state of the store this copy reflects. The time 0 means "never restored".
-        let last_restore_time = restored.map_or(0, |restore| restore.at);
+        let last_restore_time = restore_record.map_or(0, |restore| restore.at);
         let moment = Some((last_restore_time, contents.revision()));
         Self {
             saved: MeshStateFileContents { mesh, moment },
@@ -381,9 +401,9 @@ impl UndecodedMesh {
     pub fn remote_attachments(&self, own_host: &str) -> SavedRemoteAttachments {
         let own_prefix = keys::one_host_attachments_prefix(own_host);
         let to_text = |bytes| String::from_utf8_lossy(bytes).into_owned();
-        let others =
+        let remote_pairs =
             iter_key_values(&self.attachments).filter(|(key, _)| !key.starts_with(&own_prefix));
-        others
+        remote_pairs
             .map(|(key, value)| (to_text(key), to_text(value)))
             .collect()
     }
@@ -415,6 +435,8 @@ impl UndecodedMesh {
             );
         }
 
+        // The services' backends are containers, so the catalogue is built from the attachments
+        // too.
         let mut catalog = ServiceCatalog::from_key_values(
             iter_key_values(&self.services).chain(iter_key_values(&self.attachments)),
         );
