@@ -7,11 +7,13 @@
 //! with `--nat`, is called managed. A Docker network of the same name mirrors it, so that
 //! `docker run --network shop` works.
 //!
-//! `network add` also changes existing networks, in two ways. With `--exact`, the command describes
-//! the whole network, and omitted settings are removed. Without it, a few settings can be updated
-//! in place while the others stay: the default access lists (`--in`, `--out`), IPv6, and the
-//! tenant's exit, which is the address or link through which its outbound traffic leaves. So
-//! `netpipe network add shop --out internet` changes one list and nothing else.
+//! `network add` also changes existing networks. It takes one of three paths:
+//! - With `--exact`, the command describes the whole network, and omitted settings are removed.
+//! - Otherwise a few settings can be updated in place while the others stay: the default access
+//!   lists (`--in`, `--out`), IPv6, and the tenant's *exit*, the address or link through which its
+//!   outbound traffic leaves. So `netpipe network add shop --out internet` changes one list and
+//!   nothing else.
+//! - Any other command asks to create the network, which changes nothing if a matching one exists.
 //!
 //! Start reading at `NetworkCommand::run`, then `NetworkAddArgs::run`.
 
@@ -169,6 +171,8 @@ fn delete_network(ctx: &Context, name: &NetworkName, out: &ConsolePrinter) -> Re
     let is_being_removed = |candidate: &NetworkName, _: &NetworkSpec| candidate == name;
     stray_links::refuse_network_removal_if_strays(ctx, is_being_removed)?;
 
+    // Look at the network before it is deleted: a managed one has a Docker network that must go
+    // too.
     let was_managed = matches!(network::find(ctx, name), Ok(Some(spec)) if spec.is_managed());
     let removed = network::delete(ctx, name)?;
     if was_managed {
@@ -188,6 +192,7 @@ enum NetworkChange {
 }
 
 impl NetworkChange {
+    /// Translates what `--exact` has done. `None` means that it found nothing to do.
     fn from_exact_action(action: Option<ChangeAction>) -> Self {
         match action {
             Some(ChangeAction::Add) => Self::Created,
@@ -213,8 +218,10 @@ struct NetworkAddOutcome {
 }
 
 impl NetworkAddArgs {
+    /// Runs `network add`: applies the command, updates Docker's network, and prints the outcome.
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let request = self.options.clone().into_request()?;
+        // Applying the request consumes it, so keep what the warning and the output below need.
         let auto_vlan = request.auto_vlan;
         let requested_spec = request.spec.clone();
 
@@ -293,8 +300,11 @@ impl NetworkAddArgs {
         }
     }
 
-    /// Returns the tenant that the network belongs to, if any. If none of `--tenant`, `--nat` and
-    /// `--subnet` is given, the tenant is named after the network, and `--bridge` is rejected.
+    /// Returns the tenant that the network belongs to, if any:
+    ///
+    /// - With `--tenant`, it is that tenant.
+    /// - With `--nat` or `--subnet` but no `--tenant`, there is none.
+    /// - With none of the three, the tenant is named after the network, and `--bridge` is rejected.
     fn effective_tenant(&self) -> Result<Option<TenantName>> {
         if self.options.tenant.is_some() || self.options.nat || !self.options.subnets.is_empty() {
             return Ok(self.options.tenant.clone());
@@ -314,6 +324,7 @@ impl NetworkAddArgs {
     }
 
     /// Returns whether the command specifies a setting that can be changed without `--exact`.
+    /// Unlike for `is_partial_update`, it may specify other settings too.
     fn requests_in_place_update(&self, requested: &NetworkSpec) -> bool {
         requested.has_access_lists_or_exit()
             || self.no_in
@@ -373,18 +384,19 @@ impl NetworkAddArgs {
         } else {
             stored.exit.clone()
         };
-        let lists = request
+        // A list or an exit on the command line replaces the kept one.
+        let new_lists = request
             .spec
             .default_access_lists()
             .with_defaults(kept_lists);
-        let exit = request.spec.exit.clone().or(kept_exit);
+        let new_exit = request.spec.exit.clone().or(kept_exit);
 
         let changed = network_change::set_access_lists_exit_and_ipv6(
             ctx,
             &self.name,
             existing,
-            lists,
-            exit,
+            new_lists,
+            new_exit,
             self.options.ipv6,
         )?;
         Ok(if changed {
@@ -410,6 +422,7 @@ impl NetworkAddArgs {
             exit::validate::reject_conflicting_exit(ctx, tenant, requested_exit)?;
         }
 
+        // Note these for the warning below, before the request is consumed.
         let only_manages_addresses = !request.spec.is_managed() && request.spec.bridge.is_none();
         let subnets = comma_list_or_dash(&request.spec.subnets);
         let is_new = network::add(ctx, &self.name, request)?;
@@ -450,6 +463,7 @@ impl NetworkAddArgs {
             view = json!(NetworkView::from(&(self.name.clone(), spec)));
         }
 
+        // In the JSON output, `made` says whether the network is new.
         view["made"] = (outcome.change == NetworkChange::Created).into();
         if outcome.change == NetworkChange::Updated {
             view["updated"] = true.into();
@@ -504,6 +518,7 @@ fn print_network_details(ctx: &Context, name: NetworkName, out: &ConsolePrinter)
     let view = NetworkView::from(&network);
     let mut details = json!(view);
     details["addresses"] = json!(addresses);
+    // Both forms are sent to the printer, which shows the one for its output mode.
     out.print_json(&details);
 
     let show_tenant_columns = view.spec.is_managed();
@@ -512,6 +527,7 @@ fn print_network_details(ctx: &Context, name: NetworkName, out: &ConsolePrinter)
         [format_table_row(&view, show_tenant_columns)],
     );
 
+    // An empty line sets the security settings apart from the table, if there are any.
     if view.spec.has_access_lists() || view.spec.port_security {
         out.print_line("");
     }
