@@ -59,7 +59,7 @@ pub fn attach_for_plugin_call(ctx: &Context, request: &AttachRequest) -> Result<
     // Records are looked up by interface name, so without one there is no earlier record to look
     // for.
     let Some(ifname) = &request.ifname else {
-        // The `None` says not to wait for the container to appear.
+        // With `None` as the waiting time, the attach does not wait for the container to appear.
         return attach::attach_target(ctx, request, None);
     };
     check_not_connected(ctx, &request.target, ifname)?;
@@ -127,7 +127,7 @@ fn check_not_connected(ctx: &Context, target: &Target, ifname: &IfName) -> Resul
         return Ok(());
     };
 
-    // The record is just what a failed call has left behind.
+    // An unfinished record without a link is left over from a failed call, and does not count.
     if record.is_unfinished()
         && read_container_netns_snapshot(ctx, target)?
             .link(ifname)
@@ -228,7 +228,8 @@ fn take_over_previous_record(
     ctx: &Context,
     owner: &AttachmentId,
 ) -> Result<Option<AttachmentRecord>> {
-    // Nothing is stored under the container's name, but it may have run under another name before.
+    // Nothing is stored under the container's name, but the container may have run under another
+    // name before.
     let Some(record_under_name) = ctx.registry()?.attachment(owner)? else {
         return find_record_of_renamed_container(ctx, &owner.ifname);
     };
@@ -591,8 +592,8 @@ pub fn detach_containers_gone_from_engine(
     let records = ctx.registry()?.attachments()?.records;
     let mut errors = Vec::new();
     for record in records {
-        // A record without a membership and a sandbox was not made by a plugin call such as CNI's,
-        // so the engine's list says nothing about it.
+        // The disconnect below needs the record's engine membership and sandbox, so skip a record
+        // that lacks either.
         let (Some(membership), Some(sandbox)) = (&record.engine_network, &record.sandbox) else {
             continue;
         };

@@ -47,8 +47,8 @@ pub fn detach_if_evictable(ctx: &Context, owner: &AttachmentId) -> Result<()> {
 
 /// Returns whether the stored network still belongs to the tenant that the attachment joined.
 fn is_network_of_record(network: &NetworkRecord, record: &AttachmentRecord) -> bool {
-    // A network without a router belongs to no tenant, so it is a different network with the same
-    // name.
+    // A network without a router belongs to no tenant. So it is not the network that the attachment
+    // joined, but a new one with the same name.
     let Some(tenant_number) = network.router else {
         return false;
     };

@@ -70,7 +70,8 @@ pub(crate) fn list_subnets_needing_address(
     record: &AttachmentRecord,
     network: &NetworkRecord,
 ) -> Vec<IpNetwork> {
-    // `network.original` serves a member whose record has no copy of what it inherited.
+    // If the member's record has no copy of the settings that it inherited, `network.original`
+    // supplies them.
     let inherited = member_settings::find_inherited_settings(record, network.original.as_deref());
     inherited.map_or_else(Vec::new, |inherited| {
         member_settings::list_subnets_needing_address(record, &inherited, &network.spec)
@@ -269,7 +270,8 @@ fn choose_free_ip_per_new_subnet(
     allocate_and_probe_ips(ctx, record, name, pool_spec, ip_hints.lost_races)
 }
 
-/// Finds a free address in each subnet of `pool_spec`, and checks that no neighbour uses them.
+/// Finds a free address in each subnet of `pool_spec`. Where a probe is possible and allowed, also
+/// checks that no neighbour uses these addresses.
 fn allocate_and_probe_ips(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -300,7 +302,8 @@ fn allocate_and_probe_ips(
             used_ips.extend(&other_spec.gateways);
         }
     }
-    // The host is not part of a routed network, so its addresses cannot conflict there.
+    // A routed network lies behind its tenant's router, so the host's own addresses are not
+    // excluded there.
     if record.kind != LinkKind::Routed {
         used_ips.extend(ip_and_mac_in_use::list_host_and_gateway_ips(
             ctx, &mut host,
@@ -361,7 +364,8 @@ pub(crate) fn describe_inherited_changes(
         if before.addresses.contains(address) {
             continue;
         }
-        // The same IP with another prefix length is a real address.
+        // The member had this IP before, with another prefix length, so it is a real address and
+        // not a placeholder.
         if had_ip(address.ip()) {
             parts.push(format!("the address {address}"));
         } else {

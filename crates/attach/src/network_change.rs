@@ -203,8 +203,8 @@ fn update_one_member(
     network: &NetworkRecord,
     former_addresses: &[IpNetwork],
 ) -> Result<()> {
-    // This is a preview, which tells whether there is anything to do and lets new subnets be
-    // checked before the member is locked.
+    // Plan the member's new record first. The plan shows whether there is anything to do, and lets
+    // new subnets be checked before the member is locked.
     let planned_record = plan_record_matching_network(ctx, member, network)?;
     if let Some(planned_record) = &planned_record {
         reject_subnets_routed_in_container(ctx, member, planned_record)?;

@@ -106,8 +106,8 @@ pub fn check_network_can_publish_ports(
     }
 
     PortMapping::validate_list(ports)?;
-    // A port needs a network with outbound NAT. The two kinds of network without it get different
-    // hints.
+    // A published port needs a network with outbound NAT. Without NAT, the error depends on whether
+    // the network is internal.
     match network {
         Some(spec) if spec.has_outbound_nat() => {}
         Some(spec) if spec.internal => {
@@ -127,8 +127,8 @@ pub fn check_network_can_publish_ports(
         }
     }
 
-    // A port on an IPv6 address of the host needs an IPv6 address in the container to lead to, and
-    // likewise for IPv4.
+    // A port on an IPv6 address of the host can only be forwarded to an IPv6 address in the
+    // container, and likewise for IPv4.
     let lacks_family = |port: &&PortMapping| {
         !addresses
             .iter()
@@ -587,7 +587,8 @@ impl HostPortAllocator {
 
 /// Returns a random position in `AUTO_PORT_RANGE`.
 fn choose_random_port_position() -> usize {
-    // These two functions serve only as a source of random text and as a hash.
+    // A random store id provides random text, and the function for link groups hashes that text
+    // into a number.
     let random_text = netpipe_spec::StoreId::random().to_string();
     let hash = netpipe_spec::link_creation_group_for_owner_mark(&random_text);
     hash as usize % AUTO_PORT_RANGE.len()

@@ -261,8 +261,8 @@ fn plan_qdisc_change(
     let link = require_link_of_end(ctx, &end_record, netns_state)?;
     let ifname = &end_record.owner.ifname;
 
-    // Another program has installed the link's root qdisc, and new shaping would destroy it.
-    // Clearing the shaping needs no qdisc, so that is still allowed.
+    // Refuse to replace a root qdisc that another program has installed. Clearing the shaping
+    // installs no qdisc, so that is still allowed.
     let root = netns_state.root_qdisc(link.index);
     if matches!(root, RootQdiscOwnership::Foreign(..)) && !desired.is_empty() {
         return Err(foreign_qdisc_error(ifname, &root));

@@ -167,7 +167,7 @@ fn parse_owner(
     link: &Link,
     cookie: Option<u64>,
 ) -> Option<AttachmentId> {
-    // Drop the link's old name, which the mark may have at its end.
+    // The mark of a moved NIC ends with the NIC's original name. Drop that part.
     let owner_path = owner_path
         .rsplit_once(OLD_NAME_SEPARATOR)
         .map_or(owner_path, |(owner, _)| owner);
@@ -211,7 +211,7 @@ fn keep_links_without_record(ctx: &Context, mut links: Vec<StrayLink>) -> Result
 }
 
 /// What identifies the links that have a record. Names and MACs count too, because the link of a
-/// renamed container keeps its old mark.
+/// renamed container may still have its old mark.
 #[derive(Default)]
 struct RecordedLinks {
     marks: HashSet<String>,
@@ -392,7 +392,8 @@ impl StrayLink {
         Ok(record)
     }
 
-    /// Returns the link in the target that this stray link is, or is the veth peer of.
+    /// Returns the target's link that corresponds to this stray link: the stray link itself, or its
+    /// veth peer if the stray link is on the host.
     fn require_link_in_target<'s>(
         &self,
         netns_state: &'s NetnsSnapshot,

@@ -383,8 +383,8 @@ fn docker_mac_option_ignored_warning(
     container: &ListedContainer,
     links: &[AttachmentRecord],
 ) -> Option<String> {
-    // The case arises for a container with `--network none` and a link that a device created at its
-    // start.
+    // Only warn about a container that has `--network none`, and a link that a CDI device created
+    // at the container's start.
     if container.network_mode != "none" {
         return None;
     }
@@ -601,6 +601,7 @@ pub(crate) const SHARED_NETNS_MESSAGE: &str = "its access lists cannot be enforc
 /// Returns whether an attachment has exactly the given lists. A list that is not set in `lists` is
 /// ignored.
 pub(crate) fn link_matches_access_lists(link: &AttachmentRecord, lists: &AccessLists) -> bool {
-    // Filling the unset lists from the link makes those equal, so just the set lists can differ.
+    // Take the lists that `lists` leaves unset from the link, so that only the lists it sets can
+    // make the two differ.
     lists.clone().with_defaults(link.own_access_lists()) == link.own_access_lists()
 }

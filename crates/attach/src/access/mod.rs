@@ -364,8 +364,8 @@ fn find_unknown_clients(
     tenants: &BTreeSet<&TenantName>,
     known: &KnownClients,
 ) -> Vec<UnknownClient> {
-    // The message puts backticks around the whole text, so several tenants are joined with the
-    // backticks between them.
+    // The message quotes `tenant_names` as a whole, so the separator closes one tenant's quote and
+    // opens the next.
     let tenant_names = Vec::from_iter(tenants.iter().map(|tenant| tenant.as_str())).join("` or `");
     let clients = BTreeSet::from_iter(list.entries.iter().flat_map(|entry| &entry.from));
     let is_in_list = |name: &str| clients.iter().any(|listed| listed.to_string() == name);

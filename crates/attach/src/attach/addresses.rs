@@ -223,8 +223,8 @@ fn choose_auto_ips(
         kept,
         remaining_subnets,
     } = keep_previous_auto_ips(request, record, &whole_network);
-    // Every subnet has kept its address. If nothing was kept either, the network has no subnets at
-    // all, and the allocation below reports that.
+    // If every subnet has kept its address, there is nothing to allocate. A network without any
+    // subnets goes on to the allocation below, which reports the error.
     if remaining_subnets.is_empty() && !kept.is_empty() {
         return Ok(kept);
     }

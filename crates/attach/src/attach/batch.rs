@@ -176,8 +176,9 @@ fn dequeue_batch<'r>(
             }
         };
 
-        // Target names are hashed to lock files, so two targets can share one. A batch locks all of
-        // its targets, so the second of such a pair waits for a later batch.
+        // Target names are hashed to lock files, so two targets can share a lock file. A batch
+        // locks all of its targets, so a target whose lock file is already in the batch waits for a
+        // later batch.
         let lock_bucket = lock::hash_name_to_lock_bucket(&resolved_target.target.to_string());
         if !lock_buckets.insert(lock_bucket) {
             continue;

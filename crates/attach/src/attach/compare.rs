@@ -162,8 +162,8 @@ fn find_conflicts_and_extras(
     // The last argument, `"none"`, is how the message spells a missing value.
     diff.add_conflict_if_different("link", &Some(requested_link), &Some(recorded_link), "none");
     diff.add_conflict_if_different("kind", &request.link.kind, &Some(record.kind), "none");
-    // With `auto`, the request stands for addresses that it does not name, so the record's
-    // addresses are no extras.
+    // With `auto`, the request stands for addresses that it does not name, so none of the record's
+    // addresses counts as an extra.
     if !request.wants_auto_address() {
         diff.add_unrequested_as_extras(static_ips, &record.addresses, "it has the address {}");
     }

@@ -182,8 +182,8 @@ impl AttachmentDraft {
 
         // Take the request's settings. An omitted MTU returns to the default.
         let mut record = copy_record_with_new_settings(request, previous);
-        // A typed command leaves the attachment in the topology file that it came from. Any other
-        // caller takes it over, into its own topology or none.
+        // After a command that the user typed, the attachment still belongs to the same topology.
+        // Any other request assigns it to the request's own topology, or to none.
         if !matches!(ctx.origin, RequestOrigin::Typed(_)) {
             record.topology = ctx.origin.topology_name().cloned();
         }
@@ -217,8 +217,8 @@ impl AttachmentDraft {
 
         // The link keeps its router port, and its priority among the target's default routes.
         draft.record.router_port.clone_from(&previous.router_port);
-        // A default route that had no metric was the preferred one, and must not become a backup
-        // now.
+        // If the link's default route had no metric, it was the preferred route, so do not make it
+        // a backup now.
         let had_unweighted_default_route =
             previous.metric.is_none() && !previous.gateways.is_empty();
         if had_unweighted_default_route {
@@ -553,8 +553,8 @@ fn inherit_lowest_neighbour_mtu(
     request: &AttachRequest,
     record: &mut AttachmentRecord,
 ) -> Result<()> {
-    // The case is a link without `--mtu` and without static IPv6 addresses that has taken exactly
-    // 1280 from its bridge.
+    // Only lower the MTU of a link that has no `--mtu` and no static IPv6 address, and whose MTU is
+    // exactly 1280.
     if request.mtu.is_none()
         && record.mtu == IPV6_MIN_MTU
         && request
@@ -762,8 +762,8 @@ fn needs_backup_route_metric(
     records: &[AttachmentRecord],
     network: Option<&NetworkSpec>,
 ) -> bool {
-    // The question arises if the network gives a default route. It is skipped when the link is left
-    // on the host for an engine to move.
+    // A backup metric is possible only if the network gives a default route, and not for a link
+    // that is left on the host for an engine to move.
     network.is_some_and(NetworkSpec::gives_default_route)
         && !ctx.origin.leaves_link_on_host()
         && multihomed::needs_backup_route_metric(request, records)

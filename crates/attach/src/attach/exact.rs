@@ -331,7 +331,8 @@ fn plan_in_place_change(
         return Ok(None);
     }
 
-    // Only the draft needs `is_self_managed`, so the flag is reset even if drafting fails.
+    // Only the draft needs `is_self_managed`, so the flag is set while drafting and cleared
+    // afterwards, even on failure.
     let mut other_records = records.to_vec();
     other_records.retain(|other| other.owner != before.owner);
     open_target.netns_state.is_self_managed = is_target_self_managed(ctx, open_target, before)?;
@@ -364,8 +365,8 @@ fn can_link_take_change(
     if needs_new_link(before, after) {
         return false;
     }
-    // The link no longer has its recorded name, because it was renamed inside the container. Steps
-    // address a link by name, so they could not change its configuration there.
+    // If the link was renamed inside the container, its configuration there cannot be changed in
+    // place, because steps address a link by its recorded name.
     let is_renamed = open_target.netns_state.link(&before.owner.ifname).is_none();
     if is_renamed && update_steps::netns_config_differs(before, after) {
         return false;

@@ -163,7 +163,8 @@ fn add_addresses_to_record(
     // Crash recovery removes the addresses that are still in `adding`.
     record.adding = added.to_vec();
 
-    // `inherited` tells the settings that came from the network from the request's *own* ones.
+    // `inherited` says which settings came from the network, and which the user chose (its `own_*`
+    // fields).
     if let Some(inherited) = &mut record.inherited {
         // If the attachment already has an `auto` address, mark the added addresses as explicitly
         // requested, so that they are not mistaken for allocated ones.

@@ -126,8 +126,8 @@ fn lock_targets_and_attach_batch(
 
 /// Recovers the unfinished records of all targets, opens the targets, and creates the attachments.
 fn attach_locked_targets(ctx: &Context, jobs: &[TargetAttachJob<'_>]) -> Result<BatchOutcome> {
-    // Three passes are needed, because each list borrows from the one before. First finish or undo
-    // what interrupted commands have left, which yields each target's records.
+    // Three loops are needed, because each list borrows from the previous one. The first loop
+    // finishes or undoes interrupted commands, which yields each target's records.
     let mut records_per_job = Vec::new();
     for job in jobs {
         records_per_job.push(recover::recover_pending_records(ctx, &job.resolved_target)?);
@@ -313,7 +313,8 @@ fn check_macs_and_schedule_probes(
     let requests = targets.iter().flat_map(|target| target.requests).copied();
     let records = plans.iter().flat_map(|plan| &plan.records);
     let planned: Vec<_> = requests.zip(records).collect();
-    // Any target's socket to the host will do.
+    // The check needs a netlink socket in the host's namespace. Every target has one, so use the
+    // first target's.
     if let Some(OpenTargetWithRequests { open_target, .. }) = targets.first_mut() {
         ip_and_mac_in_use::reject_duplicate_macs(ctx, &mut open_target.host_netlink, &planned)?;
     }
@@ -333,7 +334,8 @@ fn lock_and_snapshot_host_links(
         .filter(|request| request.peer.is_none())
         .map(|request| &request.link.name)
         .collect();
-    // Any target's socket to the host will do.
+    // Locking needs a netlink socket in the host's namespace. Every target has one, so use the
+    // first target's.
     let Some(OpenTargetWithRequests {
         open_target,
         requests,

@@ -378,7 +378,8 @@ fn has_gateway_from_network(record: &AttachmentRecord, spec: &NetworkSpec) -> bo
 /// Removes the network's gateways from the record, and the metric that netpipe gave to their route.
 fn remove_network_default_route(record: &mut AttachmentRecord, spec: &NetworkSpec) {
     record.gateways.retain(|ip| !spec.gateways.contains(ip));
-    // netpipe gives one of two metrics by itself. Any other is the user's, and stays.
+    // Remove the metric only if it is the one that netpipe itself gives on this kind of network.
+    // Any other metric is the user's, and stays.
     let implied_metric = if spec.internal {
         INTERNAL_DEFAULT_ROUTE_METRIC
     } else {

@@ -151,7 +151,7 @@ pub fn attach_target(
     request: &AttachRequest,
     wait: Option<Duration>,
 ) -> Result<AttachOutcome> {
-    // The `None` says that there is no previous run whose DHCP leases could be reused.
+    // The `None` means that the container has no previous run whose DHCP leases could be reused.
     let result = lock_target_and_attach(ctx, request, wait, None);
     update_dns_and_restart_renewer(ctx, request, result)
 }
@@ -163,7 +163,7 @@ pub fn attach_with_previous_leases(
     request: &AttachRequest,
     previous_run: Option<&AttachmentRecord>,
 ) -> Result<AttachOutcome> {
-    // The `None` says not to wait for the target to appear.
+    // With `None` as the waiting time, the attach does not wait for the target to appear.
     let result = lock_target_and_attach(ctx, request, None, previous_run);
     update_dns_and_restart_renewer(ctx, request, result)
 }
@@ -223,8 +223,8 @@ fn lock_target_and_attach(
     with_locked_recovered_target(ctx, request, wait, |mut open_target, request, records| {
         open_target.previous_record = previous_run.cloned().map(Box::new);
         let mut outcome = create_update_or_replace(ctx, open_target, request, records)?;
-        // Someone who has typed the command may expect it to remove the settings that it omits, and
-        // is told that they were kept.
+        // Someone who typed the command may expect it to remove the settings that it omits. Warn
+        // them that those settings were kept.
         if matches!(ctx.origin, RequestOrigin::Typed(_)) {
             let warning = surplus_warnings::omitted_settings_kept_warning(
                 ctx,
@@ -471,8 +471,8 @@ fn fail_unless_conflict_is_retryable(
         return Ok(());
     }
 
-    // The address is really someone else's: the host's, a service's or another attachment's. An
-    // engine's reservation counts as taken too, unless an engine is the one asking.
+    // Fail if the address belongs to the host, a service or another attachment. An engine's
+    // reservation counts as taken too, unless the request comes from an engine.
     let existing = &conflict.existing;
     let belongs_to_host_or_service =
         existing.host_link.is_some() || existing.service_name().is_some();
@@ -803,8 +803,8 @@ fn create_replacement(
 
     let mut open_target =
         open_target_for_requests(ctx, resolved_target, peer, &[request], &other_records)?;
-    // The container has moved its default route to another link by itself. Marking it as
-    // self-managed makes the plan leave its routes alone, so that the route stays there.
+    // If the container itself has moved its default route to another link, mark the container as
+    // self-managed. The plan then leaves its routes alone.
     open_target.netns_state.is_self_managed = keeps_container_default_route;
     create_attachment(
         ctx,

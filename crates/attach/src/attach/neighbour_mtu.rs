@@ -66,8 +66,8 @@ impl NeighbourMtuUpdate {
         let Some(default_mtu) = find_default_attachment_mtu(ctx, &record.link)? else {
             return Ok(None);
         };
-        // The chosen MTU equals the default, so the neighbours would have it anyway, and owe
-        // nothing to this attachment.
+        // If the chosen MTU equals the default, the neighbours would have that MTU without this
+        // attachment too, so they need no update.
         if default_mtu == old_mtu {
             return Ok(None);
         }
@@ -146,12 +146,14 @@ impl NeighbourMtuUpdate {
     }
 }
 
-/// Returns whether the user chose the MTU. Records of earlier releases do not say.
+/// Returns whether the user chose the MTU. Returns `false` for a record of an earlier release,
+/// which does not store that.
 fn has_user_chosen_mtu(record: &AttachmentRecord) -> bool {
     record.own_mtu == Some(true)
 }
 
-/// Returns whether the MTU is known to be inherited. Records of earlier releases do not say.
+/// Returns whether the MTU is known to be inherited. Returns `false` for a record of an earlier
+/// release, which does not store that.
 fn has_inherited_mtu(record: &AttachmentRecord) -> bool {
     record.own_mtu == Some(false)
 }

@@ -504,7 +504,8 @@ fn may_have_user_chosen_mtu(record: &AttachmentRecord) -> bool {
         return is_user_chosen;
     }
 
-    // A record from an earlier release does not say, so guess from the value.
+    // A record from an earlier release does not say whether the user chose the MTU, so guess from
+    // the value.
     let was_lowered_by_tunnel = record.asked_mtu.is_some();
     record.mtu != DEFAULT_MTU && !was_lowered_by_tunnel
 }

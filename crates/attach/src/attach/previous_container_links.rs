@@ -131,7 +131,8 @@ fn find_exactly_matching_link<'r>(
     records: &'r [AttachmentRecord],
 ) -> Option<&'r AttachmentId> {
     let (record, difference) = find_matching_attachment(request, records)?;
-    // A request lists its static addresses and its kinds of lease together.
+    // `request.addresses` holds both static addresses and kinds of lease, so count both in the
+    // record.
     let address_count = record.addresses.len() + record.leasing.requested_kinds.len();
     let is_exact = difference.is_satisfied() && address_count == request.addresses.len();
     is_exact.then_some(&record.owner)

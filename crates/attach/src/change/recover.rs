@@ -150,8 +150,8 @@ fn recover_record(
     };
 
     // An engine's plugin call and a user's command can use the same container name, and neither may
-    // recover or remove the other's records. The two are told apart by the sandbox, the namespace
-    // that an engine passes with its call.
+    // recover or remove the other's records. Only the engine's records have a `sandbox`, the
+    // namespace that an engine passes with its call.
     let was_created_by_engine = record.sandbox.is_some();
     let is_called_by_engine = resolved_target.sandbox.is_some();
     if was_created_by_engine != is_called_by_engine {
@@ -312,7 +312,7 @@ fn copy_record_without_added_ips(record: &AttachmentRecord) -> AttachmentRecord 
             .retain(|ip| record.adding.iter().all(|added| added.ip() != *ip));
     }
 
-    // Keep a reservation just for an address that the record still has. The copy is needed because
+    // Keep a reservation only if the record still has that address. The copy is needed because
     // `before` is borrowed mutably.
     let remaining = before.clone();
     before
@@ -505,7 +505,7 @@ fn reclaim_address(ctx: &Context, conflict: &AddressConflict) -> Result<bool> {
         _peer_lock = Some(lock);
     }
 
-    // The owner's target is gone for good, so remove its attachment.
+    // If the owner's target is gone for good, remove its attachment.
     if target_state::may_reclaim_addresses_and_ports(ctx, &record, &target_state)? {
         remove_orphaned_attachment(ctx, &record)?;
     // If this process held the target's lock already, an unfinished record may be its own work in

@@ -81,8 +81,8 @@ pub fn remove_attachment(
         bypass_guard::release_docker_dns_block_of_link(&record, &resolved_target.netns)?;
     }
 
-    // Before the record goes, hand what it has displaced over to the target's other attachments,
-    // where they need it.
+    // Before the record is deleted, pass the routes and sysctls that it has saved for restoring to
+    // those of the target's other attachments that need them.
     displaced_config::transfer_to_other_attachments(ctx, &record)?;
     registry.delete_attachment(&record)?;
     // Skip `resolv.conf` for a stopped or deleted container: the engine rewrites the file at the
@@ -117,8 +117,8 @@ pub fn tear_down_kernel_state(
     link_failures =
         physical_nic::filter_failures_to_retry(ctx, &mut host_netlink, record, link_failures)?;
 
-    // A step has failed. If the link is still there, give up and leave the attachment in place. If
-    // it is gone anyway, go on with the cleanup.
+    // If a step has failed and the link is still there, give up and leave the attachment in place.
+    // If the link is gone despite the failure, go on with the cleanup.
     if !link_failures.is_empty()
         && link_exists_or_lookup_fails(&mut host_netlink, &mut link_netns, record)
     {
@@ -498,7 +498,7 @@ fn shim_and_vlan_deletion_steps(
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
 ) -> Result<Vec<Step>> {
-    // A parent other than the link that the user named is a VLAN link on that NIC.
+    // If the parent is not the link that the user named, the parent is a VLAN link on that NIC.
     let may_have_created_links =
         *record.parent_link() != record.link || record.host_shim()?.is_some();
     let error_message = || "cannot list the host's links".to_owned();
@@ -596,7 +596,7 @@ pub fn roll_back_replacement(
     registry.update_attachment(record, before)?;
     publish::withdraw_ports_and_access_lists(ctx, &[record])?;
 
-    // Free the addresses that just the replacement had.
+    // Free the addresses that the replacement had and the previous record does not have.
     let mut freed: Vec<_> = record.all_addresses().copied().collect();
     freed.retain(|ip| !before.has_address(record.network.as_ref(), ip.ip()));
     registry.free_addresses(record, &freed)

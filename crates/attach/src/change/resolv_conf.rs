@@ -56,7 +56,8 @@ pub fn add_netpipe_nameserver(ctx: &Context, record: &mut AttachmentRecord) {
     }
 
     // An *outbound access list* restricts where the container may connect. If that list depends on
-    // netpipe's DNS, the container gets it even on a host where it is switched off.
+    // netpipe's DNS server, the container gets that server even if netpipe's DNS is disabled on
+    // this host.
     let is_only_server = needs_netpipe_dns(ctx, record);
     if !is_only_server && !server::is_dns_enabled_on_host(ctx) {
         return;
@@ -105,8 +106,8 @@ fn point_container_at_netpipe_dns(
     };
 
     if !container.dns.is_empty() {
-        // The container has custom DNS servers. Wherever netpipe takes over, they are recorded, so
-        // that it can forward to them.
+        // The container has custom DNS servers. If netpipe takes over the container's DNS, record
+        // those servers, so that netpipe can forward to them.
         let uses_docker_dns =
             ResolvConf::read(&file).is_ok_and(|conf| conf.has_only_docker_nameserver());
         if uses_docker_dns {

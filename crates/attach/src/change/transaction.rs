@@ -414,8 +414,9 @@ impl<'a> OpenTransaction<'a> {
         record: &AttachmentRecord,
         network: Option<&NetworkSpec>,
     ) -> Result<()> {
-        // An *outbound list* restricts where the container may connect. An exit, or some of these
-        // lists, work only if the container uses netpipe's DNS server.
+        // An *outbound list* restricts where the container may connect. Some such lists work only
+        // if the container uses netpipe's DNS server. So does an *exit*, a chosen place where the
+        // network's outbound traffic leaves.
         let outbound_list = network.and_then(|spec| record.effective_outbound_list(spec));
         let uses_exit = network.is_some_and(NetworkSpec::uses_exit);
         let restricts_dns = uses_exit

@@ -192,8 +192,8 @@ pub(super) fn resume_interrupted_update(
 
     let resume = || {
         let mut prepared = PreparedUpdate::new(ctx, resolved_target, before, pending)?;
-        // The process may have been killed while it was changing addresses, with a sysctl still set
-        // for that purpose.
+        // The killed process may have left the sysctl `promote_secondaries` enabled while it was
+        // changing addresses, so reset that sysctl.
         if before.addresses != pending.addresses {
             prepared
                 .plan
@@ -428,8 +428,8 @@ fn has_lost_host_end(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     let Some(port) = links::find(&mut ctx.open_host_netlink()?, name)? else {
         return Ok(true);
     };
-    // A link with that name exists. It is another program's unless its MAC or netpipe's mark
-    // matches.
+    // A link with the host end's name exists. It belongs to another program, unless its MAC or its
+    // owner mark matches the record.
     Ok(!port.matches_mac_or_owner_mark(Some(mac), Some(&record.owner_mark())))
 }
 
@@ -492,7 +492,8 @@ fn delete_flows_of_freed_ips(
         && !dry_run::is_enabled()
         && let Some(router) = lookup::open_router_netns(ctx, tenant)?
     {
-        // The outer result is that of entering the namespace.
+        // `run_inside` returns two nested results: the outer one for entering the namespace, and
+        // the inner one for the deletion.
         let deletion = router
             .run_inside(|| netpipe_exec::access_lists::delete_conntrack_flows_of_ips(&freed))?;
         deletion?;

@@ -165,8 +165,8 @@ fn add_self_managed_netns_changes(
     );
     let netns_plan = match plan_netns_changes(ctx, before, after, netns_state) {
         Ok(netns_plan) => netns_plan,
-        // A change that nobody asked for must not fail because of what the container has done, so
-        // that just causes a warning. An unreachable store or engine is an error in any case.
+        // If neither the user nor a topology asked for the change, the container's own changes must
+        // not make it fail, so only warn. An unreachable store or engine is an error in any case.
         Err(error) if is_requested || error.kind() == ErrorKind::Unreachable => return Err(error),
         Err(error) => {
             warn_settings_need_container_restart(ctx, after, &error);
@@ -352,8 +352,8 @@ fn update_saved_config_of_sibling(
     for saved in &sibling.saved.routes {
         let is_among =
             |defaults: &[Route]| defaults.iter().any(|route| saved.route.is_same_as(route));
-        // The sibling has saved one of this link's default routes, which the link is now giving up.
-        // Save what takes its place instead.
+        // If the sibling has saved a default route that this link is now giving up, the sibling
+        // saves the routes that take its place instead.
         let is_removed_default =
             saved.dev == after.owner.ifname && is_among(&old_defaults) && !is_among(&new_defaults);
         if is_removed_default {
@@ -584,8 +584,8 @@ fn plan_disable_ipv6(
     let key = format!("net/ipv6/conf/{}/disable_ipv6", after.owner.ifname);
     let default_value = netns_state.sysctls.get(DEFAULT_DISABLE_IPV6_SYSCTL)?;
 
-    // The link has lost its last IPv6 address, in a namespace where IPv6 is off by default, and its
-    // record asks for no particular value of the sysctl.
+    // Disable IPv6 if the link has lost its last IPv6 address, IPv6 is off by default in the
+    // namespace, and the record requires no particular value of the sysctl.
     let should_disable = had_ipv6
         && !has_ipv6
         && default_value != "0"

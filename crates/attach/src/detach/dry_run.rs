@@ -49,8 +49,8 @@ pub fn plan_detach_commands(
         } else {
             Vec::new()
         };
-        // A veth pair between two targets is recorded under the one with its first end. So a pair
-        // that ends in this target is detached through the other.
+        // A veth pair between two targets is recorded under only one of them. If the pair's peer
+        // end is in this target, detach the pair through the target that has the record.
         for owner in selection.incoming_veths {
             commands.extend(plan_commands_for_target(
                 ctx,
@@ -94,8 +94,8 @@ fn plan_commands_for_target(
         steps.extend(simulation.simulate_cleanup(ctx, record)?);
     }
 
-    // Steps inside the target are printed with an `nsenter` command, which exists just for a
-    // running target.
+    // Steps inside the target are printed with an `nsenter` command, which only a running target
+    // has.
     let nsenter = match presence {
         TargetPresence::Here(resolved_target) => resolved_target.nsenter_command(),
         TargetPresence::Gone | TargetPresence::Unknown => String::new(),
@@ -135,8 +135,8 @@ fn check_detachable_while_engine_down(records: &[AttachmentRecord]) -> Result<()
         .with_hint("repeat the command when the engine is up"));
     }
 
-    // A veth pair can be deleted from its end on the host. Any other link is reachable just inside
-    // the target.
+    // A veth pair can be deleted from its end on the host. Any other link can only be deleted from
+    // inside the target.
     if records.iter().all(|record| record.host_end().is_ok()) {
         Ok(())
     } else {

@@ -108,8 +108,8 @@ fn detach_selected_links(
         )?);
     }
 
-    // If netpipe itself had disconnected the container, a marker makes `netpipe status` report
-    // that. The user now wants the container detached, so the marker goes.
+    // If netpipe itself had disconnected the container, a marker file makes `netpipe status` report
+    // that. The user now wants the container detached, so delete the marker.
     crate::disconnected::delete_eviction_markers(ctx, target)?;
     if outcome.removed.is_empty() {
         reject_mistyped_names(ctx, target, selector)?;
@@ -193,8 +193,8 @@ pub(crate) fn select_own_links_and_incoming_veths(
     let registry = ctx.registry()?;
     let recorded_name = ctx.recorded_target_name(target)?;
     let mut peer_ends = registry.veth_peers_in_target(&recorded_name)?;
-    // The usual case: no veth pair ends in this target, so the selector can mean just its own
-    // links.
+    // In the usual case, no veth pair has its peer end in this target, so the selector can only
+    // mean the target's own links.
     if peer_ends.is_empty() {
         return Ok(SelectedLinks {
             includes_own_links: true,

@@ -8,13 +8,13 @@
 //! and another one is requested.
 //!
 //! The same has to happen whenever a lease is renewed, since the server may send a different
-//! address. Three callers therefore share `reserve_and_configure_leases`, which plans a
-//! `LeaseUpdate` from the old leases to the new ones, and applies it:
+//! address. So an attach, a renewal and a repair all use `reserve_and_configure_leases`, which
+//! plans a `LeaseUpdate` from the old leases to the new ones, and applies it.
 //!
-//! - An attach, which has sent the first requests as part of its own steps.
-//! - `netpipe dhcp renew`, which sends requests through `obtain_and_apply_leases`.
-//! - The *renewer*, the process or agent thread that renews leases in the background. It passes the
-//!   response that it has received to `obtain_and_apply_leases`.
+//! An attach sends the first requests as part of its own steps. `netpipe dhcp renew` and a repair
+//! send theirs through `obtain_and_apply_leases`. The *renewer* is the process or agent thread that
+//! renews leases in the background. It passes the response that it has received to
+//! `obtain_and_apply_leases`.
 //!
 //! If no server answers, an earlier lease may be *reused* for the rest of its lifetime.
 //!

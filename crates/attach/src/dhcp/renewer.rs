@@ -194,7 +194,8 @@ impl LeaseRenewer {
 
     /// Waits for the next event and handles it.
     fn handle_next_event(&mut self, ctx: &Context, log: &dyn Fn(&str)) -> Result<NextStep> {
-        // The DHCP client wakes up when any of these is readable, and then reports `Woken`.
+        // The DHCP client wakes up when one of these file descriptors is readable, and then reports
+        // `Woken`.
         let mut watched_fds: Vec<BorrowedFd<'_>> =
             vec![self.exit_watch.as_fd(), self.link_monitor.as_fd()];
         if let RenewerMode::Agent(stop_socket) = &self.mode {
@@ -239,8 +240,8 @@ impl LeaseRenewer {
             .discard_pending_events()
             .or_fail_with(error_message)?;
 
-        // The process through which the namespace was reached has gone. Carry on if the namespace
-        // can be found another way.
+        // The process through which the namespace was reached may have exited. If so, carry on only
+        // if the namespace can be found another way.
         if !self.resolved_target.still_has_same_netns() {
             let Some(resolved_target) = self.find_target_again(ctx)? else {
                 return Ok(NextStep::Exit(RenewerExitReason::Gone));
@@ -319,8 +320,8 @@ impl LeaseRenewer {
             .leasing
             .leases_of_kind(LeaseKind::Dhcp)
             .find_map(lease_to_dhcp4_binding);
-        // The offered address was declined, and the record has another one now. The DHCP client
-        // must renew that one instead.
+        // If the offered address was declined, the record now has another address, and the DHCP
+        // client must renew that one instead.
         if binding.is_some_and(|binding| binding.address != offered_address) {
             self.dhcp_client.set_v4_binding(binding)?;
         }

@@ -125,7 +125,7 @@ pub fn is_default_route_satisfied(
     default: DefaultRouteNextHop,
 ) -> bool {
     let Ok(expected) = default.to_route(metrics_for_attachment(record)) else {
-        // No such route can be built, so none is missing.
+        // The expected route cannot be built, so it does not count as missing.
         return true;
     };
 

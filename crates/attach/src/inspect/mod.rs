@@ -170,7 +170,7 @@ pub fn find_attachment_drift(
     host_side: &HostSideState,
     netns_state: &NetnsSnapshot,
 ) -> Vec<Drift> {
-    // The container has restarted or the host has rebooted, so nothing that the record describes is
+    // If the container has restarted or the host has rebooted, nothing that the record describes is
     // in this namespace.
     if !record.is_in_netns(boot_id, netns_state.cookie) {
         return vec![Drift::NewNamespace];
@@ -643,8 +643,9 @@ fn find_requested_route_drift(
     netns_state: &NetnsSnapshot,
 ) -> Vec<Drift> {
     let mut drifts = Vec::new();
-    // Each step that it would take to add the policy routing stands for something missing. The
-    // step's command, without an `nsenter` prefix, serves as the description.
+    // Plan the steps that would add the policy routes and rules: each such step stands for
+    // something missing. The step's shell command, without an `nsenter` prefix, describes the
+    // drift.
     for step in policy_routing_step::plan_route_and_rule_additions(record, netns_state) {
         drifts.push(Drift::NoPolicy(step.to_shell_command("")));
     }
@@ -710,8 +711,8 @@ fn read_bridge_side(
     let port = links::find(netlink, name)?;
     let bridge_link = links::find(netlink, &record.link)?;
     let bridge = bridge_link.as_ref().filter(|link| link.is_bridge());
-    // The rules that the bridge needs depend on its `nf_call` flags. They use its kernel name, of
-    // which the record may have an alternative name.
+    // The firewall rules that the bridge needs depend on its `nf_call` flags. The rules use the
+    // bridge's primary name, whereas the record may have an alternative name.
     let nf_call = bridge.map(|bridge| bridge.nf_call).unwrap_or_default();
     let kernel_name = bridge.map_or(record.link.as_str(), |bridge| &bridge.name);
     let rules = find_missing_bridge_accept_rules(record, kernel_name, nf_call)?;

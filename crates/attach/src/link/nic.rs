@@ -42,8 +42,8 @@ pub fn resolve_request_attach_point(
     request: &AttachRequest,
     cached_link: Option<Option<Link>>,
 ) -> Result<AttachPoint> {
-    // A routed link leads to the router of its network's tenant. `link` is the name that stands for
-    // that router, and the request must agree with it.
+    // A routed link leads to the router of its network's tenant. `request.link` must have the name
+    // that stands for that router.
     if request.link.kind == Some(LinkKind::Routed) {
         let (router_link_name, router) =
             netpipe_tenants::lookup::require_router_attach_point(ctx, request.network.as_ref())?;
@@ -159,8 +159,8 @@ fn reject_unsupported_vlan(
 /// Rejects an auto VLAN link as the parent if its name was shortened, because that name does not
 /// show its NIC. A name of the form `NIC.ID`, such as `eth0.10`, is accepted.
 fn reject_abbreviated_auto_vlan_as_parent(netlink: &mut NetlinkSocket, link: &Link) -> Result<()> {
-    // Only a VLAN link that netpipe has created is in question. With `None`, the mark is the prefix
-    // that all such links have.
+    // Check only VLAN links that netpipe has created. `auto_vlan_owner_mark(None)` is the prefix
+    // that the aliases of all such links have.
     let is_auto = |alias: &str| alias.starts_with(&auto_vlan_owner_mark(None));
     let (Some((vlan_id, _)), Some(lower_index)) = (link.vlan, link.peer) else {
         return Ok(());

@@ -361,8 +361,8 @@ fn find_nic_on_host(
         .as_ref()
         .map(|original_nic| original_nic.mac);
 
-    // A NIC that the kernel has returned still has the mark. One that has been restored already has
-    // its old name and MAC, and no mark of netpipe's.
+    // A NIC that the kernel has returned still has the owner mark. A NIC that netpipe has already
+    // restored has its old name and MAC, and no owner mark.
     let is_marked = |link: &&Link| link.alias.as_ref() == Some(&mark);
     let has_original_identity = |link: &&Link| {
         link.name == record.link.as_str() && link.mac == mac && !links::has_owner_mark(link)
@@ -475,7 +475,7 @@ pub fn filter_failures_to_retry(
     // The NIC counts as back once it is on the host under its original name.
     let is_on_host =
         find_nic_on_host(host, record)?.is_some_and(|link| link.name == record.link.as_str());
-    // No failed step reports the missing NIC, so tell the user here.
+    // If the NIC is missing and no failed step reports that, warn the user here.
     if !is_on_host && failed.is_empty() {
         ctx.warn(missing_nic_message(record));
     }

@@ -172,8 +172,8 @@ pub fn plan_addresses_and_routes(
     };
     let mut steps = addressing::ip_config_steps(&desired, netns_state)?;
 
-    // If IPv6 is off in the namespace, the steps turn it on for loopback. The host's own settings
-    // must not be changed, so fail there instead.
+    // If IPv6 is off in the namespace, the steps turn it on for loopback. If the target is the
+    // host, fail instead, because the host's own settings must not be changed.
     let turns_on_ipv6 = |step: &Step| match step {
         Step::SetSysctl { setting, .. } => setting.key == LO_DISABLE_IPV6_SYSCTL,
         _ => false,

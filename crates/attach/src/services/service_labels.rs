@@ -138,7 +138,8 @@ pub fn select_for_link(
             Vec::new()
         },
         ports: if gets_ports {
-            // Leave out the ports that an earlier link has got, as one in another tenant may have.
+            // Leave out the ports that an earlier link already has, for example a link in another
+            // tenant.
             find_unassigned_services_and_ports(labelled, other_links).ports
         } else {
             Vec::new()
@@ -176,7 +177,8 @@ pub fn select_remainder_for_last_link(
 ) -> ServicesAndPorts {
     let selected = select_for_link(labelled, network, other_links);
     let mut unassigned = find_unassigned_services_and_ports(labelled, other_links);
-    // This link may get the services although another has them, as in another tenant.
+    // This link may get the services although another link has them, for example if that link is in
+    // another tenant.
     if !selected.services.is_empty() {
         unassigned.services = selected.services;
     }
@@ -261,7 +263,7 @@ pub fn connect_or_retry_without_ports<T>(
         Ok(value) => return Ok(value),
         Err(error) => error,
     };
-    // Try again just if the error is of a kind that the ports can cause: invalid usage, or a
+    // Retry without the ports only after an error that the ports can cause: invalid usage, or a
     // conflict.
     if !are_ports_optional || !matches!(error.kind(), ErrorKind::Usage | ErrorKind::Conflict) {
         return Err(error);

@@ -71,8 +71,8 @@ pub(super) fn check_enforceable(
         link.owner.target != resolved_target.target
             && !labels::link_matches_access_lists(link, label_lists)
     };
-    // The container lives in another container's network namespace, as a sidecar does. The links
-    // there are not its own, so its labels cannot change their lists.
+    // Fail if the container shares another container's network namespace, as a sidecar does. The
+    // links there are not its own, so its labels cannot change their access lists.
     if starting.shares_network
         || links
             .iter()
@@ -81,8 +81,8 @@ pub(super) fn check_enforceable(
         return Err(Error::usage(labels::SHARED_NETNS_MESSAGE));
     }
 
-    // Docker's DNS server shows that the container is on a user-defined network. Docker connects
-    // such a network after the hook, and it may be netpipe's.
+    // A container that uses Docker's DNS server is on a user-defined network. Docker connects such
+    // a network after the hook has run, and that network may be netpipe's.
     let may_get_netpipe_network = starting.uses_docker_dns;
     let has_only_engine_networks = links.is_empty() && resolved_target.has_networks;
     if has_only_engine_networks && !may_get_netpipe_network {

@@ -43,8 +43,9 @@ pub(crate) fn plan_repair_steps(
     host_side: &HostSideState,
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
-    // Passing the record as its own predecessor says that the port's rules are as recorded. If port
-    // security has drifted, nothing is assumed, and its rules are set up from scratch.
+    // Passing the record as its own old version tells the planner that the port's rules are as
+    // recorded. If port security has drifted, pass `None`, so that the rules are set up from
+    // scratch.
     let has_port_security_drift = drift.iter().any(|item| matches!(item, Drift::Unsecured(_)));
     let known_old_record = if has_port_security_drift {
         None

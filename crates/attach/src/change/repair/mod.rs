@@ -101,9 +101,9 @@ impl NetAdminRepairMode {
             return find_all_drift(&open_target.netns_state);
         }
 
-        // Find out whether the container manages itself. If it does, `limited_drift` leaves out its
-        // own configuration. That is the answer, unless this mode must add settings to such a
-        // container.
+        // Find out whether the container manages its own network configuration. If it does,
+        // `limited_drift` leaves out the container's own changes. Return that drift, unless this
+        // mode must add settings to such a container.
         let processes = open_target.resolved_target.container_processes();
         let netns_state = &mut open_target.netns_state;
         let limited_drift = self_managed::find_drift_unless_self_managed(
@@ -799,8 +799,8 @@ fn reset_state_of_previous_run(
     pending: &mut AttachmentRecord,
 ) -> Result<()> {
     // The store's id is part of the owner mark, the text by which netpipe recognises its own links.
-    // It can change only in a new namespace, because in the same one the link may still exist with
-    // its old mark.
+    // Update the id only for a new namespace, because in the old namespace the link may still exist
+    // with its old mark.
     pending.store = Some(ctx.store_id()?);
     // Drop the DNS settings that refer to a process of the old namespace, because it has exited.
     // They are recorded again for the container's next process.
