@@ -2,9 +2,9 @@
 //! partial file.
 //!
 //! Several netpipe processes may read and write the same file at once, and any of them may be
-//! killed. So a file such as `paused.json` is not written in place. `AtomicFile` writes
-//! `.paused.json.1.new` next to it, and renames that when it is complete. A second writer finds
-//! that name taken, and uses `.paused.json.2.new`.
+//! killed. So `AtomicFile` does not write a file in place. For a file named `data.json`, it writes
+//! `.data.json.1.new` in the same directory, and renames that when it is complete. A second writer
+//! finds that name taken, and uses `.data.json.2.new`.
 //!
 //! A killed writer leaves its temporary file behind. To tell such a file from one that is in use,
 //! each writer holds a lock on its own, which the kernel releases when the process dies. The next
