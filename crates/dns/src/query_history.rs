@@ -23,7 +23,7 @@ use netpipe_spec::{DnsAlias, OutboundList};
 
 /// The maximum number of refused names that are kept per attachment, as docs/access.md states.
 const MAX_REFUSED_NAMES: usize = 256;
-/// The maximum number of resolved addresses that are kept per attachment, as docs/access.md states.
+/// The maximum number of resolved addresses that are kept per attachment.
 const MAX_RESOLVED_ADDRESSES: usize = 1024;
 
 /// How many recent queries are kept to recognise a resolver's search list.

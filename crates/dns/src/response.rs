@@ -161,8 +161,8 @@ fn answer_name_in_netpipe_domain(
     let Some(found) = find_local_records(view, bare_name, client) else {
         return answer_no_such_name(query);
     };
-    // Docker may know this name too, and would win. So deny it in netpipe's domain: the client then
-    // tries the bare name, for which Docker's server is asked first.
+    // If an answer from Docker would win over this one, deny the name in netpipe's domain. The
+    // client then tries the bare name, for which Docker's server is asked first.
     if found.yields_to_docker(view) {
         return answer_no_such_name(query);
     }
@@ -182,9 +182,9 @@ fn answer_or_forward_name(
     name: &str,
     client: QueryAddressesAndTransport,
 ) -> AnswerOrForwardDecision {
-    // An internal network has no access to the outside, so its queries are normally not forwarded.
-    // Forward even from there if the client has an engine or custom DNS server, which may know more
-    // names.
+    // An internal network has no access to the outside, so queries from it are normally not
+    // forwarded. Forward them anyway if the client has an engine's or a custom DNS server, which
+    // may know more names.
     let may_forward = !view.has_only_internal_networks() || view.has_engine_or_custom_dns();
 
     // As in Docker, a container named `example.com` shadows only that domain's address and MX
@@ -587,7 +587,7 @@ pub fn extract_cname_srv_mx_targets(response: &[u8]) -> Vec<String> {
     let Some(response) = DnsMessage::parse(response) else {
         return Vec::new();
     };
-    // The record type only selects the data, which is not needed here.
+    // `TYPE_A` only selects which record data is returned too, and that data is not needed here.
     let (targets, _rdata) = response.answer_targets_and_rdata(TYPE_A);
     targets
 }
