@@ -6,9 +6,9 @@
 //!
 //! If a later step fails, the earlier ones must not stay behind. So when `run_steps` runs a step
 //! that changes something, it pushes the step's inverse, if there is one, onto an undo stack. The
-//! caller ends with `commit` or `roll_back`. A step that finds its work already done reports no
-//! change, so a rollback does not delete what was there before. A teardown uses
-//! `run_steps_best_effort` instead, which carries on after a failure.
+//! caller ends with `commit` or `roll_back`. A step that reports no change gets no inverse, so a
+//! rollback does not delete what was there before. A teardown uses `run_steps_best_effort` instead,
+//! which carries on after a failure.
 //!
 //! The table that exempts VLAN ports from connection tracking has no steps of its own, so every
 //! public method that runs or undoes steps updates it afterwards.

@@ -2,10 +2,10 @@
 //! `HostIpConfigStep`.
 //!
 //! These steps are needed when, for example, a bridge takes over the addresses of `eth0`. A mistake
-//! there can cut the machine off, so they are more careful than those for a container. A step that
-//! finds its work already done reports no change, so that a rollback does not remove what the host
-//! had before. And the `Confirm` step probes the gateways, and fails if one does not answer, which
-//! lets the caller roll everything back.
+//! there can cut the machine off, so they are more careful than those for a container. Adding an
+//! address or route that already exists counts as no change, so that a rollback does not remove
+//! what the host had before. And the `Confirm` step probes the gateways, and fails if one does not
+//! answer, which lets the caller roll everything back.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};

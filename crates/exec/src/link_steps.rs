@@ -2,9 +2,9 @@
 //! addresses and routes.
 //!
 //! A step acts on the host or in the *target*, the network namespace of a container. It was planned
-//! a moment earlier, and other programs may have changed things since. So a deletion does not trust
-//! a name such as `eth1`. It first checks the link's MAC or its *owner mark*, the text that netpipe
-//! puts in a link's alias.
+//! a moment earlier, and other programs may have changed things since. So `delete_link_if_owned`
+//! does not trust a name such as `eth1`. It first checks the link's MAC or its *owner mark*, the
+//! text that netpipe puts in a link's alias.
 //!
 //! A method that runs a step returns `false` if the step changed nothing, so that a rollback does
 //! not undo it. The functions at the end turn the kernel's error numbers into messages with hints.

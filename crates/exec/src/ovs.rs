@@ -35,8 +35,8 @@ impl Executor<'_> {
                 only_unused,
             } => {
                 let deletion = if *only_unused {
-                    // Someone has given the bridge an address, so the host itself uses it, even if
-                    // no container does.
+                    // Keep a bridge that has an address: the host itself uses it, even if no
+                    // container does.
                     if self.host_link_has_address(name)? {
                         return Ok(false);
                     }

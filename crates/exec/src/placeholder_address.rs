@@ -2,9 +2,10 @@
 //!
 //! The kernel cannot change the prefix length of an IPv6 address, for example. Going from
 //! `fd00::5/64` to `fd00::5/56` takes a deletion and an addition, and packets that arrive in
-//! between would be lost. So the link first gets a temporary copy of the address, `fd00::5/128` (or
-//! `/32` for IPv4), which is deleted afterwards. The copy has a short lifetime, so it goes away
-//! even if netpipe is killed before then.
+//! between would be lost. So the container first gets a temporary copy of the address,
+//! `fd00::5/128` on `lo`, which is deleted afterwards. An IPv4 address gets a `/32` copy on its own
+//! link. The copy has a short lifetime, so it goes away even if netpipe is killed before deleting
+//! it.
 //!
 //! A method that runs a step of a plan returns whether the step changed anything.
 

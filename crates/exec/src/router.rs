@@ -134,8 +134,8 @@ fn run_step_and_delete_stale_flows(
 
 /// Runs a step in this thread's network namespace, which `netlink` must belong to.
 ///
-/// `peer_netns` is the namespace for the other end of a new port. The arms that do not return
-/// always count as a change.
+/// `peer_netns` is the namespace for the other end of a new port. Returns `false` if the step is
+/// known to have changed nothing.
 fn apply_step_in_current_netns(
     netlink: &mut NetlinkSocket,
     step: &RouterStep,
@@ -271,7 +271,7 @@ fn nft_table_error(name: &str, error: KernelError) -> Error {
 /// If both ends have the same index, the kernel takes up to a second to notice the carrier, and
 /// drops all packets meanwhile (`linkwatch_urgent_event` in `net/core/link_watch.c`).
 fn derive_ifindex_from_name(port: &IfName) -> u32 {
-    // This function serves only as a hash here.
+    // `link_creation_group_for_owner_mark` is used only as a hash function here.
     let hash = link_creation_group_for_owner_mark(port.as_str());
     hash >> 1
 }

@@ -275,8 +275,8 @@ fn list_ended_forwards<'e>(
     removed: impl IntoIterator<Item = &'e SetElement>,
     added: &[PortForward],
 ) -> BTreeSet<(L4Protocol, u16, SocketAddr)> {
-    // Work out how each added port looked with the link-local target. A removed port of that form
-    // was just redirected, and keeps its connections.
+    // Compute the form that each added port would have with the link-local target. If a removed
+    // port has that form, it was only redirected, and keeps its connections.
     let only_redirected = BTreeSet::from_iter(
         added
             .iter()

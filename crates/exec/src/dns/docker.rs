@@ -5,10 +5,10 @@
 //! would be passed on to public servers. That can happen whenever netpipe's server is not there to
 //! take it, so Docker's server is blocked, in one of three ways.
 //!
-//! Until netpipe's server is ready, `silently_drop_embedded_dns_queries` loses the queries, so that
-//! clients retry them. `make_embedded_dns_fail_fast` makes those fail at once that are not diverted
-//! to netpipe. Both write netpipe's own table, `netpipe-no-fallback`, which stays in place even
-//! when netpipe's server stops.
+//! Until netpipe's server is ready, `silently_drop_embedded_dns_queries` drops the queries
+//! silently, so that clients retry them. `make_embedded_dns_fail_fast` makes a query fail at once
+//! if it is not diverted to netpipe. Both functions write netpipe's own table,
+//! `netpipe-no-fallback`, which stays in place even when netpipe's server stops.
 //!
 //! The third way, `remove_docker_nat_rules`, is for speed. Docker's NAT rules translate port 53 to
 //! the random ports of its server. Without them, netpipe has to find those ports to ask Docker's

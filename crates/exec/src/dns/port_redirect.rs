@@ -215,7 +215,7 @@ fn build_redirect_nft_chains(probe: &[u8]) -> [NftChain; 4] {
     };
     [
         nat_chain("keep", NfHook::Prerouting, rules.nat_exemptions.clone()),
-        // This chain does the same for the host's own queries.
+        // The chain `keep_own` exempts the host's own queries from NAT too.
         nat_chain("keep_own", NfHook::Output, rules.nat_exemptions),
         NftChain::new_base("questions", NfHook::Input, PRIORITY_LAST, query_rules),
         NftChain::new_base("answers", NfHook::Output, PRIORITY_FIRST, rules.answers),
