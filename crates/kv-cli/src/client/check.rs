@@ -165,7 +165,7 @@ impl CheckPerfArgs {
     fn build_test_key(&self, number: u64) -> String {
         const HEX_DIGITS: usize = 16;
         let scattered = number.wrapping_mul(GOLDEN_RATIO_STEP);
-        // The filler is this length itself, padded with zeros to that length.
+        // The filler is the number `filler_len`, padded with zeros to `filler_len` characters.
         let filler_len = KEY_BYTES - HEX_DIGITS;
         format!("{}{scattered:016x}{:0>1$}", self.prefix, filler_len)
     }

@@ -1,8 +1,8 @@
 //! `netpipe kv defrag`: defragments the database of one or all endpoints.
 //!
 //! A server may not answer other requests while it defragments. So the endpoints take turns, and
-//! the rest of the cluster keeps working. One that fails gets a warning, and the others are still
-//! done.
+//! the rest of the cluster keeps working. If one endpoint fails, the command warns, goes on with
+//! the others, and fails at the end.
 
 use std::time::Instant;
 

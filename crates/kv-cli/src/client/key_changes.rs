@@ -1,5 +1,5 @@
-//! Helpers that let a `netpipe kv` subcommand carry on when one server of the cluster fails under
-//! it.
+//! Helpers that let a `netpipe kv` subcommand carry on when a server of the cluster fails while the
+//! subcommand is running.
 //!
 //! A command such as `netpipe service watch shop` may wait for days, and its watch breaks whenever
 //! a server restarts. `KeyRangeWatcher` hides that. It hands its caller the current keys each time

@@ -229,7 +229,8 @@ impl KvClientCommand {
             }
             Self::Endpoint(command) => command.run(require_server("endpoint")?, printer),
             Self::MoveLeader(command) => command.run(require_server("move-leader")?, printer),
-            // The server is passed as a closure, because just `snapshot save` needs one.
+            // Pass the server as a closure, because `snapshot save` is the only `snapshot`
+            // subcommand that needs a server.
             Self::Snapshot(command) => command.run(|| require_server("snapshot save"), printer),
             Self::Defrag(command) => command.run(require_server("defrag")?, printer),
             Self::Alarm(command) => {
