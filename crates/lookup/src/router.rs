@@ -126,8 +126,8 @@ impl RouterNetnsHandle {
             ..RouterNetlinkDump::default()
         };
 
-        // A router's other links are its loopback, veth ends and bridges. Without a tunnel, the
-        // three dumps below can be skipped.
+        // Apart from tunnels, a router has only its loopback, veth ends and bridges. The three
+        // dumps below are needed only if it has a tunnel.
         let is_tunnel =
             |link: &Link| !matches!(link.kind.as_deref(), None | Some("veth" | "bridge"));
         if dump.links.values().any(is_tunnel) {

@@ -85,8 +85,9 @@ impl ResolvedTarget {
         wait: &ContainerWaitOptions,
         while_waiting: &dyn Fn(),
     ) -> Result<Self> {
-        // A container and the host are finished by functions of their own. Each other kind yields a
-        // namespace, and the process through which it was found, if any.
+        // A container and the host are resolved by functions of their own. Every other kind of
+        // target yields a namespace, and the process through which that namespace was found, if
+        // any.
         let target = &canonicalize_netns_path(target);
         let (netns, process) = match target {
             Target::Container(name) => {

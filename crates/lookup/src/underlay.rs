@@ -254,7 +254,8 @@ pub fn read_first_tunnel_link_state(
     Ok(state)
 }
 
-/// Fills in the addresses, routes, VLANs and peers of the tunnel's `link`. `state.bridge` must be set.
+/// Fills in the addresses, routes, VLANs and peers of the tunnel's `link`. The caller must have
+/// looked up `state.bridge` already.
 fn read_link_config(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
@@ -272,7 +273,7 @@ fn read_link_config(
         let link_routes = routes.iter().filter(|route| route.link == link.index);
         state.routes = link_routes.map(|route| route.destination).collect();
     }
-    // VLANs are a property of a bridge port, so they are read if the tunnel is in fact plugged into
+    // VLANs are a property of a bridge port, so read them only if the tunnel really is a port of
     // its bridge.
     if let Some(bridge) = &state.bridge
         && link.master == Some(bridge.index)

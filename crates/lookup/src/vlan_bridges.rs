@@ -170,8 +170,8 @@ impl BridgeVlanUsage {
         if !self.host.contains(vlan) {
             return Some(NotrackAllOrFragments::All);
         }
-        // The host is in this VLAN, so its frames stay tracked. Fragments are a problem only if
-        // some port sends them on with a tag.
+        // The host is in this VLAN, so unfragmented frames stay tracked. Fragments need an
+        // exemption only if some port sends them on with a tag.
         self.tagged
             .contains(vlan)
             .then_some(NotrackAllOrFragments::Fragments)
