@@ -142,7 +142,7 @@ pub(super) struct EngineApiClient {
     socket: PathBuf,
     /// The cached response of `/version`, which describes the engine's release.
     version: Option<SystemVersion>,
-    /// `None` until the first request that needs it.
+    /// The engine's API version and kind, or `None` until the first request that needs them.
     negotiated: Option<NegotiatedApi>,
 }
 

@@ -101,8 +101,8 @@ impl EngineClient {
         let mut containers = Vec::new();
         for mut listed in self.list_containers(&[("label", &[&label])], interrupt)? {
             // An image that Compose has built has some of Compose's labels, and passes them on to
-            // any container that runs it. Just the container's own labels show that Compose has
-            // created it.
+            // any container that runs it. So remove the image's labels: only the container's own
+            // labels show that Compose has created it.
             self.remove_image_labels(&mut listed.labels, interrupt)?;
             if !listed.labels.contains_key(COMPOSE_HASH_LABEL) {
                 continue;
@@ -127,7 +127,7 @@ impl EngineClient {
         containers.sort_by(|a, b| {
             let by_one_off = a.is_one_off.cmp(&b.is_one_off);
             let by_name = a.name.len().cmp(&b.name.len()).then(a.name.cmp(&b.name));
-            // A container and its replacement have the same name.
+            // A container and its replacement have the same name, so put the running one first.
             let running_first = b.is_running.cmp(&a.is_running);
             by_one_off.then(by_name).then(running_first)
         });

@@ -179,7 +179,7 @@ impl EngineClient {
         error: EngineApiError,
         interrupt: &Interrupt,
     ) -> Result<Error> {
-        // The name is an id prefix that several containers share. Check this first, because Podman
+        // Check first whether the name is an id prefix that several containers share. Podman
         // reports that case with the same status as a missing container.
         if is_ambiguous_id_error(&error) {
             let candidates = self
@@ -346,7 +346,7 @@ impl EngineClient {
             .as_ref()
             .map_or("", |platform| &platform.name);
         let is_same_kernel = match version.kernel_version.as_deref().unwrap_or_default() {
-            // The engine reports no kernel release, so its name is the remaining clue.
+            // The engine reports no kernel release, so judge by the platform's name.
             "" => !platform_name.contains("Docker Desktop"),
             // If the engine reports a kernel release, compare that instead of looking for the name
             // "Docker Desktop". netpipe can work inside Docker Desktop's virtual machine, where the

@@ -46,8 +46,8 @@ pub fn is_only_systemd_listening(socket: &Path) -> bool {
     }
 }
 
-/// Returns whether Docker's socket is listening, but not in process `pid`. Returns `false` if there
-/// is no such socket, or /proc cannot be read.
+/// Returns whether Docker's socket has a listener, but process `pid` does not have it open. Returns
+/// `false` if there is no such socket, or `/proc` cannot be read.
 fn is_known_not_to_listen(pid: u32) -> bool {
     process::is_pid_listening_on_unix_socket(pid, DOCKER_SOCKET_SUFFIX) == Some(false)
 }

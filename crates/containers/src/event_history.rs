@@ -65,7 +65,8 @@ impl EngineClient {
             // The log does not reach back far enough, so it may have lost a change.
             return None;
         };
-        // Any other event since shortly before the listing may or may not be reflected in the list.
+        // Give up if a recent event is not an exec or a health check, because the list may or may
+        // not reflect that event.
         let recent = &events[last_old + 1..];
         if !recent.iter().all(PastEvent::is_exec_or_health_event) {
             return None;

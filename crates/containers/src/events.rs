@@ -164,8 +164,8 @@ fn stream_while_engine_listens(
     on_event: &mut dyn FnMut(EngineEvent) -> bool,
 ) -> Result<ControlFlow<()>> {
     let mut attempts_left = MAX_CONNECT_ATTEMPTS;
-    // Stop trying when the socket is gone, or when just systemd listens on it, because connecting
-    // would then start Docker.
+    // Stop trying when the socket is gone. Also stop when only systemd listens on it, because
+    // connecting would then start Docker.
     while attempts_left > 0 && socket.exists() && !engine_status::is_only_systemd_listening(socket)
     {
         match stream_once(socket, on_event)? {
@@ -299,8 +299,8 @@ pub(super) async fn wait_until_running(
     let mut messages = api.stream_events(options).await?;
     loop {
         let message = messages.next().await.ok_or(EngineApiError::NoResponse)??;
-        // An event is just a cue to look again. Skip those about other containers, to save the
-        // request.
+        // An event only means that the container should be inspected again. Skip events about other
+        // containers, to save that request.
         if may_concern_container(message, name)
             && let Some(container) = inspect_if_running(api, name).await?
         {
@@ -402,8 +402,8 @@ impl EngineEvent {
         }
     }
 
-    /// Returns `None` if the new container, whose labels are in `attributes`, does not concern
-    /// netpipe.
+    /// Converts a `create` event. Returns `None` if the new container, whose labels are in
+    /// `attributes`, does not concern netpipe.
     fn from_creation(attributes: HashMap<String, String>) -> Option<Self> {
         let wants_discovery = attributes.contains_key(DISCOVERY_LABEL);
         let labels = attributes.into_iter().collect();

@@ -88,8 +88,8 @@ impl ContainerHealthAndSignals {
         is_podman: bool,
     ) -> Self {
         let state = inspected.state.clone().unwrap_or_default();
-        // The engine's state decides the health. For a running container, the health check does,
-        // and one without a check counts as healthy.
+        // The engine's state decides the health. For a running container, its health check decides,
+        // and a container without a check counts as healthy.
         let health = match state.status {
             Some(Status::STOPPING) => BackendHealth::Stopping,
             Some(Status::CREATED) => BackendHealth::Starting,

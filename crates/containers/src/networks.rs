@@ -48,10 +48,10 @@ pub const TENANT_OPTION: &str = "tenant";
 /// The timeout for listing networks or containers, if the caller can do without the result.
 const OPTIONAL_LIST_TIMEOUT: Duration = SHORT_REQUEST_TIMEOUT.saturating_mul(3);
 
-/// The subject of a request, for `run_request`'s error messages, if it has none.
+/// The name to pass to `run_request` when a request is not about one named object.
 const NO_SUBJECT: &str = "";
 
-/// The first major release of Docker that lists the gateways that it has chosen itself.
+/// The first major release of Docker that always lists the gateways that it has chosen itself.
 const FIRST_DOCKER_LISTING_AUTO_GATEWAYS: u32 = 29;
 
 const HTTP_CONFLICT: u16 = 409;
@@ -152,7 +152,7 @@ impl EngineClient {
             .find(|network| network.id.as_deref() == Some(id))?;
         Some(DockerNetworkGateways {
             listed: user_specified_gateways(&network.ipam?.config?),
-            // A release that cannot be determined is treated as a new one.
+            // If Docker's release is unknown, assume version 29 or later.
             may_be_auto_assigned: major
                 .is_none_or(|major| major >= FIRST_DOCKER_LISTING_AUTO_GATEWAYS),
         })

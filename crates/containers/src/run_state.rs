@@ -111,8 +111,8 @@ fn classify_run_state(
     if is_one_off(&container.labels) {
         return ContainerRunState::Transient;
     }
-    // The container has exited, and the engine is about to restart it. This and the paused state
-    // come before the check for a process, because they are more specific.
+    // The container has exited, and the engine is about to restart it. The restarting and paused
+    // states are checked before the process, because they are more specific.
     if state.restarting == Some(true) {
         // A container that exits with 0 and has no ports or services is probably a batch worker.
         // Its restarts are normal, and do not count as crashes.
@@ -127,7 +127,8 @@ fn classify_run_state(
         return ContainerRunState::Paused;
     }
     if container.pid.is_some() {
-        // The start is in the future if the clock has been set back since.
+        // Use the absolute value, because the start is in the future if the clock has been set back
+        // since.
         let uptime_secs = started_at.map_or(0, |time| (now - time).whole_seconds().abs());
         let failed_checks = state.health.and_then(|health| health.failing_streak);
         return classify_running(container.health, failed_checks, restarts, uptime_secs);
@@ -165,8 +166,9 @@ struct StoppedContainer {
 }
 
 impl StoppedContainer {
-    /// Returns whether the container's end deserves a report. A server's always does. Any other
-    /// container may be a short-lived job, whose failure the user who started it already sees.
+    /// Returns whether the container's end deserves a report. It does for a server, for a container
+    /// that a signal killed, and for a supervised container that failed. Any other container may be
+    /// a short-lived job, whose user already sees the failure.
     fn is_worth_reporting(&self) -> bool {
         let was_killed_by_signal = self.exit_code > SIGNAL_EXIT_CODE_BASE;
         let failed_despite_supervision = self.exit_code != 0 && self.has_health_check_or_restarts;

@@ -1,9 +1,9 @@
 //! Finds the containers that Docker is in the middle of starting.
 //!
 //! When Docker asks netpipe's plugin for an address, it does not say which container the address is
-//! for. But at that moment runc has created the container and not yet started its entrypoint, so
-//! the container has a waiting process called `runc:[2:INIT]`. This module looks for such processes
-//! in `/proc`, and reads each one's container ID from its cgroup path.
+//! for. But since Docker 28, runc has by then created the container and not yet started its
+//! entrypoint. So the container has a waiting process called `runc:[2:INIT]`. This module looks for
+//! such processes in `/proc`, and reads each one's container ID from its cgroup path.
 //!
 //! Several containers may be starting at once. They are ordered by the time at which Docker last
 //! wrote their `/etc/hosts`, which it does just before it requests an address.

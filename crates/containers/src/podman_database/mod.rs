@@ -351,8 +351,8 @@ impl ContainerSearch {
     /// Returns the container's labels and annotations, without those inherited from its image.
     /// Unlike `resolve_labels`, ignores pods and Compose hooks.
     ///
-    /// If the image is needed but cannot be read, warns and returns no labels, or fails if one is
-    /// essential.
+    /// If the image is needed but cannot be read, warns and returns no labels. Fails instead if a
+    /// label is essential, such as an access list.
     fn effective_labels(
         &self,
         config: &PodmanContainerConfig,

@@ -166,8 +166,8 @@ fn labels_without_image(
                 .get(name)
                 .is_some_and(|image_value| image_value == value)
         }),
-        // The image cannot be read, so a netpipe label may be the user's or the image's. Neither
-        // obeying nor dropping it is safe.
+        // The image cannot be read, so a netpipe label may be the user's or the image's. Fail,
+        // because neither obeying nor dropping the label is safe.
         Err(error) if has_netpipe_label => {
             return Err(error
                 .with_prefix("cannot distinguish the container's labels from those of its image")

@@ -92,8 +92,8 @@ pub(super) fn read_starting_container(
             networks: count_interfaces_excluding(state.pid, &[]),
             ..Container::new(entry.id.clone(), container_name(&entry), state.pid.into())
         },
-        // The caller fills in `devices`. The next four fields describe things that netpipe knows
-        // only for Docker.
+        // The caller fills in `devices`. netpipe determines the four fields after it only for
+        // Docker.
         devices: Vec::new(),
         is_new: false,
         uses_docker_dns: false,
