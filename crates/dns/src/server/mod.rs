@@ -337,9 +337,9 @@ impl DnsServer {
             }
         };
 
-        // Run all tasks side by side. The others keep running while the first branch shuts down, so
-        // that queries already read are still answered. If any of them ends instead, the server
-        // cannot go on.
+        // Run all tasks side by side. While the first branch shuts the server down, the other
+        // branches keep running, so that queries already read are still answered. If one of those
+        // other branches ends, the server cannot go on.
         tokio::select! {
             result = async { self.shut_down(shutdown.await, &host_listeners).await } => return result,
             () = self.relisten_on_bridge_changes(&host_listeners, bridge_changes, first_listen_outcome) => {}
@@ -428,8 +428,8 @@ impl DnsServer {
     /// Restores Docker's NAT rules for DNS in the containers. Docker's DNS server stays blocked.
     async fn restore_docker_nat_rules(&self) {
         for cookie in self.fallbacks.tracked_netns_cookies() {
-            // Removing the NAT rules is what had blocked Docker's server, so add the blocking rule
-            // before they return.
+            // Docker's server was blocked only by the absence of its NAT rules. So add a blocking
+            // rule before restoring them.
             self.fallbacks.run_in_netns(cookie, || {
                 docker::make_embedded_dns_fail_fast()
                     .and_then(|()| docker::restore_docker_nat_rules())
