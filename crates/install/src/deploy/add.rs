@@ -104,9 +104,9 @@ struct CheckedHost {
 }
 
 impl CheckedHost {
-    /// Returns whether the host must join, and is in no fabric. A host that was removed but still
-    /// believes it is a member has passed the connectivity checks before, and still occupies the
-    /// fabric's ports.
+    /// Returns whether the host must join, and is in no fabric. A removed host that still believes
+    /// it is a member is not checked: it has passed the connectivity checks before, and still
+    /// occupies the fabric's ports.
     fn needs_connectivity_check(&self) -> bool {
         // `facts` is what the host has reported about itself over the session.
         self.method.is_some() && self.session.facts.fabric.is_none()
@@ -159,7 +159,7 @@ impl FabricAddCommand<'_> {
                 Some(baseline) => Err(self.roll_back_new_fabric(&baseline, error)),
                 None => Err(error),
             },
-            // Otherwise keep what was done.
+            // Some host has been added or was already in the fabric, so keep what was done.
             Err(error) => {
                 report.created = snapshot_before_new_fabric.is_some();
                 Err(self.add_progress_hints(error, report))
@@ -425,8 +425,8 @@ impl FabricAddCommand<'_> {
                 .create_token(JOIN_TOKEN_LIFETIME_SECS, Some(JOIN_TOKEN_USES))
         })?;
 
-        // Have the host install netpipe and join. That stays provisional until it is committed
-        // below, once packets pass.
+        // Have the host install netpipe and join. The installation stays provisional until packets
+        // pass and it is committed below.
         let request = InstallerRequest::Install {
             method,
             token: Some(token.to_string()),

@@ -165,7 +165,7 @@ fn unreachable_manager_hint(
         );
     }
 
-    // Suggest the address that SSH reports, unless that is the one that has just failed.
+    // Suggest the address that SSH reports, unless the connection to that address has just failed.
     let ssh_client_address = ssh_client_address.filter(|ip| !requirements.managers().contains(ip));
     let address = ssh_client_address.map_or("ADDRESS".into(), |ip| ip.to_string());
     format!(
