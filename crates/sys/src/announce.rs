@@ -18,8 +18,8 @@ use crate::arp_probe::{build_arp_request, send_raw_ethernet_frame};
 use crate::netlink::KernelResult;
 use netpipe_spec::Mac;
 
-/// How often each address is announced. Nobody acknowledges an announcement, so a lost frame would
-/// go unnoticed.
+/// How many times each address is announced. Announcements are repeated because nobody acknowledges
+/// them, so a lost frame would go unnoticed.
 const ANNOUNCEMENT_COUNT: usize = 3;
 
 /// The Ethernet address of ff02::1, all nodes (RFC 2464 section 7).

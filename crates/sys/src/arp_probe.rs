@@ -386,8 +386,8 @@ fn neighbour_advert_bpf_filter() -> [libc::sock_filter; 6] {
 
     let load_byte_at =
         |offset: usize| bpf_instruction(BPF_LD | BPF_B | BPF_ABS, offset as u32, 0, 0);
-    // The last two arguments of a jump say how many instructions to skip if the test holds, and if
-    // it fails.
+    // The last two arguments of a BPF jump say how many instructions to skip: first if the test
+    // holds, then if it fails.
     let skip_unless_equal = |value: u8, instructions: u8| {
         bpf_instruction(BPF_JMP | BPF_JEQ, value.into(), 0, instructions)
     };
@@ -456,8 +456,8 @@ fn read_reply_nonblocking(socket: &OwnedFd) -> KernelResult<FrameRead> {
     let mut frame = [0; 128];
     let length = match nix::unistd::read(socket, &mut frame) {
         Ok(length) => length,
-        // No frame is waiting, a signal has arrived, or the link is down. None of these ends a
-        // probe, which goes on until its deadline.
+        // No frame is waiting, a signal has interrupted the read, or the link is down. Report an
+        // empty queue: the caller checks for signals and for its deadline.
         Err(Errno::EAGAIN | Errno::EINTR | Errno::ENETDOWN) => return Ok(FrameRead::QueueEmpty),
         Err(errno) => return Err(errno.into()),
     };

@@ -321,8 +321,8 @@ async fn run_attempt(
     }
 }
 
-/// Builds the error for a request that has run out of time. The message tells a server that
-/// answered badly from a link on which no server answered.
+/// Builds the error for a request that has run out of time. The message says whether a server
+/// answered badly, or no server answered at all.
 fn no_lease_error(
     client_config: &Dhcp4ClientConfig,
     sniffer: &OwnDhcpReplySniffer,

@@ -69,7 +69,8 @@ pub struct Dhcp6Lease {
     pub search: Vec<String>,
 }
 
-/// Returns the DUID of the server that granted `lease`, or nothing if the option is missing.
+/// Returns the DUID of the server that granted `lease`, or an empty vector if the option is
+/// missing.
 fn server_duid(lease: &MozimLease) -> Vec<u8> {
     /// mozim returns raw options, which start with their code and length.
     const OPTION_HEADER_BYTES: usize = 4;
@@ -236,8 +237,8 @@ impl Dhcp6RenewalClient {
                 }
             }
 
-            // The client has no lease now. That is news to the caller if there was one before;
-            // otherwise the search for a server just goes on.
+            // The client has no lease now. Report the loss if it had one before. Otherwise, keep
+            // looking for a server.
             if self.has_lease {
                 self.has_lease = false;
                 return DhcpClientEvent::Lost6;

@@ -59,7 +59,7 @@ const REACQUIRE_REQUEST: LeaseRequest = LeaseRequest {
     previous_address: None,
     timeout: REACQUIRE_TIMEOUT,
     stop_on_silence: false,
-    // Even the first NAK then causes a pause before the retry.
+    // Start with one NAK counted, so that even the first real NAK causes a pause before the retry.
     earlier_naks: 1,
 };
 

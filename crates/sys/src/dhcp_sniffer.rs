@@ -68,8 +68,8 @@ pub struct OwnDhcpReplySniffer {
 
 impl OwnDhcpReplySniffer {
     pub fn open(link: u32) -> KernelResult<Self> {
-        // Just a socket for `ETH_P_ALL` also sees outgoing frames, and the sniffer learns
-        // transaction ids from the client's requests.
+        // Use `ETH_P_ALL`, because only such a socket also sees outgoing frames. The sniffer needs
+        // them to learn the transaction ids of the client's requests.
         let socket = open_packet_socket(link, libc::ETH_P_ALL, Some(&mut build_bpf_filter()))?;
         Ok(Self {
             socket: crate::watch::register_async_fd(socket)?,
@@ -197,7 +197,7 @@ impl SniffedMessage {
             );
         }
 
-        // The offer itself was fine, but it is the last that was heard of a server.
+        // The offer was usable, but no DHCPACK has followed it.
         if self.kind == DHCPOFFER {
             return format!("{summary}, and did not confirm it");
         }
@@ -261,8 +261,8 @@ fn build_bpf_filter() -> [libc::sock_filter; 12] {
     /// The fragment offset and the flag "more fragments".
     const FRAGMENT_BITS: u32 = 0x3fff;
 
-    // The last two arguments are how many instructions to skip if a test is true or false. Each
-    // skip lands on one of the two returns.
+    // The last two arguments of a BPF jump say how many instructions to skip: first if the test
+    // holds, then if it fails. Each skip lands on one of the two returns.
     [
         // Drop the frame unless it is UDP in IPv4.
         bpf_instruction(BPF_LD | BPF_H | BPF_ABS, ETHER_TYPE, 0, 0),

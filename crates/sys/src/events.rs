@@ -190,8 +190,8 @@ impl RtnetlinkSubscription {
                 Err(errno) => return Err(errno.into()),
             };
 
-            // Some namespace has just been given an nsid. That is no change to report, but the new
-            // number could be the host's own.
+            // A namespace has been given an nsid. This is not reported as an event, but the new
+            // nsid could be the host's own.
             if message_type(&self.datagram) == libc::RTM_NEWNSID {
                 self.look_up_unknown_host_nsid();
                 continue;
@@ -444,8 +444,8 @@ impl FirewallSubscription {
         };
 
         for _ in 0..MAX_DATAGRAMS_PER_READ {
-            // Just the header is read, because it is enough to know who made a change, and in which
-            // namespace.
+            // Read only the message's header. Its port id tells who made the change, and the nsid
+            // arrives separately.
             let mut header = [0; NLMSGHDR_BYTES];
             let nsid = match receive_with_nsid(socket, &mut header) {
                 // Skip netpipe's own nftables changes that were sent from one of the ignored

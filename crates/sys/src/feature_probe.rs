@@ -130,7 +130,7 @@ fn create_link(netlink: &mut NetlinkSocket, message: LinkMessage) -> KernelResul
     netlink.create_object(&RouteNetlinkMessage::NewLink(message))
 }
 
-/// How the kernel and its build configuration call a link feature.
+/// The names of a link feature in netpipe, in the kernel and in the kernel's build configuration.
 struct FeatureNames {
     /// The name that netpipe shows.
     name: &'static str,

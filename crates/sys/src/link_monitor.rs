@@ -17,7 +17,8 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use crate::events::open_subscribed_socket;
 use crate::signal::Interrupt;
 
-/// Limits one call, so that a steady flood of notifications cannot keep it from returning.
+/// The most notifications that one call discards, so that a steady flood cannot keep the call from
+/// returning.
 const MAX_DISCARDS_PER_CALL: u32 = 256;
 
 /// A subscription that tells when links change, but not how.

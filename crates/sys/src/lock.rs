@@ -288,8 +288,8 @@ pub fn try_acquire_pid_lock(
         let file = open_or_create_lock_file(&path)?;
         let lock = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(lock) => lock,
-            // The lock is refused both by a real owner and by a passing reader. Just the owner is a
-            // reason to give up.
+            // The exclusive lock is refused if the file has an owner, but also while another
+            // process briefly reads the file. Give up only if there is an owner.
             Err((file, Errno::EWOULDBLOCK)) => {
                 if has_exclusive_owner(file) {
                     return Ok(None);
@@ -307,14 +307,14 @@ pub fn try_acquire_pid_lock(
             continue;
         }
 
-        // A previous owner that crashed has left its PID in the file.
+        // Empty the file first, because an owner that crashed may have left its PID there.
         lock.set_len(0).or_file_error("write", &path)?;
         write!(&*lock, "{}", std::process::id()).or_file_error("write", &path)?;
         return Ok(Some(PidFileLock { _lock: lock, path }));
     }
 }
 
-/// Returns whether some process holds `file` exclusively, which shows in a shared lock being
+/// Returns whether some process holds `file` exclusively. The test is whether a shared lock is
 /// refused.
 fn has_exclusive_owner(file: File) -> bool {
     Flock::lock(file, FlockArg::LockSharedNonblock).is_err()

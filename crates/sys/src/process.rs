@@ -188,8 +188,8 @@ impl ListenerFd {
         Ok(None)
     }
 
-    /// Returns whether this remembered descriptor answers the question about `pid` and `path`: the
-    /// question is the same, and the descriptor still leads to the same socket.
+    /// Returns whether this descriptor was found for the same `pid` and `path`, and still leads to
+    /// the same socket.
     fn is_still_open_for(&self, pid: u32, path: &str) -> bool {
         self.pid == pid
             && self.path == path
@@ -321,7 +321,7 @@ impl SocketCloserChild {
 
     /// Reaps the child if it has exited. Returns false if it is still running.
     fn try_reap(&self) -> bool {
-        // The child is cloned without an exit signal, and `waitpid` sees such a child just with
+        // The child is cloned without an exit signal, and `waitpid` sees such a child only with
         // `__WALL` or `__WCLONE`.
         let flags = libc::WNOHANG | libc::__WALL;
         // SAFETY: the status pointer is null, so `waitpid` writes nothing.

@@ -149,7 +149,7 @@ impl ShapingQdiscs {
     pub fn matches_within_rounding(&self, actual: &Self) -> bool {
         let tbf_matches = match (&self.tbf, &actual.tbf) {
             (Some(expected), Some(actual)) => expected.matches_within_rounding(actual),
-            // At least one side has no tbf, so they match just if neither has one.
+            // At least one side has no tbf, so they match only if neither has one.
             (expected, actual) => expected.is_none() && actual.is_none(),
         };
         tbf_matches && self.netem == actual.netem
@@ -194,7 +194,8 @@ impl fmt::Display for RootQdiscOwnership {
     }
 }
 
-/// One qdisc of the kernel's dump. `netem` or `tbf` has its options, if it is of that kind.
+/// One qdisc of the kernel's dump. The fields `netem` and `tbf` hold the options of a qdisc of that
+/// kind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Qdisc {
     /// The interface index of the qdisc's link.

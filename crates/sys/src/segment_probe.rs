@@ -153,7 +153,7 @@ fn open_storm_taps(outlets: &[Outlet<'_>]) -> Option<Vec<OwnedFd>> {
     links.iter().rev().take(MAX_TAPS).map(open_tap).collect()
 }
 
-/// What distinguishes the frames of one `LoopProbe`. In a frame, it follows the probe's token.
+/// Identifies one frame of a `LoopProbe`. In the frame, this id follows the probe's random token.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct FrameId {
     round: u8,
@@ -306,7 +306,8 @@ fn sniff_for_link_with_broadcast_storm(tap: &OwnedFd) -> Option<LinkIndex> {
 
         // Compare frames without their VLAN tag, which only an outgoing frame may still have.
         let is_outgoing = link_address.pkttype() == libc::PACKET_OUTGOING;
-        // `insert` returns the direction in which the same frame was last seen, if it was.
+        // `insert` returns the direction in which the same frame was last seen, or `None` for a new
+        // frame.
         if let Some(was_outgoing) =
             was_outgoing_by_frame.insert(strip_vlan_tag(&frame), is_outgoing)
             && was_outgoing != is_outgoing

@@ -28,7 +28,8 @@ struct Identity {
 }
 
 impl Identity {
-    /// Changes the user last, because changing the groups needs root.
+    /// Switches the calling process to this identity. The user is changed last, because changing
+    /// the groups needs root.
     fn assume(&self) -> nix::Result<()> {
         setgroups(&self.supplementary_groups)?;
         setgid(self.group)?;

@@ -97,7 +97,7 @@ pub fn list_accepted() -> KernelResult<Vec<AcceptedConnection>> {
     let mut socket = NetlinkSocket::open_protocol(NETLINK_SOCK_DIAG)?;
     let mut connections = Vec::new();
     for (family, proc_file) in [(libc::AF_INET, "tcp"), (libc::AF_INET6, "tcp6")] {
-        // Read `/proc` just if some connection needs the ping-pong hint.
+        // Read `/proc` only if some connection needs the ping-pong hint.
         let pingpong_inodes = LazyCell::new(|| read_pingpong_mode_socket_inodes(proc_file));
         let mut body = build_inet_diag_request(family as u8, L4Protocol::Tcp, 1 << TCP_ESTABLISHED);
         body[REQUEST_EXTENSIONS_OFFSET] = REQUEST_TCP_INFO;
@@ -107,8 +107,8 @@ pub fn list_accepted() -> KernelResult<Vec<AcceptedConnection>> {
         })?);
     }
 
-    // The dump also has the connections that this namespace has opened as a client. Those of a
-    // server are recognised by a local port on which a socket is bound.
+    // The dump also has the connections that this namespace has opened as a client. Keep only those
+    // whose local port has a listening or merely bound socket.
     let ports = listeners::list_bound_ports(L4Protocol::Tcp);
     connections.retain(|connection| ports.contains(&connection.port));
     Ok(connections)

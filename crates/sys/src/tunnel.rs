@@ -332,8 +332,8 @@ fn put_geneve_attributes(attrs: &mut AttributeWriter, encap: &TunnelEncapParams)
         ifla_geneve::REMOTE6,
         encap.remote,
     );
-    // A TTL of 0 means inheriting the inner packet's. Unlike VXLAN's, Geneve's attribute for that
-    // has a value.
+    // A TTL of 0 means that the inner packet's TTL is inherited. Geneve's `TTL_INHERIT` attribute
+    // needs a value, unlike VXLAN's.
     match encap.ttl {
         0 => attrs.put(ifla_geneve::TTL_INHERIT, &[1]),
         ttl => attrs.put(ifla_geneve::TTL, &[ttl]),
@@ -353,7 +353,8 @@ pub(super) fn parse_tunnel_message(body: &[u8]) -> Option<KernelTunnel> {
     let data = find_attribute(info, libc::IFLA_INFO_DATA).unwrap_or_default();
 
     let (encap, dev) = match strip_trailing_nul(kind) {
-        // `Gre` covers both IP versions, which its addresses tell apart.
+        // `TunnelKind::Gre` covers both IP versions. The tunnel's addresses tell which one is in
+        // use.
         b"gre" | b"ip6gre" => parse_gre_attributes(TunnelKind::Gre, data),
         b"gretap" => parse_gre_attributes(TunnelKind::Gretap, data),
         b"ip6gretap" => parse_gre_attributes(TunnelKind::Ip6gretap, data),

@@ -82,8 +82,8 @@ pub fn start_systemd_pings_and_hang_killer() -> impl Future<Output = ()> {
 /// Returns the heartbeat future, which the calling thread's runtime must poll.
 pub fn start_hang_killer_if_supervised(is_supervised: bool) -> impl Future<Output = ()> {
     let thread = gettid();
-    // This `Arc` is dropped when the heartbeat future is first polled, or dropped itself. The
-    // watchdog thread checks a weak reference to learn that startup has finished.
+    // `starting` is dropped when the heartbeat future is first polled, or when that future is
+    // dropped. The watchdog thread checks a weak reference to learn that startup has finished.
     let starting = Arc::new(());
     let starting_weak = Arc::downgrade(&starting);
     let ping_and_wait_for_next_check = move || {

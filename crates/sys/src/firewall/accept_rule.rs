@@ -7,8 +7,8 @@
 //! comment is its *owner mark*, by which netpipe recognises its own rules later.
 //!
 //! Some of these types are saved in *records*, the entries of netpipe's database, and are read back
-//! to build an `iptables` command line. Other programs can write to that database, which is why
-//! tables and chains are enums instead of strings.
+//! to build an `iptables` command line. Tables and chains are enums instead of strings, so that a
+//! record cannot inject an option.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -96,7 +96,7 @@ impl ForwardAcceptRule {
     }
 }
 
-/// Lets functions that convert a reference to any kind of rule accept this kind too.
+/// Lets a `ForwardAcceptRule` be passed to the functions that take any kind of accept rule.
 impl From<&Self> for ForwardAcceptRule {
     fn from(rule: &Self) -> Self {
         rule.clone()

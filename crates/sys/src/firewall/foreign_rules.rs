@@ -118,8 +118,8 @@ pub(super) struct ForeignBlockingRule {
 }
 
 impl ForeignBlockingRule {
-    /// Returns whether this rule's interfaces leave it possible that the rule matches some packet
-    /// of `subject`.
+    /// Returns whether this rule could match some packet of `subject`, judging only by the rule's
+    /// interfaces.
     fn may_match_traffic(&self, subject: &AcceptRuleMatch) -> bool {
         let input = self.input.as_deref();
         let output = self.output.as_deref();
@@ -201,8 +201,9 @@ fn is_bypassed_blocker(
 ) -> bool {
     match later {
         ForwardChainEntry::Own { .. } => false,
-        // A rule in FORWARD that precedes the jump bypasses all of DOCKER-USER. A rule in DOCKER-USER
-        // is only listed before the jump, and is reached through it.
+        // If netpipe's rule is in FORWARD, before the jump to DOCKER-USER, it bypasses that whole
+        // chain. If the rule is in DOCKER-USER, packets reach it through the jump, so the jump is
+        // not bypassed.
         ForwardChainEntry::ToDockerUser => own_chain == IptablesChainName::Forward,
         ForwardChainEntry::Foreign(foreign_rule) => foreign_rule.may_match_traffic(subject),
     }
@@ -235,7 +236,8 @@ struct ForeignRuleParser<'a> {
     interfaces: ForeignBlockingRule,
     /// What a `meta` expression has loaded for the next comparison.
     loaded_meta_key: Option<u32>,
-    /// False for a rule that only counts, logs or marks packets.
+    /// Whether the rule has a verdict or an iptables target, or an expression that may block, such
+    /// as `reject`. False for a rule that only counts packets.
     has_verdict: bool,
     /// The verdict as an iptables target. A verdict without one, such as drop, counts as blocking.
     iptables_target: Option<&'a str>,

@@ -88,7 +88,7 @@ impl XtablesLockWatcher {
     pub fn poll_changed(&mut self) -> bool {
         let now = Instant::now();
         if self.read_lock_events() {
-            // The event may have been the file's creation, so that it is not watched yet.
+            // If the lock file has just been created, it has no watch yet, so add one.
             self.add_lock_file_watch();
             let first = self.unreported_uses.map_or(now, |uses| uses.first);
             self.unreported_uses = Some(LockUses { first, last: now });

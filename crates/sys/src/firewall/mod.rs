@@ -139,8 +139,8 @@ pub fn missing_bridge_accept_rules(
 /// Returns whether br_netfilter passes this family's packets to the firewall, for a bridge with
 /// these `nf_call_*` options.
 pub fn is_bridge_netfilter_on(family: IpFamily, bridge_flags: BridgeNfCallFlags) -> Result<bool> {
-    // The sysctl exists just while br_netfilter is loaded. If it does, either it or the bridge's
-    // own option turns the filtering on.
+    // The sysctl exists only while `br_netfilter` is loaded. With the module loaded, either the
+    // sysctl or the bridge's own option turns the filtering on.
     let Some(is_on_for_all_bridges) = forward_state::read_bridge_nf_call_sysctl(family)? else {
         return Ok(false);
     };

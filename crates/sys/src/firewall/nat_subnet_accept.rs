@@ -32,7 +32,7 @@ impl LinkAndSubnetMatch {
         subnet: IpNetwork,
         direction: MatchDirection,
     ) -> Result<Self> {
-        // The rules for a bridge's name apply to any link, so borrow that check.
+        // Any link's name has the same restrictions as a bridge's, so reuse that check.
         IptablesSafeBridgeName::new(link.strip_suffix('*').unwrap_or(link))?;
         Ok(Self {
             link: link.to_owned(),

@@ -33,7 +33,8 @@ const NFGENMSG_BYTES: usize = 4;
 /// The `family` that makes a request apply to all families (`NFPROTO_UNSPEC`).
 pub(super) const ALL_FAMILIES: u8 = 0;
 
-/// The generation that disables a batch's generation check.
+/// The value to pass as a batch's ruleset generation, so that the batch is applied even if the
+/// ruleset has changed.
 pub(super) const ANY_GENERATION: u32 = 0;
 
 /// The attribute writer for a request that has no attributes.

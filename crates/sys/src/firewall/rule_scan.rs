@@ -205,8 +205,9 @@ struct MatchedPorts {
 }
 
 impl MatchedPorts {
-    /// Guesses the field from the length of `value`. In a container engine's DNAT rule, the last
-    /// one-byte comparison is the protocol, and the two-byte comparisons after it are ports.
+    /// Records a value that the rule compares with, and guesses the field from the value's length.
+    /// In a container engine's DNAT rule, the last one-byte comparison is the protocol, and the
+    /// two-byte comparisons after it are ports.
     fn record_comparison(&mut self, value: &[u8]) {
         match *value {
             [protocol] => {

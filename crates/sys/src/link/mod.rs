@@ -151,7 +151,7 @@ impl Link {
 
         // The link lacks the expected mark, perhaps after a crash, so its MAC has to decide. But
         // netpipe can run with several *stores*, or databases, on one host, and another store may
-        // derive the same MAC. A link that is marked by such a store is not this one's.
+        // derive the same MAC. So a link that another store has marked does not match.
         let has_mac = mac.is_some() && self.mac == mac;
         has_mac && !self.is_marked_by_other_store(mark)
     }
@@ -174,8 +174,8 @@ impl Link {
     /// Returns whether this link depends on the link with this index: as its port, as its veth
     /// peer, or as a VLAN, macvlan or similar link on top of it.
     pub fn is_port_or_upper_of(&self, index: u32) -> bool {
-        // `peer` is an index in the peer's own namespace, so it means another link if that is
-        // elsewhere.
+        // `peer` is an index in the peer's own namespace. If that is another namespace, an equal
+        // index means a different link.
         let stacked = self.peer == Some(index) && !self.peer_in_other_netns;
         self.master == Some(index) || stacked
     }
@@ -431,7 +431,7 @@ pub fn rename_keeping_altname(
     if link.altnames.iter().any(|name| name == new.as_str()) {
         netlink.send_change(&RouteNetlinkMessage::DelLinkProp(altname_message(new)), 0)?;
     }
-    // The old name can become an alternative name just after the rename has freed it.
+    // Rename first: the old name can become an alternative name only after the rename has freed it.
     send_setlink(netlink, builder().name(new.as_str()))?;
     netlink.create_object(&RouteNetlinkMessage::NewLinkProp(altname_message(old)))
 }
@@ -532,8 +532,8 @@ pub fn delete_by_index(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<
 
 /// Returns an interface group that no link in the namespace is in, for `delete_batch`.
 pub fn find_unused_group(netlink: &mut NetlinkSocket) -> KernelResult<u32> {
-    /// This is above the group numbers that administrators put in /etc/iproute2/group, and is not
-    /// the default group 0.
+    /// The first interface group to try. It is far above the group numbers that administrators
+    /// usually choose, and is not the default group 0.
     const FIRST_CANDIDATE_GROUP: u32 = 0x6e70_0000;
 
     let used: Vec<u32> = list(netlink)?.into_iter().map(|link| link.group).collect();

@@ -102,7 +102,8 @@ fn nic_mode_to_ipvlan_mode(mode: NicSubinterfaceMode) -> Option<IpVlanMode> {
     }
 }
 
-/// Sets a macvlan's mode. Callers never pass an ipvlan mode; those only complete the match.
+/// Sets a macvlan's mode. Callers never pass an ipvlan mode, so the ipvlan arms only make the
+/// `match` exhaustive.
 fn builder_with_macvlan_mode(
     builder: LinkMessageBuilder<LinkMacVlan>,
     mode: NicSubinterfaceMode,

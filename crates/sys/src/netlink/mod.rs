@@ -59,7 +59,7 @@ const LARGE_BATCH_BYTES: usize = 32 * 1024;
 
 /// The length of `struct nlmsghdr`.
 const NLMSGHDR_BYTES: usize = 16;
-// The positions of its fields.
+// The positions of the fields in `struct nlmsghdr`.
 const LENGTH_FIELD: Range<usize> = 0..4;
 const TYPE_FIELD: Range<usize> = 4..6;
 const FLAGS_FIELD: Range<usize> = 6..8;
@@ -373,7 +373,8 @@ impl NetlinkSocket {
         let expects_single_reply = request.flags & (NLM_F_ACK | NLM_F_DUMP) == 0;
         let mut was_dump_interrupted = false;
         self.receive_responses(self.sequence, |reply| {
-            // An interrupted dump is still read to its end, and reported just afterwards.
+            // An interrupted dump is still read to its end. The interruption is reported only
+            // afterwards.
             was_dump_interrupted |= reply.flags & NLM_F_DUMP_INTR != 0;
             // `NLMSG_ERROR` is an error or, with the code 0, an acknowledgement. `NLMSG_DONE` ends
             // a dump.

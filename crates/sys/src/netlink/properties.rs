@@ -232,7 +232,7 @@ fn gen_and_round_trip_port_vlans(generator: &mut ValueGenerator<'_>) -> Vec<u8> 
 fn gen_and_round_trip_qdisc(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
     let netem = Netem {
         limit: generator.gen_u32(),
-        // Scale the delay beyond 32 bits of ticks, so that it needs the 64-bit attribute.
+        // Scale the delay up, so that it can exceed 32 bits of ticks and need the 64-bit attribute.
         delay: u64::from(generator.gen_u32()) * 800,
         jitter: generator.gen_u32().into(),
         loss: generator.gen_u32(),

@@ -132,8 +132,8 @@ impl Netns {
             return enter().map_err(enter_failed_error);
         }
 
-        // The calling thread would not be allowed back into its own namespace, so a new thread
-        // makes the trip and ends there.
+        // The calling thread would not be allowed back into its own namespace, so run `work` on a
+        // new thread, which never needs to return.
         let thread_result = std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().name("netns".into());
             thread

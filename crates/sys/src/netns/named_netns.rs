@@ -24,8 +24,8 @@ pub fn add(name: &str) -> Result<()> {
     ensure_shared_netns_dir()?;
     let path = name_to_path(name);
 
-    // Create the file on which the namespace will be mounted. Of two processes that want the same
-    // name, just one succeeds here.
+    // Create the file on which the namespace will be mounted. If two processes want the same name,
+    // only one succeeds here.
     let created = OpenOptions::new()
         .write(true)
         .create_new(true)

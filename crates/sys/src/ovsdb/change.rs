@@ -381,8 +381,8 @@ fn wait_applied_and_check_interface(
         .with_hint("check that ovs-vswitchd is running, and see its log"));
     }
 
-    // A working interface has an OpenFlow port number. If the daemon could not open it, the number
-    // is missing or negative, and `error` may say why.
+    // A working interface has an OpenFlow port number. If ovs-vswitchd could not open the
+    // interface, the number is missing or negative, and `error` may say why.
     let reason = match read::find_interface(client, name)? {
         Some(interface) => match (interface.error, interface.ofport) {
             (Some(text), _) => escape_and_truncate(&text),

@@ -9,8 +9,8 @@
 //! - An `echo` request must be answered to keep the connection alive.
 //! - An `update` notification belongs to a *monitor*, which is a subscription to a table's changes.
 //!
-//! One monitor tells when a change has taken effect. Each change that netpipe commits gets a
-//! configuration number, and the switch's daemon, ovs-vswitchd, writes that number to the column
+//! One monitor tells when a change has taken effect. A change that netpipe waits for gets a
+//! configuration number. The switch's daemon, ovs-vswitchd, writes that number to the column
 //! `cur_cfg` when it has applied the change. `wait_for_config_applied` reads messages until that
 //! happens.
 

@@ -188,8 +188,8 @@ fn routes_round_trip_through_a_record() {
             let reparsed = route::parse_kernel_route_per_next_hop(&message_to_bytes(
                 &route::build_route_message(link, &recorded),
             ));
-            // The expiry is sent only when a route is added, and a record saves neither of the
-            // other two fields.
+            // Reset what is not meant to survive. The expiry is sent only when a route is added,
+            // and the JSON has neither `shared` nor `next_hop_id`.
             parsed.expires = None;
             parsed.shared = false;
             parsed.next_hop_id = None;

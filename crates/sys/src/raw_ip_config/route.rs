@@ -158,8 +158,8 @@ impl RawRoute {
         Self {
             gateway: None,
             protocol: RTPROT_KERNEL,
-            // `new` requires a gateway, so the subnet's address stands in. The field above
-            // overrides it.
+            // `new` requires a gateway, so pass the subnet's address as a placeholder.
+            // `gateway: None` above overrides it.
             ..Self::new(subnet, subnet.ip(), Some(metric))
         }
     }
@@ -351,7 +351,7 @@ pub(super) fn parse_kernel_route_per_next_hop(body: &[u8]) -> Option<Vec<LinkAnd
     route.destination = IpNetwork::new(destination, *body.get(RTM_DST_LEN_OFFSET)?).ok()?;
     classify_next_hop_object(&mut route, output_links.len());
     if output_links.is_empty() && multipath_hops.is_empty() {
-        // The route drops packets, or uses a next-hop object.
+        // The route names no link, because it drops packets or uses a next-hop object.
         output_links.push(NO_LINK);
     }
 

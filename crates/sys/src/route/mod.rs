@@ -298,7 +298,7 @@ pub fn list_by_family(netlink: &mut NetlinkSocket, family: IpFamily) -> KernelRe
         IpFamily::V6 => AddressFamily::Inet6,
     };
 
-    // The kernel applies the request's table as a filter just while strict checking is on.
+    // The kernel filters the dump by table only while strict checking is on.
     netlink.set_strict_check(true);
     let replies = netlink.dump(&RouteNetlinkMessage::GetRoute(message));
     netlink.set_strict_check(false);
@@ -388,7 +388,8 @@ pub(super) fn parse_route_message(reply: RouteNetlinkMessage) -> Option<(u32, Ro
             // Medium is the default preference of an IPv6 route, so it need not be preserved.
             RouteAttribute::Preference(RoutePreference::Medium) => {}
             other if PRESERVED_ATTRIBUTES.contains(&other.kind()) => {
-                // The crate has already parsed the attribute, so turn it back into bytes.
+                // The netlink-packet-route crate has already parsed the attribute, so turn it back
+                // into bytes.
                 let mut value = vec![0; other.value_len()];
                 other.emit_value(&mut value);
                 route.kept.push((other.kind(), to_hex(&value)));

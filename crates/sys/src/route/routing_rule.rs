@@ -34,8 +34,8 @@ pub struct RoutingRule {
     /// Whether the rule applies to the packets that do *not* match its selectors, as with
     /// `ip rule add not`. This field is parsed, but never sent.
     pub is_inverted: bool,
-    /// Whether the kernel reported an attribute or a TOS, for which this struct has no field. It
-    /// keeps such a rule from comparing equal to the plain rule.
+    /// Whether the kernel reported a TOS, or an attribute for which this struct has no field. The
+    /// flag keeps such a rule from comparing equal to a plain rule.
     pub(super) has_other_attributes: bool,
 }
 

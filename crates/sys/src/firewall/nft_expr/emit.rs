@@ -486,8 +486,8 @@ pub(super) fn emit_connlimit(
         }
     }
 
-    // Each group is an element of the set with a `connlimit` of its own. The inverted flag makes
-    // that match when the count is exceeded.
+    // Each group is an element of the set, with a `connlimit` expression of its own.
+    // `NFT_CONNLIMIT_F_INV` makes that expression match when the limit is exceeded.
     emit_named_expr_element(attrs, "dynset", |data| {
         data.put_str(NFTA_DYNSET_SET_NAME, set);
         data.put_be32(NFTA_DYNSET_OP, NFT_DYNSET_OP_ADD);

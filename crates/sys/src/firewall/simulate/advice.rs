@@ -193,8 +193,8 @@ impl Firewall {
         // ufw's own chains.
         let is_ufws_chain = chain == base.name || chain.starts_with("ufw");
 
-        // firewalld and ufw write iptables or nftables rules themselves, so they are tested before
-        // those two.
+        // firewalld and ufw write iptables or nftables rules themselves, so test for them before
+        // plain iptables and nftables.
         if base.family_name() == "bridge" {
             Self::NftBridgeFamily
         } else if base.table == "firewalld" {
@@ -436,7 +436,8 @@ fn format_iptables_allow_command(
         destination: "-d",
     };
     let scope = format_match_conditions(&flow.scope, keywords, format_iptables_ifname);
-    // One command is needed for each entry. DNS takes two, because `-p` names a single protocol.
+    // Each entry of `services` becomes one command. DNS takes two, because `-p` names a single
+    // protocol.
     let services = match flow.service {
         FlowProtocol::Any if flow.is_translated => vec![" -m conntrack --ctstate DNAT".into()],
         FlowProtocol::Any => vec![String::new()],
@@ -611,7 +612,8 @@ fn format_firewalld_allow_command(
         FilterHook::Forward if flow.is_bridged => {
             format_zone_forward_commands(&zone_command, &flow.input)
         }
-        // A deny rule or another policy drops the flow, so the accept rule has to run before those.
+        // A deny rule or another policy drops the flow, so the accept rule goes into a policy that
+        // runs early.
         FilterHook::Forward if is_denied || dropping_chain.contains("_policy_") => {
             EARLY_FORWARD_POLICY.format_commands(&rich_rule)
         }

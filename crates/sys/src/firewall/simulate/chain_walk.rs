@@ -122,7 +122,8 @@ impl RuleVerdictWithCertainty {
     }
 }
 
-/// Why the firewall gets a warning: what drops the packet or, for `Missed`, fails to drop it.
+/// The reason for a firewall warning: what drops the packet or, for `Missed`, what fails to drop
+/// it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DropCause {
     /// The packet is dropped by the base chain's default policy.
@@ -300,7 +301,8 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
                 break;
             }
             let continuation = self.follow_rule(chain, &rule, depth, &mut outcome)?;
-            // Keep the earliest return. At a base chain, an accept rule has to come before it.
+            // Keep the earliest return. In a base chain, a suggested accept rule has to come before
+            // that return.
             if continuation == Continuation::CallingChain && outcome.first_return.is_none() {
                 outcome.first_return = Some(ReturnPoint {
                     last_drop_rule: rule.last_drop_rule,

@@ -63,7 +63,7 @@ pub struct FirewallSimulator {
     legacy_listings: BTreeMap<IpFamily, String>,
 }
 
-/// Identifies an nf_tables chain. A chain's name is unique just within its table and family.
+/// Identifies an nf_tables chain. A chain's name is unique only within its table and family.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct NftChainKey {
     family: u8,
@@ -140,7 +140,7 @@ impl FirewallSimulator {
         past_accepts: bool,
     ) -> Result<Vec<String>> {
         let mut chains = Vec::new();
-        // The bridge flags matter just for a bridged flow, so the defaults will do.
+        // The bridge flags matter only for a bridged flow, so the defaults will do.
         for entry_point in self.entry_points_of(flow, BridgeNfCallFlags::default())? {
             let entry_chain = self.open_entry_point(entry_point, flow);
             let mut walker =

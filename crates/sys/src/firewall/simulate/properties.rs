@@ -209,7 +209,8 @@ fn nft_rule_is_own_only_with_owner_comment() {
     });
 }
 
-/// Checks the same as the previous test, for damaged iptables listings.
+/// A legacy rule without netpipe's owner mark must never be recognised as netpipe's, even in a
+/// damaged listing.
 #[test]
 fn legacy_rule_is_own_only_with_owner_comment() {
     let samples = netpipe_fuzz::generate_samples(12, &|generator| {
@@ -534,7 +535,7 @@ fn uncommon_rule_samples() -> Vec<Vec<u8>> {
 
     for name in ["ct", "fib", "lookup", "target", "queue", "reject"] {
         add_rule(&|list| {
-            // The three attributes mean something else in each of these expressions.
+            // The attribute types 1 to 3 have a different meaning in each of these expressions.
             encode_expression(list, name, &[(1, 1), (2, 0), (3, 2)], &[]);
             let numbers = [
                 (wire::RANGE_SREG, wire::REG_1),

@@ -140,7 +140,8 @@ fn evaluate_port_ranges(
 
     let has_source = info.range_contains(SOURCE_PORTS_OFFSET, flow.source_port())?;
     let inverts_source = invert_flags & INVERT_SOURCE != 0;
-    // The source port is outside the range, or inside a range that is negated with `!`.
+    // The match fails if the source port is outside the range, or inside a range that is negated
+    // with `!`.
     if has_source == inverts_source {
         return Some(false);
     }

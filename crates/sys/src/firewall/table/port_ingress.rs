@@ -104,7 +104,7 @@ impl PortIngressTable<'_> {
                 return Ok(false);
             }
             let flags = table.get_table(&|table| table.find_be32(NFTA_TABLE_FLAGS))?;
-            // netpipe sets no flags, so an active table has none. A dormant table has one.
+            // netpipe sets no table flags, so any flag, such as `dormant`, counts as a difference.
             Ok(flags == Some(0))
         })
     }

@@ -41,8 +41,8 @@ impl NftTablePatch {
             return Ok(());
         };
 
-        // `EPERM` suggests a missing feature only if some rule rewrites a header. The rules of a
-        // large, patched table are searched for one, and any other table is assumed to have one.
+        // `EPERM` suggests a missing feature only if some rule rewrites a header. For a large,
+        // patched table, check the rules. Assume that any other table has such a rule.
         let may_have_rewrites =
             !self.table.is_patched || self.uses_feature(OptionalFeature::HeaderRewrite);
         if !errno_may_mean_missing_feature(error.errno, may_have_rewrites) {
@@ -142,8 +142,7 @@ impl NftTablePatch {
         batch: &mut TableBatch<'_>,
         omitted_features: &[OptionalFeature],
     ) {
-        // Look just at the rules that are written in full, because a stand-in counter refers to
-        // nothing.
+        // Skip the rules that are replaced by a counter, because a counter needs no helper or set.
         let terms: Vec<&NftExpr> = self
             .rules_to_write()
             .filter(|rule| !needs_any_feature(rule, omitted_features))
