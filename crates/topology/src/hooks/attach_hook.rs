@@ -103,8 +103,8 @@ impl LockedProjectHooks {
             AttachMode::Overwrite(record) => {
                 self.overwrite_link(position, &request_with_network, record)?
             }
-            // Otherwise run the hook as the user wrote it, with or without `--exact`. `None` means
-            // not to wait for the container.
+            // Otherwise run the hook as the user wrote it, with or without `--exact`. The `None`
+            // passed to `attach_target` means not to wait for the container.
             _ if hook.exact => attach_with_exact_options(ctx, request.clone())?,
             _ => attach::attach_target(ctx, request, None)?,
         };
@@ -438,9 +438,9 @@ impl LockedProjectHooks {
         owner: &AttachmentId,
         kept: &[AttachHook],
     ) {
-        // A hook's `run` is the latest start of the container that runs the hooks, among those that
-        // included the hook. A hook that claims the interface expires if the current hook's run
-        // supersedes its own.
+        // Each start of the container that runs the hooks is a *run*, and a hook's `run` is the
+        // latest one that included the hook. A hook that claims the interface expires if the
+        // current hook's run supersedes its own.
         let current_run = self.record.hooks[position].run.clone();
         for hook in &mut self.record.hooks {
             let is_kept = hook

@@ -109,14 +109,14 @@ impl LockedProjectHooks {
         let Some(exclusive) = self.find_exclusive_resource(position)? else {
             return Ok(HookTargets::all_of(&replicas));
         };
-        // No replica can be chosen if the service has none, or just stopped one-off containers.
+        // No replica can be chosen if the service has none, or only stopped one-off containers.
         let Some(chosen_replica) = choose_replica_for_exclusive_hook(&replicas, &exclusive.holders)
         else {
             return Ok(HookTargets::all_of(&replicas));
         };
         let setting = exclusive.description;
 
-        // Each other running replica goes without the hook, which is reported.
+        // The other running replicas do not get the hook. Report each of them as an error.
         for other_replica in replicas
             .iter()
             .filter(|container| container.is_running && container.name != chosen_replica.name)

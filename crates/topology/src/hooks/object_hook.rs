@@ -133,8 +133,8 @@ impl LockedProjectHooks {
     /// Changes a tunnel to match `spec`, but keeps the peers and VLANs that `spec` does not
     /// mention, unless only expired hooks wanted them.
     fn change_tunnel(&self, spec: TunnelSpec, replaced_objects: &[HookHostObjectId]) -> Result<()> {
-        // Of the expired hooks' objects, drop those that no remaining hook of this project names,
-        // that this project tracks, and that no other project's hook names.
+        // Drop an object of the expired hooks only if this project tracks it, and no remaining hook
+        // names it, in this project or in another.
         let no_longer_named =
             subtract_objects(replaced_objects, &list_objects_of_hooks(&self.record.hooks));
         let tracked = intersect_objects(&no_longer_named, &self.record.objects);
