@@ -135,9 +135,9 @@ impl Uninstaller {
     /// Removes everything, and returns the steps that removed the setup's files.
     pub fn run(&self, interrupt: &Interrupt, warn: &dyn Fn(&str)) -> Result<Vec<SetupFileStep>> {
         let state_dir = self.options.state_dir_or_default();
-        // The host may use up to three stores during the removal: the current one, the one after
-        // leaving the fabric, and its own. Each has a *journal*, a file of this host's writes. Note
-        // those files, to delete them at the end.
+        // The *journal* is a file that records this host's writes to the store. Its path is noted
+        // three times: now, after leaving the fabric, and with the host's own store. The files at
+        // those paths are deleted at the end.
         let initial_journal = self
             .open_context(StoreAccessMode::Report, interrupt)?
             .records
@@ -207,7 +207,8 @@ impl Uninstaller {
         Ok(ctx.records.journal_path())
     }
 
-    /// Leaves the fabric in the orderly way, with its managers' consent and a drain of connections.
+    /// Leaves the fabric as `netpipe fabric leave` does without `--force`, with the default timeout
+    /// for draining connections.
     #[cfg(feature = "cluster")]
     fn leave_fabric(&self, interrupt: &Interrupt, warn: &dyn Fn(&str)) -> Result<()> {
         let wait = netpipe_tenants::drain::DrainWaitOptions {
@@ -231,7 +232,8 @@ impl Uninstaller {
     }
 }
 
-/// Returns whether the host is in a fabric, or has not finished an earlier attempt to leave it.
+/// Returns whether the host is in a fabric, or has files from an unfinished attempt to join or
+/// leave one.
 fn has_fabric_files(state_dir: &Path) -> bool {
     let fabric_files = [
         FabricFileName::Membership,

@@ -84,9 +84,9 @@ pub(super) fn list_in_removal_order(ctx: &Context) -> Result<Vec<ObjectToRemove>
     let networks = registry.readable_networks()?;
     if ctx.records.is_shared() {
         for (_, spec) in networks {
-            // `is_managed` means that netpipe provides the network's gateway. Unless the host is in
-            // a *fabric* (`membership`), a group of hosts joined by tunnels, the bridge has that
-            // gateway for as long as the host uses this store, so it must stay.
+            // `is_managed` means that netpipe provides the network's gateway. The bridge has that
+            // gateway for as long as the host uses this store, so the bridge must stay. The
+            // exception is a host in a *fabric* (`membership`), a group of hosts joined by tunnels.
             let bridge_has_gateway = spec.is_managed() && ctx.membership.is_none();
             if bridge_has_gateway {
                 bridges.retain(|bridge| spec.bridge.as_ref() != Some(bridge));
