@@ -4,9 +4,9 @@
 //! `app/port`, but may not put it, and may not get a range that reaches beyond `app/`. A user with
 //! the role `root` is an administrator and may access every key.
 //!
-//! A change is checked when it arrives, and again when it is applied from the Raft log, because
-//! users and roles can change in between. To notice that, a request's identity carries the *auth
-//! revision*, a counter of such changes, at which the user was authenticated.
+//! A change is checked when it is applied from the Raft log. Users and roles may have changed since
+//! the request arrived. To notice that, a request's identity carries the *auth revision*, a counter
+//! of such changes, at which the user was authenticated.
 //!
 //! Every check passes while authentication is off. The rules follow etcd's
 //! `server/etcdserver/apply_auth.go` and `server/auth/range_perm_cache.go`.
@@ -32,8 +32,8 @@ impl AuthState {
         self.revision
     }
 
-    /// Returns whether a client certificate for `user` is still welcome. Always true while
-    /// authentication is off.
+    /// Returns whether `user` exists and the key of the client's certificate has not been revoked.
+    /// Always true while authentication is off.
     ///
     /// netpipe revokes a certificate's key by creating a role that is named after the key's
     /// fingerprint. `revocation_role` is that name for the client's key.

@@ -28,7 +28,7 @@ use netpipe_base::{Error, Result, ResultExt as _, duration, escape_and_truncate,
 /// How long a JWT is valid by default (etcd: `DefaultTTL`).
 const DEFAULT_JWT_TTL: Duration = Duration::from_secs(300);
 
-/// The signer: signs and verifies JWTs with the key from `--auth-token`.
+/// Signs and verifies JWTs with the key from `--auth-token`.
 #[derive(Debug)]
 pub struct JwtTokenProvider {
     /// The signing algorithm's JWT name, such as `RS256`.

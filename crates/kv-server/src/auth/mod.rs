@@ -20,7 +20,7 @@
 //! # Use by the gRPC services
 //!
 //! A service identifies the client ([`AuthStore::identify_user`]) and puts the [`UserIdentity`]
-//! into the command. For requests that do not enter the log, it runs the checks itself:
+//! into the command. For the following requests, the service runs the checks itself:
 //!
 //! | request | check |
 //! |---|---|

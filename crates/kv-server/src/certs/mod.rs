@@ -108,7 +108,7 @@ pub fn create_certificates(options: &CertGenerationOptions) -> Result<Vec<CertSu
     check_validity_days(options.days)?;
 
     let directory = CertDirectory::open_or_create(&options.directory)?;
-    // One existing file makes this run a renewal, which the user has to ask for.
+    // If any of the files already exists, this run is a renewal, which requires `--force`.
     if let Some(path) = find_existing_file(&directory, &leaves) {
         check_overwrite_allowed(options, &path)?;
     }

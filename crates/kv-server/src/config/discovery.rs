@@ -101,8 +101,8 @@ impl RawFlagValueParser<'_> {
     /// Parses `--discovery URLS/TOKEN`, or else `--discovery-endpoints` and `--discovery-token`.
     /// Returns `None` if the flags give neither URLs nor a token.
     fn parse_discovery_flags(&self) -> Result<Option<DiscoveryStore>> {
-        // The value of a flag that was not given is empty. In `--discovery`, the token follows the
-        // last `/`; without a `/`, the token is empty and is rejected below.
+        // An empty `--discovery` means that the flag was not given. Otherwise the token follows the
+        // last `/`. Without a `/`, the token is empty and is rejected below.
         let (urls, token) = match self.value_or_default("discovery") {
             "" => (
                 self.value_or_default("discovery-endpoints"),
@@ -270,7 +270,7 @@ impl ClusterDiscoveryClient {
     }
 
     /// Waits until `size` members have registered under `prefix`, and returns the founders: the
-    /// first `size`. Fails if this member, which registered as `key`, is not among them.
+    /// first `size`. Fails if this member, which registered as `own_key`, is not among them.
     #[allow(clippy::print_stderr)]
     fn wait_for_founders(
         &self,

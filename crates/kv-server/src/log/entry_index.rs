@@ -75,8 +75,10 @@ impl EntryIndex {
         purged.is_none_or(|purged| index == purged.index + 1)
     }
 
-    /// Appends an entry's location. `entry` is `None` during recovery, when the entry is already on
-    /// disk and is not cached. That clears the cache, which must end with the newest entry.
+    /// Appends an entry's location.
+    ///
+    /// `entry` is `None` during recovery, when the entry is already on disk and is not cached. The
+    /// cache is then cleared, because it must end with the newest entry.
     pub(super) fn push(&mut self, id: LogId, location: RecordLocation, entry: Option<Entry>) {
         if self.locations.is_empty() {
             self.first_index = id.index;
@@ -208,7 +210,8 @@ impl EntryIndex {
     }
 
     /// Converts Raft indexes to slots, which are subscripts of `self.locations`. Omits the entries
-    /// that do not exist, and those after the first that exceed `limit` bytes in total.
+    /// that do not exist. The result is cut to `limit` bytes of records, but keeps at least one
+    /// entry if any exists.
     fn find_slots(&self, indexes: &Range<u64>, limit: u64) -> Range<usize> {
         let start_index = indexes.start.max(self.first_index);
         let end_index = indexes.end.min(self.next_index());

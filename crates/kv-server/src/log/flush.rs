@@ -197,8 +197,8 @@ impl RaftLogInner {
         flush.waiters.notify_all(&result);
 
         let mut state = self.lock_state();
-        // Keep the right to flush if more records were queued during the write, unless the log has
-        // failed.
+        // `flushing` stays set if more records were queued during the write, so that the caller
+        // flushes them too. A log that has failed flushes nothing more.
         state.flushing = state.failed.is_none() && state.dirty;
         if state.flushing {
             FlushOutcome::MoreQueued
@@ -317,7 +317,8 @@ impl RaftLogInner {
             if state.flushing || state.flush_scheduled {
                 return ControlFlow::Continue(());
             }
-            // The log is idle, so the timer takes the right to flush.
+            // No flush is running or scheduled. Setting `flushing` keeps others from starting one
+            // while the timer writes the hint.
             state.flushing = true;
             state.commit_hint_timer_running = false;
         }

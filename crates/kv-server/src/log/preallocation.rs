@@ -109,7 +109,8 @@ impl RaftLogInner {
         }
     }
 
-    /// Runs the task that `schedule_segment_maintenance` started.
+    /// Deletes or recycles the segments that are no longer needed, and allocates a spare if one is
+    /// due.
     fn maintain_segments(self: &Arc<Self>) {
         self.remove_retired_segments();
         self.preallocate_spare_if_needed();

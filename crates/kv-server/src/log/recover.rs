@@ -47,7 +47,8 @@ pub(super) fn replay_or_create_log(
     let mut segment_numbers = sorted_segment_numbers(&file_names);
     let mut last_spare_number = highest_spare_number(&file_names);
 
-    // The member is new, or its directory has been wiped.
+    // There are no segments if the member is new, or its directory has been wiped. Start an empty
+    // log then.
     if segment_numbers.is_empty() {
         last_spare_number += 1;
         let spare_name = preallocated_file_name(last_spare_number);
@@ -285,7 +286,8 @@ impl<'f> ReplayState<'f> {
             return Err(self.corrupt_log_error(previous, self.tail, BAD_CHECKSUM_MESSAGE));
         }
 
-        // The oldest segment has no predecessor to compare with, so the chain starts here.
+        // For the oldest segment, which has no predecessor, this starts the checksum chain. For
+        // later segments the value does not change.
         self.last_checksum = Some(first_record.previous_checksum);
         Ok(())
     }

@@ -164,7 +164,8 @@ fn validate_header(
         return Err(newer_format_error(files, &name, version));
     }
 
-    // The header of another segment is as wrong here as a damaged one.
+    // An intact header that belongs to another segment is reported in the same way as a damaged
+    // header.
     if u32::from_be_bytes(header_field(header, NUMBER_OFFSET)) != number {
         return corrupt("the checksum of the head is wrong");
     }

@@ -261,8 +261,9 @@ impl RaftLogState {
             .entries
             .oldest_location()
             .map(|location| location.segment);
-        // If a file vanished before the purge record was durable, recovery after a power cut would
-        // find entries missing.
+        // The segments are kept until the log is durable up to this position, which includes the
+        // purge record. If their files were deleted earlier, recovery after a power cut would find
+        // entries missing.
         let deletable_at = self.appender.end_position();
         let unused_segments = self.appender.take_segments_before(oldest_needed_segment);
         self.retired.extend(

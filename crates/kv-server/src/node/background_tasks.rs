@@ -50,7 +50,7 @@ const REMOVAL_CHECK_ATTEMPTS: u32 = 50;
 const REMOVAL_NOTICE_ATTEMPTS: u32 = 50;
 const REMOVAL_NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Precedes every term in which a leader is elected.
+/// Stands for "no term". No leader is ever elected in term 0.
 const NO_TERM: u64 = 0;
 
 /// Who leads, according to openraft.

@@ -147,8 +147,7 @@ impl LogCompactor {
     /// stays off until the data grows again.
     async fn enforce_quota(&mut self) {
         let state_machine = &self.node.inner.state_machine;
-        // The *revision* is the store's change counter. This one is from the last put or lease
-        // grant.
+        // `growth_revision` is the store's change counter as of the last put or lease grant.
         let growth_revision = state_machine.last_growth_revision();
         if growth_revision == self.checked_revision {
             return;

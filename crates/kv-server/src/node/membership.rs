@@ -239,8 +239,8 @@ impl RaftNode {
         };
         self.commit_membership_change(change).await?;
 
-        // The leader has removed itself, and now has to find out when to stop. Any other member has
-        // to be told, because it gets no more log entries.
+        // A leader that has removed itself checks with its peers, and then stops. Any other removed
+        // member has to be told, because it gets no more log entries.
         if id == self.inner.id {
             self.spawn_removal_check();
         } else {

@@ -105,8 +105,9 @@ impl RaftNode {
             metrics.state == ServerState::Leader
                 && metrics.membership_config.voter_ids().eq([self.inner.id])
         };
-        // The lease timers start once the entries of earlier leaders are applied, so being the
-        // *primary lessor*, which runs those timers, proves that they are.
+        // `is_primary_lessor` says that this member runs the lease timers. They start only once the
+        // entries of earlier leaders are applied, so running timers prove that those entries are
+        // applied.
         is_sole_voter && self.inner.state_machine.is_primary_lessor()
     }
 

@@ -205,7 +205,7 @@ pub(super) fn initial_applied_position(
     );
     let voters: BTreeSet<MemberId> = members.keys().copied().collect();
     let ids_only = Membership::new_with_defaults(vec![voters], []);
-    // Add the members' names and URLs. That constructor can fail, so `ids_only` is the fallback.
+    // Add the members' names and URLs. `Membership::new` can fail, so `ids_only` is the fallback.
     let membership =
         Membership::new(ids_only.get_joint_config().clone(), members.clone()).unwrap_or(ids_only);
     AppliedLogIdAndMembership {

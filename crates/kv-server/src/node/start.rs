@@ -152,7 +152,8 @@ impl RaftNode {
         }
     }
 
-    /// Starts an election if this member is the only voter, which need not wait for a timeout.
+    /// Starts an election at once if this member is the only voter, instead of waiting for the
+    /// election timeout.
     async fn elect_if_sole_voter(&self) -> Result<()> {
         let raft = &self.inner.raft;
         if !raft.voter_ids().eq([self.inner.id]) {
@@ -166,7 +167,8 @@ impl RaftNode {
 
     /// Initialises Raft. Every founder calls this with identical `founders`.
     async fn bootstrap_cluster(&self, founders: BTreeMap<MemberId, RaftMember>) -> Result<()> {
-        // A sole founder wins the first election alone. Of several, only one may break the tie.
+        // A sole founder wins the first election alone. Several founders each vote for themselves,
+        // so the one with the highest id starts another election to break the tie.
         let has_other_founders = founders.len() > 1;
         let has_highest_id = founders.keys().next_back() == Some(&self.inner.id);
 
@@ -386,7 +388,8 @@ async fn reject_repeated_bootstrap(
             ));
         }
 
-        // A peer with an empty list is still bootstrapping too. Any other peer decides.
+        // A peer with an empty member list is still bootstrapping too. The first list that is not
+        // empty decides whether this member may start.
         if !members.is_empty() {
             return check_listed_as_unstarted(&members, own_id, url);
         }

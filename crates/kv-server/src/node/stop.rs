@@ -54,7 +54,8 @@ impl RaftNode {
     /// Gives up leadership, and then waits until the connected peers have no requests in flight to
     /// this member.
     async fn resign_and_drain_requests(&self) {
-        // List the peers first, because it takes a leader's heartbeats to know which are connected.
+        // List the connected peers before resigning. Only a leader sends the heartbeats that show
+        // which peers are connected.
         let connected_peers: Vec<MemberId> = self
             .members()
             .into_iter()

@@ -184,7 +184,8 @@ impl PeerConnectionPool {
         Err(last_error)
     }
 
-    /// Records that `peer` does not know this member, which suggests that it was removed.
+    /// Records that `peer` does not know this member, which suggests that this member was removed
+    /// from the cluster.
     fn record_rejection(&self, peer: MemberId) {
         lock_ignoring_poison(&self.rejected_by).insert(peer, Instant::now());
     }
@@ -214,7 +215,8 @@ pub(in super::super) async fn fetch_member_list(
     connector: &PeerConnector,
     url: &MemberUrl,
 ) -> Result<super::PeerResponse, PeerCallError> {
-    // The sender is not a member, and any member may respond.
+    // The handshake names no cluster and no member, so that it also works for a caller that does
+    // not know its ids yet.
     let anonymous_hello = PeerHello::new(UNKNOWN_ID, UNKNOWN_ID, UNKNOWN_ID);
     let connection = connect_with_timeout(connector, url, &anonymous_hello)
         .await

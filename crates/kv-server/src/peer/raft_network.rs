@@ -95,7 +95,8 @@ impl RaftNetworkFactory<TypeConfig> for RaftClientFactory {
 
 impl From<PeerCallError> for RPCError<TypeConfig> {
     fn from(error: PeerCallError) -> Self {
-        // openraft tells a member that it cannot connect to from a call that failed on the way.
+        // openraft has two errors: `Unreachable` for a member to which no connection can be made,
+        // and `NetworkError` for a call that failed later.
         match error {
             PeerCallError::NotSent(_) => Unreachable::new(&error).into(),
             PeerCallError::Unknown(_) | PeerCallError::Failed(_) => {

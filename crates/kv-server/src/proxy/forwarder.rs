@@ -251,8 +251,8 @@ fn is_safe_to_retry(failure: &Status, is_read: bool) -> bool {
     had_no_effect || (is_read && is_member_unavailable(failure))
 }
 
-/// Waits for the response to a slow read, but only while `member` answers probes. The read can
-/// then be repeated elsewhere.
+/// Waits for the response to a slow read, for as long as `member` answers probes. Once a probe
+/// fails, returns `Unavailable`, so that the read can be repeated at another member.
 async fn wait_while_member_responds(
     member: &UpstreamMember,
     mut exchange: impl Future<Output = Result<RouterHttpResponse, Status>> + Unpin,

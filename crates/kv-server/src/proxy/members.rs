@@ -188,8 +188,8 @@ impl UpstreamMember {
                 connection.cluster().member_list(request).await
             });
         let Ok(response) = timeout(2 * SLOW_MEMBER_TIMEOUT, call).await else {
-            // The connection may be dead too. The transport has only this member, so switching
-            // makes the next request reconnect.
+            // The connection for forwarded requests may be dead too. This member is the transport's
+            // only endpoint, so switching to the "next" member makes the next request reconnect.
             self.transport.switch_to_next_member().await;
             return Err(Status::unavailable("silent"));
         };
@@ -302,7 +302,8 @@ impl UpstreamMemberPool {
                     .map(|member| member.probe_and_update_health()),
             )
             .await;
-            // Any one member list will do, so take the first that arrived in the pool's order.
+            // Any one member list will do, so take the list of the first member in the pool that
+            // answered.
             if let Some(response) = responses.into_iter().flatten().next() {
                 self.apply_member_list(&response).await;
                 self.refresh_leader_id().await;

@@ -23,7 +23,8 @@ use netpipe_store::{LeaseId, prefix_range_end};
 /// The operation that adds an endpoint, in etcd's format.
 const ADD_ENDPOINT_OP: u8 = 0;
 
-/// As a proxy's lease: none has been granted yet. In a grant request: the member chooses the id.
+/// The lease id that means that the proxy has no lease yet. In a request for a new lease, it asks
+/// the server to choose the id.
 const NO_LEASE_ID: LeaseId = 0;
 
 #[derive(Debug, Clone)]

@@ -353,8 +353,9 @@ impl SharedUpstreamWatches {
             }
         }
 
-        // The watch has no twin. It ends if the member has cancelled it or nobody listens, and the
-        // last watch of a spec takes the spec's entry with it.
+        // The watch was not merged. It ends if the member has cancelled it or it has no
+        // subscribers. If it was the last watch with these parameters, their map entry is removed
+        // too.
         let is_refused = matches!(update, UpstreamWatchUpdate::Refused(_));
         if is_refused || watch.subscribers.is_empty() {
             if watches.is_empty() {
@@ -424,7 +425,8 @@ pub enum UpstreamWatchUpdate {
     Events(Arc<pb::WatchResponse>),
     /// The answer to a progress request: the watch has reached the header's revision.
     RequestedProgress(pb::ResponseHeader),
-    /// The same notice, which the member sends by itself from time to time.
+    /// A notice that the watch has reached the header's revision, which the member sends by itself
+    /// from time to time.
     PeriodicProgress(pb::ResponseHeader),
     /// The member cancelled the watch: it was rejected, or its start revision has been compacted.
     Refused(Arc<pb::WatchResponse>),

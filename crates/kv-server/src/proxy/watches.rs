@@ -319,8 +319,8 @@ impl ClientWatchStream {
         .await;
     }
 
-    /// Creates a watch, or tells the client why not. An `Err` is graver than such a rejection: it
-    /// ends the whole call, with all its watches.
+    /// Creates a watch, or sends the client a rejection. A rejection returns `Ok`. An `Err` ends
+    /// the whole call, with all its watches.
     async fn create_watch(&mut self, create_request: pb::WatchCreateRequest) -> Result<(), Status> {
         // A negative revision is reported like one whose history has been discarded (compacted).
         if create_request.start_revision < 0 {
@@ -505,9 +505,11 @@ struct ClientWatcher {
     responses: ResponseSender,
     /// Signalled when the client asks for the progress of its watches.
     progress_requested: Arc<Notify>,
-    /// Whether that request was passed upstream, and is still unanswered.
+    /// Whether the client's progress request was passed to the upstream watch, and is still
+    /// unanswered.
     awaits_upstream_progress: bool,
-    /// Where the answer is recorded.
+    /// Collects this watch's answer to the client's progress request, together with the answers of
+    /// the client's other watches.
     progress_round: Arc<Mutex<ProgressRound>>,
 }
 
@@ -602,8 +604,8 @@ impl ClientWatcher {
             UpstreamWatchUpdate::Refused(upstream_response) => {
                 vec![self.build_cancellation(&upstream_response)]
             }
-            // `Lost` means that no member has responded for a long time. Other clients just keep
-            // waiting.
+            // `Lost` means that no member has responded for a long time. A client that requires a
+            // leader gets an error, and any other client keeps waiting.
             UpstreamWatchUpdate::Lost if self.needs_leader => vec![Err(EtcdError::NoLeader.into())],
             UpstreamWatchUpdate::Lost => Vec::new(),
         }

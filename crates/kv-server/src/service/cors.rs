@@ -2,9 +2,9 @@
 //!
 //! The server accepts writes as JSON over plain HTTP. So any page that the user visits could send a
 //! `POST` to `http://127.0.0.1:2379/v3/kv/put`, and change the store on the visitor's behalf.
-//! Browsers mark such requests with an `Origin` header. While no origin is allowed, as without
-//! `--cors`, everything but a `GET` from a browser is refused. Otherwise the allowed origins get
-//! the CORS headers that let them read the response.
+//! Browsers mark such requests with an `Origin` header. While no origin is allowed, which is
+//! netpipe's default for `--cors`, everything but a `GET` from a browser is refused. Otherwise the
+//! allowed origins get the CORS headers that let them read the response.
 //!
 //! A page can also point its own host name at this server (*DNS rebinding*), which
 //! `--host-whitelist` guards against. The checks apply to all requests except gRPC (etcd:
@@ -75,9 +75,9 @@ impl EtcdServices {
         ControlFlow::Break(text_response(StatusCode::MISDIRECTED_REQUEST, message))
     }
 
-    /// Rejects a JSON gateway request if its client certificate has a common name and
-    /// authentication is on. The client may expect that name to identify it, but the gateway
-    /// ignores it.
+    /// Rejects a JSON gateway request whose client certificate has a common name, if authentication
+    /// and `--client-cert-auth` are both on. The client may expect that name to identify it, but
+    /// the gateway ignores the name.
     fn check_gateway_client_cert(
         &self,
         request: &Request<Body>,

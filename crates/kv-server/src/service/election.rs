@@ -133,7 +133,8 @@ impl pb::election_server::Election for EtcdServices {
             .into_inner()
             .leader
             .ok_or_else(missing_leader_field_error)?;
-        // etcd opens a session for every election call, even though resigning needs no lease.
+        // As in etcd, the candidate's lease is renewed or granted first, although resigning needs
+        // no lease.
         self.renew_or_grant_session_lease(&credentials, leader.lease)
             .await?;
 

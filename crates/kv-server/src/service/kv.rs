@@ -140,7 +140,7 @@ impl pb::kv_server::Kv for EtcdServices {
         outcome.result?;
 
         // A compaction normally just hides the old revisions, and their rows are deleted later.
-        // This client wants to wait for that.
+        // With `physical`, the client waits until the rows are deleted.
         if compact.physical {
             self.node
                 .state_machine()

@@ -97,7 +97,8 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
         Ok(Response::new(pb::DefragmentResponse { header: None }))
     }
 
-    /// Hashes this member's current state. `hash_kv` hashes the history of the keys instead.
+    /// Hashes all of this member's replicated state, including leases, users and alarms. `hash_kv`
+    /// hashes only the keys and their history.
     async fn hash(&self, request: Request<pb::HashRequest>) -> GrpcResult<pb::HashResponse> {
         self.require_maintenance_admin(&request).await?;
         let hash = self.node.state_machine().hash_state().await?;

@@ -183,7 +183,8 @@ impl EtcdServices {
         server_result.map_err(|cause| serve_error().with_cause(cause))
     }
 
-    /// Returns the `header` field of a response. It is always `Some`, as protobuf's type requires.
+    /// Returns the `header` field of a response. It is always `Some`, and is an `Option` only
+    /// because the generated protobuf field is one.
     fn response_header(&self, revision: Revision) -> Option<ResponseHeader> {
         Some(ResponseHeader {
             cluster_id: self.node.cluster_id(),

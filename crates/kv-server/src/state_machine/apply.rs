@@ -23,7 +23,8 @@ use crate::{ApplyOutcome, ApplyResponse, EtcdError, RaftCommand, StateMachineOpe
 use netpipe_store::state::{KvEvent, MvccWriter};
 use netpipe_store::{KvError, KvResult, LeaseId};
 
-/// The system row whose presence says that a downgrade is in progress.
+/// The value of the row that is stored under `DOWNGRADE_KEY` while a downgrade is in progress. Only
+/// the row's presence matters.
 const DOWNGRADE_ROW: &[u8] = &[1];
 
 /// Why a command was not applied.

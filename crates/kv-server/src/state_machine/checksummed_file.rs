@@ -46,7 +46,7 @@ const MAGIC: &[u8; 8] = b"npstate\n";
 const HEADER_SIZE: usize = MAGIC.len() + size_of::<u32>();
 /// The size of a block, for buffers in memory.
 const BLOCK_SIZE: usize = 4096;
-/// The same size, for offsets in the file.
+/// The size of a block as a `u64`, for offsets in the file.
 const BLOCK_BYTES: u64 = BLOCK_SIZE as u64;
 /// redb's first block, whose checksum is never verified.
 const REDB_HEADER_BLOCK: u64 = 0;

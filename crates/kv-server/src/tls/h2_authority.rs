@@ -84,8 +84,8 @@ enum FrameScanState {
 }
 
 impl AuthorityRewriter {
-    /// Reads from `stream` into `buf` like `AsyncRead::poll_read`, with any such authority
-    /// overwritten.
+    /// Reads from `stream` into `buf` like `AsyncRead::poll_read`, and overwrites any `:authority`
+    /// header that is a Huffman-coded URL or path.
     pub(super) fn poll_read(
         &mut self,
         mut stream: Pin<&mut (impl AsyncRead + ?Sized)>,

@@ -3,9 +3,9 @@
 //!
 //! The server has several threads, each with its own Tokio runtime, and a connection stays on one
 //! of them. The first runtime also runs Raft. It gets the first few clients, because their requests
-//! then need not pass between threads, and further clients go to the runtime with the fewest
-//! connections. Handshakes run in tasks of their own, so that a client that stalls in one does not
-//! keep others from connecting. A connection passes through these stages:
+//! then need not pass between threads. Further clients are spread over the runtimes by their
+//! numbers of connections. Handshakes run in tasks of their own, so that a client that stalls in
+//! one does not keep others from connecting. A connection passes through these stages:
 //!
 //! 1. `ConnectionListener::run_accept_loop` accepts an `AcceptedSocket`, which belongs to no
 //!    runtime yet, and picks the runtime's `RuntimeAcceptQueue`.

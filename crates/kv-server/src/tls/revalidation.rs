@@ -33,7 +33,8 @@ pub(super) struct ClientCertRevalidator {
     pub handshake_time: UnixTime,
     /// The reload count of the TLS files when the chain was last verified.
     pub generation: u64,
-    /// `None` if the listener has no filter.
+    /// The client's identity, and the check that it must keep passing to stay connected. `None` if
+    /// the listener has no such check.
     pub client: Option<FilteredClient>,
 }
 

@@ -153,7 +153,7 @@ pub struct WatchStreamState {
     pub progress_requested: bool,
     /// The error that ends the stream once the queue has been sent.
     pub error: Option<Status>,
-    /// The waker of the response side, while it waits for something to send.
+    /// The waker of the task that sends the responses, while that task waits for something to send.
     waker: Option<Waker>,
 }
 
@@ -187,7 +187,7 @@ impl WatchStreamState {
             .any(|watcher| watcher.progress_due.is_some())
     }
 
-    /// Wakes the response side, if it is waiting.
+    /// Wakes the task that sends the responses, if it is waiting.
     pub fn wake(&mut self) {
         if let Some(waker) = self.waker.take() {
             waker.wake();
@@ -330,8 +330,8 @@ impl SharedWatchStream {
     pub fn cancel_watcher(&self, dispatcher: &WatchDispatcher, id: i64) -> bool {
         let removed = self.lock_state().remove_watcher(id);
         let Some(watcher) = removed else { return false };
-        // A watcher whose start revision was discarded by a compaction has left the dispatcher
-        // already.
+        // A watcher that was cancelled because its history had been compacted has left the
+        // dispatcher already.
         if !watcher.compacted {
             dispatcher.remove_watcher(self.stream_id, id, &watcher.spec.key_range);
         }
@@ -401,7 +401,7 @@ impl SharedWatchStream {
         state.wake();
     }
 
-    /// Has the response side end the call with `status`, once it has sent what is queued.
+    /// Ends the client's call with `status`, once the queued responses have been sent.
     pub fn end_with_error(&self, status: Status) {
         let mut state = self.lock_state();
         state.error = Some(status);
