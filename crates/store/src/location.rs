@@ -1,9 +1,9 @@
 //! Where a host's key-value store is, and a handle that follows the store when it moves.
 //!
 //! By default the store is *embedded*: a file in the host's state directory. When the user starts
-//! `netpipe kv serve` on that host, the new server (a *member* of a cluster) *takes over* the data,
-//! and clients must from then on talk to it through its socket. `netpipe kv take-back` reverses
-//! that.
+//! `netpipe kv serve` on that host without `--data-dir`, the new server (a *member* of a cluster)
+//! *takes over* the data, and clients must from then on talk to it through its socket.
+//! `netpipe kv take-back` reverses that.
 //!
 //! A long-running process, such as netpipe's agent, may have the store open during such a move.
 //! `LazyStoreHandle` therefore checks at each use whether the store has been taken over, and opens

@@ -243,7 +243,8 @@ pub const FLAGS: &[ServerFlagDefinition] = &[
     define_value_flag("log-level", "LEVEL", "info",
         "The level of messages on stderr: debug, info, warn or error [default: warn]"),
 
-    // The remaining flags are not in the help. Connection tuning; 4294967295 is `u32::MAX`.
+    // The remaining flags are not in the help. The first group tunes connections, watches and the
+    // log. 4294967295 is `u32::MAX`.
     define_hidden_flag("max-concurrent-streams", "4294967295"),
     define_hidden_flag("grpc-keepalive-interval", "2h"),
     define_hidden_flag("grpc-keepalive-timeout", "20s"),

@@ -31,7 +31,7 @@ pub struct MemberEndpointUrl {
     /// The host, with an IPv6 address in brackets; or a Unix socket's path; or the whole `srv:…`
     /// text. `kind` tells them apart.
     host: String,
-    /// The TCP port; 0 for the other kinds.
+    /// The TCP port; 0 for a Unix socket or an `srv:` endpoint.
     port: u16,
 }
 

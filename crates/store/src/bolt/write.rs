@@ -28,7 +28,7 @@ const FIRST_DATA_PAGE_ID: u64 = 2;
 /// `Bucket.inlineable`).
 const MAX_INLINE_BUCKET_BYTES: usize = PAGE_BYTES / 4;
 
-/// bbolt rejects a non-root branch page with fewer children.
+/// The minimum number of children of a branch page. bbolt relies on it when it rebalances a tree.
 const MIN_BRANCH_CHILDREN: usize = 2;
 
 /// The flags of a leaf element that is not a bucket.

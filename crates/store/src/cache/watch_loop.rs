@@ -63,8 +63,8 @@ pub(super) fn keep_cache_synced_until_stopped(cache: &CacheInner) {
             error => cache.mark_disconnected(&error),
         }
 
-        // A connection that has worked for a while is retried at once. One that keeps breaking is
-        // retried less and less often.
+        // A connection that has worked for a while is retried after the shortest delay. One that
+        // keeps breaking is retried less and less often.
         let was_stable = was_connected && start.elapsed() > MAX_RECONNECT_DELAY;
         delay = if was_stable {
             MIN_RECONNECT_DELAY
@@ -75,7 +75,8 @@ pub(super) fn keep_cache_synced_until_stopped(cache: &CacheInner) {
     }
 }
 
-/// Reads at the cache's `revision`. A store that has not reached it has another history.
+/// Reads from `store` at the cache's `revision`. A store that has not reached that revision has
+/// another history than the cache, so the result is then `MUST_LIST_AGAIN`.
 fn read_at_revision(
     store: &dyn Kv,
     request: RangeRequest,
@@ -217,8 +218,8 @@ impl CacheInner {
     fn apply_batch(&self, mut batch: WatchBatch) {
         let mut subscribers = lock_ignoring_poison(&self.subscribers);
         let mut contents = self.contents_mut();
-        // The batch is empty because the watch was just woken, or the listing has already covered
-        // it.
+        // Skip a batch that has nothing new. The watch may only have been woken, or the keys were
+        // loaded at a revision that includes the batch.
         if batch.revision <= contents.revision {
             return;
         }

@@ -7,8 +7,8 @@
 //!
 //! A caller that can work without the store wants to know quickly whether it is usable. An accepted
 //! connection does not prove that, because a member that is cut off from the majority accepts too.
-//! With `probe_timeout`, the member must therefore answer a read. If `10.0.0.1` stays silent for at
-//! most 200 ms, `10.0.0.2` is tried in parallel, and the first attempt to finish decides.
+//! With `probe_timeout`, the member must therefore answer a read. If `10.0.0.1` stays silent,
+//! `10.0.0.2` is tried in parallel after at most 200 ms, and the first attempt to finish decides.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

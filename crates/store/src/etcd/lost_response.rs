@@ -5,7 +5,7 @@
 //! because another writer may have written equal values or overwritten them.
 //!
 //! So each writing branch of a transaction also puts a *marker*: a key that all of this writer's
-//! transactions share, such as `/marks/h1`, with a value unique to the transaction. That key's
+//! transactions share, such as `marks/h1`, with a value unique to the transaction. That key's
 //! history shows whether the transaction wrote, at which revision, and with which branch. The
 //! response is then rebuilt from the store's history.
 //!

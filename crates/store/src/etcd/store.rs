@@ -371,7 +371,8 @@ impl EtcdKv {
         }
     }
 
-    /// Renews a lease once, and returns its remaining time to live in seconds.
+    /// Renews a lease, with retries, and returns its time to live in seconds; 0 if the lease does
+    /// not exist.
     pub(super) async fn renew_lease(&self, id: LeaseId) -> KvResult<i64> {
         let limit = self.connection.transport().request_timeout();
         let call = self

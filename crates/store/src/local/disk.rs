@@ -35,7 +35,7 @@ pub trait StorageFile: Debug + Send + Sync + 'static {
 /// ext4 they take 107–166 µs with it, and 236–490 µs without.
 const MAX_ZERO_FILL_BYTES: u64 = 16 << 20;
 
-/// The zeroes for one write of that allocation.
+/// The zeroes that one write puts into a growing file, to allocate its blocks.
 static ZERO_FILL_BUFFER: &[u8] = &[0; 64 << 10];
 
 impl StorageFile for Arc<File> {

@@ -111,7 +111,8 @@ impl Drop for StoreFileLock {
     }
 }
 
-/// Opens the file for reading and writing. Unless `create` is set, settles for reading only.
+/// Opens the file for reading and writing. If writing is not permitted and `create` is not set,
+/// opens it for reading only.
 fn open_store_file(path: &Path, create: bool) -> io::Result<File> {
     let mut options = private_open_options();
     options.create(create).truncate(false);

@@ -126,7 +126,8 @@ impl MvccReader<'_> {
     /// [`crate::KvError::Compacted`], [`crate::KvError::FutureRevision`], or a storage
     /// failure.
     pub fn hash_kv(&self, revision: Revision) -> KvResult<StoreHash> {
-        // A revision can be hashed exactly if it can be read, so validate it as a read of all keys.
+        // The revisions that can be hashed are those that can be read, so validate `revision` as
+        // for a read of all keys.
         let request = RangeRequest::for_prefix("").at_revision(revision);
         read::validate_range_request(&request, self.revisions())?;
 

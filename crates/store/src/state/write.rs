@@ -36,7 +36,7 @@ pub struct MvccWriter<'t> {
     pub(super) tables: &'t mut MvccTables,
     /// The current and compacted revisions, including this write's changes.
     pub(super) meta: StoreRevisions,
-    /// The same revisions when the write began.
+    /// The current and compacted revisions when the write began.
     initial_meta: StoreRevisions,
     pub(super) now: UnixMillis,
     /// The number of changes made so far in the revision being written, which is
@@ -169,7 +169,7 @@ impl<'t> MvccWriter<'t> {
             });
         }
         Ok(TxnResponse {
-            // `txn` fills this in for the outermost response.
+            // `MvccWriter::txn` fills in the revision of the outermost response.
             revision: 0,
             succeeded: branches.succeeded,
             responses,
@@ -325,7 +325,7 @@ struct PreparedPut {
     change: Vec<u8>,
     /// The old version, if there is one and the response or an event needs it.
     prev_kv: Option<KeyValue>,
-    /// 0 for a new key.
+    /// The mod revision of the version that the put replaces; 0 for a new key.
     old_mod_revision: Revision,
     old_lease: LeaseId,
     new_lease: LeaseId,
