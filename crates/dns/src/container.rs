@@ -418,8 +418,8 @@ impl ContainerDnsAttachments {
     /// Returns Docker's embedded DNS server as the container's upstream, if netpipe should replace
     /// that server in the container's namespace.
     ///
-    /// `is_needed` overrides the setting `netpipe.dns=false`. It is true for a container with an
-    /// outbound access list.
+    /// `is_needed` overrides the setting `netpipe.dns=false`. It is true if the container's tenant
+    /// has an exit, or if its outbound access list depends on netpipe's DNS server.
     pub fn docker_upstream_to_replace(&self, is_needed: bool) -> Option<ServersQueriedInsideNetns> {
         self.links
             .iter()

@@ -480,8 +480,8 @@ impl NameTable {
                 .collect();
         }
 
-        // The table knows no network with the client's subnet, as outside tenants. So a network
-        // counts as the client's if the name has an address there that lies in that subnet.
+        // The table may know no network with the client's subnet, as outside tenants. A network
+        // then counts as the client's if the name has an address there that lies in that subnet.
         let in_subnet = records
             .clone()
             .filter(|record| client_subnet.contains(record.address));
