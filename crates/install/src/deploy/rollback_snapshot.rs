@@ -8,10 +8,10 @@
 //! - A host that was in the fabric already (`was_in_fabric`) stays in it, and gets its previous
 //!   programs back.
 //!
-//! The rollback also clears up what ran in the meantime: the Docker networks of a newly started
-//! *agent*, netpipe's daemon, the backups that the host made as a *voter* in the store's Raft
-//! quorum, and a *controller*, the process that keeps a host in its fabric, that still runs the
-//! removed program.
+//! The rollback also clears up after what ran in the meantime. It removes the Docker networks of a
+//! newly started *agent*, netpipe's daemon, and the backups that the host made as a *voter* in the
+//! store's Raft quorum. It also stops a *controller*, the process that keeps a host in its fabric,
+//! if that process still runs the removed program.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -51,8 +51,7 @@ fn is_running_deleted_binary(pid: u32) -> bool {
 /// Returns the store's backup directory and its entries; empty if the directory does not exist.
 fn list_existing_store_backups(options: &HostGlobalOptions) -> BTreeSet<PathBuf> {
     let directory = membership::backup_dir_path(&options.state_dir_or_default());
-    // The first `flatten` skips a directory that cannot be read, and the second an entry that
-    // cannot.
+    // The first `flatten` skips an unreadable directory, and the second skips an unreadable entry.
     fs::read_dir(&directory)
         .into_iter()
         .flatten()

@@ -400,8 +400,8 @@ impl RemoteShell {
         let client = parse_field(0);
         let server = parse_field(2);
 
-        // The login is complete, so the host must now answer in time. Any greeting that it has
-        // printed explains no failure.
+        // The login is complete, so the host must now answer in time. Forget the host's last output
+        // line, because a greeting explains no later failure.
         self.read_timeout = Some(IDLE_TIMEOUT);
         self.last_line.clear();
 
