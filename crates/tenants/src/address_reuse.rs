@@ -115,7 +115,7 @@ fn prepare_new_addresses<'r>(
         let Some(release) = find_release(ctx, record, tenant, ip)? else {
             continue;
         };
-        // The previous owner is back, as after `docker restart`, so what other hosts believe about
+        // If the previous owner is back, as after `docker restart`, what other hosts believe about
         // the address is still right.
         if release.was_by(record) {
             continue;
@@ -148,7 +148,7 @@ fn update_services_if_this_host_lags(
     progress: &AppliedRevisionsByHost,
     release: &AddressRelease,
 ) -> Result<()> {
-    // A release on this host needs no update, because this host has carried it out itself.
+    // A release on this host needs no update, because this host has carried out the release itself.
     if release.owners.host != ctx.host && is_behind(progress, &ctx.host, release.revision) {
         services::converge_all_routers(ctx)?;
     }
@@ -405,8 +405,8 @@ pub fn unblock_caught_up_hosts(ctx: &Context) -> Result<bool> {
                     .freed_address_record(tenant, *ip)?
                     .map_or(FIRST_REVISION, |(_, revision)| revision);
                 let lagging_hosts = hosts_behind_revision(ctx, &progress, revision)?;
-                // Keep just the hosts that still lag. One that has left the fabric is not listed at
-                // all.
+                // Keep only the hosts that still lag. A host that has left the fabric is not in
+                // `lagging_hosts`, so it is unblocked too.
                 hosts.retain(|host, _| lagging_hosts.contains_key(host));
             }
         }

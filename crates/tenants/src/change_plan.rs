@@ -242,7 +242,8 @@ fn apply_with_flow_cleanup_journal(
     let journal_entry = FlowJournalEntry::write_for_steps(ctx, steps);
 
     let outcome = run_steps_of_changes(ctx, changes, fatal_networks);
-    // A change has failed, but the steps before it may have made connections stale already.
+    // If a change has failed, the steps before it may already have made connections stale, so
+    // delete those connections.
     if outcome.is_err()
         && let Some(journal_entry) = journal_entry
     {
@@ -297,8 +298,8 @@ fn run_steps_unless_port_vanished(executor: &mut Executor<'_>, steps: &[Step]) -
 /// exists. The kernel deletes the port together with the container's namespace, and no lock
 /// prevents that.
 fn is_for_vanished_container_port(steps: &[Step]) -> bool {
-    // A change to a container's port consists of a single step in a router, which adds or deletes
-    // one object.
+    // Only a single step that adds or deletes one object in a router counts as a change to a
+    // container's port.
     let [Step::Router(HostOrRouterNetns::Router(router), step)] = steps else {
         return false;
     };

@@ -162,7 +162,7 @@ fn drops_by_tenant_uplink_set() -> NftSet {
 /// Returns the number of dropped connections, by uplink, for each tenant that has recently hit a
 /// connection limit.
 pub fn read_drops_by_uplink() -> KernelResult<BTreeMap<String, u64>> {
-    // The host has no NAT table, and so no counters.
+    // If the host has no NAT table, it has no counters either.
     let Some(mut table) = OpenNftTable::open(NAT_TABLE)? else {
         return Ok(BTreeMap::new());
     };

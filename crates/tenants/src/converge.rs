@@ -151,7 +151,7 @@ pub fn plan_convergence_to_depth(
     component: &ConvergeComponentId,
     depth: ComparisonDepth,
 ) -> Result<ConvergePlan> {
-    // The policy `None` is the default one, which compares the whole router.
+    // `RouterCreateOrRemovePolicy::None` is the default policy, which compares the whole router.
     let policy = match depth {
         ComparisonDepth::Skeleton => RouterCreateOrRemovePolicy::SkeletonOnly,
         ComparisonDepth::Full => RouterCreateOrRemovePolicy::None,
@@ -162,9 +162,9 @@ pub fn plan_convergence_to_depth(
         ConvergeComponentId::Hub => hub::compare::plan_fabric_hub_netns_changes(ctx)?.into(),
         ConvergeComponentId::Nat => {
             let mut plan = plan_full_nat_changes(ctx, &read_networks()?)?;
-            // No comparison of tables shows the stale connections that a killed command has left.
-            // This change reports them, and needs no steps, because `converge` deletes them before
-            // anything else.
+            // A comparison of tables does not show the stale connections that a killed command has
+            // left, so report them as a change of their own. That change needs no steps, because
+            // `converge` deletes the connections before anything else.
             if flow_cleanup_journal::has_entries_of_dead_processes(ctx) {
                 let description =
                     "an interrupted command has left connections with their old translation";
@@ -258,7 +258,8 @@ fn converge_after_rename(
 
 fn remove_nat_if_unused(ctx: &Context) -> Result<bool> {
     let managed_networks = lookup::read_managed_networks(ctx)?;
-    // Either a network still needs NAT, or none does and NAT is already gone from the kernel.
+    // There is nothing to remove if a network still needs NAT, or if NAT is already gone from the
+    // kernel.
     if managed_networks.nat_config().is_needed() || !has_nat_drift(ctx, &managed_networks)? {
         return Ok(false);
     }
@@ -428,7 +429,7 @@ fn converge_tenant_routers_or_warn(ctx: &Context, tenants: BTreeSet<TenantName>)
 /// and `force` is set.
 fn remove_router_if_unused(ctx: &Context, tenant: &TenantName, force: bool) -> Result<bool> {
     let managed_networks = lookup::read_managed_networks(ctx)?;
-    // The tenant has no networks left.
+    // If the tenant has no networks left, converging its router removes the router.
     if !managed_networks.tenants.contains_key(tenant) {
         let policy = if force {
             RouterCreateOrRemovePolicy::Force
@@ -561,8 +562,8 @@ fn converge_router_and_nat_for_attachment(
     let Some(name) = record.network.as_ref() else {
         return Ok(false);
     };
-    // Without a tenant, the gateway could only be the host's NAT, and the missing state file shows
-    // that NAT is not set up.
+    // Without a tenant, the gateway can only be the host's NAT. If NAT's undo state file is
+    // missing, NAT is not set up, so there is nothing to repair.
     if tenant.is_none() && !nat_undo::state_file_exists(ctx) {
         return Ok(false);
     }
@@ -594,7 +595,7 @@ fn converge_router_and_nat_for_attachment(
 /// That is so in the agent, netpipe's daemon, if the router has its links and its nftables table.
 /// Other events make the agent check routers in full.
 fn can_skip_router_repair(ctx: &Context, tenant: Option<&TenantName>) -> Result<bool> {
-    // Only the agent has a record cache.
+    // The agent is recognised by its record cache.
     let is_agent = ctx.records.config().cache.is_some();
     match tenant {
         Some(tenant) if is_agent => {
@@ -745,8 +746,8 @@ fn converge_port_forwards(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
     // reach a published port through the host's address.
     reservation_sockets::sync_sockets_with_published_ports(ctx, &published)?;
     let with_elements = false;
-    // That DNAT matters just if the host is itself a member of a tenant's network, which this table
-    // shows.
+    // The `host-gateway` DNAT matters only if the host is itself a member of a tenant's network.
+    // The table `host_member::desired::TABLE_NAME` exists in that case.
     if nft_diff::read_table(host_member::desired::TABLE_NAME, with_elements)?.is_some() {
         changes.extend(host_member::compare::plan_host_gateway_dnat_changes(ctx, &[])?.changes);
     }
@@ -809,8 +810,8 @@ fn converge_gateway(ctx: &Context, update: GatewayUpdate<'_>) -> Result<bool> {
         policy,
     } = update;
     let (mut managed_networks, _locks) = lock_and_read_networks(ctx, tenant, removed_networks)?;
-    // `range_changed` says that the uplinks have got another range of private addresses, which
-    // NAT's rules contain.
+    // `range_changed` says that the tenants have got a new range of source addresses, under which
+    // the host sees them. NAT's rules contain that range.
     let range_changed = uplink_addressing::choose_and_store_range(ctx, &mut managed_networks)?;
 
     // If the caller names networks whose failures are fatal, those are the ones being set up.
@@ -887,7 +888,7 @@ fn converge_host_nat(ctx: &Context, fatal_networks: NetworksWithFatalErrors<'_>)
     uplink_addressing::release_range_if_unused(ctx, &managed_networks)?;
     drop(locks);
 
-    // The uplinks have got another range of private addresses, which each router has to adopt.
+    // If the tenants have got a new range of source addresses, each router has to adopt that range.
     if range_changed {
         converge_tenant_routers_or_warn(ctx, lookup::list_tenants_with_router(ctx)?)?;
     }

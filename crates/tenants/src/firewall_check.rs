@@ -287,7 +287,8 @@ fn check_port_forwards(
             continue;
         };
         let mut findings = collector.find_blocking_rules(&flow)?;
-        // Nothing blocks the port. The opposite mistake remains: a rule that was meant to block it.
+        // If nothing blocks the port, look for the opposite mistake: a rule that was meant to block
+        // the port, but misses it.
         if findings.is_empty() {
             findings.extend(find_bypassed_rule(collector, &flow, forwards, forward)?);
         }

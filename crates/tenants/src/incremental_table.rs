@@ -104,7 +104,7 @@ impl PatchableNftTableDefinition {
         let layout = (self.layout)(store);
         let (condition, mut snapshot) = self.read_whole_table(table, &layout)?;
 
-        // No record needs the table, so a table that exists is left over.
+        // If no record needs the table, an existing table is a leftover and is deleted.
         let Some(desired) = build_desired(&mut snapshot)? else {
             return Ok(match condition {
                 TableCondition::Missing => None,

@@ -171,7 +171,7 @@ pub(crate) fn reject_reuse_of_removed_tenants_router(
         return Ok(());
     };
     let former_number = names::vni_to_tenant_number(vni);
-    // The router was created for the tenant's current number, so it is not a leftover.
+    // A router that was created for the tenant's current number is not a leftover.
     if managed_networks.tenants.get(tenant) == Some(&former_number) {
         return Ok(());
     }
@@ -215,8 +215,8 @@ pub fn is_in_fabric_or_has_leftover_hub(ctx: &Context) -> Result<bool> {
     let may_have_hub = netns_names
         .iter()
         .any(|name| name.starts_with(HUB_NETNS_PREFIX));
-    // The store's ID, which the hub's exact name needs, is read just if some namespace looks like a
-    // hub.
+    // The hub's exact name contains the store's ID. Read that ID only if some namespace looks like
+    // a hub.
     Ok(ctx.fabric_overlay().is_some()
         || may_have_hub && netns_names.contains(&names::fabric_hub_netns_name(ctx.store_id()?)))
 }
@@ -250,8 +250,8 @@ pub fn require_router_attach_point(
         ctx.fabric_overlay(),
     )
     .ok_or_else(not_routed)?;
-    // Unless the attach point comes with an MTU, containers get that of the host's way out, if it
-    // is smaller than usual.
+    // If the attach point has no MTU, use the MTU of the host's default route, provided that it is
+    // below 1500.
     let mtu = attach_point
         .mtu
         .or_else(|| host_route_mtu_if_below_1500(ctx));

@@ -7,10 +7,10 @@
 //! address back, so the client gets no usable answer. Three kinds of route prevent such trouble:
 //!
 //! - A *reply table* is a separate routing table that sends the packets from a link's addresses to
-//!   that link's gateway. A link with published ports gets one if a container engine made it,
-//!   because engines connect networks one at a time. So does a *backend*, one of the containers
-//!   among which a service's connections are balanced, because its clients may be in the subnet of
-//!   a link that is added later.
+//!   that link's gateway. A container engine's link with published ports gets one if the default
+//!   route may lead through another link. So does a *backend*, one of the containers among which a
+//!   service's connections are balanced, because its clients may be in the subnet of a link that is
+//!   added later.
 //! - A *service route* leads a backend to the address of its own service.
 //! - A *backup default route* has a high metric. A later link gets one if an earlier link publishes
 //!   ports without a reply table, so that the earlier link keeps the default route.

@@ -230,8 +230,8 @@ impl NetnsDiff {
             let is_replaced = object
                 .replacement_key()
                 .is_some_and(|key| replaced_keys.contains(&key));
-            // An entry on a tunnel that outdated records lack may lead to a container that they do
-            // not know yet.
+            // Outdated records may lack a new container. So if the records may be outdated, keep
+            // the entries on tunnels.
             let may_be_newer_than_records = !are_remote_records_current && is_on_tunnel(object);
             if is_on_unrecorded_port || is_replaced || may_be_newer_than_records {
                 continue;
@@ -380,7 +380,7 @@ fn blocks_adding_desired_address(
         });
 
     match object {
-        // An address on the same link that cannot coexist with a desired one.
+        // An old address is in the way if it conflicts with a desired address on the same link.
         NetnsConfigObject::Address(old_link, old) => desired_addresses
             .any(|(link, new)| link == old_link && do_addresses_conflict(*old, new)),
         // Delete a route without a link to the new address's subnet first. Otherwise the new route

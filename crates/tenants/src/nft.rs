@@ -6,8 +6,8 @@
 //! netpipe's chains and those of other programs see a packet.
 //!
 //! Two things are easy to overlook. A rule's comment is part of the kernel state that is compared,
-//! so rewording one makes each upgraded host replace the table. And an `accept` ends only its own
-//! chain, so drops in other tables still apply.
+//! so rewording one makes each upgraded host rewrite the rules. And an `accept` ends only its own
+//! base chain, so drops in other tables still apply.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 

@@ -216,9 +216,9 @@ fn attempt_removal(
         return Ok(ReleaseAttempt::NothingRemoved);
     }
 
-    // An unmanaged network, whose gateway netpipe does not provide, is only a record. Deleting it
-    // fails if any host has started to use the network since `all_hosts_records`, the Compose and
-    // Docker records of all hosts, were read.
+    // An unmanaged network, whose gateway netpipe does not provide, is only a record.
+    // `all_hosts_records` holds the Compose and Docker records of all hosts. The deletion fails if
+    // a host has started to use the network since those were read.
     if let Some(NetworkBridgeOrTunnelRecord::Network(name, network)) = record
         && !network.spec.is_managed()
         && let Some(usage_on_all_hosts) = &usage_reader.all_hosts_records

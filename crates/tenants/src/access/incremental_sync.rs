@@ -196,8 +196,8 @@ fn patch_table_for_attachments(
     } else {
         lookup::read_managed_networks(ctx)?
     };
-    // Single entries cannot repair the shared chains and sets. The test is skipped if the networks
-    // were not read above.
+    // Patching single entries cannot repair the shared chains and sets, so converge the whole table
+    // if those are damaged. This test is skipped if the networks were not read above.
     if managed_networks.tenants.contains_key(tenant)
         && !full_sync::is_base_ruleset_intact(ctx, &mut table, &managed_networks, tenant)?
     {
@@ -299,7 +299,8 @@ fn has_passed_to_other_owner(
 ) -> Result<bool> {
     let is_table_owner =
         |record: &&AttachmentRecord| table_owner.matches_attachment(&record.owner, ON_THIS_HOST);
-    // The table names one of the attachments that are being updated, so the entries are theirs.
+    // If the table names one of the attachments that are being updated, the address has not passed
+    // to another owner.
     if former_records.iter().any(is_table_owner) {
         return Ok(false);
     }
@@ -489,8 +490,8 @@ fn replay_name_changes(table: &mut OpenNftTable, changes: &[MeshChange]) -> Resu
         if !replay.ownerships.contains_key(ip) {
             let in_table = read_nft_entries_for_ip(table, *ip)
                 .or_fail_with(ACCESS_TABLE.read_error_message())?;
-            // The address belongs to a container of this host. Another host's removal must not
-            // touch its names, and another host's claim to it is reported.
+            // If the address belongs to a container of this host, another host's removal must not
+            // touch its names, and another host's claim to the address is reported.
             if in_table.is_local_address() {
                 if matches!(change, MeshChange::Named(..)) {
                     replay.first_disputed_ip.get_or_insert(*ip);

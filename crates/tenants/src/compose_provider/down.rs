@@ -287,7 +287,8 @@ fn release_reserved_addresses(
         let description = format!("address {ip} of {}", claim.name);
         let freed = registry.free_compose_reservation(record, &claim.name, ip)?;
         let was_reserved = freed.is_some();
-        // The reservation is gone in any case. If an attachment has the address, it keeps it.
+        // The reservation is gone in any case. An attachment that uses the address keeps the
+        // address.
         if let Some(AttachmentId { target, ifname, .. }) = freed.and_then(|address| address.owner) {
             let message = format!("{description}, to `{ifname}` of `{target}`");
             outcome.handed_over.push(message);
@@ -308,7 +309,8 @@ fn release_tunnel_and_delete_if_unused(
     outcome: &mut ComposeDownOutcome,
 ) -> Result<ClaimFate> {
     let name = &claim.name;
-    // Another service still claims the tunnel, and has inherited it if it was created for this one.
+    // If another service still claims the tunnel, the tunnel stays. Any role as its creator has
+    // already passed to such a service.
     if is_claimed_by_others(others, claimed_tunnel_name, name.as_str()) {
         return Ok(ClaimFate::Dropped);
     }
@@ -385,8 +387,8 @@ fn release_bridge_and_delete_if_unused(
     // the deletion of its record.
     let lock = ctx.lock_bridge(name)?;
     let existing = super::find_claimed_bridge(ctx, claim)?;
-    // The bridge is gone already, as after a reboot, and nobody else needs it. Only its record is
-    // left to delete.
+    // If the bridge is already gone, as after a reboot, and nobody else needs it, only its record
+    // is left to delete.
     if existing.is_none() && usage.is_removed_when_released_by(&record.into(), claim.created) {
         return bridge_record::delete(ctx, name).map(|_| ClaimFate::Dropped);
     }
@@ -416,8 +418,8 @@ fn release_bridge_as_last_service(
     outcome: &mut ComposeDownOutcome,
 ) -> Result<ClaimFate> {
     let name = &claim.name;
-    // An existing bridge may be a replacement, so check it. For a missing one, the claim is all
-    // there is.
+    // An existing bridge may be a replacement for the one that the service created, so check it.
+    // For a missing bridge, rely on the claim.
     let is_creator = match existing {
         Some(existing) => is_bridge_created_by_service(ctx, record, claim, existing)?,
         None => claim.created,

@@ -88,8 +88,8 @@ pub(super) fn apply_changed_options_or_roll_back(
     // Save the new options next to the old ones before changing anything, so that a killed edit can
     // be undone.
     record.edit = Some(declared.raw_options.clone());
-    // The service was taken down, but its record has stayed because an object was in use. It now
-    // starts again like a new service.
+    // A `leaving` service was taken down, but its record has stayed because an object was in use.
+    // Such a service starts again like a new one.
     if existing.leaving {
         record.leaving = false;
         record.state = RecordState::Pending;
@@ -392,7 +392,8 @@ impl ServiceEdit<'_> {
             && let Some((_, new_spec)) = &self.to.network
             && let Some(network) = self.find_network_with_other_spec(name)?
         {
-            // An edit of Compose options moves no attachment along with the network.
+            // The edit does not itself move or detach any attachment, so none is exempt from the
+            // check.
             let moving_attachments = [];
             validate_network_change(ctx, name, &network, new_spec, &moving_attachments)
                 .map_err(|error| error.with_hint(format!("or {COMPOSE_DOWN_FIRST_HINT}")))?;
@@ -536,7 +537,7 @@ impl ServiceEdit<'_> {
         };
 
         let restored = self.apply(record)?.record;
-        // The service had been taken down before the edit revived it, so mark it as leaving again.
+        // If the service had been taken down before the edit revived it, mark it as leaving again.
         if before.leaving {
             down::mark_service_record_for_removal(self.ctx, &restored)?;
         }

@@ -95,7 +95,7 @@ fn clean_up_interrupted_command(
     declared: &DeclaredNetworkResources,
 ) -> Result<Option<ComposeServiceRecord>> {
     let latest_options = record.edit.as_ref().unwrap_or(&record.raw_options);
-    // The user asks for the same options again, so this `up` simply completes whatever is missing.
+    // If the user asks for the same options again, this `up` simply completes whatever is missing.
     if *latest_options == declared.raw_options {
         return Ok(Some(record));
     }
@@ -135,8 +135,8 @@ pub fn undo_interrupted_edit(
     let _lock = lock_all_claims_on_host(ctx)?;
     let record =
         find_service_or_reject_other_netns(ctx, &listed_record.project, &listed_record.service)?;
-    // Under the lock, the edit may turn out to have ended. An unfinished service has no working
-    // state to return to, and is taken down instead.
+    // Under the lock, the edit may turn out to have ended. Also skip an unfinished service, which
+    // has no working state to return to.
     let Some(record) = record.filter(|record| record.edit.is_some() && !record.is_unfinished())
     else {
         return Ok(false);

@@ -58,8 +58,8 @@ pub(super) fn create_missing_network_objects(
     service: &ComposeName,
     declared: &DeclaredNetworkResources,
 ) -> Result<ComposeUpOutcome> {
-    // `existing` is any record that the service has. It is `running` if the service is fully up,
-    // and is then the state to which a failure rolls back.
+    // `existing` is any record that the service has. `running` is that record if the service is
+    // fully up, and a failure then rolls back to it.
     let running = existing.filter(|old| old.state == RecordState::Active && !old.leaving);
     let mut record = restore_bridge_and_build_record(ctx, existing, project, service, declared)?;
     if let Some(running) = running {
@@ -291,7 +291,8 @@ fn counts_as_created_by_service(
 /// One run of `up`, after the service's claims have been recorded.
 struct UpOperation<'a> {
     ctx: &'a Context,
-    /// The result so far. Its record is the working copy, which only the commit stores.
+    /// The result so far. Its record is a working copy, which is not stored before the commit or
+    /// the rollback.
     outcome: ComposeUpOutcome,
     /// The service's record as currently stored, for compare-and-swap.
     stored: ComposeServiceRecord,

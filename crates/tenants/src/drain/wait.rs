@@ -252,8 +252,8 @@ impl ConnectionsLeftOnDrainedHost {
     /// Returns one sentence for each of the first few clients, which says who the client is and why
     /// its connections are still open.
     pub fn describe_clients(&self, ctx: &Context) -> Vec<String> {
-        // The records just provide names for the clients, so if they cannot be read, addresses will
-        // do.
+        // The records only provide names for the clients. If the records cannot be read, the
+        // clients are shown by address.
         let attachments = ctx
             .registry()
             .and_then(|registry| registry.read_all_hosts_records());
@@ -396,8 +396,8 @@ pub fn close_connections_on_drained_host(
         HostQueryKind::Close,
         &BTreeSet::from([host.to_owned()]),
     )?;
-    // `closed` is missing from the report of an earlier release, and is otherwise a count or an
-    // error text.
+    // `closed` is a count or an error text. It is missing if the host runs an earlier release, or
+    // is not drained.
     let result = match report.into_values().next().and_then(|report| report.closed) {
         Some(result) => result,
         None => Err("the host's agent does not respond, or runs an earlier release".into()),
@@ -423,7 +423,7 @@ fn find_hosts_unaware_of_drain(ctx: &Context, drained_host: &str) -> Result<BTre
     let hosts_by_name = mesh::read_fabric_hosts(ctx)?.0;
     let mut others = BTreeSet::from_iter(hosts_by_name.into_keys());
     others.retain(|host| *host != ctx.host && host != drained_host);
-    // What the hosts answer does not matter, just that they do.
+    // Only the fact that a host answers matters, not the content of its answer.
     let responses = ask_hosts_to_count_or_close_flows(ctx, HostQueryKind::Services, &others)?;
     others.retain(|host| !responses.contains_key(host));
     Ok(others)

@@ -156,7 +156,7 @@ fn exit_may_reach(state: &HostRoutingState, exit: &ResolvedExit, server: &Socket
     if exit.egress_path.is_err() || exit.address.is_ipv6() != server.is_ipv6() {
         return false;
     }
-    // The exit only sets the source address, so the packets follow the host's own routes.
+    // If the exit only sets the source address, the packets follow the host's own routes.
     let Some(egress) = exit.required_egress_link() else {
         return true;
     };

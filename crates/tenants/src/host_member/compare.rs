@@ -183,7 +183,7 @@ pub fn list_destinations_used_by_host(
         .filter(|address| Some(address.link) != member_link)
         .map(|address| address.ip.ip());
     destinations.extend(host_ips.map(|ip| (ip.into(), format!("its address {ip}"))));
-    // Add the range of the routers' uplinks, through which the host forwards published ports.
+    // Add the range of the source addresses under which the host sees its tenants.
     let range = tenant_snat_range::read_or_default(ctx).subnet(IpFamily::V4);
     destinations.push((range, format!("{range}, in which it sees its tenants")));
 

@@ -77,7 +77,7 @@ impl ManagedNetworks {
                 .addresses
                 .iter()
                 .find(|address| address.is_ipv4() == subnet.is_ipv4())?;
-            // The member has an address in this subnet, so the link's own route leads there
+            // If the member has an address in this subnet, the link's own route leads there
             // already.
             let is_connected =
                 allocation::first_overlapping_subnets(&[*subnet], &member.addresses).is_some();

@@ -56,8 +56,8 @@ pub(crate) fn plan_wireguard_change(
     };
 
     let port = overlay.port.unwrap_or_default();
-    // A problem with this host's key is reported first. Without one, a change is needed just if the
-    // port or the peers differ.
+    // A problem with this host's key is reported first. If the key is fine, a change is needed only
+    // if the port or the peers differ.
     let description = match describe_key_problem(ctx, overlay, &device, mesh_snapshot) {
         Some(problem) => problem,
         None if device.port == port && peer_changes.is_empty() => return Ok(None),
@@ -301,7 +301,7 @@ pub(crate) fn repair_private_key_file(ctx: &Context) -> Result<()> {
     let overlay = membership.overlay_config();
     let prefers_kernel_key = match overlay.find_own_host_records(&hosts) {
         Some((_, vtep)) => vtep.wireguard == device.public_key,
-        // No key is published, so an intact file decides.
+        // If no key is published, keep an intact file, and otherwise use the kernel's key.
         None => !is_file_intact,
     };
 
@@ -351,7 +351,7 @@ pub(crate) fn publish_public_key_to_store(ctx: &Context) -> Result<()> {
     }
 
     vtep.wireguard = public_key;
-    // Write the record just if nobody has changed it since it was read.
+    // Write the record only if nobody has changed it since it was read.
     let if_unchanged = Txn::when([Compare::mod_revision_equals(
         record_key.clone(),
         entry.mod_revision,

@@ -58,7 +58,8 @@ pub fn create_or_join_network(
                     reject_mismatched_exit(name, &before.spec, declaration.exit.as_ref())?;
                 }
 
-                // The only successful exit. After a write, the next iteration gets here.
+                // This loop succeeds only here, once the user needs no recording. After a write,
+                // the next iteration gets here.
                 let must_record_user =
                     before.is_declared_by_docker() && !before.users.contains(&user);
                 if !must_record_user {
@@ -250,7 +251,8 @@ pub fn remove_unused_networks(ctx: &Context) -> Result<()> {
     for network in find_unused_networks(ctx)? {
         match network_records::delete_if_unchanged(ctx, network) {
             Ok(()) => setup::sync_cdi_and_podman_networks_or_warn(ctx),
-            // The network has come into use again since it was found, so it stays.
+            // A conflict means that the network has come into use again since it was found, so it
+            // stays.
             Err(error) if error.kind() == ErrorKind::Conflict => {}
             Err(error) => return Err(error),
         }

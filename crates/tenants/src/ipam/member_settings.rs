@@ -95,8 +95,8 @@ pub fn find_inherited_settings(
     }
 
     let original = original?;
-    // The attachment has taken its gateways from the network if either of them asks for a default
-    // route. Any other gateway is its own.
+    // An attachment has taken its gateways from the network if the attachment or the network asks
+    // for a default route. Any other gateway is the attachment's own.
     let inherits_gateways = original.default_route || record.default_route;
     let mut own_gateways = record.gateways.clone();
     if inherits_gateways {
@@ -109,8 +109,8 @@ pub fn find_inherited_settings(
         // keeps the attachment's IP families.
         own_subnets: true,
         own_gateways,
-        // The network offered a default route, yet the attachment has no gateway, so that route did
-        // not apply to it.
+        // If the network offered a default route, yet the attachment has no gateway, that route did
+        // not apply to the attachment.
         own_routes: original.default_route && record.gateways.is_empty(),
         own_port_security: record.has_port_security() && !original.port_security,
     })
@@ -130,7 +130,7 @@ pub(super) fn settings_inherited_by_old_attachments(
     }
 
     let mut current = InheritedNetworkSettings::from(&network.spec);
-    // No earlier settings are on record, so the old attachments have the present ones.
+    // If no earlier settings are on record, the old attachments have the present ones.
     let Some(original) = network.original.as_deref() else {
         return Some(current);
     };

@@ -1,12 +1,13 @@
 //! The operations behind `netpipe network` and `netpipe ip`: registering, deleting and finding
 //! networks, and reserving addresses in them.
 //!
-//! A network can be a mere record. After `netpipe network add lan --bridge br0 --subnet
-//! 10.0.0.0/24`, a container can be attached to `net:lan`, which `resolve_attach_link_arg` turns into the bridge `br0`. With `--tenant` or `--nat`,
-//! the network is *managed*: netpipe also provides its gateway, so `add` and `delete` change the
-//! host too. Repeating a command is safe, and finishes the work of one that was killed. Container
-//! engines learn of the networks through generated files, such as those of the Container Device
-//! Interface (CDI), which are updated after a change.
+//! A network can be a mere record. Suppose that `netpipe network add` has registered `lan` with
+//! `--bridge br0` and a subnet. A container can then be attached to `net:lan`, which
+//! `resolve_attach_link_arg` turns into the bridge `br0`. With `--tenant` or `--nat`, the network
+//! is *managed*: netpipe also provides its gateway, so `add` and `delete` change the host too.
+//! Repeating a command is safe, and finishes the work of one that was killed. Container engines
+//! learn of the networks through generated files, such as those of the Container Device Interface
+//! (CDI), which are updated after a change.
 //!
 //! Each network records its addresses in an *address space* of the same name. But if `lan` and
 //! `lab` are both on `br0`, they share one layer 2 *segment*, on which `10.0.0.5` can have just one
@@ -679,7 +680,8 @@ pub fn list_allocated_addresses(
                     allocated.push((network, ip, owner_record));
                 }
             } else if owner_record.actual_network.is_none() {
-                // With an `actual_network`, the address is listed under that network instead.
+                // Skip a record with an `actual_network`. It is only an extra copy of the address's
+                // record in that network.
                 allocated.push((space.clone(), ip, owner_record));
             }
         }

@@ -356,8 +356,8 @@ pub(super) fn mark_network_permanent(ctx: &Context, name: &NetworkName) -> Resul
     };
 
     let after = NetworkRecord {
-        // A network without `users` is one that no engine's network keeps alive, and so is never
-        // removed automatically.
+        // Without `users`, the network no longer counts as declared by Docker, so it is not removed
+        // with its last Docker network.
         users: Vec::new(),
         ..before.clone()
     };

@@ -201,8 +201,8 @@ pub fn validate_network_change(
     new: &NetworkSpec,
     moving: &[AttachmentId],
 ) -> Result<Vec<IpAddr>> {
-    // Check the access lists and the exit first. They are all there is to check if the attachments
-    // are not affected.
+    // Check the access lists and the exit first. Nothing else needs checking if the attachments are
+    // not affected.
     let old = &network::resolve_bridge_altname(ctx, before.spec.clone())?;
     access::validate::validate_network_default_lists(ctx, name, Some(old), new)?;
     exit::validate::validate_network_exit(ctx, name, new)?;
@@ -480,7 +480,7 @@ pub fn reject_unmanaging_if_docker_uses(
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) -> Result<()> {
-    // Just a change from a managed network to an unmanaged one matters here.
+    // Only a change from a managed network to an unmanaged one matters here.
     if !old.is_managed() || new.is_managed() {
         return Ok(());
     }

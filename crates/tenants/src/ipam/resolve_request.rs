@@ -8,7 +8,7 @@
 //! hosts of a fabric.
 //!
 //! The same command must give the same result when it is repeated. So if the network exists
-//! already, its subnet, gateway and VLAN are chosen again. Start at `complete_network_spec`.
+//! already, its present subnet, gateway and VLAN are reused. Start at `complete_network_spec`.
 
 use ipnetwork::IpNetwork;
 
@@ -351,8 +351,8 @@ impl HostAddressUsage {
         ipv6: bool,
         taken: impl Iterator<Item = IpNetwork>,
     ) -> Result<IpNetwork> {
-        // Collect what to avoid: routed destinations, DNS servers, routers and the host's own
-        // addresses.
+        // Collect what to avoid: routed destinations, DNS servers, the gateways of the host's
+        // routes, and the host's own addresses.
         let route_destinations = route::list_destinations_in_all_tables(netlink)
             .or_fail_with(|| "cannot read the host's routes".into())?
             .into_iter()
@@ -369,8 +369,7 @@ impl HostAddressUsage {
             .chain(taken)
             .collect();
 
-        // The seed is for an IPv6 subnet, which is derived from it. A `StoreId` merely serves as a
-        // random value.
+        // An IPv6 subnet is derived from this seed. The `StoreId` merely serves as a random value.
         let random_seed = StoreId::random().to_string();
         allocation::find_free_subnet_for_new_network(ipv6, &used, &random_seed).ok_or_else(|| {
             Error::conflict("the host or other networks use all subnets that netpipe chooses from")

@@ -207,8 +207,8 @@ fn why_address_blocks_update(
     if !is_assignable_address(new, ip) {
         return Some(format!("{ip} would not be a host address of {subnet}"));
     }
-    // The address still fits. That leaves a container that its engine has connected, because the
-    // engine cannot adopt the new subnet or gateway.
+    // The address still fits. The only remaining obstacle is a container that its engine has
+    // connected, because the engine cannot adopt the new subnet or gateway.
     let engine = &member.engine_network.as_ref()?.name;
     Some(format!(
         "its {engine} cannot change the subnet or gateway of a running container"

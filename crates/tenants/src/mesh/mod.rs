@@ -101,7 +101,7 @@ pub fn read_fabric_hosts(ctx: &Context) -> Result<FabricHosts> {
     }
 }
 
-/// The part of the mesh that is read besides the hosts. Each part is expensive to read.
+/// The part of the mesh that is read besides the hosts.
 #[derive(Clone, Copy)]
 enum MeshPart<'a> {
     /// The host of each container address in these networks.

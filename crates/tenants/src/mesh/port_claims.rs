@@ -120,7 +120,7 @@ pub fn claim_fabric_ports(ctx: &Context, record: &AttachmentRecord) -> Result<()
 /// Adds `requested` to the stored claims. Returns `false` if they have changed in the meantime.
 fn try_to_claim(registry: &Registry<'_>, requested: &FabricPortClaims) -> Result<bool> {
     let (mut stored, revision) = registry.read_port_claims()?;
-    // These ports are free, or are claimed for another service.
+    // The `missing` ports are either free, or claimed for another service.
     let missing = requested.clone().difference(&stored);
     if missing.is_empty() {
         return Ok(true);

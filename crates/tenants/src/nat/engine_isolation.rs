@@ -153,8 +153,9 @@ impl EngineBridgeFilter {
     }
 }
 
-/// What is known about one of the host's bridges. The first case that applies decides whether
-/// containers may connect into the bridge:
+/// What is known about one of the host's bridges. The NAT table blocks names such as `docker*` with
+/// separate rules. For any other bridge, the first case that applies decides whether containers may
+/// connect into it:
 ///
 /// - Shared, like a `br0` that has the host's default route: allowed.
 /// - Owned by a guarded Docker: allowed, because Docker's own rules decide.
@@ -165,8 +166,8 @@ struct HostBridge {
     name: String,
     /// The engine that uses the bridge, if any.
     owner: Option<BridgeOwner>,
-    /// Whether the bridge has the host's default route or a gateway of netpipe. Such a bridge is
-    /// never blocked, even if an engine uses it too.
+    /// Whether the bridge has the host's default route or a gateway of netpipe. This filter never
+    /// blocks such a bridge, even if an engine uses it too.
     is_shared: bool,
     /// Whether the host has an address on the bridge or a route through it, apart from netpipe's
     /// gateways and IPv6's link-local subnet.
@@ -180,7 +181,7 @@ impl HostBridge {
         self.owner.is_none() && self.has_subnets && !self.is_shared
     }
 
-    /// Returns whether containers may connect into the bridge.
+    /// Returns whether this filter lets containers connect into the bridge.
     fn belongs_on_allowlist(&self) -> bool {
         self.is_shared
             || match self.owner {
@@ -353,7 +354,8 @@ fn identify_owner_of_ip(
     {
         return Ok(Some(BridgeOwner::GuardedDocker));
     }
-    // Podman's netavark with iptables, CNI's `firewall` plugin, and netavark with nftables.
+    // Check for the rules of Podman's netavark with iptables, of CNI's `firewall` plugin, and of
+    // netavark with nftables.
     let is_accepted = verdicts_in("filter", "NETAVARK_FORWARD")?.contains(&NftVerdict::Accept)
         || verdicts_in("filter", CNI_FORWARD_CHAIN)?.contains(&NftVerdict::Accept)
         || verdicts_in("netavark", "FORWARD")?.contains(&NftVerdict::Accept);

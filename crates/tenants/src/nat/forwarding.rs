@@ -174,8 +174,8 @@ pub(crate) fn plan_sysctl_changes(
         may_turn_off(key) && !needed.contains_key(key) && !route_sysctls.contains_key(key)
     };
     for (key, _) in undo_state.enabled_sysctls.extract_if(.., is_obsolete) {
-        // If another program, such as Docker, has turned forwarding on globally since, it relies on
-        // this link too.
+        // Leave the sysctl on if another program, such as Docker, has turned forwarding on globally
+        // since. That program relies on this link too.
         if !is_forced_by_global_forwarding(&key)
             && sysctl::get(&key).is_some_and(|value| value != "0")
         {

@@ -381,8 +381,8 @@ impl HostNatConfig {
             let from_tailscale = Within(Source, build_ip_network(ip, length));
             rules.push(keep_source(from_tailscale, IpFamily::from_ip(ip)));
         }
-        // Any other private address may fall in one of the tenant's own subnets, and would then get
-        // no replies.
+        // Allow masquerading for any other private address. Such an address may fall in one of the
+        // tenant's own subnets, and would then get no replies.
         for (ip, length) in access::desired::PRIVATE_SUBNETS {
             rules.push(allow_masquerade(Within(
                 Source,
@@ -449,8 +449,8 @@ fn build_engine_isolation_rules(link: &str, engine_chain: &'static str) -> Vec<N
     let from = || match_ifname(Source, link);
     let mut rules = Vec::new();
     for pattern in ENGINE_BRIDGE_PATTERNS {
-        // netpipe's own bridge may have a name such as `docker1`. The pattern would then block the
-        // traffic within that bridge too.
+        // netpipe's own bridge may have a name such as `docker1`. Skip a pattern that matches it,
+        // because the pattern would block the traffic within that bridge too.
         let matches_link_itself = link.starts_with(pattern.trim_end_matches('*'));
         if !matches_link_itself {
             let to_engine = match_ifname(Destination, pattern);

@@ -83,8 +83,8 @@ pub(crate) fn release_range_if_unused(
 ) -> Result<()> {
     let is_unused = tenant_snat_range::read_saved(ctx).is_some()
         && !managed_networks.nat_config().has_ipv4_tenant_uplinks();
-    // A router whose tenant has no network records may still use the range, so every router must
-    // belong to a known tenant.
+    // Delete the range only if every router belongs to a known tenant. A router whose tenant has no
+    // network records may still use the range.
     if is_unused
         && lookup::list_tenants_with_router(ctx)?
             .iter()

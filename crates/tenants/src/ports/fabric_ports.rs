@@ -278,7 +278,7 @@ pub(crate) fn plan_ingress_table_change(
         return Ok(existing.is_some().then(|| plan_table_deletion(&step_netns)));
     };
 
-    // These would be the subnets behind the table's NAT. The ingress table declares none.
+    // The ingress table's change names no subnets behind its NAT.
     let translated_subnets = Vec::new();
     Ok(nft_diff::plan_table_change(
         &step_netns,

@@ -43,7 +43,7 @@ pub const TABLE_NAME: &str = "netpipe-ingress";
 
 /// The connmark of a connection that arrived through a published port. If the port was on another
 /// host, that host's number is added to this value. The plain value is also the fwmark of an
-/// external client's packet, until its connection has the connmark.
+/// external client's packet that arrives from another host.
 pub(crate) const PUBLISHED_PORT_CONNMARK: u32 = 0x7000_0000;
 
 /// The priority that nft calls `mangle`.

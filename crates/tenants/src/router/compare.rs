@@ -84,8 +84,9 @@ impl RouterCreateOrRemovePolicy {
         matches!(self, Self::Force | Self::Repair)
     }
 
-    /// A caller that handles a single attachment converges that attachment's lists separately, and
-    /// needs no full comparison.
+    /// Returns whether the access list table is compared in full. A caller that handles a single
+    /// attachment needs no full comparison, because it converges that attachment's lists
+    /// separately.
     fn compares_all_access_lists(self) -> bool {
         matches!(self, Self::None | Self::Force)
     }
@@ -557,8 +558,8 @@ fn plan_ipv6_forwarding_reset(router: &DesiredRouter, uplink: &IfName) -> Option
         sysctl::get(&format!("net/ipv6/conf/{link}/force_forwarding"))
             .is_some_and(|value| value == "1")
     };
-    // IPv6 should be disabled on the uplink, yet the uplink forwards it, and that is not just the
-    // host's default for new links.
+    // A reset is needed if IPv6 should be disabled on the uplink, yet the uplink forwards it, and
+    // that is not merely the host's default for new links.
     let needs_reset = router.outside.contains(&ipv6_sysctl("disable_ipv6", "1"))
         && is_forwarding(uplink.as_str())
         && !is_forwarding("default");

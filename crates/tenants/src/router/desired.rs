@@ -248,7 +248,8 @@ impl ManagedNetworks {
         })
     }
 
-    /// Builds the uplink's addresses, routes and settings. `subnets` are those with outbound access.
+    /// Builds the uplink's addresses, routes and settings, for the IP families of
+    /// `outbound_subnets`.
     fn build_uplink_objects(
         &self,
         pair: &RouterToHostVethPair,
@@ -460,7 +461,7 @@ fn address_and_subnet_route(link: &IfName, ip: IpNetwork) -> [NetnsConfigObject;
     let subnet = names::build_ip_network(ip.network(), ip.prefix());
     [
         NetnsConfigObject::Address(link.clone(), ip),
-        // `None` is the gateway: the subnet is directly on the link.
+        // The route has no gateway (`None`), because the subnet is directly on the link.
         build_route_object(subnet, Some(link), None),
     ]
 }
@@ -571,7 +572,8 @@ impl UplinkObjects {
     }
 }
 
-/// Returns the settings of the uplink's end on the host, `link`, that are the same for all tenants.
+/// Returns the settings of the uplink's end on the host, `link`, that do not depend on the tenant's
+/// number.
 fn desired_host_end_settings(link: &IfName, has_ipv6: bool) -> BTreeSet<NetnsConfigObject> {
     let sysctl =
         |directory, name, value| NetnsConfigObject::new_link_sysctl(directory, link, name, value);

@@ -44,7 +44,8 @@ fn build_frame_filter_table(store: StoreId, networks: &[&NetworkSpec]) -> NftTab
             for destination in ipv4_subnets(spec) {
                 let from = Within(Source, source.into());
                 let to = Within(Destination, destination.into());
-                // The MAC is a multicast one. The router forwards only frames addressed to itself.
+                // `PROXY_ARP_MAC` is a multicast MAC, but the router forwards only frames addressed
+                // to itself. So mark the frame as addressed to the router.
                 let treat_as_unicast = NftExpr::SetPacketTypeHost;
                 rules.push(rule!("one network" => to, from, treat_as_unicast, Accept));
             }

@@ -135,7 +135,7 @@ pub(crate) fn plan_veth_into_bridge_vlan(
 }
 
 /// Returns the steps that set up the bridge, the veth pair and its VLAN. Once the pair has been
-/// examined, sets `is_new` to whether it will be created, even if planning then fails.
+/// examined, sets `is_new_pair` to whether it will be created, even if planning then fails.
 fn plan_vlan_link_steps(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -239,7 +239,7 @@ fn linux_bridge_port_steps(
 ) -> Result<PortSteps> {
     let port = &vlan_link.pair.outside;
     let mut steps = PortSteps::default();
-    // The link is a port of the right bridge already, so at most its VLANs are wrong.
+    // If the link is a port of the right bridge already, at most its VLANs are wrong.
     if let Some(host_end) = host_end
         && bridge_link.is_some_and(|link| host_end.master == Some(link.index))
     {
@@ -313,8 +313,8 @@ fn add_veth_to_ovs_vlan_steps(
     }
 
     let mut steps = Vec::new();
-    // Open vSwitch's userspace datapath reads frames as they are, so a checksum that is left to
-    // hardware would never be filled in.
+    // Turn off checksum offload for Open vSwitch's userspace datapath. That datapath reads frames
+    // as they are, so a checksum that is left to hardware would never be filled in.
     if switch.is_userspace() {
         let step = RouterStep::DisableChecksumOffload(vlan_link.pair.inside.clone());
         steps.push(HostOrRouterNetns::Router(router.netns.clone()).wrap_step(step));

@@ -9,7 +9,7 @@
 //! `sync_services_of_local_attachments` handles this host's backends, and
 //! `apply_mesh_changes_to_frontends` those of other hosts. A *shared port* is one that several
 //! backends of one service publish on this host only. The *hairpin set* holds the address of each
-//! active local backend, and so also shows whether an address is one.
+//! active local backend, and so also shows whether an address belongs to such a backend.
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -83,7 +83,7 @@ pub fn has_attachment_drift(ctx: &Context, record: &AttachmentRecord) -> Result<
     let Some(tenant) = &record.tenant else {
         return Ok(false);
     };
-    // The attachment is not a backend, so the only possible fault is that the table still treats it
+    // If the attachment is not a backend, the only possible fault is that the table still treats it
     // as one.
     if record.backend.is_none() {
         return is_backend_in_table(ctx, tenant, record);
@@ -344,7 +344,7 @@ fn attachment_has_non_fabric_ports(record: &AttachmentRecord) -> bool {
 
 fn is_this_host_drained(ctx: &Context) -> Result<bool> {
     let kv = ctx.records.kv()?;
-    // While the store is unreachable, use the saved copy of the fabric's state.
+    // While the store is unreachable, use the cached or saved copy of the fabric's state.
     if ctx.records.is_offline() {
         let services = mesh::read_with_services(ctx)?.mesh.services;
         return Ok(services.drained.contains(&ctx.host));

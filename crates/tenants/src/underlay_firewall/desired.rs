@@ -329,7 +329,7 @@ fn build_output_rules(
     control_plane: &ControlPlanePortsAndLanLinks,
 ) -> Vec<NftRule> {
     // Do not track tunnel packets, whose two directions have different ports anyway. NAT skips
-    // untracked packets, so a container's packets never get the host's address.
+    // untracked packets, so it never gives these packets the host's address.
     let untracked = rule_for_tunnel_packets(
         overlay,
         "each direction has other ports",

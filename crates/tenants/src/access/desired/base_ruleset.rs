@@ -206,7 +206,8 @@ fn build_dispatch_chain_rules(defaults: &[DefaultList]) -> Vec<NftRule> {
     rules
 }
 
-/// Builds `OUTBOUND_CHAIN`, with the same precedence. It accepts a client that has no list.
+/// Builds `OUTBOUND_CHAIN`. A container's own list takes precedence over its network's default, and
+/// a client that has no list is accepted.
 fn build_outbound_chain_rules(defaults: &[DefaultList]) -> Vec<NftRule> {
     let mut rules = Vec::from(container_list_dispatch_rules(AccessDirection::Out));
     rules.extend(default_list_dispatch_rules(AccessDirection::Out, defaults));

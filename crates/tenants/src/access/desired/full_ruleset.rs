@@ -114,7 +114,8 @@ impl AccessTableInputs<'_> {
         let has_lists = has_access_lists(self.managed_networks, self.tenant, records);
         let keeps_chains = self.hide_chains_without_records(snapshot, &local_addresses);
         let kept_defaults = self.hide_lost_network_defaults(snapshot);
-        // No record has a list, and the kernel has no list that must outlive its lost record.
+        // No table is needed if no record has a list, and the kernel has no list that must outlive
+        // its lost record.
         if !has_lists && !keeps_chains && kept_defaults.is_empty() {
             return None;
         }
@@ -257,8 +258,8 @@ impl AccessTableInputs<'_> {
         local_addresses: &LocalAddresses<'_>,
     ) -> BTreeMap<IpAddr, AddressOwnerAndNames> {
         let mut ownerships = self.remote_ownerships(snapshot);
-        // The router leads these addresses to local containers, so they must not get the names of a
-        // container on another host.
+        // The router leads the `unrecorded` addresses to local containers, so those addresses must
+        // not get the names of a container on another host.
         ownerships.retain(|ip, _| !local_addresses.unrecorded.contains(ip));
 
         let is_local = true;

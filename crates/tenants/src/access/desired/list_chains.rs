@@ -116,8 +116,8 @@ pub fn add_desired_chains_for_attachment_ip(
 
 /// Returns the lists for which `ip` needs chains of its own.
 ///
-/// The attachment's own lists always do. Its network's default lists do just if `ip` is outside the
-/// network's subnets, since the subnets' chains cover the other addresses.
+/// The attachment's own lists always need chains. Its network's default lists need them only if
+/// `ip` is outside the network's subnets, because the subnets' chains cover the other addresses.
 fn select_lists_needing_chains(
     managed_networks: &ManagedNetworks,
     record: &AttachmentRecord,
@@ -133,8 +133,8 @@ fn select_lists_needing_chains(
         .map(NetworkSpec::default_access_lists)
         .unwrap_or_default();
     let mut lists = record.own_access_lists().with_defaults(defaults);
-    // The network's default lists are selected by subnet, so they would miss this address. It gets
-    // chains for the defaults too.
+    // The network's default lists are selected by subnet, so they would miss an address outside the
+    // subnets. Such an address gets chains for the default lists too.
     if is_outside_subnets {
         return lists;
     }
@@ -332,7 +332,8 @@ fn client_conditions(
     let side = check.client_side();
     match source {
         InboundSource::Any => vec![ALWAYS],
-        // These clients come through a published port, so both ends cannot have sent first.
+        // Clients from `lan` or `internet` come through a published port, so they cannot be part of
+        // a simultaneous open.
         InboundSource::Lan | InboundSource::Internet if check == Check::Reverse => Vec::new(),
         InboundSource::Lan => vec![lan_client_condition(family)],
         InboundSource::Internet => internet_client_conditions(family),
@@ -348,7 +349,7 @@ fn client_conditions(
                 .filter_map(|subnet| subnet_match_exprs(family, side, *subnet))
                 .collect()
         }
-        // The client is a container with this name. That is one condition of one expression.
+        // Match a client that is a container with this name.
         InboundSource::Name(name) => vec![vec![match_member_name(family, side, name.as_str())]],
     }
 }
@@ -390,7 +391,8 @@ fn internet_client_conditions(family: IpFamily) -> Vec<Condition> {
 /// Matches the host as a client: at a published port, or as a member of the tenant's network.
 fn host_client_conditions(family: IpFamily, check: Check) -> Vec<Condition> {
     let as_member = vec![match_member_name(family, check.client_side(), "host")];
-    // A simultaneous open cannot come through a published port, so just the membership counts.
+    // The reverse check is for connections whose ends both sent first. Those cannot come through a
+    // published port, so only the host's membership counts.
     if check == Check::Reverse {
         return vec![as_member];
     }

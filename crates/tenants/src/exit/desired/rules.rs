@@ -150,9 +150,9 @@ fn build_fwmark_rules(exits: &[ResolvedExit]) -> Vec<NftRule> {
         let set_connmark = NftExpr::Connection(ConntrackExpr::AddBits(EXIT_FWMARK));
         rules.push(rule!("arrives by the exit" => from_exit_link, to_tenant, set_connmark, mark()));
     }
-    // Once the packets from the exit are marked, only those of tenants with an exit matter. Of those,
-    // replies from published ports and packets to published ports keep the host's ordinary routes,
-    // unless their connection uses the exit.
+    // The remaining rules concern only packets from tenants with an exit. Replies from published
+    // ports and packets to published ports keep the host's ordinary routes, unless their connection
+    // uses the exit.
 
     rules.extend([
         build_non_exit_accept_rule(),
@@ -195,8 +195,8 @@ fn build_forward_only_via_exit_rules(exits: &[ResolvedExit]) -> Vec<NftRule> {
         });
     }
 
-    // The packet is not leaving through the exit. Drop it if its connection has used the exit, even
-    // if it is a reply.
+    // A packet that gets here is not leaving through the exit. Drop it if its connection has used
+    // the exit, even if the packet is a reply.
     rules.extend([
         rule!("only by the exit" => match_exit_connmark(), Drop),
         build_reply_accept_rule(),

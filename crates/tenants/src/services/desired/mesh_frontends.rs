@@ -61,8 +61,8 @@ impl MeshServices {
     ) -> BackendsByFrontend {
         let mut frontends = kept;
         let excluded_hosts = &self.drained | unreachable;
-        // Of what is kept, drop everything that is known without the store: the excluded hosts'
-        // backends, and this host's own backends and ports, which the caller adds afresh.
+        // Some backends in `kept` can be judged without the store. Drop those of the excluded
+        // hosts. Also drop this host's own backends and ports, which the caller adds afresh.
         frontends.remove_backends_if(|owner| {
             owner.is_local() || excluded_hosts.iter().any(|host| owner.is_on_host(host))
         });
