@@ -382,7 +382,8 @@ impl Registry<'_> {
 /// What the store has under an address's key.
 enum StoredAddress {
     Readable(Box<AddressRecord>),
-    /// No dispute is reported for such an address, because `gc` and `ip list` report the record.
+    /// A record that cannot be decoded. No dispute is reported for its address, because `gc` and
+    /// `ip list` report the record.
     Unreadable,
 }
 

@@ -387,7 +387,8 @@ impl AttachmentRecord {
             ipoib: request.ipoib_options(),
             publish: request.publish.clone(),
             aliases: request.aliases.clone(),
-            // The host as a target denies inbound traffic by default.
+            // If the target is the host itself and has no inbound list, all inbound traffic is
+            // denied.
             inbound: request
                 .access_lists()
                 .with_host_default_deny(&request.target)
@@ -495,8 +496,8 @@ impl AttachmentRecord {
             peer_ifname: peer.map(|peer| peer.ifname.clone()),
             peer_addresses: peer_addresses.collect(),
             peer_mac: peer.map(|peer| LiteralOrHashedMac(peer.mac)),
-            // The record does not store this flag. It must have been given if a NIC had a default
-            // route on the host before it moved.
+            // The record does not store `--take-default-route`. The user must have passed it if the
+            // NIC had a default route on the host before it moved.
             take_default_route: original_routes.any(RawRoute::is_default),
             pkey: self.ipoib.pkey,
             dhcp_client_id: dhcp.client_id.clone(),
@@ -517,8 +518,8 @@ impl AttachmentRecord {
             network: self.network.clone(),
             no_register: self.network.is_none(),
             same_subnet: self.same_subnet,
-            // An IPoIB link never announces, so there the flag says nothing about the user's
-            // options.
+            // An IPoIB link never announces its addresses, so there `announce` does not show
+            // whether the user passed `--no-announce`.
             no_announce: !self.announce && self.kind != LinkKind::Ipoib,
             no_firewall: !self.firewall,
             // These options only affect how the command runs, and are not stored.

@@ -64,7 +64,8 @@ impl RecordCache {
         Ok(record_cache)
     }
 
-    /// Subscribes to the raw cache, only once, and passes each decoded change to all subscribers.
+    /// Adds a single subscription to the raw cache, which decodes each change and passes it to all
+    /// subscribers.
     fn forward_raw_events(&self, host: &str) {
         let own_host = host.to_owned();
         let subscribers = Arc::clone(&self.subscribers);
@@ -136,7 +137,7 @@ impl RecordCache {
     ) -> Option<T> {
         let is_listed = self.cache.has_initial_list();
         let index = lock_ignoring_poison(&self.addresses);
-        // The index has only its own host's reservations, and its note prefix shows which host that
+        // The index holds the reservations of only one host. `note_prefix` shows which host that
         // is.
         let is_for_host = index.note_prefix == reservation_comment_prefix_for_host(host);
         if !is_listed || !is_for_host {

@@ -25,7 +25,7 @@ pub struct EngineNetworkMembership {
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub internal: bool,
     /// An address from the engine's own allocator, which the container has besides the addresses
-    /// from netpipe. Among the routers of its tenant, only the one on this host has a route to it.
+    /// from netpipe. Only the tenant's router on this host has a route to this address.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub local_address: Option<IpNetwork>,
 }

@@ -132,8 +132,8 @@ impl Registry<'_> {
         ip: IpAddr,
         owners: Option<FreedIpPreviousOwners>,
     ) -> Result<Op> {
-        // A record may remain from an earlier release of the address. Some host may then still know
-        // that earlier owner too, so its names are kept.
+        // A record may remain from the last time that the address was freed. Some host may then
+        // still know that earlier owner too, so its names are kept.
         let earlier = self
             .freed_address_record(tenant, ip)?
             .map(|(earlier, _)| earlier);

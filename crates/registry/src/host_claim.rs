@@ -141,8 +141,9 @@ impl StoredHostRegistration {
     /// running.
     pub fn claim_host_name(&self, kv: &dyn Kv, claimant: &HostNameClaimant<'_>) -> Result<()> {
         let ownership = self.check_name_ownership(claimant)?;
-        // An agent of another boot has this name. It is either left over from before a reboot, or
-        // is running on the machine that this one was cloned from.
+        // An agent of another boot may have this name. Its key is either left over from before a
+        // reboot, or belongs to the running machine that this one was cloned from. Delete a
+        // leftover key, and fail for a running agent.
         if let Some((pair, agent)) = decode_other_boot_agent(self.agent.as_ref(), claimant)
             && evict_agent_unless_alive(kv, pair, agent, claimant)? == AgentStatus::Alive
         {
@@ -285,13 +286,15 @@ fn is_lease_fresh(kv: &dyn Kv, agent_pair: &KeyValue) -> Result<bool> {
     Ok(lease.ttl > 0 && lease.granted_ttl - lease.ttl < AGENT_LEASE_OVERDUE_SECS)
 }
 
-/// Returns the revision of that write, or else of `agent_pair`.
+/// Sets the flag `is_probed` in the agent's record, and returns the revision of that write. If the
+/// flag is already set, or the record has changed meanwhile, returns the revision of `agent_pair`.
 fn mark_agent_as_probed(
     kv: &dyn Kv,
     agent_pair: &KeyValue,
     agent: AgentRecord,
 ) -> Result<Revision> {
-    // Another process is probing the agent already, and the answer will serve both.
+    // If the flag is set, another process is already probing the agent, and one answer serves both
+    // processes.
     if agent.is_probed {
         return Ok(agent_pair.mod_revision);
     }

@@ -60,8 +60,8 @@ pub fn read_records_for_local_copy(
     // Read addresses by key: an address space holds the addresses of all hosts, which may be very
     // many.
     let used_address_keys = collect_address_keys(&pairs);
-    // A candidate that none of the host's records uses may still be reserved by a container engine
-    // here. The address's own record tells.
+    // A candidate address that none of the host's records uses may still be reserved by one of the
+    // host's container engines. Read the address's own record to find out.
     let reserved_addresses =
         read_address_records_held_on_host(kv, host, &(candidate_keys - &used_address_keys))?;
     pairs.extend(get_given_keys_in_batches(
@@ -257,8 +257,8 @@ impl LocalCopyDelta {
         }))
     }
 
-    /// Returns the ranges in which the copy will still have another number of keys than the shared
-    /// store after this update.
+    /// Returns the ranges in which, after this update, the copy will still have a different number
+    /// of keys than the shared store.
     ///
     /// That happens when another process has deleted keys. `growth` has 1 for each key that the
     /// update adds, and -1 for each key that it deletes.

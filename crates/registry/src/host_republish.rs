@@ -137,7 +137,7 @@ impl LocalRecordSnapshot<'_> {
         for key in all_keys {
             let local_value = self.pairs.get(key);
             let stored_pair = stored.get(key);
-            // The snapshot and the store agree on this key.
+            // Skip a key on which the snapshot and the store agree.
             if local_value == stored_pair.map(|pair| &pair.value) {
                 continue;
             }
@@ -152,8 +152,8 @@ impl LocalRecordSnapshot<'_> {
                     });
                 }
             } else if host_prefixes.iter().any(|prefix| key.starts_with(prefix)) {
-                // A record that just the store has is one that this host has deleted since. But
-                // that conclusion needs a snapshot that is known to be complete.
+                // If only the store has a record, this host has deleted that record since. This
+                // conclusion is safe only if the snapshot is known to be complete.
                 let op = match local_value {
                     Some(value) => Op::put(key.clone(), value.clone()),
                     None if self.is_complete => Op::delete(key.clone()),
@@ -212,8 +212,8 @@ impl LocalRecordSnapshot<'_> {
         mut stored: Vec<AddressRecord>,
         predates_data_loss: bool,
     ) -> Vec<AddressRecord> {
-        // According to the snapshot, nothing on this host uses the address, so this host has no
-        // claim to put back.
+        // If the snapshot has no owner of the address on this host, this host has no claim to put
+        // back.
         if !local.iter().any(|owner| self.is_own(owner)) {
             return self.owners_of_address_unused_here(local, stored);
         }
@@ -245,8 +245,8 @@ impl LocalRecordSnapshot<'_> {
         stored: &mut Vec<AddressRecord>,
         is_from_outdated_backup: bool,
     ) {
-        // The stored owners come from a backup that is older than this host's knowledge. This host
-        // has taken the address since then, so the other hosts' claims have ended.
+        // If the stored owners come from a backup that is older than this host's knowledge, this
+        // host has taken the address since then. So the other hosts' claims have ended.
         if is_from_outdated_backup {
             stored.retain(|owner| !self.is_on_other_host(owner));
             return;

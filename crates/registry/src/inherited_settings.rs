@@ -86,8 +86,8 @@ pub struct InheritedAndOwnSettings {
 
 impl InheritedAndOwnSettings {
     pub fn new(request: &AttachRequest, network: &NetworkSpec) -> Self {
-        // The list tells static addresses from those that `auto` chose. Without `auto`, there is
-        // nothing to tell apart.
+        // `own_addresses` tells static addresses from those that `auto` chose. Without `auto`,
+        // there is nothing to tell apart, so the list stays empty.
         let own_addresses = if request.wants_auto_address() {
             request
                 .static_addresses()

@@ -57,7 +57,8 @@ pub(super) fn host_address_diff_ops<T: KeyedRecord>(
     puts.chain(deletes).collect()
 }
 
-/// Decodes a stored record. Fails if the record's fields yield another key than it is stored under.
+/// Decodes a stored record. Fails if the key computed from the record's fields differs from the key
+/// that it is stored under.
 pub(super) fn decode_and_verify_key<T: KeyedRecord>(pair: &KeyValue) -> Result<T> {
     let record: T = decode(&pair.key, &pair.value)?;
     if record.key() == pair.key {

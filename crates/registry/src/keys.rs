@@ -207,8 +207,8 @@ pub fn host_moved_to_other_store_key(host: &str) -> Vec<u8> {
 
 /// Returns the prefixes of the keys that a host's agent caches in memory.
 pub fn agent_memory_cache_prefixes(host: &str) -> impl Iterator<Item = Vec<u8>> {
-    // The agent, netpipe's daemon, caches the shared keys and the records of all hosts, but just
-    // its own host's index entries.
+    // The agent, netpipe's daemon, caches the shared keys and the records of all hosts. Of the
+    // index entries, it caches only its own host's.
     let shared = [
         all_addresses_prefix(),
         running_agents_prefix(),
@@ -436,8 +436,8 @@ pub fn address_key(network: &NetworkName, ip: IpAddr) -> Vec<u8> {
 
 /// Returns the key of an address that a host has on its link `name`.
 ///
-/// The key lies below the `address_key` of the same address, as in `addresses/br0/10.0.0.1/h1/br0`.
-/// Earlier releases ignore such keys.
+/// The key lies below the `address_key` of the same address in `space`, as in
+/// `addresses/br0@/10.0.0.1/h1/br0`. Earlier releases ignore such keys.
 pub fn host_own_interface_ip_key(
     space: &NetworkName,
     ip: IpAddr,

@@ -520,8 +520,8 @@ impl ReservationTxn {
         let writes = &mut self.txn.success;
         writes.push(Op::put(key, encode(record)?));
         writes.push(build_link_user_put_op(record));
-        // The attachment is moving to another link, as from `br0` to `br1`, so it leaves the index
-        // of the old link's users.
+        // If the attachment is moving to another link, as from `br0` to `br1`, remove it from the
+        // index of the old link's users.
         if let Some(previous) = previous
             && previous.parent_link() != record.parent_link()
         {

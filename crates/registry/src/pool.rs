@@ -260,7 +260,8 @@ impl<'a> AddressPool<'a> {
             });
             return Ok(());
         }
-        // The space is small, but the limit has cut the response short. Read it again in full.
+        // The space is small enough to read. If the limit has cut the response short, read the
+        // space again in full.
         if response.more {
             response = registry.kv.range(&request)?;
         }

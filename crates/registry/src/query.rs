@@ -111,8 +111,8 @@ impl AttachmentFilter<'_> {
             Self::Listing => "\"listing\":{".into(),
             Self::Network(name) => format!("\"network\":\"{}\"", escape_json(name.as_str())).into(),
             Self::PublishedPorts => "\"publish\":".into(),
-            // A fabric-wide port is stored as text that starts with `fabric:`, so the search text
-            // has no closing quote.
+            // A fabric-wide port is stored as text that starts with `fabric:`. The port numbers
+            // follow, so the search text has no closing quote.
             Self::FabricPorts => "\"fabric:".into(),
             // The field `inbound` is stored under the name `in`.
             Self::InboundList => "\"in\":".into(),

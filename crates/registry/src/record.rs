@@ -164,9 +164,9 @@ pub struct AddressRecord {
     /// with `netpipe:`.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub note: Option<String>,
-    /// An address may have an extra record in its link's address space, which keeps other networks
-    /// on that link from using it. In such a record, this is the network that the address is
-    /// allocated in. `None` in the address's main record.
+    /// In an extra record, the network that the address is really allocated in. `None` in the
+    /// address's main record. An extra record is stored in the address space of the link, and keeps
+    /// other networks on that link from using the address.
     #[serde(rename = "of", skip_serializing_if = "Option::is_none", default)]
     pub actual_network: Option<NetworkName>,
     /// A further owner of the same address. This occurs if the store lost records, and the address

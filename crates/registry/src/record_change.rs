@@ -156,7 +156,8 @@ impl<T> LazyRecord<'_, T> {
 }
 
 impl LazyRecord<'_, AttachmentRecord> {
-    /// Returns the attachment if it is a service backend. Other attachments are not decoded.
+    /// Returns the attachment if it is a service backend. A text search rules out most other
+    /// attachments without decoding them.
     pub fn get_if_backend(&self) -> Option<&AttachmentRecord> {
         if !self.bytes.is_some_and(may_be_service_backend) {
             return None;

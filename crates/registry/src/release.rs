@@ -2,7 +2,8 @@
 //!
 //! The interface is called an *attachment*. Its record is first marked as detaching, so that the
 //! removal is finished even after a crash. Once the link is gone, `Registry::delete_attachment`
-//! deletes the record, and is the place to start reading. Addresses are freed on four occasions:
+//! deletes the record, and is the place to start reading. This module frees addresses on these
+//! occasions:
 //!
 //! - The attachment is removed: `delete_attachment` frees all of its addresses.
 //! - A new version of the attachment replaces the old one: `build_free_replaced_txn` frees the old
@@ -315,7 +316,7 @@ impl Registry<'_> {
         };
 
         self.remove_address_owner(&key, owner)?;
-        // The conflict was found in the address's extra record under its link, so the main record
+        // If the conflict was found in the address's extra record under its link, the main record
         // in its network has to go too.
         if let Some(network) = &conflict.existing.actual_network {
             self.remove_address_owner(&keys::address_key(network, conflict.ip), owner)?;

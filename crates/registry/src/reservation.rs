@@ -88,8 +88,8 @@ impl AddressRecord {
 
     /// Returns whether the attachment `record` may borrow this reservation.
     fn can_be_borrowed_by(&self, record: &AttachmentRecord) -> bool {
-        // The reservation is already borrowed, or is the address of a load-balanced service, which
-        // no container may have.
+        // Refuse a reservation that is already borrowed. Also refuse the address of a load-balanced
+        // service, which no container may have.
         if self.owner.is_some() || self.service_name().is_some() {
             return false;
         }

@@ -463,8 +463,9 @@ impl<'a> Registry<'a> {
         let mut guards = AddressUniquenessGuards::default();
         for check in &checks {
             let key = check.key();
-            // Find an existing entry that the attachment may live with. Any other entry is treated
-            // as absent here, so that the absence guard below makes the transaction fail.
+            // Look for an existing entry that does not conflict with the attachment. Any other
+            // entry is treated as absent here, so that the absence guard below makes the
+            // transaction fail.
             let compatible_entry = if check.may_accept_existing_record() {
                 self.read_versioned_address(&key)?
                     .filter(|existing| check.is_compatible_with(&existing.record))

@@ -40,8 +40,8 @@ const OWNER_MARK_INFIX: &str = "tunnel:";
 /// `link::find_unused_group` picks, whose links are deleted all at once.
 const CREATION_GROUP_BASE: u32 = 0x6e74_0000;
 
-/// How much of a tunnel's name is kept in the name of its link to a peer. With `-` and six hex
-/// digits, the name has the 15 bytes that Linux allows.
+/// The most bytes of a tunnel's name that are kept in the name of its link to a peer. With `-` and
+/// six hex digits, that makes the 15 bytes that Linux allows.
 const PEER_LINK_PREFIX_BYTES: usize = 8;
 
 /// The stored state of one tunnel on one host: everything needed to recreate or remove it.
@@ -336,8 +336,8 @@ impl Registry<'_> {
 
     /// Deletes a tunnel's record. The caller must hold the locks of the tunnel and its bridge.
     ///
-    /// If this tunnel lowered the bridge's MTU, the saved original MTU passes to a tunnel that
-    /// joined the bridge later, if there is one.
+    /// If this tunnel lowered the bridge's MTU, the saved original MTU passes to another tunnel on
+    /// the bridge, if `find_bridge_mtu_heir` finds one.
     pub fn delete_tunnel(&self, record: &TunnelRecord) -> Result<()> {
         let mut txn = Txn::unconditional([Op::delete(record.key())]);
         let mut guards = Vec::new();
