@@ -241,7 +241,8 @@ impl AttachRequest {
         self.check_port_security(self.link.kind)?;
         self.check_veth_peer()?;
 
-        // Check the lists of published ports and of services, each within itself.
+        // Check the list of published ports and the list of services. The two lists are not
+        // compared with each other.
         PortMapping::validate_list(&self.config.publish)?;
         ServiceName::check_count_and_duplicates(&self.config.services)?;
 

@@ -1,8 +1,9 @@
 //! The options of a bridge, as in `netpipe bridge add br0 --vlan-filtering --port eth1`.
 //!
 //! A bridge can also be declared in a topology file, which `netpipe apply` reads, or by a Compose
-//! service that has netpipe as its provider. All three accept the same options, because
-//! `define_options!` derives the clap arguments and the readers for the files from one struct.
+//! service that has netpipe as its provider. `define_options!` derives the clap arguments and the
+//! readers for those files from one struct. A Compose service omits some options and renames
+//! others.
 //!
 //! The bridge is either a Linux bridge or an Open vSwitch bridge, and some options fit just one of
 //! them. The choice partly depends on the argument that names the bridge, which the methods receive

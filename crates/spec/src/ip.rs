@@ -20,7 +20,7 @@ use netpipe_base::{Error, Result};
 pub fn parse_ip(text: &str) -> Result<IpAddr> {
     text.parse().map_err(|_| {
         // For `10.0.0.1/24`, the hint suggests dropping the prefix length. For `10.0.0.0/24` that
-        // would be bad advice, because the rest names a subnet and not a host.
+        // would be bad advice, because `10.0.0.0` names a subnet and not a host.
         let bare_ip = text
             .split_once('/')
             .and_then(|(ip, _)| ip.parse::<IpAddr>().ok());

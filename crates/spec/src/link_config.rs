@@ -335,7 +335,7 @@ impl AttachmentDiff {
     /// Compares a request with the `actual` options of an existing attachment, and adds the
     /// conflicts and extras.
     ///
-    /// There are three kinds of difference:
+    /// There are three cases:
     ///
     /// - A requested value differs, as with `--mtu 9000` for an attachment that has 1500. That is a
     ///   conflict.
@@ -394,8 +394,8 @@ impl AttachmentDiff {
         );
     }
 
-    /// Compares the identity that the DHCP client sends. By default, netpipe derives it from the
-    /// target that owns the interface.
+    /// Compares the client ID and the host name that the DHCP client sends. Messages call the
+    /// default "the owner's", because it is derived from the target that owns the interface.
     fn add_differing_dhcp_values(&mut self, requested: &DhcpOptions, actual: &DhcpOptions) {
         let unset = "the owner's";
         self.add_conflict_if_different(
@@ -469,8 +469,9 @@ impl AttachmentDiff {
 
                 self.add_unrequested_default_routes(request, actual);
 
-        // A VLAN is an extra if the request names none, hence the empty list. A request for a
-        // different VLAN has been reported as a conflict already.
+        // If the request names no VLAN, the attachment's VLAN is an extra. The empty list stands
+        // for the request's VLANs. A request for a different VLAN has been reported as a conflict
+        // already.
         if request.port_vlan().is_none() {
             self.add_unrequested_as_extras(&[], actual.port_vlan().as_slice(), "it is in VLAN {}");
         }

@@ -66,8 +66,7 @@ impl FromStr for AttachmentSearchTerm {
             return Ok(Self(text.to_owned()));
         }
 
-        // An interface name is the last valid form. Users most often mean one, so its parser also gives
-        // the error for invalid text.
+        // No form has matched. The parser of interface names supplies the error message.
         text.parse::<IfName>().map(|_| Self(text.to_owned()))
     }
 }

@@ -179,7 +179,8 @@ impl NetworkSpec {
         }
 
         let subnet = self.require_containing_subnet(gateway, "gateway")?;
-        // An ordinary gateway must be the first in its subnet, and an address that a host can have.
+        // A subnet may have only one gateway, and the gateway must be an address that a host can
+        // have.
         if earlier_gateways.iter().any(|other| subnet.contains(*other)) {
             Err(two_gateways_in_subnet_error(subnet))
         } else {

@@ -1,9 +1,10 @@
 //! The options of a network, as in `netpipe network add shop --tenant acme --subnet 10.1.0.0/24`.
 //!
-//! Topology files (which `netpipe apply` reads) and Compose services that have netpipe as their
-//! provider accept the same options. In the definitions, `= parse_ip` after a field's type names
-//! the parser of its values. The help texts mention a *tenant*, which is an isolated group of
-//! networks with its own router, and a *fabric*, which is a group of hosts that every tenant spans.
+//! Topology files (which `netpipe apply` reads) accept the same options. Compose services that have
+//! netpipe as their provider accept some of them. In the definitions, `= parse_ip` after a field's
+//! type names the parser of its values. The help texts mention a *tenant*, which is an isolated
+//! group of networks with its own router, and a *fabric*, which is a group of hosts that every
+//! tenant spans.
 //!
 //! The conversion also runs backwards, from a stored `NetworkSpec` to options. That lets netpipe
 //! print the command that would create a network, and compare two networks option by option, so

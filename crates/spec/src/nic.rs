@@ -1,10 +1,10 @@
 //! The options of `netpipe attach` for a container that shares one of the host's NICs.
 //!
-//! With `netpipe attach web macvlan:eth0 dhcp`, the container gets a *subinterface* of `eth0`. The
-//! kernel has three kinds of them (macvlan, ipvlan, and IPoIB for InfiniBand), and each kind has
-//! its own modes, which `--mode` selects. `--svlan` adds an outer VLAN tag around that of `--vlan`.
-//! `--host-shim` gives the host a subinterface too, because the host cannot reach such a container
-//! through the NIC itself.
+//! With `netpipe attach web macvlan:eth0 dhcp`, the container gets a *subinterface* of `eth0`.
+//! netpipe offers three kinds of subinterface (macvlan, ipvlan, and IPoIB for InfiniBand), and each
+//! kind has its own modes, which `--mode` selects. `--svlan` adds an outer VLAN tag around that of
+//! `--vlan`. `--host-shim` gives the host a macvlan or ipvlan too, because the host cannot reach
+//! such a container through the NIC itself.
 //!
 //! The options are checked in two steps. `check_nic_options` compares them with each other. A plain
 //! `eth0` on the command line does not say which kind of link is meant, so `validated_nic_mode`

@@ -105,7 +105,7 @@ fn parse_byte_or_inherit(text: &str, inherit_value: u8) -> Option<u8> {
         Some(digits) => (digits, 16),
         None => (text, 10),
     };
-    // `from_str_radix` would accept a leading `+`.
+    // Check the digits first, because `from_str_radix` would accept a leading `+`.
     if !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return None;
     }

@@ -225,8 +225,8 @@ impl OptionValueReader for JsonOptionValue<'_> {
     }
 
     fn read_list<T>(&mut self, parse: fn(&str) -> Result<T>) -> Result<Vec<T>> {
-        // A list may arrive as a JSON array, as one string such as `"a,b"`, or as a mixture.
-        // Strings are split just where the command line would split them.
+        // A list may arrive as a JSON array, as one string such as `"a,b"`, or as a mixture. A
+        // string is split only if the option has a delimiter on the command line too.
         let texts = json_to_strings(self.key, self.value)?;
         let mut items: Vec<&str> = Vec::new();
         for text in &texts {

@@ -191,7 +191,7 @@ fn check_targets_and_sysctls(text: &str) {
         Target::Container(name) | Target::Netns(name) => {
             is_safe_path_component(name, MAX_FILE_NAME_BYTES)
         }
-        // No text may parse as the host.
+        // `Target::from_str` must never return the host.
         Target::Host => false,
         Target::Pid(pid) => (1..=MAX_PID).contains(pid),
         Target::Cgroup(path) => path.split('/').all(|part| !matches!(part, "" | "..")),

@@ -76,8 +76,8 @@ impl PortMapping {
         mappings.sort_by_key(|mapping| (mapping.protocol, mapping.address, mapping.host_port));
         mappings.dedup();
 
-        // After sorting, a mapping can extend just the range before it. Otherwise it starts a new
-        // range.
+        // The mappings are sorted, so each mapping is compared only with the latest range. A
+        // mapping that does not continue that range starts a new range.
         let mut ranges: Vec<Self> = Vec::new();
         for mapping in mappings {
             match ranges.last_mut() {
@@ -123,7 +123,8 @@ impl PortMapping {
             .copied()
             .filter(|mapping| mapping.address == any_ipv6_address)
             .collect();
-        // Without such an overlap, the mappings are returned as they came, unsorted and unmerged.
+        // If no mapping without an address shares a port with a `[::]` mapping, the mappings are
+        // returned unsorted and unmerged.
         if !mappings
             .iter()
             .any(|mapping| mapping.is_dual_stack_overlapping(&ipv6_wildcards))
@@ -224,8 +225,8 @@ impl PortMapping {
                 .with_hint("write fabric:HOST-PORT:PORT, such as fabric:443:8000"));
         }
 
-        // Refuse `::1`, an IPv4-mapped address such as `::ffff:10.0.0.1`, a link-local address and
-        // a multicast address. `127.0.0.1` is allowed.
+        // Refuse `::1`, an IPv4-mapped address such as `::ffff:10.0.0.1`, an IPv6 link-local
+        // address and a multicast address. `127.0.0.1` is allowed.
         let is_ipv4_mapped = matches!(address, IpAddr::V6(v6) if v6.to_ipv4_mapped().is_some());
         if address == Ipv6Addr::LOCALHOST
             || is_ipv4_mapped

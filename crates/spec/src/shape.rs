@@ -176,7 +176,8 @@ impl fmt::Display for TrafficShape {
 // implementations wrap those functions, so that deserialising also validates the shape.
 impl Serialize for TrafficShape {
     fn serialize<S: Serializer>(&self, out: S) -> std::result::Result<S::Ok, S::Error> {
-        // This calls the inherent function, which takes precedence over the trait's.
+        // `Self::serialize` is the inherent function that serde derived, so this call does not
+        // recurse.
         Self::serialize(self, out)
     }
 }

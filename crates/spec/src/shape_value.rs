@@ -173,7 +173,8 @@ fn parse_ambiguous_rate(text: &str) -> Option<AmbiguousRate> {
     let mut suffixes = ["bps", "b/s", "b"].into_iter();
     let number = suffixes.find_map(|suffix| text.strip_suffix(suffix))?;
 
-    // The unit `bit` has the factor 1, so this applies only the prefix, such as the `M` of `10M`.
+    // Append the unit `bit`, whose factor is 1, so that the number is scaled only by its prefix,
+    // such as the `M` of `10M`.
     let bits_or_bytes = parse_decimal_with_unit(&format!("{number}bit"), &RATE_UNITS)?;
     Some(AmbiguousRate {
         rate_if_bits: BytesPerSecond(bits_or_bytes / BITS_PER_BYTE),

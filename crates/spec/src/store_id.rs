@@ -71,8 +71,8 @@ serde_as_text!(StoreId);
 ///
 /// The kernel accepts a group in the message that creates a link, but an alias only in a later
 /// message (`rtnl_create_link` in net/core/rtnetlink.c). In between, only the group shows who
-/// created a link that has no telltale MAC. Setting the alias also resets the group to the default,
-/// 0.
+/// created a link that has no telltale MAC. When netpipe sets the alias, it also resets the group
+/// to the default, 0.
 pub fn link_creation_group_for_owner_mark(mark: &str) -> u32 {
     let digest = Md5::digest(mark.as_bytes());
     // Set the top bit to stay above the group numbers that people define in /etc/iproute2/group.

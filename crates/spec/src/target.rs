@@ -125,7 +125,7 @@ impl FromStr for TargetArg {
             return Ok(Self::Exact(Target::Container(text.into())));
         }
 
-        // As in a record, `HOST_NETNS_PATH` means this host here.
+        // `from_stored_text` reads the path `/proc/self/ns/net` as this host.
         Target::from_stored_text(text).map(Self::Exact)
     }
 }

@@ -1,10 +1,11 @@
 //! The options of a tunnel, as in `netpipe tunnel add vxlan vx10 --remote 192.0.2.20 --vni 10
 //! --bridge br0`.
 //!
-//! Topology files and netpipe's Compose provider accept the same options. They come in two structs.
-//! `TunnelEncapOptions` says how packets travel between the hosts (`--remote`, `--vni`), and Docker
-//! networks accept that part too. `TunnelBridgeAndIpOptions` says what this host does with the
-//! tunnel's link (`--bridge`). Together they are converted into a `TunnelSpec`.
+//! Topology files and netpipe's Compose provider use the same definitions, although the provider
+//! omits or renames some options. The options come in two structs. `TunnelEncapOptions` says how
+//! packets travel between the hosts (`--remote`, `--vni`), and Docker networks accept that part
+//! too. `TunnelBridgeAndIpOptions` says what this host does with the tunnel's link (`--bridge`).
+//! Together they are converted into a `TunnelSpec`.
 //!
 //! In the definitions, `= parse_ip` after a field's type names the parser of its values.
 

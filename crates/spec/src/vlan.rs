@@ -44,7 +44,7 @@ impl TryFrom<u16> for VlanId {
     type Error = Error;
 
     fn try_from(number: u16) -> Result<Self> {
-        // Going through the text gives an invalid number the parser's error message.
+        // Parse the number as text, so that an invalid number gets the parser's error message.
         number.to_string().parse()
     }
 }

@@ -69,9 +69,8 @@ impl VlanEdits {
     /// if these edits changed it.
     pub fn reverted_from(&self, mut port: PortVlans, default_pvid: Option<VlanId>) -> PortVlans {
         port.remove(&self.added.all_vlans());
-        // The edits have either taken the port out of the default VLAN, or named that VLAN
-        // themselves, in which case it has just been removed with the other added ones. Either way
-        // the port has to get it back.
+        // The port must get its default VLAN back in two cases. Either the edits took the port out
+        // of that VLAN, or that VLAN is among the added VLANs, which were just removed.
         let changed_default_vlan =
             self.no_default || default_pvid.is_some_and(|id| self.added.contains(id));
         if changed_default_vlan {

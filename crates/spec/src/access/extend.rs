@@ -289,8 +289,8 @@ fn client_names(
         preferred.clone()
     };
 
-    // If another client of this port is going to be listed under the wider name anyway, that entry
-    // covers this client too, and a narrower one would be redundant.
+    // Another client of this port may be listed under the wider name anyway. That entry covers this
+    // client too, so a narrower entry would be redundant.
     let is_wider_name_listed =
         public_clients_of_port.is_some_and(|clients| clients.contains(&wider));
     let has_many_clients =

@@ -39,8 +39,8 @@ impl<E: AccessEntryGrammar> AccessList<E> {
     /// Returns the list that allows only what both this list and `narrowing` allow. The result takes
     /// the place of this list, and so keeps this list's `only_narrows`.
     fn narrowed_by(&self, narrowing: &Self) -> Self {
-        // Nothing changes if `narrowing` blocks nothing (`watch`) or merely repeats this list. The
-        // exception is a list that is itself in `watch` mode, which even the same entries narrow,
+        // Nothing changes if `narrowing` blocks nothing (`watch`), or if it repeats the entries of
+        // an enforced list. If this list is in `watch` mode, even the same entries narrow it,
         // because they would then be enforced.
         let is_repetition = narrowing.entries == self.entries && !self.watch;
         if narrowing.watch || is_repetition {

@@ -2,8 +2,8 @@
 //!
 //! An inbound list, such as the label `netpipe.in=5432 from api`, names the clients that may
 //! connect to a container. Almost any word is a valid container name, which makes English
-//! dangerous. `80 from any except db` allows three clients, named `any`, `except` and `db`, and so
-//! shuts out nobody.
+//! dangerous. Read literally, `80 from any except db` allows `any` and two containers named
+//! `except` and `db`, and so shuts out nobody.
 //!
 //! Clear cases such as that one are errors. Others get a warning, because the word might really be
 //! a container's name, or the list might be meant as written. In `5432 from api, backup`, for

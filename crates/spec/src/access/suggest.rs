@@ -26,8 +26,8 @@ pub(super) fn corrected_inbound_list(entries: &[&str]) -> Option<String> {
         guess.read_part(part).ok()?;
     }
 
-    // Ports are left over at the end, as in `80, 443`. Guessing their client could open them to
-    // more than was meant.
+    // Make no guess if ports are left without a client, as in `80, 443`. Guessing a client could
+    // open the ports to more than was meant.
     let has_ports_without_client = !guess.current.ports.is_empty();
     if has_ports_without_client {
         return None;

@@ -91,8 +91,8 @@ pub fn is_one_off(labels: &BTreeMap<String, String>) -> bool {
 /// one-off container, for a container that Compose did not create, and if the name is not a valid
 /// DNS name.
 pub fn compose_dns_alias(labels: &BTreeMap<String, String>) -> Option<DnsAlias> {
-    // The service label is no proof that Compose created the container, because an image that
-    // Compose built has that label too.
+    // Compose's service label is no proof that Compose created the container, because an image that
+    // Compose built has that label too. So look for the label with the configuration's hash.
     let is_created_by_compose = labels.contains_key(COMPOSE_HASH_LABEL);
     if !is_created_by_compose || is_one_off(labels) {
         return None;

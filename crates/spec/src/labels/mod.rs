@@ -7,11 +7,11 @@
 //! the group (the *fabric*). `netpipe.discovery=true` lets the container ask netpipe about other
 //! containers.
 //!
-//! Container engines do not check labels, which causes two problems. The first is typos: ignoring
+//! Labels bring two problems. The first is typos, which container engines do not catch. Ignoring
 //! `netpipe.inn=none` would leave the container open, so a name that resembles an access list label
-//! is an error, while most other mistakes are warnings. The second is that a container inherits its
+//! is an error. Most other mistakes are warnings. The second is that a container inherits its
 //! image's labels, and an image's author must not control this host's networking.
-//! `strip_image_labels` deals with those.
+//! `strip_image_labels` deals with inherited labels.
 //!
 //! A *one-off* container is one that `docker compose run` created. It has the labels of its Compose
 //! service, but should not get that service's traffic. Start reading at `ContainerLabels::parse`.
@@ -209,8 +209,8 @@ fn access_label_for_direction_word(word: &str) -> Option<&'static str> {
         }
     }
 
-    // These words are not in the table, because they must match exactly despite their three
-    // letters.
+    // `ACCESS_LABEL_MISSPELLINGS` would allow a typo in a word of three letters. These words must
+    // match exactly, so they are listed here instead.
     matches!(word, "inn" | "iin" | "ins").then_some(IN_LABEL)
 }
 

@@ -380,7 +380,8 @@ fn parse_flag_value_as_number(option: &str, text: &str) -> Result<u32> {
 
 /// Parses a client ID written in hex digits, with or without colons.
 fn parse_hex_client_id(text: &str) -> Result<DhcpClientId> {
-    // Non-ASCII text cannot be cut into pairs of bytes. The parser rejects it as it is.
+    // Text with colons needs no conversion. Non-ASCII text cannot be cut into pairs of bytes, so it
+    // goes to the parser unchanged and is rejected there.
     if text.contains(':') || !text.is_ascii() {
         return text.parse();
     }

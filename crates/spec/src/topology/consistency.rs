@@ -167,7 +167,7 @@ impl<'t> NetworkIndex<'t> {
         if let Some(name) = &item.request.network {
             return Some(name.to_string());
         }
-        // Of the remaining kinds of link, just a plain name such as `br0` can be matched with the
+        // Of the remaining kinds of link, only a plain name such as `br0` can be matched with the
         // file's networks.
         let LinkArg::Link(link) = &item.link else {
             return None;

@@ -1,13 +1,13 @@
 //! Reads typed values from the YAML of a topology file, the input of `netpipe apply`.
 //!
 //! Someone who has made five mistakes in a file wants to hear about all five at once. So the
-//! functions here do not return errors. They add each one to `problems`, with its position and a
-//! key path such as `attachments.web[0].mtu`, and then return `None` or skip the value, and parsing
-//! goes on.
+//! functions that read YAML nodes do not return errors. They add each one to `problems`, with its
+//! position and a key path such as `attachments.web[0].mtu`, and then return `None` or skip the
+//! value, and parsing goes on.
 //!
-//! The syntax is forgiving. A key with several values can be singular or plural (`route`,
-//! `routes`), and can hold one value or a list. An unknown key is an error, with a suggestion if it
-//! looks like a typo.
+//! The syntax is forgiving. A key for several values can hold one value or a list, and many such
+//! keys have a singular and a plural spelling (`route`, `routes`). An unknown key is an error, with
+//! a suggestion if it looks like a typo.
 //!
 //! `parse_mapping_with_known_keys` returns `MappingFields`, whose methods read one key each:
 //!

@@ -7,7 +7,7 @@
 //! each section, and finally checks the items against each other. It carries on after a mistake, so
 //! that the user sees all problems at once, each with its line and column.
 //!
-//! This file creates the bridge `br0`, and plugs the container `web` into it:
+//! The following topology file creates the bridge `br0`, and plugs the container `web` into it:
 //!
 //! ```yaml
 //! version: 1
@@ -81,7 +81,8 @@ impl Topology {
             return Err(problems);
         }
         let Some(topology) = topology else {
-            // The text has no YAML document. The key path is `""`, because that concerns the whole file.
+            // The text has no YAML document. The problem concerns the whole file, so its key path
+            // is empty.
             problems.add(FilePosition { line: 1, column: 1 }, "", empty_file_error());
             return Err(problems);
         };

@@ -47,9 +47,11 @@ impl<T: SettableOptions + Clone> CliOptionsAsYamlKeys<T> {
             .map(|OptionField { arg, field }| {
                 let name = arg.get_long().unwrap_or_default();
                 let plural = match name {
-                    // Their fields, `inbound` and `outbound`, are no plurals.
+                    // The fields of `--in` and `--out` are named `inbound` and `outbound`, which
+                    // are not plurals.
                     "in" | "out" => None,
-                    // Its field is singular, although it holds several values.
+                    // The field of `--remote` has a singular name, although it holds several
+                    // values.
                     "remote" => Some("remotes"),
                     _ => (field != name).then_some(field.as_str()),
                 };
@@ -116,7 +118,7 @@ impl OptionValueReader for YamlOptionValue<'_> {
             ..
         } = self;
         // An access list or a trunk is one value, but may be written as a YAML list of its entries.
-        // Each is joined in the way that it is printed.
+        // The entries are joined with the separator that netpipe uses when it prints the value.
         let value = match *key {
             "in" | "out" => fields.parse_joined_list(key, ", ", problems, parse),
             "trunk" => fields.parse_joined_list(key, ",", problems, parse),

@@ -54,7 +54,7 @@ pub(super) enum YamlValue {
 impl YamlValue {
     fn from_scalar(text: &str, style: ScalarStyle) -> Self {
         let is_null = ["", "~", "null", "Null", "NULL"].contains(&text);
-        // Just an unquoted (`Plain`) scalar can be null. A quoted `"null"` is text.
+        // Only an unquoted (`Plain`) scalar can be null. A quoted `"null"` is text.
         if style == ScalarStyle::Plain && is_null {
             Self::Empty
         } else {

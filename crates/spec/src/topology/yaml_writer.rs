@@ -1,8 +1,8 @@
 //! Writes the YAML that `netpipe export` prints, a file that describes the host's network.
 //!
-//! People are going to read and edit that file, so keys keep the order in which they were added, a
-//! list of scalars stays on one line, as in `[eth1, eth2]`, and text is quoted only where
-//! necessary. Callers assemble a tree with `MappingBuilder`, whose methods leave out unset options
+//! People are going to read and edit that file, so keys are written in the order that the caller
+//! chooses, a list of scalars stays on one line, as in `[eth1, eth2]`, and simple text is left
+//! unquoted. Callers assemble a tree with `MappingBuilder`, whose methods leave out unset options
 //! and empty sections. The same tree can also be serialised as JSON.
 
 use std::fmt::Write as _;
@@ -84,7 +84,8 @@ impl MappingBuilder {
     /// Sorts the entries by the position of their keys in the whitespace-separated `order`.
     /// Unlisted keys come last.
     pub fn sort_keys(&mut self, order: &str) {
-        // An unlisted key counts all words, and so ranks behind every listed key.
+        // A key's rank is the number of words before it in `order`. For an unlisted key, all words
+        // count, so it comes last.
         let rank = |key: &str| {
             order
                 .split_whitespace()
