@@ -441,7 +441,8 @@ fn run_task_action(
     options: &ApplyOptions,
     undos: &mut Vec<AttachmentUndo>,
 ) -> Result<AttachOutcome> {
-    // The actions from `Repair` on are planned for existing attachments, and fail without a record.
+    // `Repair`, `Reshape`, `Update` and `Unchanged` apply to an existing attachment, and fail
+    // without its record.
     let require_record = || current_record.ok_or_else(|| Error::failed("there is no record of it"));
 
     match &task.action {
@@ -551,8 +552,8 @@ fn apply_traffic_shaping(
     mut outcome: AttachOutcome,
     undos: &mut Vec<AttachmentUndo>,
 ) -> Result<AttachOutcome> {
-    // A link that was just created has got its shaping from the request. A replacement that changed
-    // the old link in place has not.
+    // A link that was just created already has the request's shaping. If a replacement changed the
+    // old link in place, the shaping still has to be applied.
     let has_new_link = matches!(
         outcome.change,
         AttachChangeKind::Attached | AttachChangeKind::Replaced

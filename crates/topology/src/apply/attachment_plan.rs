@@ -230,7 +230,7 @@ fn decide_attachment_action(
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> Result<Decision> {
-    // The container has been recreated under the same name, so the record describes an interface of
+    // If the container has been recreated under the same name, the record describes an interface of
     // its predecessor.
     if resolved_target.container != record.container {
         return Ok(Decision {
@@ -238,7 +238,8 @@ fn decide_attachment_action(
             reasons: vec!["it belongs to an earlier container".into()],
         });
     }
-    // An earlier command was killed while it was changing this attachment.
+    // An unfinished record means that a command is changing this attachment, or was killed while
+    // doing so.
     if record.is_unfinished() {
         return Ok(decide_for_unfinished_record(host_records, request, record));
     }
@@ -379,8 +380,8 @@ fn move_request_off_pruned_network(
     let mut networks = host_records.network_specs();
     let current_network =
         network::choose_network_name_by_link_and_vlan(&networks, request, &request.link.name)?;
-    // The request would land in a network that is about to go, so choose again among the remaining
-    // ones. A veth pair to another target (`peer`) is left as it is.
+    // If the request would land in a network that is about to be pruned, choose again among the
+    // remaining networks. A veth pair to another target (`peer`) is left as it is.
     if host_records.pruned_networks.contains(&current_network) && request.peer.is_none() {
         networks.retain(|(name, _)| !host_records.pruned_networks.contains(name));
         let next_network =
@@ -453,8 +454,8 @@ fn desired_access_lists(
     record: &AttachmentRecord,
 ) -> AccessLists {
     if host_records.should_prune_settings_of(record.topology.as_ref()) {
-        // The file's lists are all there is. If the target is the host, a missing inbound list
-        // means that nothing is allowed in.
+        // Only the file's lists apply. If the target is the host, a missing inbound list means that
+        // nothing is allowed in.
         request
             .access_lists()
             .with_host_default_deny(&request.target)

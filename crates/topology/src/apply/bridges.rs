@@ -84,8 +84,8 @@ pub(super) fn plan_creation_or_change(
 
     let task = build_bridge_task(host_records, item);
     if let Ok(task) = &task {
-        // There is nothing to run, to record or to repair, as when the same file is applied a
-        // second time.
+        // The bridge is unchanged if there is nothing to run, to record or to repair, as when the
+        // same file is applied a second time.
         if task.commands.is_empty() && task.exact_change.is_none() && task.repairs.is_empty() {
             return None;
         }
@@ -201,8 +201,8 @@ fn plan_exact_change(
     let Some(exact) = change::reclaim_ips_and_plan_change(host_records.ctx, &config)? else {
         return Ok(None);
     };
-    // The kernel needs no command, so the change would just rewrite the record. That is skipped if
-    // the file merely spells out what the bridge has anyway.
+    // If the kernel needs no command, the change would only rewrite the record. Skip that if the
+    // file merely spells out what the bridge has anyway.
     if exact.commands.is_empty() && only_restates_current_settings(host_records, &config, record)? {
         return Ok(None);
     }
@@ -222,8 +222,8 @@ fn plan_additions_to_record(
     let Some(recorded) = &record.config else {
         return Ok(());
     };
-    // The file asks for a Linux bridge where the record has one of Open vSwitch, or the reverse, so
-    // the recorded settings do not count.
+    // Ignore the recorded settings if the file asks for a Linux bridge where the record has an Open
+    // vSwitch bridge, or the reverse.
     if recorded.ovs != item.ovs {
         return Ok(());
     }
@@ -543,8 +543,8 @@ fn restore_pruned_ports_on_error(
     mut error: Error,
 ) -> Error {
     for request in ports {
-        // The change may have failed because of Ctrl-C, and a pending signal would stop the
-        // restoration too.
+        // The change may have failed because of Ctrl-C. Clear the pending signal, which would
+        // otherwise stop the restoration too.
         ctx.interrupt.clear_received_signal();
         if let Err(restore_error) = port::add(ctx, request) {
             error = error.with_hint(format!(

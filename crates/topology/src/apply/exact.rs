@@ -98,8 +98,8 @@ impl ExactObjectRequest {
         let record = select_attachment_to_change(&request, &records)?;
 
         if let Some(record) = record {
-            // A link that an engine manages through netpipe's network driver is not for this
-            // command to change.
+            // Refuse to change a link that a container engine manages through netpipe's network
+            // driver.
             ctx.origin
                 .reject_engine_managed_link(record)
                 .map_err(|error| {

@@ -95,8 +95,8 @@ pub(super) fn apply_network_and_link_sections(
         let (tasks, unchanged_count) = plan_section(host_records);
         report.unchanged += unchanged_count;
         for (change, task) in tasks {
-            // The user has interrupted the command. The remaining changes are still listed, so that
-            // the report shows what was left undone.
+            // If the user has interrupted the command, the remaining changes are only listed, so
+            // that the report shows what was left undone.
             if report.signal.is_some() {
                 report.changes.push((change, ChangeResult::NotStarted));
                 continue;

@@ -203,8 +203,8 @@ pub(super) fn list_members_given_new_link_or_route(
     new_spec: &NetworkSpec,
 ) -> Vec<AttachmentId> {
     let mut moved = Vec::new();
-    // No attachment is exempt if the network is managed before or after, or if the change does not
-    // concern attachments anyway.
+    // Every attachment follows the network's change if the network is managed before or after. The
+    // list also stays empty if the change does not concern attachments.
     if old_spec.is_managed()
         || new_spec.is_managed()
         || !change_affects_attachments(old_spec, new_spec)
@@ -212,9 +212,9 @@ pub(super) fn list_members_given_new_link_or_route(
         return moved;
     }
 
-    // An attachment is exempt if this apply may replace it, and the file moves it to another link
-    // or VLAN. Losing its default route counts only if the network stays on the same bridge and
-    // VLAN.
+    // Leave an attachment out of the network's change if this apply may replace it, and the file
+    // moves it to another link or VLAN. Losing its default route counts too, but only if the
+    // network stays on the same bridge and VLAN.
     let keeps_segment = old_spec.bridge == new_spec.bridge && old_spec.vlan == new_spec.vlan;
     for (target, items) in group_by_target(host_records.topology) {
         for (request, record) in pair_requests_with_records(host_records, &target, &items) {
@@ -396,8 +396,8 @@ pub(super) fn check_ownership_allows_change(
         return Ok(());
     }
 
-    // The file would move the network out of its tenant. That gets an error of its own, which says
-    // whose network it is.
+    // If the file would move the network out of its tenant, return a separate error that says whose
+    // network it is.
     if record.spec.tenant.is_some() && record.spec.tenant != desired.tenant {
         return Err(network::owned_by_other_tenant_error(name, &record.spec));
     }

@@ -441,7 +441,7 @@ fn describe_prune_only_changes(
         .find(|(other, _)| other.kind == change.kind && other.name == change.name);
 
     // A bridge's reasons do not cover all of its changes, and other changes may have no reasons at
-    // all. Compare the commands of those instead.
+    // all. In these two cases, compare the commands instead of the reasons.
     let (details, planned_details) =
         if change.kind == ResourceKind::Bridge || change.reasons.is_empty() {
             let planned_commands =

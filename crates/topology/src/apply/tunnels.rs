@@ -124,7 +124,7 @@ fn plan_existing_tunnel_change(
     let error_prefix = format!("cannot change tunnel `{}`", item.spec.name);
 
     let mut spec = item.spec.clone();
-    // The file contradicts a setting that the tunnel has.
+    // Check whether the file contradicts a setting that the tunnel has.
     if let Some(conflict) = tunnels::find_request_mismatch(record, &spec) {
         if !is_owned && !host_records.options.replace {
             reasons.push(conflict.to_string());
