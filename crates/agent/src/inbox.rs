@@ -1,12 +1,12 @@
 //! The things that the *agent*, netpipe's daemon, can be asked to check, and the inbox through
 //! which its threads ask.
 //!
-//! The agent never acts on an event directly. If someone deletes the bridge `br0`, the thread that
-//! watches the kernel only reports that the *topic* "link `br0`" has changed. A topic, or
-//! `WatchKey`, can also be a file or a container. Each `WorkKey` that has subscribed to the topic
-//! is then queued, such as the key of the bridge's record. The key does not say what happened, so
-//! its handler compares the record with the host from scratch. A key can also be queued directly,
-//! as after an event from Docker.
+//! The agent does not repair anything directly from an event. If someone deletes the bridge `br0`,
+//! the thread that watches the kernel only reports that the *topic* "link `br0`" has changed. A
+//! topic, or `WatchKey`, can also be a file or a container. Each `WorkKey` that has subscribed to
+//! the topic is then queued, such as the key of the bridge's record. The key does not say what
+//! happened, so its handler compares the record with the host from scratch. A key can also be
+//! queued directly, as after an event from Docker.
 //!
 //! In the keys, a `PathBuf` is the socket of a container engine, and a `String` identifies a
 //! container.

@@ -104,7 +104,7 @@ pub fn run_agent(
     // Start the threads that follow the store.
     let cache = settings.start_cache()?;
     let ctx = settings.build_context(StoreAccessMode::Claim, Interrupt::default())?;
-    // Both are `None` unless this host is in a fabric.
+    // `router_sync_tx` and `mesh_saver` are `None` unless this host is in a fabric.
     let (router_sync_tx, mesh_saver) =
         mesh_sync::start_router_sync_threads(&ctx, &settings, &cache, &inbox).unzip();
     let discovery = DiscoveryServer::start(&ctx, &cache, &inbox)?;

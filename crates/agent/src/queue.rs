@@ -11,8 +11,8 @@
 //! - It found nothing to do, which is called an *idle* run. After several of these in a row, as
 //!   with constant unrelated route changes, the key is throttled.
 //! - It repaired something. The key runs once more to confirm the repair.
-//! - It repaired something yet again, because another program such as a network manager undoes each
-//!   repair. The key becomes *contested*, and the agent backs off instead of fighting.
+//! - It repaired something many times over, because another program such as a network manager
+//!   undoes each repair. The key becomes *contested*, and the agent backs off instead of fighting.
 //! - It failed, as when a NIC is missing. The key is retried with a growing delay.
 //!
 //! The queue has no clock and does no I/O; each call is passed the current time.
@@ -355,7 +355,7 @@ struct QueueEntry {
     /// The end of the key's backoff after a failure or a contested repair. No event makes the key
     /// run earlier.
     not_before: Option<Instant>,
-    /// Until then, events are assumed to come from the key's own failed run.
+    /// Until this time, events are assumed to come from the key's own failed run.
     ignore_events_until: Option<Instant>,
     /// The number of consecutive failures, which determines the backoff. An event resets it, unless
     /// the key is running.

@@ -275,8 +275,8 @@ impl ContainerDiscoveryIndex {
             view.awaited = awaited;
             view.last_progress = Some(Instant::now());
 
-            // A client that is found by the agent's first load and already sees other containers was
-            // served by the previous agent, so it does not have to wait.
+            // A client does not have to wait if the agent's first load finds it, and it already
+            // sees other containers. The previous agent has served such a client.
             let is_first_load = !self.is_loaded;
             view.is_settled = is_first_load && view.has_other_containers(client_id);
         }

@@ -256,7 +256,7 @@ impl DiscoveryServer {
                 .ok()
         });
         self.load_from_local_copy(&ctx.host, &own_records.unwrap_or_default());
-        // This is no outage, so the store's records may replace those of the copy.
+        // The store is not in an outage, so its records may replace those from the local copy.
         lock_ignoring_poison(&self.state).uses_local_copy = false;
     }
 
@@ -343,7 +343,8 @@ impl DiscoveryServer {
         let needs_refresh = (is_store_unavailable && self.is_used())
             || lock_ignoring_poison(&self.state).uses_local_copy;
         if needs_refresh {
-            // Opening a context also replays the outage's changes to a store that is reachable again.
+            // The reload opens the store. If the store is reachable again, that also replays the
+            // changes made during the outage.
             self.reload_from_copy_or_store(&open_context()?)?;
         }
 

@@ -122,8 +122,8 @@ impl StoreEventSource {
                 self.handle_backend_change(record);
                 self.handle_local_attachment_change(key, record);
             }
-            // For an interface on another host, just its role behind a load-balanced service
-            // matters here.
+            // An interface on another host matters here only as a backend of a load-balanced
+            // service.
             RecordChange::OtherAttachment(record) => self.handle_backend_change(record),
             RecordChange::Address(_, _, record) => {
                 self.queue_work_for_key(key, !record.now.exists());
@@ -131,8 +131,8 @@ impl StoreEventSource {
             }
             RecordChange::Service(_, record) => {
                 self.queue_work_for_key(key, !record.now.exists());
-                // `ObjectKind::Records` checks the records themselves. This host may have a
-                // container that is a backend of the changed service.
+                // This host may have a container that is a backend of the changed service, so check
+                // the records themselves, with `ObjectKind::Records`.
                 if record.before.exists() {
                     self.inbox
                         .add(WorkKey::Kind(ObjectKind::Records), BATCH_DELAY);
@@ -407,8 +407,7 @@ impl StoreEventSource {
         if !record.now.exists()
             && let Some(before) = before
         {
-            // For a deleted record, the event is `Detached`, and exists just if a connected link is
-            // gone.
+            // A deleted record yields an event, `Detached`, only if a connected link is gone.
             let was_connected = event.is_some();
             self.handle_attachment_deletion(before, was_connected);
         }

@@ -151,8 +151,7 @@ impl MeshChangePlanner {
         actions
     }
 
-    /// Returns the actions for one changed record. The arms with a guard come first, because they
-    /// are exceptions to the general arm for the same kind of record.
+    /// Returns the actions for one changed record.
     fn actions_for_record_change(
         &self,
         key: &[u8],
@@ -167,9 +166,9 @@ impl MeshChangePlanner {
             RecordChange::Agent(..) if awaits_hosts => {
                 vec![MeshSyncAction::Reconcile, MeshSyncAction::Save]
             }
-            // A host that republishes after a restore rewrites addresses whose routes exist. It also
-            // deletes addresses that have moved to a host that has yet to republish. Neither must
-            // change a route on its own, so compare everything instead.
+            // A host that republishes after a restore rewrites addresses whose routes exist. It
+            // also deletes addresses that have moved to a host that has yet to republish. Such
+            // changes must not alter a route directly, so compare everything instead.
             RecordChange::Address(_, _, record)
                 if awaits_hosts && is_owner_agent_absent(record, contents) =>
             {
@@ -181,7 +180,7 @@ impl MeshChangePlanner {
                     None => Vec::new(),
                 }
             }
-            // A container on another host has changed, which matters just within a fabric.
+            // A container on another host has changed, which matters only within a fabric.
             RecordChange::OtherAttachment(record) if self.overlay.is_some() => {
                 self.actions_for_remote_attachment(key, record, contents)
             }

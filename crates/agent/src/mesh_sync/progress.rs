@@ -133,8 +133,8 @@ impl AppliedRevisionPublisher {
         let mut changed_networks = cache.get_prefix(&keys::networks_prefix())?;
         let published = AppliedRevisionsByHost::read(&*cache)?.revisions_reported_by(&ctx.host);
         changed_networks.retain(|pair| pair.mod_revision > published.networks);
-        // Apart from the first report, `members` is advanced just when an address has been freed
-        // since the last report.
+        // After the first report, `members` advances only if an address has been freed since the
+        // last report.
         let is_first_report = published.members == 0;
         let members_are_due = is_first_report
             || freed_addresses
@@ -195,8 +195,8 @@ impl AppliedRevisionPublisher {
         // Nothing is ever sent. `recv` returns once each worker has dropped its copy of the sender.
         let _ = done_rx.recv();
 
-        // The routers are compared with the records just when `needs_verification` asks for it. The
-        // flag is set again below unless the comparison succeeds.
+        // Compare the routers with the records only if `needs_verification` asks for it. The flag
+        // is set again below unless the comparison succeeds.
         if !self.shared.needs_verification.swap(false, SeqCst) {
             return Ok(true);
         }

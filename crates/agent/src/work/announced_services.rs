@@ -6,7 +6,7 @@
 //! netpipe's daemon, scans each container engine for such labels, and has the result published when
 //! it changes.
 //!
-//! Most containers announce nothing. So after one full scan, the engine is asked just about the
+//! Most containers announce nothing. So after one full scan, the engine is asked only about the
 //! *candidates*: the containers that had such a label, and those that have started since. While an
 //! engine is down, its containers may keep running, so an endpoint stays as long as its address is
 //! in a live network namespace.

@@ -50,7 +50,8 @@ pub(super) fn apply_project_hooks(
     let Some(record) = reader.registry()?.find_hooks(project)? else {
         return Ok(WorkOutcome::Done);
     };
-    // The project's engine is stopped or hung. The full pass that follows its return tries again.
+    // Skip the project if its engine is stopped or hung. The agent checks it again when the engine
+    // returns.
     if !shared.probe_engine_or_queue_recheck(reader.resolve_engine_socket(&record.engine).as_ref())
     {
         return Ok(WorkOutcome::Done);

@@ -95,8 +95,8 @@ impl AgentLivenessLease {
             .records
             .shared_store_config()
             .filter(|_| !ctx.records.is_host_removed());
-        // The store is local, or this host was removed from its fabric, so there is nobody to show
-        // the key to.
+        // If the store is local, or this host was removed from its fabric, there is nobody to show
+        // the agent's key to.
         let Some(store_config) = store_config.cloned() else {
             *lock_ignoring_poison(&self.0) = LeaseSession::default();
             return Some(WorkOutcome::Done);

@@ -263,8 +263,7 @@ impl AgentSharedResources {
             WorkKey::Store => {
                 self.settings.membership.is_some() && self.started.elapsed() < STORE_STARTUP_GRACE
             }
-            // The grace period for addresses is running just after a reboot, which is also when
-            // Docker starts.
+            // The grace period for addresses runs after a reboot, which is also when Docker starts.
             WorkKey::Engine(_) => docker::remaining_boot_address_grace(self).is_some(),
             _ => false,
         }
@@ -280,8 +279,8 @@ impl AgentSharedResources {
         lock_ignoring_poison(&self.memory.services.candidates).clear();
         self.queue_periodic_checks();
 
-        // Keep the DNS names of stopped Compose containers reserved. Skip an engine for which just
-        // systemd listens, because a query would start it.
+        // Keep the DNS names of stopped Compose containers reserved. Skip an engine on whose socket
+        // only systemd listens, because a query would start that engine.
         for socket in &self.engines {
             if !engine_status::is_only_systemd_listening(socket) {
                 crate::dns_name_claims::claim_stopped_compose_services(

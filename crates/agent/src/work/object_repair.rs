@@ -88,7 +88,8 @@ fn compare_to_depth_and_repair_one(
     depth: ComparisonDepth,
 ) -> Result<WorkOutcome> {
     let key = WorkKey::Object(id.clone());
-    // The entry is put back below only if the container is still gone.
+    // Take the object out of `gone_since`. It is put back below only if its container is still
+    // gone.
     let gone_since = lock_ignoring_poison(&shared.memory.gone_since).remove(id);
     let read_ctx = shared.open_read_context(None)?;
     // The record has been deleted, so stop following the object. If it used DHCP, have its lease
@@ -525,8 +526,8 @@ fn recheck_then_repair_or_prune(
     let differences = diff.lines.join("; ");
     match planned_action {
         ReconcileAction::Report => Ok(WorkOutcome::Failed(differences)),
-        // The other end's namespace has just lost its name. Pruning would take a working link from
-        // a running container.
+        // The other end's namespace still exists, and has only lost its name. Pruning would take a
+        // working link from a running container, so report the difference instead.
         ReconcileAction::PruneAfterGrace if has_live_peer_in_unnamed_netns(ctx, &*object)? => {
             Ok(WorkOutcome::Failed(differences))
         }
