@@ -250,11 +250,11 @@ fn find_resolv_conf_to_restrict(
     locator.find_path()
 }
 
-/// Returns whether a later attempt may have another `result`.
+/// Returns whether a later attempt could end differently from `result`.
 fn needs_retry(result: &Result<ListenerState>, container: &ContainerDnsAttachments) -> bool {
     match result {
         Ok(ListenerState::Listening) => false,
-        // The container's resolv.conf may still be written.
+        // The container's resolv.conf may not have been written yet.
         Ok(ListenerState::NotListening) => container.managed_resolv_conf().is_some(),
         Err(_) => true,
     }
@@ -401,8 +401,8 @@ async fn listen_and_divert_docker_dns(
     let open_task = spawn_blocking(move || {
         upstream.run_in_netns(|| open_descriptors(&fallbacks, cookie, &upstream.path))
     });
-    // The outer error is a failure of the thread, `None` a namespace that has gone, and the inner
-    // error a failure to open the descriptors.
+    // There are three ways to fail. The outer error means that the thread failed. `None` means that
+    // the namespace is gone. The inner error means that the descriptors could not be opened.
     let Some(open_result) = open_task.await.or_fail_with(listen_error_context)? else {
         return Ok(None);
     };
@@ -488,7 +488,8 @@ async fn stop_listener(
     Ok(())
 }
 
-/// Returns how the names of a container's descriptors in systemd's file descriptor store begin.
+/// Returns the prefix of the names under which systemd's file descriptor store keeps a container's
+/// descriptors.
 fn stored_fd_prefix(cookie: u64) -> String {
     format!("c{cookie:x}/")
 }

@@ -628,8 +628,8 @@ impl ForwardingAttempt<'_> {
         deadline: Instant,
         later_response: Option<UpstreamResponse>,
     ) -> Option<UpstreamResponse> {
-        // A found name needs no second opinion. If no later server has responded at all, the
-        // running query is the last hope.
+        // If a later server has found the name, use its response at once. If none has responded at
+        // all, wait for the running query, because nothing else can answer.
         if has_found_name(later_response.as_ref()) {
             return later_response;
         }

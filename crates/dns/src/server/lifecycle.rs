@@ -90,8 +90,8 @@ pub(super) async fn wait_until_server_unneeded(server: &DnsServer) {
     }
 }
 
-/// Returns whether the server should exit. It `is_supervised` if it is a systemd service or an
-/// agent is running, and then stays even without containers.
+/// Returns whether the server should exit. `is_supervised` means that the server is a systemd
+/// service, or that an agent is running. A supervised server stays even without containers.
 fn is_server_unneeded(server: &DnsServer, is_supervised: bool) -> bool {
     let is_idle = !is_supervised && !server.names.read_lock().containers.has_any_container();
     if is_idle {

@@ -236,8 +236,8 @@ impl CachedNamesAndAttachments {
         }
     }
 
-    /// Updates every index for a changed attachment of any host. `apply_local_attachment_change`
-    /// prepares the changes of this host's own.
+    /// Updates every index for a changed attachment of any host. A change on this host goes through
+    /// `apply_local_attachment_change` first.
     fn apply_attachment_change(&mut self, change: &RecordBeforeAndAfter<'_, AttachmentRecord>) {
         for (edit, record) in remove_old_then_add_new_edits(change) {
             self.names
@@ -350,8 +350,8 @@ impl CachedNamesAndAttachments {
 
     /// Creates a state without records that remembers the former owners of names and addresses.
     ///
-    /// They are copied first, so that adding a record removes the last owner of an address that is
-    /// in use again.
+    /// The former owners are copied before any record is added, so that adding a record removes the
+    /// last owner of an address that is in use again.
     fn new_with_owner_history(locked_state: &RwLock<Self>) -> Self {
         let mut new_state = {
             let state = read_lock(locked_state);

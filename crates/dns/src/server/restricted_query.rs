@@ -379,8 +379,8 @@ fn are_all_lan_addresses(addresses: &[IpAddr]) -> bool {
     addresses.iter().all(|ip| lan.contains(*ip))
 }
 
-/// Returns whether a response is more than a server's failure. "No such name" counts, because it is
-/// a real answer.
+/// Returns whether a response is a real answer rather than a server's failure. NXDOMAIN counts as a
+/// real answer.
 fn is_non_failure_response(answer: &[u8]) -> bool {
     DnsMessage::parse(answer)
         .is_some_and(|answer| answer.classify_response() > UpstreamResponseQuality::Failed)

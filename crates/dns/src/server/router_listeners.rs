@@ -170,7 +170,7 @@ impl RouterListeners {
     }
 
     /// Listens on exactly the tenant's gateway addresses, if the tenant has a router on this host.
-    /// Also keeps the tenant's entry in `server.routers` current, by which queries are forwarded.
+    /// Also updates the tenant's entry in `server.routers`, which is used to forward queries.
     fn sync_tenant_listeners(
         &mut self,
         server: &Arc<DnsServer>,

@@ -1,5 +1,5 @@
-//! Sends one query to one upstream DNS server, on behalf of a container whose name netpipe does not
-//! know.
+//! Sends one query to one upstream DNS server, when a container asks for a name that netpipe does
+//! not know.
 //!
 //! The exchange goes much as in libc: UDP first, repeated as often as the host's `resolv.conf`
 //! says, and TCP if the response is truncated. A server that does not understand EDNS is asked
@@ -149,7 +149,8 @@ impl UpstreamServer<'_> {
                     }
                 }
             };
-            // The last attempt has no timeout of its own: that of `query` ends it.
+            // The last attempt has no timeout of its own. The overall timeout in
+            // `UpstreamServer::query` ends it.
             if attempt == options.attempts {
                 return receive.await;
             }
