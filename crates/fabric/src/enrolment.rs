@@ -63,14 +63,11 @@ impl UnderlayOptions {
     ///
     /// `find_source_address` returns the kernel's choice of a source address. There are three
     /// cases:
+    ///
     /// - No `--advertise`: the kernel's choice serves as both addresses.
     /// - `--advertise` names an address of this host: that address serves as both.
     /// - `--advertise` names another address, such as that of a router which forwards to the host:
     ///   packets leave from the kernel's choice, which must have the same IP version.
-    /// - No `--advertise`: both addresses come from `source`.
-    /// - `--advertise` names an address of this host: that address serves as both.
-    /// - `--advertise` names another address, such as that of a router which forwards to the host:
-    ///   packets leave from the result of `source`, which must have the same IP version.
     pub(super) fn local_and_advertised_addresses(
         &self,
         find_source_address: impl FnOnce() -> Result<IpAddr>,
@@ -409,7 +406,7 @@ impl<'o> LockedLocalHost<'o> {
     /// manager to take back this host's admission.
     pub fn roll_back_after_error(&self, error: Error, remote_rollback: Result<()>) -> Error {
         match remote_rollback.and(self.delete_membership()) {
-            // Do not add the hint below to an error that already says that nothing has changed.
+            // Do not add the hint "nothing has changed" to an error that already says so.
             Ok(()) if error.hints().iter().any(|hint| hint.starts_with("nothing")) => error,
             Ok(()) => error.with_hint("nothing has changed"),
             Err(rollback_error) => {
@@ -568,7 +565,7 @@ pub(super) fn wait_for_store(base_ctx: &Context) -> Result<Context> {
         let Err(error) = connected.and_then(|()| FabricHosts::read(ctx.records.kv()?)) else {
             return Ok(ctx);
         };
-        // Retry just while the store is unreachable and time is left. Waiting does not cure other
+        // Retry only while the store is unreachable and time is left. Waiting does not cure other
         // errors.
         if error.kind() != ErrorKind::Unreachable || !retry_timer.sleep_before_retry()? {
             return Err(add_open_store_ports_hint(&ctx, error));

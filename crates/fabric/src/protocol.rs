@@ -64,8 +64,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The first message on a connection, which says what the client wants.
 ///
-/// The serialised names are shared with other releases. Unlike this type, `JoinRequest` is a later
-/// message within a join.
+/// The serialised names must stay the same, because hosts with other releases use them too.
 #[derive(Serialize, Deserialize)]
 pub enum ControlRequest {
     /// Starts a join. [`JoinOffer`], [`JoinRequest`], [`JoinResponse`] and [`JoinCommitOrRollback`]

@@ -13,7 +13,8 @@
 //! therefore has three addresses:
 //! - `local` is the present source address of the host's packets.
 //! - `address` is where the other hosts send to. Behind NAT, it differs from `local`.
-//! - `chosen` has the `local` address and the MTU that were first given or detected.
+//! - `chosen` has the preferred source address and MTU, which `init` or `join` was given or has
+//!   detected.
 //!
 //! Not every change should be followed. If the tunnels are unencrypted and run through a VPN, they
 //! must not move to the open network when the VPN goes down. `choose_pinned_vpn_or_secondary_link`
@@ -532,7 +533,7 @@ fn choose_new_address_and_mtu(
         return Ok(None);
     }
 
-    // The MTU does not rise above the one that was first given or detected.
+    // The MTU does not rise above the one that `init` or `join` was given or has detected.
     let (_, original_mtu) = membership.chosen;
     let mtu = probe_path_mtu(local, sampled_peers)?.min(original_mtu);
     Ok(Some((local, mtu)))

@@ -128,7 +128,7 @@ struct Controller {
     /// Asks other hosts whether the store has moved or been replaced.
     store_locator: MovedStoreAddressPoller,
     daily_backups: DailyBackupScheduler,
-    /// Asks the managers about removed hosts and a replaced CA.
+    /// Asks the managers whether this host was removed or the CA was replaced.
     removal_poller: RemovalAndCaPoller,
     /// Finds out which hosts this one can reach when NAT is involved.
     nat_prober: nat_reachability::NatPeerProber,
@@ -304,8 +304,8 @@ impl Controller {
         // The store is reachable, so bring the membership in line with its records.
         let OwnRecords { fabric, node, vtep } = self.load_records(membership, &cache)?;
         self.adopt_fabric_record(membership, fabric, &node, vtep.address)?;
-        // The store member belongs to a replaced store. A next round comes quickly to deal with
-        // that before any role is taken on.
+        // The store member belongs to a replaced store. Take on no role yet, and let the next round
+        // deal with that member soon.
         if membership.is_member_superseded {
             return Ok(BUSY_ROUND_INTERVAL);
         }
@@ -422,8 +422,8 @@ impl Controller {
         );
     }
 
-    /// Appends the addresses that `addresses` lacks of the other hosts, except those of
-    /// `skipped_hosts` and of hosts behind NAT.
+    /// Adds the other hosts' addresses to `addresses`, without duplicates. Leaves out
+    /// `skipped_hosts` and hosts behind NAT.
     fn append_peer_addresses(
         &self,
         addresses: &mut Vec<IpAddr>,

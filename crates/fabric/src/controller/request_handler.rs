@@ -102,8 +102,8 @@ impl ControlRequestHandler {
         request: ControlRequest,
     ) -> Result<()> {
         match request {
-            // Even a removed host may send these two. It may still run a member of the store, and
-            // must learn that a newer store has replaced that one, so that it stops the member.
+            // Even a removed host may send the next two requests. Such a host may still run a store
+            // member, and must learn of a newer store so that it stops that member.
             ControlRequest::GetFabricRecord => respond(channel, Ok(&membership.fabric)),
             ControlRequest::CheckRemovalAndCa { ca: caller_ca } => {
                 self.report_removal_or_new_ca(channel, membership, caller_ca)
@@ -120,7 +120,7 @@ impl ControlRequestHandler {
                 respond(channel, Ok(known_hosts))
             }
 
-            // Only a manager can answer these.
+            // Only a manager can answer the remaining requests.
             ControlRequest::Join(hello) => {
                 let manager = self.serve_as_manager(channel, membership)?;
                 manager.handle_join(channel, &hello)
@@ -240,8 +240,7 @@ impl ControlRequestHandler {
         let Some(authority) = ca.signer()? else {
             return Ok(RemovalOrCaChangeReply::Unchanged);
         };
-        // The caller's CA is not one that the current CA has replaced, so there is nothing to tell
-        // it.
+        // There is nothing to report unless the current CA has replaced the caller's CA.
         if !ca.is_successor_of(caller_ca) {
             return Ok(RemovalOrCaChangeReply::Unchanged);
         }
