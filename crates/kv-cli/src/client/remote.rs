@@ -5,10 +5,10 @@
 //! runs the subcommand's async code with a `KvServerConnection`. Subcommands such as
 //! `endpoint status` get a separate connection to each server instead.
 //!
-//! When a request fails, another server of the cluster may still answer it, but the first may have
-//! applied it already. So each caller chooses. `call_with_failover` is for a request that is
-//! harmless to repeat, such as a read. `call_at_most_once` is for one that is not, such as adding a
-//! member. The `call_rpc!` macro is the short way to write either.
+//! When a request fails, another server of the cluster may still answer it. But the first server
+//! may already have applied it, so each caller chooses whether to repeat it. `call_with_failover`
+//! is for a request that is harmless to repeat, such as a read. `call_at_most_once` is for one that
+//! is not, such as adding a member. The `call_rpc!` macro is the short way to write either.
 
 use std::future::Future;
 use std::rc::Rc;

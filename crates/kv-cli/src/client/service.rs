@@ -338,8 +338,8 @@ impl ServiceListArgs {
     ) -> Result<()> {
         let out = printer.out;
         let tenant = self.tenant.as_ref();
-        // Ask for the tenants' services, and note whether the store is unreachable, so that they
-        // come from a local copy.
+        // Ask for the tenants' services. Also note whether the store is unreachable, in which case
+        // they come from a local copy.
         let ctx = global.build_context(StoreAccessMode::Report, Interrupt::default());
         let tenant_services = ctx.and_then(|ctx| {
             ctx.run_final_operation(&|warning| out.print_warning(warning), |ctx| {

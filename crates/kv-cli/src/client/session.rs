@@ -4,8 +4,8 @@
 //! `netpipe kv lock nightly` holds its lock as a key that is attached to a lease. If the process
 //! dies, the renewals stop, the lease expires, and the lock passes to the next client. If the
 //! process is merely told to stop, it revokes the lease, so that the next client need not wait for
-//! that. So a holder has to do three things at once: its own work, renewing the lease, and
-//! listening for signals. `LeaseSession` takes care of the last two.
+//! the lease to expire. A holder therefore has to do three things at once: do its own work, renew
+//! the lease, and listen for signals. `LeaseSession` takes care of the last two.
 //!
 //! In `call_rpc!`, `lease` before the dot stands for the client of etcd's lease service.
 

@@ -355,8 +355,8 @@ impl ClusterHealthReport {
         (reachable, voters.count())
     }
 
-    /// Reports the gravest weakness of the cluster as a whole: no majority, no leader, or just two
-    /// voters.
+    /// Reports the most serious problem of the cluster as a whole: no majority, no leader, or only
+    /// two voters.
     fn add_quorum_findings(&mut self, has_majority: bool) {
         let (reachable, voters) = self.reachable_and_total_voters();
         let needed = quorum_size(voters);
