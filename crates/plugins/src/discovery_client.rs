@@ -50,7 +50,8 @@ fn register_and_await_port(ctx: &Context, id: &str, record: &AttachmentRecord) -
     mark_as_discovery_user(ctx, id, record)?;
 
     if !agent_watches_engine(ctx, record.engine.as_deref()) {
-        // The caller logs this after "... has no discovery yet", which says what failed.
+        // The error only gives the remedy, because the caller's log message already says what
+        // failed.
         let remedy = "start netpipe-agent.service, and for Podman also podman.socket";
         return Err(Error::failed(remedy));
     }

@@ -189,8 +189,8 @@ impl AddOperation<'_> {
         };
         let network = self.prepare_network(&attach_args, &mut ipam_result)?;
         self.is_managed = network.spec.is_managed();
-        // Add the published ports and the aliases to the arguments. The lock that this returns is
-        // held until the end of the function.
+        // Add the published ports and the aliases to the arguments. `_ports_lock` is held until the
+        // end of the function.
         let _ports_lock = managed_network::lock_and_fill_port_and_alias_options(
             ctx,
             self.cni_env,
@@ -631,7 +631,7 @@ fn restrict_request_to_pool(request: &mut AttachRequest, pool: NetworkSpec) {
 /// Names `isGateway` in an error, and suggests `forceAddress` if that key could resolve a conflict.
 fn explain_gateway_error(error: Error, replaces_addresses: bool) -> CniError {
     let error = error.with_prefix("`isGateway`");
-    // The hint helps only with a conflict, and only if `forceAddress` is not set already.
+    // Suggest `forceAddress` only for a conflict, and only if that key is not set already.
     if error.kind() != ErrorKind::Conflict || replaces_addresses {
         return error.into();
     }

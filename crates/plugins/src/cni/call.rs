@@ -131,7 +131,7 @@ impl From<Error> for CniError {
 
 /// Runs `work` as the plugin's main operation, and preserves the CNI code of its error.
 ///
-/// `work` may be run a second time if netpipe's database, the store, turns out to be unreachable.
+/// `work` may be run again after an outage of netpipe's database, the store.
 pub fn run_keeping_error_code<T>(
     ctx: Context,
     warn: WarningPrinter<'_>,

@@ -49,8 +49,8 @@ pub fn run_ipam_command(
     // netpipe's global options. Whatever remains is unknown.
     let mut ipam_keys = config.ipam_options();
     let configured_name: Option<NetworkName> = take_typed_key(&mut ipam_keys, "network")?;
-    // Errors in the `host-local` keys and unknown keys fail only the commands that need the ranges:
-    // a bad configuration must not keep DEL and GC from cleaning up.
+    // A bad configuration must not keep DEL and GC from cleaning up. So an unknown key or an
+    // invalid `host-local` key fails only ADD and STATUS, which need the ranges.
     let host_local_or_error = HostLocalConfig::take_from_ipam_section(&mut ipam_keys, config);
     let mut remaining_options = DriverOptions::new(ipam_keys);
 
@@ -84,10 +84,11 @@ pub fn run_ipam_command(
 /// Chooses how `command` behaves while netpipe's database is unreachable.
 fn access_mode_for(command: &str) -> StoreAccessMode {
     if command == "STATUS" {
-        // Fail, because no new address can be given out.
+        // During an outage of the database, STATUS fails, because no new address can be given out.
         StoreAccessMode::Claim
     } else {
-        // Work with this host's local copy of the records.
+        // During an outage of the database, other commands use this host's local copy of the
+        // records.
         StoreAccessMode::RESTORE
     }
 }
@@ -276,8 +277,8 @@ impl IpamCall<'_> {
     /// list as valid.
     fn free_stale_addresses(&self, ctx: &Context) -> Result<()> {
         let owner_prefix = format!("{}/", self.config.name);
-        // The closure says whether to keep a reservation. It gets the rest of the owner,
-        // `<CONTAINER>/<IFNAME>`.
+        // The closure says whether to keep a reservation. Its argument is the owner's name after
+        // the prefix: `<CONTAINER>/<IFNAME>`.
         reservations::release_stale_reservations(ctx, &self.name, &owner_prefix, |owner_suffix| {
             let parts = owner_suffix.split_once('/');
             parts.is_some_and(|(container, ifname)| {

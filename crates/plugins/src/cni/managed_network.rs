@@ -181,7 +181,7 @@ pub(super) fn check_link_supports_nat(
             "the network's DHCP server specifies the router: set it to false",
         ));
     }
-    // The remaining checks concern setting up NAT, so they do not apply if the network has it.
+    // The remaining checks concern setting up NAT, so skip them if the network has NAT already.
     if network.has_outbound_nat() {
         return Ok(());
     }

@@ -317,7 +317,8 @@ impl CniPlugin<'_> {
         );
         let unregister_result = cni_ipmasq::unregister_unused_networks(&ctx);
         let gc_result = detach_result.and(unregister_result);
-        // The refresh is skipped if the result shows that the store is unreachable.
+        // Update this host's copy of the records, unless `gc_result` shows that the store is
+        // unreachable.
         ctx.records.refresh_local_copy(&gc_result);
 
         let ipam_result = self.call_ipam_plugin("GC");

@@ -138,7 +138,7 @@ fn take_host_local_config(ipam: &mut CniConfigMap, config: &CniConfig) -> Result
     let gateway = ipam.get("gateway").and_then(|ip| ip.as_str()?.parse().ok());
     let mut host_local = HostLocalConfig::take_from_ipam_section(ipam, config)?;
 
-    // The call above removes `gateway` only together with a single `subnet`.
+    // `take_from_ipam_section` removes `gateway` only together with a single `subnet`.
     let gateway_belongs_to_subnet = !ipam.contains_key("gateway");
     if gateway_belongs_to_subnet
         && !has_routes
@@ -243,7 +243,8 @@ impl<'a> CniNetworkOptions<'a> {
 
     /// Returns the link or network that the configuration names, and fails if it names none.
     fn require_named_link(&self) -> Result<LinkArg> {
-        // Only the link of these arguments is used. Building them fails if no link is named.
+        // `build_attach_args` fails with `hint` if no link is named. Of its result, only the link
+        // is used.
         let hint = "add `\"bridge\": \"cni0\"`, or `master` for a network interface, or `network`";
         let addresses = Vec::new();
         Ok(self

@@ -168,7 +168,7 @@ impl ReferencePluginOptions {
             return Ok(());
         }
 
-        // The device counts only now that no other key names the link, because Multus adds
+        // Use the hardware device only if no other key names the link, because Multus adds
         // `pciBusID` to the configuration of any plugin that has a device.
         self.link_selector = match implied_plugin {
             ImpliedPlugin::NicBased => {

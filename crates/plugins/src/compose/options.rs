@@ -178,8 +178,8 @@ impl ProviderOptions {
         pairs.extend(format_name_value_pairs("trunk", self.trunk_as_text()));
         pairs.extend(format_name_value_pairs("learning", self.learning));
 
-        // A service with a tunnel always records `ttl` and `tos`, as the kernel's numeric values.
-        // These replace the values as the user spelled them.
+        // A service with a tunnel always records `ttl` and `tos` as the kernel's numeric values, so
+        // drop the user's spelling of these options.
         pairs.retain(|pair| !pair.starts_with("ttl=") && !pair.starts_with("tos="));
         if self.tunnel.is_some() {
             pairs.push(format!("kind={}", self.kind));

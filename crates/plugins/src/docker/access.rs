@@ -40,7 +40,8 @@ use netpipe_spec::labels::{compose_dns_alias, compose_project_and_service};
 use netpipe_spec::{AccessLists, ContainerLabels, DnsAlias, NetworkSpec, escape_and_truncate};
 use netpipe_sys::netns::Netns;
 
-/// Lists that allow nothing in either direction. A list of `None` would mean that no list is set.
+/// Lists that allow nothing in either direction. `AccessList::NONE` denies everything, whereas the
+/// value `None` would mean that no list is set.
 const DENY_ALL_ACCESS_LISTS: AccessLists = AccessLists {
     inbound: Some(AccessList::NONE),
     outbound: Some(AccessList::NONE),

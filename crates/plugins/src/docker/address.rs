@@ -171,7 +171,7 @@ fn handle_container_request(
     // After a reboot, addresses of the previous boot may still be marked as in use. Make them
     // retained first.
     driver.boot.retain_previous_boot_addresses(ctx)?;
-    // A tenant's network is created for its first container.
+    // A tenant's network may not exist yet when its first container starts, and is then created.
     let may_create_network = true;
     let pool = pending::resolve_or_create_pool_network(ctx, pool, may_create_network)?;
 
@@ -337,7 +337,7 @@ fn is_from_earlier_attempt(
         }
     };
     fits_request
-        // An owner is found only while the address is reserved but on no link yet.
+        // This lookup finds an owner only while the address is reserved but not yet on a link.
         && matches!(
             address_owner::find_owner_of_unattached_address(ctx, network, *ip),
             Ok(Some(_))
@@ -709,9 +709,9 @@ fn reserve_free_or_stopped_container_ip(
         Err(error) => error,
     };
 
-    // A conflict means that the pool has no free address left. A new address cannot be allocated
-    // while the store, netpipe's database, is unreachable either. Docker does not retry a failed
-    // start, so both cases may fall back on a stopped container's address.
+    // Docker does not retry a failed start, so fall back on a stopped container's address in two
+    // cases. A conflict means that the pool has no free address left. Or netpipe's database is
+    // offline, and the container may have lost its own address to a concurrent start.
     let may_fall_back = error.kind() == ErrorKind::Conflict
         || (ctx.records.is_offline() && may_have_lost_ip_to_concurrent_start(driver, reservations));
     if may_fall_back

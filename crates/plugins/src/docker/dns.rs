@@ -119,7 +119,7 @@ pub(super) fn collect_container_names_and_servers(
         service: service.and_then(|name| name.parse().ok()),
         compose: labels::compose_project_and_service(&container.labels),
         servers: container.dns.clone(),
-        // The container has opted out of netpipe's DNS.
+        // `refused` says whether the container has opted out of netpipe's DNS.
         refused: is_disabled_by_label(&container.labels),
         priority: endpoint.priority,
         process: None,

@@ -567,8 +567,8 @@ fn list_reachable_off_host_gateways(
     let host_addresses = links::list_addresses(&mut netlink)?;
     let is_gateway = |ip: IpNetwork| network.gateways.contains(&ip.ip());
     let host_is_gateway = host_addresses.iter().any(|address| is_gateway(address.ip));
-    // A bridge leads off this host only through a suitable port. Any other kind of link is assumed
-    // to.
+    // A bridge reaches other hosts only if it has a port that leads to them. Any other kind of link
+    // is assumed to reach them.
     let reaches_other_hosts = match record.kind {
         LinkKind::Bridge => {
             let bridge = links::require_link(&mut netlink, &record.link)?;
@@ -743,8 +743,8 @@ const NONEXISTENT_NETNS: &str = "/proc/0/ns/net";
 
 /// Deletes the link that `record` describes, and the record.
 fn detach_recorded_link(ctx: &Context, endpoint: &str, record: AttachmentRecord) -> Result<()> {
-    // A link without a peer on the host, such as a macvlan, can be deleted only directly. Docker
-    // may have moved it back to the host by now.
+    // A link such as a macvlan has no peer on the host through which to delete it. Docker may have
+    // moved the link itself back to the host by now, so delete it there.
     if record.host_ifname.is_none() {
         stray_links::delete_link_returned_by_docker(ctx, records::endpoint_link_name(endpoint)?)?;
     }

@@ -32,13 +32,14 @@ const SANDBOX_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Spawns a thread that waits for the container's namespace and then sets up DNS, if the endpoint
 /// joined before the namespace existed.
 ///
-/// Does nothing unless netpipe's DNS server has created its directory of DNS blocks.
+/// Does nothing unless this host is marked as using netpipe's DNS server.
 pub(super) fn spawn_dns_setup_if_needed(
     driver: &Arc<DockerDriver>,
     ctx: &Context,
     request: NetworkOrEndpointRequest,
 ) -> Result<()> {
-    // No namespace can be found for the endpoint if it did not exist at `Join`.
+    // If the container's namespace did not exist at `Join`, the endpoint has no usable namespace
+    // path.
     let is_late = driver
         .sandboxes
         .read_netns_path(&request.endpoint)

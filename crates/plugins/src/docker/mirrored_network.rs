@@ -227,8 +227,8 @@ fn is_up_to_date(
     }
 }
 
-/// Removes an outdated mirror, so that its stopped containers keep their addresses and join the
-/// next network of that name.
+/// Removes an outdated mirror. Its stopped containers keep their addresses, and join the next
+/// network of that name.
 fn remove_mirror_for_replacement(
     ctx: &Context,
     engine: &mut EngineClient,
@@ -337,7 +337,8 @@ fn reconnect_stopped_containers(
 pub(super) fn recreate_if_pruned(ctx: &Context, deleted: &DockerNetworkRecord) -> Result<()> {
     let socket = engine_socket::find(ctx.engine.as_deref())?;
     let mut engine = connect_to_engine(&socket)?;
-    // A mirror names its netpipe network as its link, so any other Docker network is no mirror.
+    // A mirror's link is always a netpipe network, so a Docker network with another link is no
+    // mirror.
     let LinkArg::Network(name) = deleted.link_arg()? else {
         return Ok(());
     };

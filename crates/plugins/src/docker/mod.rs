@@ -110,7 +110,7 @@ impl fmt::Display for DockerCleanupTask {
 type DiscoveryClientCallback =
     Box<dyn Fn(&netpipe_containers::Container, &std::path::Path) + Send + Sync>;
 
-/// The answer of a Docker daemon to the question where it keeps its files.
+/// The directory in which a Docker daemon keeps its files, as that daemon reported it.
 struct CachedDataRoot {
     daemon_pid: i32,
     /// `None` from Docker 28 on, where the data root is not needed.
@@ -193,8 +193,9 @@ impl DockerDriver {
 
         let is_network_creation =
             method.ends_with("RequestPool") || method.ends_with("CreateNetwork");
-        // Most calls wait only as long as the store needs to elect a leader. A repeated call must see
-        // the previous agent's writes, and a new network needs the store itself, so they wait longer.
+        // Most calls wait only as long as the store needs to elect a leader. Two kinds wait longer:
+        // a repeated call must see the previous agent's writes, and a new network needs the store
+        // itself.
         let timeout = if is_repeated || is_network_creation {
             STORE_RESTART_TIMEOUT
         } else {

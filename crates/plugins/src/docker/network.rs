@@ -693,8 +693,8 @@ fn is_bridge_in_use(
     is_creator: bool,
 ) -> Result<bool> {
     let recorded_config = bridge_record::find(ctx, name)?.and_then(|record| record.config);
-    // The addresses that do not count as use come from whoever created the bridge: its own record,
-    // or this network.
+    // The addresses that the bridge was created with do not count as use. They are in the bridge's
+    // own record, or else in this network's record.
     match recorded_config {
         Some(config) if !is_creator => {
             Ok(!config.ovs && bridge::is_in_use(ctx, name, &config.addresses)?)

@@ -74,7 +74,7 @@ impl RequestedPort {
             count: 1,
             protocol,
         };
-        // A binding without a range has no end above its one host port.
+        // If the binding is not a range, its single host port is also the last one.
         let last = binding.host_port_end.max(host_port);
         Ok(Self { first, last })
     }

@@ -96,7 +96,8 @@ pub(super) fn program_external_connectivity(
         return Ok(());
     }
     if has_ports && let Some(netns) = open_netns() {
-        // The services and ports from the container's labels follow the `-p` ports.
+        // Move the services and ports from the container's labels to the link that gets the `-p`
+        // ports.
         service_labels::move_services_and_ports_to(ctx, &record, netns.cookie()?)?;
         if service_labels::may_later_link_be_backend(ctx, &record, &network_spec, &netns)? {
             return publish_or_warn_on_conflict(
@@ -262,7 +263,7 @@ impl EndpointDefaultRoutes {
         open_netns: impl Fn() -> Option<Netns>,
     ) -> Self {
         let mut gateways = records::gateways_for_attachment(spec, record);
-        // The flag is believed only if the endpoint has an IPv4 gateway.
+        // Trust Docker's IPv4-only flag only if the endpoint has an IPv4 gateway.
         if is_flagged_ipv4_only && gateways.iter().any(IpAddr::is_ipv4) {
             gateways.retain(IpAddr::is_ipv4);
             return Self {

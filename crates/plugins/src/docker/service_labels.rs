@@ -306,8 +306,8 @@ fn add_services_and_ports(
         }
     })?;
 
-    // The container is already running, so the new routes can be added at once. A joining link gets
-    // them after Docker has moved it.
+    // If the container is already running, add the new routes at once. A joining link gets its
+    // routes after Docker has moved it.
     if let Some(sandbox) = &updated.sandbox {
         let resolved_target = ResolvedTarget::from_sandbox(
             &updated.owner.target,

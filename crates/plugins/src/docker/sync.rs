@@ -171,8 +171,8 @@ impl DockerDriver {
         if !overdue.addresses.is_empty() && keeps_addresses() {
             overdue.addresses.clear();
         }
-        // The overdue addresses are freed if they are still unused. The call returns those that are
-        // unused for the first time.
+        // Free the overdue addresses that are still unused. `unused_addresses` gets the other
+        // unused addresses, for the next check.
         let at_once = false;
         let unused_addresses =
             address_owner::free_or_retain_unused_addresses(ctx, &overdue.addresses, at_once)?;
@@ -504,7 +504,8 @@ fn rename_or_remove_conflicting_record(ctx: &Context, owner: &AttachmentId) -> R
         TargetState::Here(resolved_target) if is_docker_endpoint => {
             rename_record_to_placeholder(ctx, &conflicting_record, &resolved_target)
         }
-        // So does a link that another engine's plugin created.
+        // A link that another engine's plugin created gives up the name too, if its container still
+        // runs.
         TargetState::Here(resolved_target) if conflicting_record.engine_network.is_some() => {
             engine_network::rename_record_to_id_with_alias(
                 ctx,

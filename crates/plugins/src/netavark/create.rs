@@ -145,10 +145,9 @@ fn fill_subnets_and_gateways(
         join_ips_with_spaces(&user_gateways),
     );
 
-    // Guess the missing gateways as Podman's built-in drivers do, unless a registered network or an
-    // option supplies them.
-    // A gateway in the attach options that is not among the subnets' own comes from netpipe's
-    // `gateway` option.
+    // Guess the missing gateways as Podman's built-in drivers do, unless a registered network or
+    // netpipe's `gateway` option supplies them. That option shows as a gateway that no subnet
+    // lists.
     let has_gateway_option = args
         .options
         .gateways

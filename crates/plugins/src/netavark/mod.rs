@@ -343,8 +343,8 @@ fn set_up_dns(
         return DnsServers::Configured(servers);
     }
 
-    // In all other cases, record the servers as the upstream servers of netpipe's DNS. netpipe can
-    // enforce an access list with domain names only if it resolves those names for the container.
+    // Record the chosen servers as the upstream servers of netpipe's DNS. netpipe can enforce an
+    // access list with domain names only if it resolves those names for the container.
     if !servers.is_empty() {
         let docker_process = None;
         record_container_dns_servers(ctx, record, &servers, docker_process);
@@ -439,7 +439,7 @@ fn add_aliases_routes_and_ports(
     let aliases = container_options.aliases.as_deref().unwrap_or_default();
     push_valid_aliases(ctx, &mut request.aliases, aliases);
     if netpipe_network.gives_default_route() {
-        // This flag keeps netpipe from adding its usual default route.
+        // `engine_sets_routes` keeps netpipe from adding its usual default route.
         request.engine_sets_routes =
             podman_network.is_default_route_disabled()? && !netpipe_network.internal;
     }
@@ -556,9 +556,9 @@ fn add_ports_and_route_to_request(
         request.default_route = true;
     }
 
-    // Replies from published ports must leave through this link even if the default route leads
-    // elsewhere. That may also happen later if the network has IPv6: a built-in Podman network
-    // would take over the IPv6 default route with its metric of 100.
+    // Replies from published ports must leave through this link, even if the default route leads
+    // elsewhere. With IPv6, that can still happen later: a built-in Podman network would take over
+    // the IPv6 default route with its metric of 100.
     if fallback_metric.is_some()
         || netpipe_network
             .subnets

@@ -267,8 +267,8 @@ impl PrependAgentNameserverEdit {
         // Open the file read-only first: closing a writable file would trigger the inotify watch
         // again.
         let conf = ResolvConf::read(&self.file)?;
-        // Docker's copy is there before the hook. In the other two cases, look for what the engine
-        // will write.
+        // Docker's copy of the host's file exists before the hook runs. Any other content comes
+        // later, so check whether the engine has written it.
         let is_written = match self.source {
             ResolvConfSource::DockersServer => conf.has_only_docker_nameserver(),
             ResolvConfSource::DockersCopy => true,

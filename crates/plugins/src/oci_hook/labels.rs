@@ -203,8 +203,8 @@ pub(super) fn add_services_and_ports_to_requests(
     // A container with several links needs extra routes, so that replies from a published port
     // leave through the link on which the request arrived.
     let is_multihomed = requests.len() > 1 || starting.container.networks > 0;
-    // `served_links` starts with the links that the container has already. Each new link takes what
-    // those have not, and then joins them.
+    // `served_links` starts with the container's existing links. Each new link takes the services
+    // and ports that are still left, and is then added to `served_links`.
     let mut served_links = list_links_from_engine(ctx, starting)?;
     let mut new_links = order_by_preference(ctx, requests)?;
     for link in &mut new_links {

@@ -222,7 +222,8 @@ pub fn replace_docker_ips_with_recorded(
     rewrite_hosts_file(sandbox, &replacements)
 }
 
-/// Replaces each first address with the second in the /etc/hosts of the container in `sandbox`.
+/// Rewrites the `/etc/hosts` of the container in `sandbox`. Each pair in `replacements` is an old
+/// address and its new address.
 fn rewrite_hosts_file(sandbox: &Path, replacements: &[(IpAddr, IpAddr)]) -> Result<()> {
     let Some(starting) = StartingContainer::find_by_netns_or_none(&Netns::open(sandbox)?) else {
         return Ok(());

@@ -196,7 +196,7 @@ pub(super) fn create_or_join_network(
     };
 
     let spec = docker_declared::create_or_join_network(ctx, &name, network)?;
-    // The call above has applied the declared lists and exit. Note that, if it was the first time.
+    // The declared access lists and exit have now been applied. Record that after the first time.
     if network
         .declaration
         .as_ref()
