@@ -29,10 +29,10 @@ pub(super) struct SnoopingAndConntrackObject {
 /// How to treat what releases up to 0.5.0 left behind: multicast snooping on, and no notrack table.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum LegacyDefaults {
-    /// Accept them, so that `check` does not fail after an upgrade. `status` warns where they do
-    /// harm.
+    /// Accepts the old defaults, so that `check` does not fail after an upgrade. `status` warns
+    /// where they do harm.
     Tolerate,
-    /// Report them as drift, so that a repair corrects them.
+    /// Reports the old defaults as drift, so that a repair corrects them.
     ReportAsDrift,
 }
 
