@@ -155,8 +155,8 @@ fn is_exit_link_or_ip_in_file(topology: &Topology, exit: &TenantExitSelector) ->
                 .iter()
                 .any(|address| exit.addresses().contains(&address.ip()))
     };
-    // The first test catches a tunnel that is a bridge port, which the list of uses has under its
-    // bridge's name.
+    // The first test finds a tunnel that is a bridge port. `list_bridge_and_tunnel_uses` lists such
+    // a tunnel under its bridge's name.
     topology
         .tunnels
         .iter()
