@@ -45,7 +45,8 @@ fn resolve_target_or_replica(ctx: &Context, target: &Target) -> Result<ResolvedT
     };
 
     let replica = ctx.resolve_single_local_target(target)?;
-    // The name is no alias of another container either, so the first error stands.
+    // The name does not stand for another container either, so return the error of the first
+    // lookup.
     if replica == *target {
         return Err(lookup_error);
     }

@@ -68,8 +68,8 @@ pub fn delete_stale_link(ctx: &Context, record: &AttachmentRecord) -> Result<()>
     )
 }
 
-/// Returns whether the link needs no cleanup inside the old namespace: a veth pair is deleted
-/// through its other end, and a moved NIC returns to the host by itself.
+/// Returns whether the link needs no cleanup inside the old namespace. A veth pair is deleted
+/// through its other end. A moved NIC returns to the host when that namespace is deleted.
 fn is_removed_in_another_way(record: &AttachmentRecord) -> bool {
     let has_host_end = record.host_end().is_ok();
     has_host_end || matches!(record.kind, LinkKind::Phys | LinkKind::Veth)

@@ -223,7 +223,8 @@ fn query_container_state(
         return classify_replacement(ctx, record, &mut engine, container);
     }
 
-    // Neither exists. Believe that only if the engine's data seems intact.
+    // Neither the recorded container nor a replacement exists. Believe that only if the engine's
+    // data seems intact.
     reject_if_engine_lost_data(ctx, record, &mut engine)?;
     Ok(TargetState::Gone(format!("no such container: {name}")))
 }
@@ -438,9 +439,9 @@ fn reject_if_engine_lost_data(
     record: &AttachmentRecord,
     engine: &mut EngineClient,
 ) -> Result<()> {
-    // There are two signs of lost data: the container evidently still runs, or the engine knows
-    // nothing at all. The second needs a request, which is skipped while the engine is waiting for
-    // netpipe.
+    // There are two signs of lost data: the container evidently still runs, or the engine has no
+    // images and no containers. Checking the second sign needs a request to the engine, so it is
+    // skipped while the engine is waiting for netpipe.
     let reason = if is_container_evidently_running(ctx, record)? {
         "its processes still run"
     } else if !ctx.origin.blocks_engine_api()
@@ -590,8 +591,8 @@ pub fn query_both_ends_before_locking(
     ctx: &Context,
     record: &AttachmentRecord,
 ) -> Result<TargetState> {
-    // `peer_view` describes the same veth pair from the peer's side. Its state is not needed, just
-    // the cached answer.
+    // `peer_view` describes the same veth pair from the peer's side. The peer is queried only to
+    // cache the engine's answer.
     if let Some(peer) = record.peer_view() {
         query_for_record(ctx, &peer)?;
     }
