@@ -6,8 +6,8 @@
 //!
 //! - Its own networks, in the order that Docker would use. The first that has a `db` wins.
 //! - The networks to which it can be routed, such as the other networks of its *tenant*, an
-//!   isolated group of networks. There, a name that its own network or Compose project has had
-//!   before does not lead to another owner's container, so a stopped `db` is not replaced by a
+//!   isolated group of networks. If the client's own network or Compose project has had a `db`
+//!   before, only containers of the same owner count. A stopped `db` is thus not replaced by a
 //!   stranger's.
 //!
 //! Other tenants' names stay invisible. A *view* has one *scope* for each of the client's networks.
@@ -93,8 +93,8 @@ impl<'v> NamesVisibleToClient<'v> {
     /// Returns the names visible to a client that is not a container on this host, such as a
     /// machine in a tenant's VLAN.
     pub fn for_address(names: &'v NameTable, client: IpAddr, server: IpNetwork) -> Self {
-        // A tenant's router serves many networks, so only the client's address tells which is
-        // meant. Elsewhere, the address that the client has queried does.
+        // A tenant's router serves many networks, so the client's address identifies its network.
+        // Outside tenants, the server address that the client has queried identifies the network.
         let address_in_network: IpNetwork = if names.tenant().is_some() {
             client.into()
         } else {
@@ -198,7 +198,8 @@ impl<'v> NamesVisibleToClient<'v> {
     /// A tenant's networks all reach each other, so in a tenant that is only possible if the client
     /// is also in a foreign network.
     fn engine_may_know_closer_container(&self, scope: &NetworkScope<'v>, name: &str) -> bool {
-        // The name is not a container's bare name. It may have a network suffix, for example.
+        // Only a container's bare name can be shadowed. A name with a network suffix, for example,
+        // cannot.
         if !scope.names.has_container_name(name) {
             return false;
         }
@@ -389,9 +390,8 @@ impl<'v> NetworkScope<'v> {
         attachment: &'v DnsAttachment,
     ) -> Option<Self> {
         let names = tables.names_for_tenant(attachment.tenant.as_ref())?;
-        // Outside tenants, the host routes for a network only if it has an address there, which is
-        // the one on which the DNS server listens. Without one, the client's own address identifies
-        // the network.
+        // Outside tenants, a network counts as routed only if the DNS server listens on an address
+        // in it. Without such an address, the client's own address identifies the network.
         let listen_address = find_listen_address(names, attachment);
         let address_in_network = listen_address.or(attachment.addresses.first().copied())?;
 
