@@ -442,8 +442,9 @@ async fn watch_until_disconnected(
         events_to_skip -= duplicate_count;
         position.printed.record_events(&response.events);
 
-        // Print neither the confirmation of the watch, nor a response that was emptied above. A
-        // response that came without events is a progress report, and is printed.
+        // Do not print the server's confirmation of the watch, or a response whose events were all
+        // dropped as repeats. A response that came without events is a progress report, and is
+        // printed.
         let had_only_duplicates = duplicate_count > 0 && response.events.is_empty();
         if !response.created && !had_only_duplicates {
             print_events_and_run_command(args, &response, printer).await?;
@@ -476,8 +477,9 @@ fn first_revision_to_come(response: &pb::WatchResponse) -> i64 {
 /// Returns the error for a watch that the server has cancelled.
 fn cancellation_error(response: &pb::WatchResponse) -> Error {
     let oldest_revision = response.compact_revision;
-    // A watch that starts before the oldest revision that the server still has is cancelled with
-    // that revision. Without one, the server had some other reason.
+    // If a watch starts at a revision that has been compacted, the server cancels it and reports
+    // the oldest revision that it still has. Zero means that the server cancelled for another
+    // reason.
     if oldest_revision == 0 {
         return Error::failed(format!(
             "the server ended the watch: {}",
