@@ -179,7 +179,7 @@ fn summarise_host(
     let probe = fabric_host.and_then(|host| host.probe);
     PerHostStatusRow {
         address: fabric_host.map(|host| host.address),
-        // Both other roles are managers, with or without a vote in the store.
+        // Every role other than `Host` is a manager, with or without a vote in the store.
         manager: fabric_host.is_some_and(|host| host.role != FabricHostRole::Host),
         drained: health.services.drained.contains(&name),
         // `small` says whether a small ping returned.

@@ -147,7 +147,8 @@ impl FlowClientOrDestination {
 /// router's uplink to the host, or one of the range for the tenants' source NAT.
 fn is_uplink_or_snat_address(address: IpAddr) -> bool {
     let is_uplink = names::uplink_supernet(IpFamily::from_ip(address)).contains(address);
-    // Only an address of that range can be converted.
+    // `private_to_link_local` returns `Some` only for an address in a range for the tenants' source
+    // NAT.
     let is_in_snat_range = tenant_snat_range::private_to_link_local(address).is_some();
     is_uplink || is_in_snat_range
 }

@@ -194,8 +194,9 @@ pub fn probe_hosts_and_collect_status(
         ));
     }
     faults.extend(faults::find_removed_hosts_still_recorded(ctx)?);
-    // Right after a join, new managers still need time to become voters, so the quick check skips
-    // this. With an external etcd, the managers run no members of their own.
+    // Right after a join, new managers still need time to become voters, so only a full check
+    // reports managers without a vote. With an external etcd, the managers run no members of their
+    // own.
     if is_full_check && membership.etcd.is_none() {
         faults.extend(find_managers_without_vote(membership, &hosts));
     }
@@ -239,8 +240,7 @@ fn probe_until_reachable(
     let deadline = Instant::now() + timeout;
     while !pending.is_empty() {
         probe_hosts_in_parallel(ctx, &mut pending, ProbeDepth::Measure)?;
-        // Just the hosts that did not answer stay for another round, and none does once the time is
-        // up.
+        // Only the hosts that did not answer are probed again, and only until the deadline.
         pending.retain(|host| host.status.is_known_unreachable() && Instant::now() < deadline);
     }
     Ok(())

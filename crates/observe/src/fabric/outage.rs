@@ -29,7 +29,8 @@ use netpipe_sys::reachability::{self, TcpProbeResult};
 pub const START_MEMBERS_HINT: &str = "`netpipe kv status` shows which members are down; on their hosts: systemctl restart \
      netpipe-member (or etcd)";
 
-/// Ends with a separator, because a more drastic hint usually follows.
+/// The hint to recover the store from one intact manager. It ends with a separator, because a more
+/// drastic hint usually follows.
 const RECOVER_HINT: &str = "only if most managers are lost, damaged or have new addresses, run `netpipe fabric init \
      --recover` on an intact one; ";
 
@@ -64,7 +65,8 @@ pub(super) fn diagnose_store_outage(
     hosts: &[FabricHostStatus],
 ) -> OutageDiagnosis {
     let state_dir = &ctx.state_dir;
-    // The connection settings are of interest here if the store is an external etcd.
+    // `etcd_config` has the connection settings of an external etcd. It is `None` for the fabric's
+    // own store.
     let etcd_config = match ctx.records.shared_store_config() {
         Some(config) if membership.etcd.is_some() => Some(config),
         _ => None,

@@ -416,9 +416,8 @@ impl<'a> GraphBuilder<'a> {
             ..GraphEdge::new(EdgeKind::Attachment, &container_id, "", state)
         };
 
-        // A veth pair leads to the container at its other end.
-        // `peer_view` is the same record as seen from the other end, and exists for a veth pair
-        // between two containers.
+        // A veth pair leads to the container at its other end. `peer_view` returns the record as
+        // seen from that end, or `None` for any other kind of link.
         if let Some(peer) = record.peer_view() {
             edge.kind = EdgeKind::VethPair;
             edge.to = Some(self.ensure_container_node(&peer));

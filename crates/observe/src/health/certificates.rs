@@ -291,8 +291,8 @@ fn earliest_expiry_of_used_cas(
     bundle: &[CertNamesAndExpiry],
     presented_certs: &[CertNamesAndExpiry],
 ) -> Option<u64> {
-    // For each presented certificate, find the last day on which some CA of the bundle still
-    // vouches for it.
+    // For each presented certificate, find the latest expiry among the bundle's CAs that match its
+    // issuer.
     let issuer_expiries = presented_certs.iter().filter_map(|certificate| {
         let issuers = bundle.iter().filter(|ca| ca.subject == certificate.issuer);
         issuers.map(|ca| ca.expires_at).max()

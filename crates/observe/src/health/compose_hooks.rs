@@ -156,8 +156,8 @@ pub(super) fn list_hook_target_containers(
     for container in containers {
         let is_rebooted = compose_project_and_service(&container.labels)
             .is_some_and(|(project, _)| rebooted_projects.contains(&project));
-        // A failed hook stops its sidecar. So a sidecar that is running, or was stopped by a
-        // reboot, has recorded all its hooks.
+        // A failed hook stops its sidecar. So assume that a sidecar has recorded all its hooks if
+        // it is running, or if the host has rebooted since they were recorded.
         let has_complete_record =
             is_recording_sidecar(container) && (container.state == "running" || is_rebooted);
         if !has_complete_record {

@@ -33,7 +33,8 @@ const MAX_LISTED_STOPPED_CONTAINERS: usize = 8;
 const RECREATE_HINT: &str = "with Compose, use `up -d --force-recreate` instead";
 const RERUN_HOOKS_HINT: &str = "in its project, correct any error in `docker compose logs netpipe`, and run the hooks \
      again: docker compose up -d --force-recreate netpipe";
-/// The two places are the program's settings, and the published port or the access list.
+/// The fix for a port on which a container does not listen. "Both places" are the program's own
+/// settings, and the published port or the access list.
 const CLOSED_PORT_HINT: &str = "use the same port in both places, and let its program listen on \
                                 0.0.0.0; if it only starts slowly, give it a health check";
 
@@ -150,8 +151,9 @@ impl<'a> NetpipeUsage<'a> {
         }
     }
 
-    /// Returns whether the container is worth a request to the engine. That is so if it is attached but
-    /// does not seem fine, or if it is meant to use netpipe but is not attached.
+    /// Returns whether the container's details should be requested from the engine. They are needed
+    /// for an attached container that does not seem fine, and for a container that is meant to use
+    /// netpipe but is not attached.
     fn needs_inspection(&self, seems_fine: bool) -> bool {
         if self.attachments.is_empty() {
             self.network.is_some() || self.has_netpipe_label || self.is_hook_target

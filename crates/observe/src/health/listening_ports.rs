@@ -47,7 +47,8 @@ fn probe_in_current_netns(
     list: Option<&InboundList>,
 ) -> Option<String> {
     let mut listening = listeners::list_listen_addresses(L4Protocol::Tcp);
-    // That listener belongs to the container's DNS resolver, not to its program.
+    // The listener at `EMBEDDED_DNS_IP` is the container's DNS resolver and not its program, so
+    // ignore it.
     listening.retain(|address| address.ip() != IpAddr::from(EMBEDDED_DNS_IP));
     let (port, need) = find_port_without_listener(published, list, &listening)?;
 

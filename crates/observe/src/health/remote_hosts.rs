@@ -169,8 +169,8 @@ pub fn request_health_from_agents(
         .map(|(name, _)| name.clone())
         .collect();
 
-    // `unreachable_hosts` is empty until the probes have finished, so it is consulted anew on each
-    // call.
+    // `unreachable_hosts` is not set until the probes have finished, so the closure reads it anew
+    // on each call.
     let should_stop_waiting_for = |host: &str| {
         started.elapsed() > UNREACHABLE_HOST_TIMEOUT
             && unreachable_hosts
@@ -222,8 +222,8 @@ impl HealthResponses {
         for (host, reply) in self.by_host {
             let is_host_faulty = has_known_fault(&host);
             let findings = match reply {
-                // The closure says which of this host's tunnel faults to omit, by the host at the
-                // tunnel's other end.
+                // The closure selects the tunnel faults to omit from the response. `peer` is the
+                // host at the tunnel's other end.
                 HostReply::Findings(response) => response.into_findings(|peer| {
                     peer == local_host || has_known_fault(peer) || is_host_faulty
                 }),

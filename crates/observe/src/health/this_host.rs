@@ -106,7 +106,7 @@ pub fn run_all_checks(
     }
     run_feature_checks(ctx, prerequisites, &mut findings);
 
-    // The remaining checks concern the host itself, and run whatever else has failed.
+    // The remaining checks concern the host itself, and run even if other checks have failed.
     let firewall_result = firewall::find_blocked_traffic(ctx, has_store);
     findings.extend(Finding::from_check_result("firewall", firewall_result));
     findings.push(check_ovsdb_and_datapaths(ctx));

@@ -100,7 +100,8 @@ pub fn downgrade_unproven_silent_tunnels(
     findings: &mut [Finding],
     mut examined_hosts: Vec<Option<String>>,
 ) {
-    // Keep the hosts whose containers are known to run. An unknown code may mean anything.
+    // Keep only the hosts whose containers are known to run. A finding with an unknown code
+    // (`Other`) may be about stopped containers too.
     for finding in &*findings {
         let may_have_stopped_containers = matches!(
             finding.code,
@@ -127,7 +128,8 @@ fn probe_for_loops_and_broken_tunnels(
     snapshot: &TunnelAndBridgeSnapshot,
 ) -> Vec<TunnelFault> {
     let mut probers = snapshot.local_tunnels_per_remote(ctx);
-    // The check that compares the records with the kernel reports the other tunnels.
+    // Skip the tunnels that are missing or down. The check that compares the records with the
+    // kernel reports those.
     probers.retain(is_tunnel_present_and_up);
 
     let bridges = Vec::from_iter(snapshot.bridges.values());

@@ -126,8 +126,8 @@ fn append_dhcp_lease_metrics(
     text.write_header(MetricKind::Gauge, name, help);
     for (labels, attachment) in attachments {
         let leases = attachment.record.leasing.leases.iter();
-        // A lease that never expires gets no sample. For the others, the expiry is the time of
-        // obtaining plus the duration.
+        // A lease that never expires gets no sample. Any other lease expires `lease.seconds` after
+        // it was obtained.
         for lease in leases.filter(|lease| lease.seconds != INFINITE_LEASE_SECS) {
             let labels = labels.with_label("address", &lease.address.to_string());
             text.write_sample(name, &labels, lease.obtained + u64::from(lease.seconds));
@@ -355,7 +355,7 @@ fn append_store_metrics(ctx: &Context, text: &mut MetricsTextBuilder) {
     let is_up = ctx.registry().is_ok() && !ctx.records.is_offline();
     let name = "netpipe_store_up";
     text.write_gauge(name, "Whether the store is reachable.", u8::from(is_up));
-    // The file exists on a host that keeps the store in its own state directory.
+    // `STORE_FILE_NAME` exists on a host that keeps the store in its own state directory.
     if let Ok(file) = fs::metadata(ctx.state_dir.join(STORE_FILE_NAME)) {
         let name = "netpipe_store_bytes";
         text.write_gauge(name, "Size of this host's own store.", file.len());

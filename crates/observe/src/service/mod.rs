@@ -227,7 +227,8 @@ impl AllServicesStatus {
         for host in hosts {
             match reports.remove(&host) {
                 Some(report) => self.merge_host_report(&host, report),
-                // During an outage, the other hosts cannot be asked, so their silence is no news.
+                // During an outage, the other hosts cannot be asked, so a missing report needs no
+                // warning.
                 None if ctx.records.is_offline() => {}
                 None => ctx.warn(format!(
                     "the agent of host `{}` does not respond, so its connections and ports are \
@@ -247,8 +248,8 @@ impl AllServicesStatus {
             .connections
             .retain(|counts| counts.owner.host == host);
         self.set_connection_counts(&report.connections);
-        // A conflict is open if the service had the port first and keeps it, which does not affect
-        // the service.
+        // Skip the conflicts with `is_open`. The service had such a port first and keeps it, so the
+        // service is not affected.
         for conflict in report
             .conflicts
             .into_iter()

@@ -110,7 +110,7 @@ fn find_sources_with_cgroups(
     let mut counted_netns: HashSet<u64> = host_netns.into_iter().collect();
     containers.sort_by_cached_key(|container| {
         let is_unattached = !attachments.containers.contains_key(&container.key);
-        // `false` sorts first.
+        // `false` sorts first, so the containers that netpipe has attached come before the others.
         (is_unattached, container.pid)
     });
 

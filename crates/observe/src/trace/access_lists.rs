@@ -415,8 +415,8 @@ impl AccessListCheck<'_> {
 
     /// Returns a note if the list would refuse a DNS lookup of the destination's name.
     fn note_on_refused_name(&self) -> Option<String> {
-        // This is the reverse of a plain denial: the connection is allowed by address, but the
-        // container could not have looked the name up.
+        // The list may allow the connection by its address, and still refuse the DNS lookup of the
+        // destination's name.
         let is_named =
             matches!(&self.peer, FlowClientOrDestination::Destination(to) if !to.names.is_empty());
         let lookup_verdict = self

@@ -35,8 +35,8 @@ impl PathWalker<'_> {
         let source_port = match self.walk_into_bridge(egress) {
             Ok(Some(source_port)) => source_port,
             Err(blockage) => return Ok(Some(blockage)),
-            // The interface is on no bridge, as with a macvlan, so there is nothing more to check
-            // here.
+            // The interface has no veth end on the host, as with a macvlan, so there is no bridge
+            // port to check.
             Ok(None) => {
                 self.add_parent_nic_hop(&egress.link, next_hop);
                 return Ok(None);
@@ -91,13 +91,13 @@ impl PathWalker<'_> {
     }
 
     /// Follows the path from the container's interface into its bridge. Returns the bridge port,
-    /// `None` if the interface leads to no bridge, or the blockage on the way as an error.
+    /// `None` if the interface has no veth end on the host, or the blockage on the way as an error.
     pub(super) fn walk_into_bridge(
         &mut self,
         egress: &EgressRoute,
     ) -> std::result::Result<Option<TracedBridgePort>, Blockage> {
-        // The lookup gives `None` for an interface that is on no bridge, and a blockage if its port
-        // cannot be found.
+        // `find_bridge_port` returns `None` if the interface has no veth end on the host, and a
+        // blockage if that end's bridge port cannot be found.
         let Some(source_port) = self.topology.find_bridge_port(&egress.link).transpose()? else {
             return Ok(None);
         };
@@ -173,7 +173,7 @@ impl PathWalker<'_> {
             ));
         }
 
-        // A port that is forwarding, or has no such state, is fine, and `?` then returns `None`.
+        // `?` returns `None`, meaning no blockage, if the port is forwarding or has no port state.
         let state = host_end
             .port_state
             .filter(|state| *state != BR_STATE_FORWARDING)?;
@@ -209,7 +209,8 @@ impl PathWalker<'_> {
             Ok(destination_link) => destination_link,
             Err(blockage) => return Some(blockage),
         };
-        // If the destination's interface is on no bridge, these checks do not apply.
+        // If the destination's interface has no veth end on the host, the remaining checks do not
+        // apply.
         let port_lookup = self.topology.find_bridge_port(destination_link)?;
         // The host is reached through the bridge itself, not through a port.
         if to.is_host {

@@ -94,8 +94,9 @@ fn open_named_source(ctx: &Context, target: &Target) -> Result<TraceEndpointNetn
     }
 }
 
-/// Returns whether the `error` of a local lookup leaves open that the name means something else: no
-/// local target has the name, or there is no engine to ask.
+/// Returns whether, after the `error` of a local lookup, the name may mean something other than a
+/// local target. That is the case if no local target has the name, or if there is no container
+/// engine to ask.
 fn may_not_be_local_target(ctx: &Context, error: &Error) -> bool {
     error.kind() == ErrorKind::NotFound || ctx.connect_engine().is_err()
 }

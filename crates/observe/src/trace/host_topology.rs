@@ -119,7 +119,8 @@ impl<'a> HostTopology<'a> {
             // Continue without records if the store is unreachable: the kernel alone still allows a
             // trace.
             let records = listing.map(|listing| listing.records).unwrap_or_default();
-            // The engine moves a link into its container when the container starts.
+            // Wait while a link has yet to be moved into its container, which the engine does when
+            // the container starts.
             let is_any_starting = records.iter().any(AttachmentRecord::awaits_engine_move);
             if !is_any_starting || !retry_timer.sleep_before_retry()? {
                 break records;
@@ -260,8 +261,8 @@ impl<'a> HostTopology<'a> {
     fn read_ovs_port(&self, host_end: &Link, inner: &Link) -> Result<TracedBridgePort, Blockage> {
         let name = &host_end.name;
         let record = self.find_record_by_host_ifname(name);
-        // Open vSwitch is asked only if the record points there or, without a record, if it is
-        // installed.
+        // Query Open vSwitch only if the record is of an Open vSwitch attachment. Without a record,
+        // query it if the host has Open vSwitch.
         let may_be_ovs_port = match record {
             Some(record) => record.kind == LinkKind::Ovs,
             None => self.ctx.has_ovs(),

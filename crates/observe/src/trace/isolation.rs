@@ -69,7 +69,7 @@ impl HostTopology<'_> {
             .attachments_of(endpoint)
             .filter_map(|record| record.tenant.as_ref())
             .collect();
-        // An endpoint that is in no tenant is done here.
+        // Return `None` if the endpoint is in no tenant.
         let first_tenant = *tenants.first()?;
 
         // The link that has `ip`, or else the link that the route uses, decides. If that link is in
@@ -200,7 +200,8 @@ impl PathWalker<'_> {
             Some(to) => topology
                 .attachments_of(to)
                 .find(|record| attachment_has_address(record, ip)),
-            // A plain address belongs to no tenant, and hides nothing.
+            // Only the destination's address is known, so there is no record that could show
+            // another tenant.
             None if self.remote_attachment.is_none() => return None,
             None => self.remote_attachment,
         };
@@ -286,7 +287,7 @@ impl PathWalker<'_> {
         let ip = self.address;
         let tenant = self.topology.tenant_on_route_to(self.from, ip)?;
         let networks = &self.topology.managed_networks;
-        // The rule applies in a fabric, and to addresses outside the tenant's own networks.
+        // Report this only in a fabric, and only for an address outside the tenant's own networks.
         if ctx.fabric_overlay().is_none() || networks.find_by_address(tenant, ip).is_some() {
             return None;
         }
@@ -376,8 +377,8 @@ impl PathWalker<'_> {
             }
         }
 
-        // The port is not published. The host, unlike a container of another tenant, can instead be
-        // attached to a routed network itself.
+        // The port is not published. If the source is the host and the destination's network is
+        // routed, also suggest attaching the host to that network.
         if self.from.is_host
             && destination.kind == LinkKind::Routed
             && let Some(network) = &destination.network

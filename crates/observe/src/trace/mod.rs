@@ -489,7 +489,8 @@ enum ProbePlan {
 }
 
 impl PathWalker<'_> {
-    /// Returns the name in `to` if it is not that of a container on this host, and so was resolved by DNS.
+    /// Returns the name in `to` if the destination is not on this host. Such a name may be a DNS
+    /// name, which an outbound access list can match.
     fn destination_dns_name<'t>(&self, to: &'t TraceEndpointArg) -> Option<&'t str> {
         match to {
             TraceEndpointArg::Target(Target::Container(name)) if self.to.is_none() => {
@@ -729,8 +730,8 @@ impl PathWalker<'_> {
             self.add_destination_hop();
         }
 
-        // The way there is clear, unless `blockage` says otherwise. What remains is the way back,
-        // and the destination's own firewall.
+        // The path to the destination has been checked. If it has no blockage, check the path of
+        // the replies and the destination's own firewall.
         Ok(blockage
             .or_else(|| self.check_return_route(egress))
             .or_else(|| self.check_reply_port_security(egress))

@@ -278,7 +278,8 @@ fn is_external_name(
             .is_ok_and(|answers| answers.is_empty())
 }
 
-/// Returns what is wrong with the `answer` of the DNS `servers`, which is `None` if they failed.
+/// Returns what is wrong with the `answer` of the DNS `servers`, or `None` if nothing is. `answer`
+/// is `None` if the servers failed.
 fn describe_bad_dns_answer(
     servers: &[IpAddr],
     answer: Option<&[IpAddr]>,

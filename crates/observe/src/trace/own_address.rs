@@ -60,8 +60,9 @@ impl PathWalker<'_> {
         Ok(Some(blockage.with_final_hint()))
     }
 
-    /// Returns the intended destination, unless the source itself may be meant. That is so for a
-    /// plain address, and for containers that share a namespace with each other or with the host.
+    /// Returns the intended destination, or `None` if the source itself may be meant. The source
+    /// may be meant if the destination was given as a plain address, or shares the source's
+    /// namespace.
     fn find_address_twin(&self, source_link: &Link) -> Option<AddressTwin> {
         if self.is_address_only {
             return None;

@@ -131,8 +131,8 @@ fn diagnose_unexplained_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> R
         return Ok(blockage);
     }
 
-    // The router and the NAT can be at fault only for routed packets. `None` gives that check
-    // nothing to compare.
+    // The router and the NAT can be at fault only for routed packets. For other packets, the drift
+    // check gets `None` and compares nothing.
     let source_attachment = walker.topology.attachment_of_link(from, &egress.link);
     let is_routed = walker.router.is_some() || egress.gateway.is_some();
     if let Some(blockage) =

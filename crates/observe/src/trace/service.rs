@@ -117,8 +117,8 @@ impl Tracer<'_> {
         }
 
         let has_failed_backend = traces.iter().any(|trace| !trace.reached);
-        // This includes a service without any healthy backend, which `check_service_address` then
-        // reports.
+        // Check the service's own address unless a backend has failed. That includes a service
+        // without any healthy backend, which `check_service_address` then reports.
         if !has_failed_backend {
             let frontend = TracedFrontend {
                 topology,
@@ -307,8 +307,8 @@ impl TracedFrontend<'_> {
             .filter_map(|backend| self.trace_access_list_denial(backend, host_port))
             .collect();
 
-        // The causes are ruled out in the order in which a connection would meet them. A conflict
-        // can be checked on this host alone.
+        // Check the causes in the order in which a connection would meet them. A port conflict is
+        // checked only if the port is on this host.
         if host == self.topology.ctx.host
             && let Some(blockage) = self.check_host_port_conflict(port)
         {
@@ -436,7 +436,7 @@ impl TracedFrontend<'_> {
         let mut conflicts = fabric_ports::find_ports_taken_on_this_host(ctx)
             .ok()?
             .into_iter();
-        // A conflict is open if the service had the port first and keeps it.
+        // Skip a conflict with `is_open`: the service had that port first and keeps it.
         let conflict = conflicts.find(|conflict| {
             conflict.protocol == PortProtocol::Tcp && conflict.port == port && !conflict.is_open
         })?;

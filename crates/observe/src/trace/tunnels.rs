@@ -247,7 +247,7 @@ impl<'a> PathWalker<'a> {
             .ends
             .iter()
             .filter(may_be_on_bridge)
-            // An end with a recorded bridge wins first, and the VLAN breaks ties.
+            // Prefer an end with a recorded bridge, and then one that carries the VLAN.
             .max_by_key(|end| (end.record.bridge.is_some(), end.carries_vlan(vlan)))
     }
 
@@ -321,8 +321,9 @@ impl<'a> PathWalker<'a> {
             tunnel_topology.simulate_broadcast(attachment_host_bridge_vlan(source));
         let may_be_connected = attachments_likely_share_network(source, remote)
             || reached_segments.contains(&attachment_host_bridge_vlan(remote));
-        // Say nothing if the two may be connected, or if the destination is not on a bridge in a
-        // way that the simulation covers.
+        // Report nothing if the source and the destination may be connected. Also report nothing if
+        // the simulation does not cover the destination, because it is not on a bridge or is a
+        // trunk.
         if may_be_connected || !tunnel_topology.attachments.contains(remote) {
             return None;
         }

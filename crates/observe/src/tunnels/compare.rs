@@ -132,8 +132,8 @@ impl TunnelTopology {
         cross_connected.chain(not_carried).collect()
     }
 
-    /// Returns the fault that the host at `remote` has no record of the tunnel's other end, if that is
-    /// meaningful.
+    /// Returns the fault that the host at `remote` has no record of the tunnel's other end. Returns
+    /// `None` for a multicast group, or if no other tunnel record identifies that host.
     fn explain_missing_remote_end(
         &self,
         local_end: &TunnelEnd,
@@ -474,8 +474,8 @@ fn attachment_non_default_network_name(record: &AttachmentRecord) -> Option<&Net
 
 /// Returns whether two attachments on different hosts appear to be in the same network.
 pub fn attachments_likely_share_network(a: &AttachmentRecord, b: &AttachmentRecord) -> bool {
-    // Different VLANs rule it out. Otherwise the networks' names decide, or without names a common
-    // VLAN or bridge name.
+    // Attachments in different VLANs share no network. If both have a network name, the names must
+    // be equal. Otherwise a common VLAN or bridge name is enough.
     if a.vlan != b.vlan {
         return false;
     }

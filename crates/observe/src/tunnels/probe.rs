@@ -251,8 +251,9 @@ impl TunnelProber<'_> {
         )
     }
 
-    /// Returns whether unanswered ARP probes indicate a fault. That needs containers behind the tunnel.
-    /// If only those could be probed, the bridge must not run STP, which may block a port on the way.
+    /// Returns whether unanswered ARP probes indicate a fault. That needs containers behind the
+    /// tunnel. If the remote host itself cannot be probed, the bridge must also not run STP, which
+    /// may block a port on the way.
     fn is_silence_meaningful(&self) -> bool {
         if self.remote_container_addresses().is_empty() {
             return false;
