@@ -231,8 +231,8 @@ impl LockedProjectHooks {
             return self.release_network_bridge_or_tunnel(&whole_object);
         }
 
-        // Remove only what still exists, and what no other project's hooks name. That leaves at most
-        // one object.
+        // Remove the part only if it still exists and no other project's hooks name it. A set of
+        // VLANs may shrink, but the filters yield at most one object.
         let unshared = self.filter_unshared(from_ref(object))?;
         match filter_existing_on_host(ctx, &unshared)?.pop() {
             Some(part) => remove_part(ctx, part),

@@ -128,8 +128,9 @@ impl LockedProjectHooks {
 
     /// Returns the other hooks whose effects the hook at `position` must not undo.
     ///
-    /// That leaves out hooks that the Compose file no longer has (*expired* ones), and those from
-    /// an earlier start (*run*) of the container that runs the hooks, which this hook may override.
+    /// Leaves out *expired* hooks, which the Compose file no longer has. Also leaves out the hooks
+    /// that this hook may override: those from an earlier start (*run*) of the container that runs
+    /// the hooks.
     pub fn list_other_current_hooks(&self, position: usize) -> impl Iterator<Item = &RecordedHook> {
         let run = &self.record.hooks[position].run;
         self.record
@@ -161,8 +162,8 @@ fn derive_topology_name_prefix(project: &ComposeName) -> Result<String> {
         return Ok(format!("compose.{name}"));
     }
 
-    // `IfName` is used only to format the hash. Its letter and 8 digits follow the first 32
-    // characters of the name.
+    // `IfName` is used only to format the hash, as `p` and 8 hex digits. The hash follows the first
+    // 32 characters of the project name.
     Ok(format!(
         "compose.{name:.32}.{}",
         IfName::with_hash_suffix("p", NAME_HASH_BYTES, name)?

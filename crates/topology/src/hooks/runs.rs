@@ -1,8 +1,9 @@
 //! Works out from a Compose project's hooks what the user has changed in the Compose file.
 //!
 //! A *hook* is a netpipe command in `post_start` of a helper service, the *sidecar*, and a *run* is
-//! one start of the sidecar's container. netpipe never sees the list of hooks, just the commands as
-//! they arrive. So it records each hook with its run, and compares one run with the next.
+//! one start of the sidecar's container. Compose does not pass netpipe the list of hooks, but runs
+//! the commands one by one. So netpipe records each hook with its run, and compares one run with
+//! the next.
 //!
 //! Suppose that the first run had the hooks `a`, `b` and `c`. The user edits the file, and the
 //! second run calls `c`, `d` and `a`. Each of those goes through `upsert_hook_in_list`, which
@@ -92,8 +93,8 @@ pub(super) fn upsert_hook_in_list(
 
     let last_of_run = hooks.iter().rposition(|hook| hook.run == *run).unwrap_or(0);
     let mut hook = hooks.remove(old_position);
-    // If the run's last hook came after this hook, the removal has moved it up by one. Inserting at
-    // its former index then puts this hook right behind it.
+    // If the run's last hook came after this hook, the removal has lowered its index by one.
+    // Inserting this hook at `last_of_run` then puts it right behind that last hook.
     let position = if hook.run == *run {
         old_position
     } else {
@@ -163,7 +164,8 @@ pub(super) fn mark_unrepeated_hooks_expired(
     }
 }
 
-/// Returns whether the run `earlier` belongs to another container than `run`, which still runs.
+/// Returns whether the run `earlier` belongs to a container that is still running, and is not the
+/// container of `run`.
 fn is_from_other_running_replica(
     earlier: &SidecarRun,
     run: &SidecarRun,

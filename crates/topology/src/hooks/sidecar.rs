@@ -238,7 +238,7 @@ impl OwnComposeSidecarContext {
             position,
             ..
         } = self.lock_project_and_add_hook(ctx, request)?;
-        // An earlier hook may have made the NIC that this hook needs a bridge's port. That port is
+        // This hook may need a NIC that an earlier hook has added to a bridge. That bridge port is
         // removed now, and restored if this hook fails.
         let displaced = project.remove_conflicting_bridge_port(position)?;
 
@@ -303,14 +303,14 @@ impl OwnComposeSidecarContext {
     /// Fails if a hook has failed or was skipped, so that the sidecar stops and the next `up` runs
     /// all hooks again.
     pub fn wait_for_last_hook(&self, ctx: &Context) -> Result<bool> {
-        // A `docker compose run` container may exit before its last hook, so its hooks prove
-        // nothing about the list.
+        // A `docker compose run` container may exit before its last hook, so the hooks that it has
+        // run may not be the complete set.
         if self.sidecar.is_one_off {
             return Ok(false);
         }
 
-        // The callback leaves a file in the sidecar as soon as a hook has run, so that a later
-        // start of the same container can tell.
+        // The callback creates a marker file in the sidecar as soon as a hook has run. A later
+        // start of the same container then knows that hooks ran before.
         let marker_path = path_into_own_container_root(Path::new(HOOKS_RAN_MARKER_FILE));
         let create_marker = || drop(std::fs::File::create(&marker_path));
         match ctx.connect_engine()?.wait_for_compose_hooks(
@@ -405,7 +405,8 @@ impl LockedProjectHooks {
         request: &HostObjectRequest,
         before: &ProjectHooksRecord,
     ) -> Result<()> {
-        // Swap the earlier hooks in for the save, and the list with the new hook back afterwards.
+        // Save the record with only the earlier hooks, and then put back the list that has the new
+        // hook.
         let hooks_with_new = std::mem::replace(&mut self.record.hooks, before.hooks.clone());
         self.track_objects_as_owned(&request.list_objects())?;
         self.save()?;

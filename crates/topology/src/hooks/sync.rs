@@ -122,8 +122,8 @@ impl LockedProjectHooks {
         if was_taken_down || self.containers.is_empty() {
             self.remove_unused_hooks(report)?;
         }
-        // A failure to undo old hooks is reported, and does not keep new containers from getting
-        // theirs.
+        // A failure to undo old hooks is only reported, so that the pending hooks are still applied
+        // to new containers.
         if self.record.prunes
             && let Err(error) = self.undo_expired_hooks(report)
         {
@@ -205,8 +205,8 @@ impl LockedProjectHooks {
         self.detach_unrequested_attachments(report)?;
         self.release_unreferenced_objects(report)?;
 
-        // What stays may still have settings from an expired hook, such as a bridge's address or a
-        // link's traffic shaping.
+        // The bridges and links that stay may still have settings from an expired hook, such as an
+        // address or traffic shaping. Remove those settings.
         let (expired_hooks, remaining_hooks): (Vec<_>, Vec<_>) = self
             .record
             .hooks
@@ -312,8 +312,8 @@ impl LockedProjectHooks {
             return Ok(());
         }
 
-        // The first `None` means not to wait for the container, and the second one clears the
-        // shaping.
+        // The `None` for `resolve_target` means not to wait for the container. The `None` for
+        // `set_or_clear_shaping` clears the shaping.
         match self.ctx.resolve_target(&link.target, None) {
             Ok(_) => {
                 shape::set_or_clear_shaping(&self.ctx, &link.target, &link.ifname, None).map(drop)
@@ -360,7 +360,7 @@ impl LockedProjectHooks {
     ///
     /// Having no containers does not prove that. A tool that updates containers may be replacing
     /// the last one, after the stopped sidecar was pruned. That case returns `false`, and the grace
-    /// period of netpipe's agent applies. So does any case in which the engine cannot be asked.
+    /// period of netpipe's agent applies. The result is also `false` if the engine cannot be asked.
     fn was_taken_down(&self) -> bool {
         let hooks = &self.record.hooks;
         let Some(latest_run) = hooks
