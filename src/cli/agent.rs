@@ -440,8 +440,8 @@ fn init_logging_and_tune_malloc(
     );
     let out = ConsolePrinter::new(global.json || logs_json);
 
-    // Both calls log from the level `warn` up, and have no effect if logging has been started
-    // already.
+    // Both calls set the default log level to `warn`. They have no effect if logging has already
+    // been started.
     if out.is_json() {
         logging::init_json_log("warn", ConsolePrinter::print_json_log_line);
     } else {

@@ -332,7 +332,7 @@ fn apply_exact_attachment(
     out: &ConsolePrinter,
 ) -> Result<AttachOutcome> {
     let result = exact_request.apply(ctx)?;
-    // The result has no attachment if another command has got there first.
+    // The result has no attachment if another command has attached the container in the meantime.
     let mut outcome = result.attachment.ok_or_else(|| {
         Error::conflict("another command has attached the container in the meantime")
             .with_hint("try again")
@@ -367,7 +367,7 @@ pub fn print_outcome(outcome: &AttachOutcome, out: &ConsolePrinter) {
     let link = record.link_label();
     let addresses = comma_list_or_dash(record.static_and_leased_addresses());
 
-    // A suffix that does not apply is empty.
+    // Each of these suffixes is an empty string if the attachment has nothing to report for it.
     let peer_text = format_veth_peer_suffix(record);
     let freed_text = format_freed_addresses_suffix(outcome);
     let services_text = format_services_suffix(record);

@@ -157,7 +157,8 @@ impl BridgeAddArgs {
         // Without `--exact`, an existing bridge keeps the options that this command omits.
         bridge::change::warn_of_kept_options(ctx, &desired)?;
 
-        // Record who uses the bridge: the topology file that is being applied, or else a command.
+        // Record that a command uses the bridge. While a topology file is being applied, the
+        // topology is recorded as the user instead.
         let bridge_name = NetworkBridgeOrTunnelName::Bridge(desired.name.clone());
         claim_for_topology_or_command(ctx, &[bridge_name])?;
 
@@ -200,7 +201,8 @@ fn print_add_outcome(name: &IfName, outcome: &BridgeAddOutcome, out: &ConsolePri
     // A repeated `bridge add` can change an existing bridge. If there are no such changes to list,
     // one line says whether the bridge was created.
     if changes.is_empty() {
-        // `"made"` is the word for a new bridge, and the key of that flag in the JSON output.
+        // `"made"` is the JSON key of the `created` flag. The text output says "created" or "there
+        // already".
         out.print_named_change("made", *created, "bridge", name.as_str());
         return;
     }

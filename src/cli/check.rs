@@ -116,7 +116,7 @@ impl RunCommand for CheckDriftCommand {
         } else {
             Ok(())
         };
-        // The hooks have run by now in any case. Remaining drift takes precedence as the error.
+        // If drift remains and the Compose hooks have failed too, return the error about the drift.
         self.require_no_drift(&outcomes).and(hooks_result)
     }
 }

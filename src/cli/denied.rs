@@ -102,8 +102,9 @@ impl RunCommand for DeniedTrafficCommand {
 /// Prints the output of `--suggest`: Compose labels that would allow the observed traffic.
 fn print_suggestions(deny_logs: &CollectedDenyLogs, target: Option<&Target>, out: &ConsolePrinter) {
     let suggestions = deny_logs.suggest_access_lists(target);
-    // A repeated suggestion only restates a service's current lists. The YAML needs those too,
-    // because an override file without them would drop the lists. The JSON does not.
+    // A suggestion with `is_repeated` only restates a service's current access lists, so leave it
+    // out of the JSON. The YAML keeps it, because an override file without it would drop those
+    // lists.
     let changed: Vec<_> = suggestions
         .iter()
         .filter(|suggestion| !suggestion.is_repeated)
@@ -227,8 +228,8 @@ fn document_title(suggestion: &AccessListSuggestion) -> String {
     }
 }
 
-/// Returns the name under `services:` in a Compose file. `service` is only the display name, which
-/// may include the project.
+/// Returns the name under `services:` in a Compose file. `suggestion.service` is only the display
+/// name, which may include the project.
 fn service_name(suggestion: &AccessListSuggestion) -> &str {
     suggestion
         .compose_service

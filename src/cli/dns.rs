@@ -160,9 +160,8 @@ impl ListDnsRecordsCommand {
             return table.reverse_lookup(ip, None).into_iter().collect();
         }
 
-        // The name `tasks.SERVICE` has no record of its own. It resolves to the service's backend
-        // containers, except those on excluded hosts, such as a host that is drained for
-        // maintenance.
+        // The name `tasks.SERVICE` has no record of its own. It resolves to the service's healthy
+        // backend containers, except those on drained or unreachable hosts.
         table
             .find(name, client_subnet)
             .or_else(|| all_tables.excluded_hosts.resolve_tasks_name(table, name))

@@ -308,8 +308,9 @@ fn drain_for_shutdown(
         return print_unchanged("this host is not shutting down");
     }
 
-    // Only in a fabric can another host take over. The default impact has no backends, and so ends
-    // the command below.
+    // Another host can take over only if this host is in a fabric, a group of hosts that share
+    // their services. Otherwise use the default impact, which has no backends, so that nothing is
+    // drained.
     let is_in_fabric = ctx.membership.is_some();
     let impact = if is_in_fabric && host_may_have_backends(ctx) {
         HostDrainImpactOnServices::read(ctx, &ctx.host)?

@@ -46,8 +46,7 @@ impl RunCommand for GcCommand {
 
         // The total is not known yet: the progress callback sets it.
         let progress_bar = out.progress_bar(usize::MAX, "collecting");
-        // The callback frees the addresses of removed Docker containers. It is passed in because
-        // the Docker code is in a higher crate.
+        // The first callback frees the addresses of removed Docker containers.
         let mut outcome = netpipe_reconcile::prune_objects_and_remove_orphans(
             ctx,
             self.force,

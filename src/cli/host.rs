@@ -156,7 +156,7 @@ fn remove_host(ctx: &Context, out: &ConsolePrinter, request: HostDelRequest<'_>)
         return removal.remove_from_fabric(ctx, out);
     }
 
-    // What remains is a shared store without a fabric, a dry run, or a host that is not there.
+    // This point is reached outside a fabric, in a dry run, or if the host does not exist.
     if removal.host_exists && !request.dry_run {
         registry.delete_host_records(request.host, &removal.records)?;
     }
@@ -365,8 +365,8 @@ fn warn_if_fabric_uses_external_etcd(ctx: &Context, out: &ConsolePrinter) {
 
 /// Handles the removal of a host that may have the key of the fabric's certificate authority (CA).
 ///
-/// If it does, `force` rotates the CA, and without `force` there is only a warning. Returns the
-/// result of the rotation as JSON, or null if the CA was not rotated.
+/// If the host may have the key, `force` rotates the CA, and without `force` there is only a
+/// warning. Returns the result of the rotation as JSON, or null if the CA was not rotated.
 #[cfg(feature = "cluster")]
 fn rotate_exposed_ca_if_forced(
     ctx: &Context,

@@ -323,8 +323,8 @@ impl NetworkAddArgs {
             .map_err(|error| error.with_hint("or specify the network's tenant: --tenant NAME"))
     }
 
-    /// Returns whether the command specifies a setting that can be changed without `--exact`.
-    /// Unlike for `is_partial_update`, it may specify other settings too.
+    /// Returns whether the command specifies a setting that can be changed without `--exact`. The
+    /// command may specify other settings too, which `is_partial_update` does not allow.
     fn requests_in_place_update(&self, requested: &NetworkSpec) -> bool {
         requested.has_access_lists_or_exit()
             || self.no_in
@@ -422,7 +422,7 @@ impl NetworkAddArgs {
             exit::validate::reject_conflicting_exit(ctx, tenant, requested_exit)?;
         }
 
-        // Note these for the warning below, before the request is consumed.
+        // Read these two values for the warning below, before `network::add` consumes the request.
         let only_manages_addresses = !request.spec.is_managed() && request.spec.bridge.is_none();
         let subnets = comma_list_or_dash(&request.spec.subnets);
         let is_new = network::add(ctx, &self.name, request)?;

@@ -28,8 +28,7 @@ impl TenantServiceLister for TenantServicePrinter {
         tenant: Option<&TenantName>,
     ) -> Result<TenantServiceListOutput> {
         if let Some(tenant) = tenant {
-            // The call serves to fail if the tenant does not exist, instead of printing an empty
-            // table.
+            // Fail if the tenant does not exist, instead of printing an empty table.
             tenant::require_local_overview(ctx, tenant)?;
         }
 

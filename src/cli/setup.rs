@@ -112,7 +112,7 @@ pub struct SetupCommand {
 
 impl SetupCommand {
     pub fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
-        // clap accepts `--all` just together with `--undo`.
+        // clap accepts `--all` only together with `--undo`.
         if self.all {
             return self.uninstall(global, out);
         }
@@ -157,7 +157,7 @@ impl SetupCommand {
         // netpipe mirrors its networks as Docker networks, which Docker can remove only while the
         // agent runs. Remove the unused ones first. The guard stops the agent from recreating them.
         let _mirroring_suspension = if self.manages_units(paths) && systemd::is_init_system() {
-            // This preliminary plan only supplies a context.
+            // This preliminary plan is built only to get its `Context`.
             let preliminary_plan = SetupPlan::plan_undo(global, paths.clone(), interrupt.clone())?;
             // Ignore Docker's errors here: they must not prevent the undo, which reports the
             // networks that remain.
@@ -473,8 +473,7 @@ fn parse_kv_serve_settings(args: &[String]) -> Result<KvServeSettings> {
 
     netpipe_kv_cli::member::parse_args_to_raw_flags(args)?
         .into_iter()
-        // Any value can be made absolute, but the result is used just for an option that takes a
-        // path.
+        // Make the value absolute only for an option that takes a path.
         .map(|(key, value)| match std::path::absolute(&value) {
             Ok(path) if is_path_option(key) => {
                 parse_kv_serve_option(key, &path.to_string_lossy().into())

@@ -75,8 +75,9 @@ pub fn enter_host_mount_namespace(options: &mut HostGlobalOptions) -> Result<()>
     Error::failed("the sidecar cannot use the host's files").with_cause(error).with_hint("extend /etc/netpipe/compose.yaml, and do not override `cap_add`, `pid` or `user`")
     })?;
     let Some(host_paths) = host_paths else {
-        // PID 1 sees another `shared_dir`, so it does not belong to the sidecar's host. This
-        // process has stayed in the container's namespace, where the paths are still valid.
+        // PID 1 sees a different directory at `shared_dir`, so PID 1 does not belong to the
+        // sidecar's host. This process has stayed in the container's namespace, where the paths are
+        // still valid.
         return Ok(());
     };
 
@@ -120,8 +121,8 @@ pub fn wait_for_hooks_then_prune(global: &GlobalOptions, out: &ConsolePrinter) -
     let Some(sidecar) = OwnComposeSidecarContext::find_for_own_container(&ctx)? else {
         return Ok(());
     };
-    // If just some of the hooks have run, a missing hook does not mean that its objects are
-    // unwanted. So nothing is removed, and the empty closure leaves just the warnings to print.
+    // If only some of the hooks have run, the objects of the other hooks may still be wanted. So
+    // remove nothing, and only print the pending warnings.
     if !sidecar.wait_for_last_hook(&ctx)? {
         return run_and_print_warnings(ctx, out, |_| Ok(()));
     }

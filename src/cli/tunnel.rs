@@ -207,7 +207,8 @@ impl TunnelAddArgs {
             tunnel::exact::warn_of_kept_options(ctx, &added.record, &spec)?;
         }
 
-        // Record who uses the tunnel: the topology file that is being applied, or else a command.
+        // Record that a command uses the tunnel. While a topology file is being applied, the
+        // topology is recorded as the user instead.
         let tunnel_name = NetworkBridgeOrTunnelName::Tunnel(spec.name.clone());
         claim_for_topology_or_command(ctx, &[tunnel_name])?;
 
@@ -332,7 +333,7 @@ TunnelView of listed: TunnelListEntry where
     kind: TunnelKind = encap.kind,
     local: Option<IpAddr> = encap.local,
     remote: Option<IpAddr> = encap.remote,
-    // The encapsulation's one ID is GRE's key, and the VNI of any other kind.
+    // `encap.id` is the key of a GRE tunnel, and the VNI of any other kind of tunnel.
     key: Option<u32> = encap.id.filter(|_| is_gre),
     vni: Option<u32> = encap.id.filter(|_| !is_gre),
     port: Option<u16> = encap.port,

@@ -146,7 +146,7 @@ pub fn draw_host<'g>(
     builder.draw_interface_lines(&containers, container_column.x);
     builder.draw_router_vlan_links();
 
-    // The host's frame encloses all of that, and is at least wide enough for its title.
+    // The host's frame encloses all boxes and lines, and is at least wide enough for its title.
     let title_width = FontStyle::Name.text_width(host_name) + 2 * PADDING_PX + CAPTION_ROOM_PX;
     let width = (port_extent.right + PADDING_PX)
         .max(title_width)
@@ -197,7 +197,7 @@ fn lay_out_columns(
 /// Returns the margin to the left of the containers, in which veth pairs are drawn as nested arcs.
 fn veth_arc_margin(graph: &NetworkGraph, containers: &[ContainerBox<'_>]) -> i32 {
     const BASE_MARGIN_PX: i32 = 22;
-    /// Any further arcs overlap.
+    /// The margin has room for this many nested arcs. Any further arcs overlap.
     const MAX_NESTED_ARCS: i32 = 6;
 
     let is_container = |id: &str| containers.iter().any(|container| container.node.id == id);

@@ -243,8 +243,8 @@ fn place_peers<'g>(
     }
     sorted_peers.sort_by(compare_by_y_then_name);
 
-    // If all tunnels come from the left, the boxes are at the lane's right edge. Otherwise they are
-    // centred.
+    // If no host in the right column has an anchor, the peers' boxes are at the lane's right edge.
+    // Otherwise they are centred.
     let all_from_left = anchors.values().all(|anchor| anchor.side == Side::Left);
     let mut placed = PlacedPeers {
         areas: BTreeMap::new(),

@@ -91,7 +91,8 @@ pub fn compare_natural_order(left_name: &str, right_name: &str) -> Ordering {
         let mut right_rest = right_rest.chars();
         match (number_order, left_rest.next(), right_rest.next()) {
             (Ordering::Equal, Some(a), Some(b)) if a == b => {}
-            // Names such as `web02` and `web2` are equal so far, and their plain text decides.
+            // Both names have ended without a difference, as `web02` and `web2` do. Compare them as
+            // plain text.
             (Ordering::Equal, None, None) => return left_name.cmp(right_name),
             (Ordering::Equal, a, b) => return a.cmp(&b),
             (order, ..) => return order,

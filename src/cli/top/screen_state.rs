@@ -239,7 +239,8 @@ impl ScreenState {
         let mut container_rows = (0..rows.len())
             .filter(|index| matches!(rows[*index], NetworkHeadingOrContainerRow::Container(_)));
         let selected = container_rows.nth(self.selected);
-        // Scroll just far enough for the selected row to be the last one on the screen.
+        // If the selected row would be below the screen, scroll just far enough to make it the last
+        // row.
         let first = selected
             .unwrap_or(0)
             .saturating_sub(max_rows.saturating_sub(1));
@@ -291,7 +292,7 @@ impl ScreenState {
         if key.modifiers.contains(KeyModifiers::CONTROL) && key.code == KeyCode::Char('c') {
             return KeyPressAction::Quit;
         }
-        // Any key closes the popup, and has no other effect.
+        // While the popup is open, any key but Ctrl-C closes it and has no other effect.
         if self.popup.is_some() {
             self.popup = None;
             return KeyPressAction::Nothing;

@@ -241,7 +241,7 @@ fn compute_node_ranks(nodes: &[LayoutNode], edges: &[EdgeEnds]) -> Vec<usize> {
 }
 
 /// Moves each node that has more outgoing than incoming edges to the rank just before its nearest
-/// successor. This shortens its arrows.
+/// successor. This shortens its arrows. Nodes with `is_first` are not moved.
 fn pull_nodes_towards_successors(ranks: &mut [usize], nodes: &[LayoutNode], edges: &[EdgeEnds]) {
     let mut movable: Vec<usize> = (0..nodes.len())
         .filter(|node| !nodes[*node].is_first)
@@ -476,8 +476,8 @@ impl ColumnGrid {
                     continue;
                 }
 
-                // Try the swap, let the labels follow, and go back unless there are fewer
-                // crossings.
+                // Try the swap, and sort the labels to match it. Undo the swap unless it reduces
+                // the crossings.
                 let previous_order = self.columns.clone();
                 self.columns[column].swap(position - 1, position);
                 self.sort_label_columns();
@@ -616,8 +616,8 @@ impl ColumnGrid {
             max: i32::MAX,
         };
 
-        // The slots above set the upper limit, and those below the lower one. The slot itself
-        // matches neither test.
+        // The slots above this slot limit `range.min`, and the slots below it limit `range.max`.
+        // The slot itself matches neither test.
         for &other_id in &self.columns[slot.column] {
             let other = &self.slots[other_id];
             let distance = slot.half_height_with_margin() + other.half_height_with_margin();
