@@ -299,7 +299,8 @@ impl Context {
         Ok(boot_id == self.boot_id()? && are_both_cookies_known && host_cookie != self.host_cookie)
     }
 
-    /// Returns the store's ID, which netpipe writes into the alias of each link that it creates.
+    /// Returns the store's ID, which netpipe writes into the aliases of links such as those of
+    /// attachments and tunnels.
     pub fn store_id(&self) -> Result<StoreId> {
         self.records.store_id()
     }

@@ -326,8 +326,8 @@ impl LocalStoreCopy {
         }
 
         let _lock = lock_local_copy(&self.state_dir)?;
-        // `copied` becomes the part of the copy that is compared with `records`. Whatever `records`
-        // lacks of it is deleted.
+        // `copied` holds the records of the copy that are compared with the store's `records`. Any
+        // of them that the store lacks is deleted.
         let mut copied = self.read_or_delete_if_invalid(&copy)?;
         // Ignore addresses that another process has copied meanwhile, so that they are not deleted.
         copied.retain(|KeyValue { key, .. }| {
@@ -509,8 +509,8 @@ impl LocalCopySnapshot {
         position: Revision,
     ) -> KeyValueMap {
         // If the copy is at least as new as the journal, a record that the copy lacks may have been
-        // deleted by another host. Drop the kinds of record to which that can happen from the
-        // journal's side.
+        // deleted by another host. So remove such records from `journal`: stopped containers'
+        // addresses, services and unused networks.
         let has_hosts_last_change = self.position >= position;
         if has_hosts_last_change {
             self.drop_freed_addresses(&mut journal);

@@ -328,9 +328,9 @@ impl RecordStore {
         Ok(self.boot_id.get_or_init(|| id))
     }
 
-    /// Returns the store's ID. netpipe writes this ID into the alias of each link that it creates.
-    /// A read-only command does not create a missing ID: it uses the journal's ID, or else a random
-    /// one.
+    /// Returns the store's ID. netpipe writes this ID into the aliases of links such as those of
+    /// attachments. A read-only command does not create a missing ID: it uses the journal's ID, or
+    /// else a random one.
     pub fn store_id(&self) -> Result<StoreId> {
         if let Some(cached) = self.store_id.get() {
             return Ok(*cached);
