@@ -432,8 +432,8 @@ impl DnsServer {
             local_answer
         };
 
-        // With such an answer in hand, ask just Docker's server, which may override it. Without
-        // one, forward the query to all upstream servers.
+        // If there is a local or `/etc/hosts` answer, ask only Docker's server, which may override
+        // it. Otherwise, forward the query upstream.
         let upstream_answer = if fallback_answer.is_some() {
             self.forwarder.query_docker_dns(query, route).await
         } else {
