@@ -373,8 +373,8 @@ fn delete_or_revert_record<T: RecordedPortRouteOrTunnel>(ctx: &Context, record: 
     restore_previous_record(ctx, record, record_before_repair.as_ref())
 }
 
-/// Returns whether the record can describe an object that exists now. A reboot ends that for a port
-/// or route, but not for a tunnel.
+/// Returns whether the record can describe an object that exists now. A port's or route's record
+/// must be from this boot, whereas a tunnel's record may be from any boot.
 fn is_valid_in_this_boot<T: RecordedPortRouteOrTunnel>(ctx: &Context, record: &T) -> Result<bool> {
     Ok(T::REUSES_RECORD_AFTER_REBOOT || is_from_this_boot(ctx, record)?)
 }
@@ -537,7 +537,7 @@ pub fn recover_or_delete_abandoned_resource<T: RecordedPortRouteOrTunnel>(
         return Ok(recovery_message);
     };
 
-    // A record in good order may still describe an object that `gc` should remove.
+    // An active record may still describe an abandoned object, which `gc` should remove.
     let removal_reason = record.gc_reason(ctx, &mut netlink)?;
     if removal_reason.is_some() {
         remove_port_route_or_tunnel(ctx, &mut netlink, &record)?;

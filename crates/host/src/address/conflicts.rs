@@ -233,12 +233,11 @@ enum Verdict<'a> {
 
 /// Fails if an address's recorded owner keeps the host link `link` from getting the address.
 ///
-/// `stage` says how far the link has got:
-/// - `Planned`: nothing is recorded yet, as in a dry run. An abandoned address counts as free, but
-///   its records are left alone.
-/// - `Recorded`: the address is about to be added in the kernel. An abandoned address is freed.
-/// - `Restoring`: a repair gives the link an address that it had before. It yields just to a
-///   running container of this host.
+/// `stage` says how far the link has got. At `Planned`, nothing is recorded yet, so an abandoned
+/// address counts as free but keeps its records. At `Recorded`, an abandoned address is freed.
+///
+/// At `Restoring`, a repair gives the link an address that it had before. That fails only if a
+/// running container of this host has the address.
 fn reject_or_reclaim_for_host_link(
     ctx: &Context,
     conflict: AddressConflict,

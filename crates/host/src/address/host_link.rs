@@ -88,11 +88,10 @@ pub fn free_stale_claims_and_check_link_ips(
 /// Returns the links on which to probe whether another machine has one of the requested addresses.
 /// Empty if this host already has them all.
 ///
-/// Otherwise the links are:
-/// - each of the future `ports` that is not a port yet;
-/// - the existing bridge, if it may lead to machines that netpipe has no record of;
-/// - the existing bridge, if another host has recorded one of the addresses. Only a probe shows
-///   whether the two hosts' links are connected.
+/// Each of the future `ports` is probed, unless it is a port already. The existing bridge is probed
+/// if it has carrier and may lead to machines that netpipe has no record of. A bridge with carrier
+/// is also probed if another host has recorded one of the addresses, to see whether the two are
+/// connected.
 fn find_links_to_probe_for_duplicates(
     ctx: &Context,
     netlink: &mut NetlinkSocket,

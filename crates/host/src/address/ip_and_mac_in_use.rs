@@ -36,7 +36,7 @@ pub(super) fn reject_host_or_gateway_ip(
     netlink: &mut NetlinkSocket,
     query: &AddressConflictQuery<'_>,
 ) -> Result<()> {
-    // A query without a link of the host on the segment asks for no such check.
+    // The caller turns this check off by leaving `segment_link` empty.
     let Some(segment_link) = query.segment_link else {
         return Ok(());
     };
@@ -92,7 +92,7 @@ fn add_host_ip_hints(
     ip: IpAddr,
     error: Error,
 ) -> Result<Error> {
-    // `auto` and `--no-probe` are suggested just to a user who is attaching a container.
+    // Suggest `auto` and `--no-probe` only to a user who is attaching a container.
     if !matches!(query.requester, AddressRequesterKind::Attachment(_)) {
         return Ok(error.with_hint("specify another address"));
     }

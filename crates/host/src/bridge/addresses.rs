@@ -63,7 +63,7 @@ pub(super) fn find_new_addresses(
         .collect())
 }
 
-/// Fails if one of `ips` is in use on the bridge's segment. First deletes (reclaims) the store's
+/// Fails if one of `ips` is in use on the bridge's segment. May delete (reclaim) the store's
 /// entries for addresses whose owner no longer has them.
 pub(super) fn reclaim_and_check_addresses(
     ctx: &Context,

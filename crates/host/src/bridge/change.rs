@@ -178,8 +178,8 @@ impl PlannedBridgeChange {
         )?;
 
         executor.run_steps(first_steps)?;
-        // Skip that function's own loop probe, because `check_no_bridge_loop` decides whether one
-        // is needed.
+        // Restore the ports' VLANs without probing for a loop. `check_no_bridge_loop` decides below
+        // whether a probe is needed.
         recorded_vlans::apply_port_vlans_and_probe_for_loop(ctx, executor, name, LoopCheck::Skip)?;
         self.check_no_bridge_loop(ctx, name)
     }

@@ -93,8 +93,8 @@ pub(super) fn plan_bridge_reconfiguration(
         &config.addresses,
         steps,
     );
-    // If the stored record is already in the middle of a change, an earlier command was killed. It
-    // may have left on the sysctl that is enabled briefly while addresses are removed.
+    // If the stored record is already in the middle of a change, an earlier command was killed.
+    // That command may have left the sysctl `promote_secondaries` on, so plan turning it off.
     let stored_record = bridge_record::find(ctx, name)?;
     if stored_record.as_ref().is_some_and(is_change_in_progress) {
         steps.extend(addresses::plan_promote_secondaries_reset(

@@ -67,7 +67,7 @@ fn find_conflicting_addresses(current: &[IpNetwork], gateways: &[IpNetwork]) -> 
     current.iter().filter(is_conflicting).copied().collect()
 }
 
-/// Returns whether a bridge cannot have both `address` and `gateway`.
+/// Returns whether `address` conflicts with `gateway`: their subnets overlap, or both are IPv4.
 fn conflicts_with(address: IpNetwork, gateway: IpNetwork) -> bool {
     let overlaps = address.contains(gateway.ip()) || gateway.contains(address.ip());
     let are_both_ipv4 = address.is_ipv4() && gateway.is_ipv4();

@@ -129,8 +129,8 @@ impl PortWithVlansAndIsolation {
             link: None,
             vlans: port.to_linux_bridge_vlans(),
             is_isolated: port.protected,
-            // A port counts as a container's unless netpipe added it for itself, or its owner is
-            // unknown.
+            // A port counts as a container's unless it is a NIC or tunnel that netpipe has added,
+            // or its owner is unknown.
             is_container: !matches!(owner, OvsPortOwner::Netpipe | OvsPortOwner::Unknown),
         }
     }

@@ -151,9 +151,9 @@ fn lock_and_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<BridgeAd
         |stage| addresses::reclaim_and_check_addresses(ctx, desired, &new_addresses, stage);
     check_addresses(HostLinkIpAssignmentStage::Planned)?;
 
-    // Write the record, and then change the kernel. Unless the bridge is permanent already, its
-    // record is replaced instead of merged. If a topology file is being applied, that file becomes
-    // the bridge's owner.
+    // Write the record, and then change the kernel. A permanent bridge's record is merged with the
+    // request. For any other bridge, the recorded options are replaced, and the topology file that
+    // is being applied, if any, becomes the owner.
     let replaces_record = state != BridgeState::Permanent;
     bridge_record::record_then_create(ctx, desired, replaces_record, || {
         // A container may have taken an address since the first check. The record now keeps
@@ -642,8 +642,8 @@ fn require_no_tunnel_ports(ctx: &Context, bridge: &IfName) -> Result<()> {
 /// Fails if a port of the bridge has another store's owner mark, or has netpipe's mark and leads
 /// into a container. The caller has checked that no recorded attachment uses the bridge.
 fn reject_unrecorded_container_ports(ctx: &Context, bridge: &LinuxBridge) -> Result<()> {
-    // A mark starts with the ID of the store that made it. With an empty rest, the result is the
-    // prefix of this store's marks.
+    // A port's owner mark contains the ID of the store that made it. Formatting a mark with an
+    // empty remainder gives the prefix of this store's marks.
     let own_mark_prefix = format_owner_mark(Some(ctx.store_id()?), "");
     let has_port_of_other_store = bridge
         .ports

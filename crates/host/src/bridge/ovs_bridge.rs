@@ -9,11 +9,9 @@
 //! while containers or tunnels use it, or *permanent*, and stays until it is deleted. Running
 //! `bridge add` on an automatic bridge makes it permanent.
 //!
-//! Open vSwitch has these kinds of ports:
-//! - The *local* port is the bridge's own kernel link.
-//! - A *system* port is an ordinary kernel link, such as a NIC or a veth, which outlives the
-//!   bridge.
-//! - A port of another type, such as a tunnel, exists only within Open vSwitch.
+//! Open vSwitch has several kinds of ports. The *local* port is the bridge's own kernel link. A
+//! *system* port is an ordinary kernel link, such as a NIC or a veth, which outlives the bridge. A
+//! port of another type, such as a tunnel, is deleted together with the bridge.
 //!
 //! `AttachmentOvsBridgesSnapshot` answers questions about the ports of many containers (their
 //! *attachments*) from a single reading of the database.
@@ -338,8 +336,8 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
 /// Fails if the port is an attachment's, or would be deleted together with its bridge.
 fn reject_port_that_blocks_removal(port: &ovsdb::OvsPortRow, owner: &OvsPortOwner) -> Result<()> {
     let port_name = escape_and_truncate(&port.name);
-    // The caller has found no attachment in this netpipe's records, so a container's port must
-    // belong to a netpipe that runs with another `--state-dir`.
+    // The caller has found no attachment in this netpipe's records, so an attachment's port is
+    // taken to belong to a netpipe that runs with another `--state-dir`.
     if matches!(owner, OvsPortOwner::Attachment(..)) {
         return Err(Error::conflict(format!(
             "attachments of another state directory use it: port `{port_name}` is {owner}"

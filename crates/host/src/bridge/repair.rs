@@ -8,7 +8,7 @@
 //! - `find_drift` describes the steps, for `netpipe check`.
 //! - `restore_bridge_from_record` runs them.
 //! - `repair_bridge` does so too, and also finishes a change of options that was killed.
-//! - `recreate_if_missing` runs them just if the whole bridge is gone, for a command that needs it.
+//! - `recreate_if_missing` runs them only if the whole bridge is gone.
 //!
 //! A repair does as much as it can. Suppose `br0` is recorded with the ports `eth1` and `eth2`, and
 //! `eth2` has been unplugged. The bridge is recreated with `eth1`, so that its containers work

@@ -333,7 +333,7 @@ fn is_filtering_used(
         return Ok(true);
     }
 
-    // Recorded VLANs count even if the kernel lacks them now, as for a stopped container.
+    // Recorded VLANs count even if the kernel lacks them now, as for a port that is absent.
     let has_recorded_port_vlans =
         bridge_record::find(ctx, name)?.is_some_and(|record| !record.port_vlans.is_empty());
     if has_recorded_port_vlans {

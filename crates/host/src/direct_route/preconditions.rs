@@ -1,9 +1,9 @@
 //! Checks a request of `netpipe direct-route add` against the host's links and routes, and turns it
 //! into a record to store.
 //!
-//! Take `netpipe direct-route add 10.2.0.0/24 via
-//! 192.0.2.20`. The other host, the *next hop* `192.0.2.20`, must be in the subnet of a running link, say `eth0`. No existing route may overlap `10.2.0.0/24`.
-//! The record then notes two special cases:
+//! Take a route to `10.2.0.0/24` via `192.0.2.20`. The other host's address, the *next hop*, must
+//! be in the subnet of a running link. No other route may overlap the subnet, except a default
+//! route. The record then notes two special cases:
 //! - *Pinned*: the user has named the link with `--dev`, and the route must use it. Otherwise the
 //!   route follows the host's addresses when they move to a bridge.
 //! - *Adopted*: the kernel already has exactly this route. That is no conflict.

@@ -156,8 +156,8 @@ pub fn apply_attachment_acl_and_dns_block(
         .iter()
         .map(|address| address.ip().into())
         .collect();
-    // This comes before the router enforces the list, so that open connections to its domains
-    // survive.
+    // Allow the addresses already resolved for the list's domains before the router enforces the
+    // list, so that open connections to those domains survive.
     preallow_resolved_ips_of_acl_domains(
         ctx,
         record.tenant.as_ref(),

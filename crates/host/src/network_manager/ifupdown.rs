@@ -205,14 +205,10 @@ impl IfupdownLinkFiles {
             bridge, nic, mac, ..
         } = bridge_config;
 
-        // The stanzas of one link run in file order, so this `sed` script inserts before line 1:
-        //
-        //     auto br0
-        //     iface br0 inet manual
-        //       pre-up (create br0 unless it exists)
-        //       pre-up (make eth0 a port of br0)
-        //     iface eth0 inet manual
-        //       post-up (make eth0 a port of br0)
+        // The stanzas of one link run in file order, so this `sed` script inserts its stanzas
+        // before line 1. The bridge's `manual` stanza creates the bridge if it is missing, and
+        // makes the NIC its port. The NIC's `manual` stanza makes the NIC a port again whenever it
+        // comes up.
         let insert_script = format!(
             "1i auto {bridge}\\niface {bridge} inet manual\\n  pre-up test -e \
              /sys/class/net/{bridge} || ip link add {bridge} address {mac} type bridge\\n  \

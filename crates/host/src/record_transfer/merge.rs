@@ -125,7 +125,8 @@ impl Merge<'_> {
     /// - A service, or the list of the services' ports: the two values are merged.
     /// - An IP address: a different value is a conflict, unless the destination's record is this
     ///   host's own.
-    /// - Anything else: the host's value replaces the destination's.
+    /// - A drain marker: the destination's value stays. Any other record replaces the
+    ///   destination's.
     fn merge_other_record(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
         if !is_transferable_key(self.host, key) {
             return Err(Error::usage(format!(
@@ -144,8 +145,8 @@ impl Merge<'_> {
             self.conflicts.extend(conflict);
         }
 
-        // A record's key or value may name a router's link, such as `npr1`, whose number has just
-        // changed.
+        // A record's key or value may name a router's link, such as `npr1`. Update that name if the
+        // tenant has got a new number.
         let (new_key, new_value) =
             renumber::store_entry_with_new_uplink_name(key, value, &self.new_tenant_numbers)?;
         if stored.get(&new_key) != Some(&new_value) {

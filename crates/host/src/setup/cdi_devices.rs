@@ -44,7 +44,7 @@ const CDI_SPEC_BACKUP_FILE: &str = "devices.json";
 /// Updates the CDI devices and Podman's networks to match the current networks, if this host is set
 /// up.
 pub fn sync_cdi_and_podman_networks(ctx: &Context) -> Result<()> {
-    // Most of the work needs a lock, which a host that is not set up need not take.
+    // A host that is not set up has nothing to update, so return before taking the lock.
     if spec_path_under_saved_setup_root(ctx).is_none() {
         return Ok(());
     }

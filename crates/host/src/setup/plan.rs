@@ -102,8 +102,8 @@ impl SetupPlan {
 
         // Find out which networks the store will have, including those that move there with the host.
         let has_member = member.is_some() || saved_file.member.is_some();
-        // The store may be down without that being an error, if the host has used it before or if
-        // it is the host's own member, which this setup may have yet to start.
+        // An unreachable store is no error if the host has used it before, or if the host runs a
+        // member (a `kv serve` server), which this setup may have yet to start.
         let is_known_store = has_member || options.remote.is_same_store(&saved_file.options.remote);
         let mut networks = list_networks_for_cdi(&ctx, &paths, is_known_store)?;
         let store_move = match former {

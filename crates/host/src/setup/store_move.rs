@@ -134,8 +134,8 @@ impl StoreMove {
         self.reject_changed_host_name(ctx)?;
         reject_host_name_of_other_machine(ctx, kv)?;
 
-        // Try the merge on paper, against the store as it will be once the host's stale records are
-        // deleted.
+        // Plan the merge without writing anything, against the store as it will be once the host's
+        // stale records are deleted.
         let mut stored = KeyValueMap::new();
         if ctx.records.store_exists() {
             stored = read_destination_records(kv, &self.moving_records)?;
@@ -498,10 +498,12 @@ fn discard_journal_and_local_copy(ctx: &Context) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether the host's records will reach this host's member without being copied. If the
-/// former store is shared, that is so if the member already serves it. Otherwise it is so for a
-/// member without its own `data-dir`, which either takes over the embedded store or refuses to
-/// start.
+/// Returns whether the host's records will reach this host's member (its `kv serve` server) without
+/// being copied.
+///
+/// If the former store is shared, the host must already have a member. If the former store is
+/// embedded, the member must have no `data-dir` of its own. Such a member either takes over the
+/// embedded store or refuses to start.
 fn local_kv_server_will_have_records(
     former: &Context,
     file: &SettingsFile,

@@ -9,8 +9,8 @@
 //! The order of the work guards against a crash: no link may exist that the tunnel's stored
 //! *record* does not mention. So removed peers go first, then the record is updated, and only then
 //! are new links created. Just before that, `write_guards` derives from the records the firewall
-//! rules that must exist before a new link carries a packet. Finally, a test broadcast checks that
-//! the change has not closed a loop. If anything fails, the old state is restored.
+//! rules that must exist before a new link carries a packet. If a bridged tunnel gains a peer or
+//! VLAN, a test broadcast finally checks for a loop. If anything fails, the old state is restored.
 //!
 //! Start at `lock_and_change_peers_or_vlans`. A `PeerAndVlanChange` holds three versions of the
 //! record:

@@ -1,11 +1,10 @@
 //! Turns a request of `netpipe tunnel add` into the record that netpipe stores and the steps that
 //! create the tunnel.
 //!
-//! Take the request `netpipe tunnel add vxlan vx7 --vni 7 --remote
-//! 192.0.2.20`, which the code calls a `spec`. It leaves much unsaid. `reclaim_ips_and_plan_tunnel`
-//! looks up the route to the remote host, to find the interface that will carry the encapsulated
-//! packets (the *underlay*). From that it chooses the local address and the MTU. It also checks
-//! that the name and the VNI are free.
+//! The code calls such a request a `spec`. It may name little more than a VNI and a remote host.
+//! `reclaim_ips_and_plan_tunnel` looks up the route to the remote host, to find the interface that
+//! will carry the encapsulated packets (the *underlay*). From that it chooses the local address and
+//! the MTU. It also checks that the name and the VNI are free.
 //!
 //! The command may be repeated, and must then tell "the same tunnel again" from "another tunnel of
 //! this name". That is the job of `check_matches_request`. These do not count as differences:
@@ -84,8 +83,7 @@ pub fn reclaim_ips_and_plan_tunnel(
     )?);
     warnings.extend(forwarding_disabled_warning(spec));
     warnings.extend(routed_traffic_firewall_warnings(spec));
-    // If the bridge's MTU is too large for the tunnel, record it as the value from before it is
-    // lowered.
+    // If the bridge's MTU has to be lowered to fit the tunnel, save the original value.
     record.bridge_mtu = plan::bridge_mtu_if_too_large(bridge.as_ref(), record.mtu);
 
     // Check that nobody else has the addresses that the host is to get on the tunnel.

@@ -206,8 +206,8 @@ fn warn_of_firewall_and_networkd(ctx: &Context, spec: &TunnelSpec, record: &Tunn
         crate::firewall_check::warn_nat_networks_unreachable_by_route(ctx);
     }
 
-    // An Open vSwitch tunnel is no kernel link of this name, so systemd-networkd is no concern for
-    // it.
+    // Skip the warning about systemd-networkd for an Open vSwitch tunnel, which has no kernel link
+    // of this name.
     let tunnel_links = [(spec.name.as_str(), record.encap.link_kind())];
     let advice = crate::network_manager::advice_for_catch_all_network_file(&tunnel_links);
     if let Some(advice) = advice

@@ -379,7 +379,7 @@ fn probe_gateways_before_move(
             ));
         }
     }
-    // Afterwards, wait just for the gateways that have answered now.
+    // After the move, wait only for the gateways that answered this probe.
     queries.retain(|query| answers.responders.contains(&query.neighbour));
     Ok(GatewayCheck::new(queries, seconds))
 }

@@ -248,7 +248,8 @@ fn check_take_address_request(
     }
     check_can_move_addresses(ctx, request, bridge)?;
 
-    // In a repair, or if a network manager configures the bridge, the addresses may be there already.
+    // In a repair, or if a network manager configures the bridge, the bridge may already have the
+    // addresses. So skip the check for duplicates.
     if is_repair || snapshot.is_bridge_managed {
         return Ok(());
     }

@@ -3,11 +3,12 @@
 //!
 //! The general procedure is in `lifecycle`; this file supplies the parts that are particular to
 //! ports. The hard case is a port whose addresses have moved to the bridge, since the host's
-//! network manager may go on configuring the NIC. If it gives `eth0` a new address, a repair moves
-//! that to the bridge too. If the DHCP lease has expired, a repair takes `eth0` out of the bridge,
-//! where the DHCP client can get replies again, and a later repair puts it back. After a reboot,
-//! the recorded addresses may be out of date, so the port is added afresh with whatever the NIC has
-//! then.
+//! network manager may go on configuring the NIC.
+//!
+//! If the manager gives `eth0` a new address, a repair moves that address to the bridge too. If the
+//! DHCP lease has expired, a repair takes `eth0` out of the bridge, so that the DHCP client can get
+//! replies again. A later repair puts it back. After a reboot, the recorded addresses may be out of
+//! date, so the port is added afresh with whatever the NIC has then.
 
 use super::{
     AddMode, NicPortAddRequest, enslave_nic_and_write_record, is_installed_as_recorded,
