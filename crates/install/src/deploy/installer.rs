@@ -5,8 +5,10 @@
 //! runs the command on another host. That command opens an SSH connection to `h2`, the *session*,
 //! uploads netpipe, and starts the upload with this subcommand. The installer then inspects and
 //! changes `h2` on the session's requests: it checks the kernel and ports, installs the programs
-//! and joins the fabric. If they are running, it also restarts the *agent*, netpipe's daemon, and
-//! the *controller*, the process that keeps a host in its fabric.
+//! and joins the fabric.
+//!
+//! If the *agent*, netpipe's daemon, is running, the installer makes sure that it runs the new
+//! program. The same goes for the *controller*, the process that keeps a host in its fabric.
 //!
 //! An installation is provisional until the session has found the host healthy. It ends in one of
 //! three ways:
