@@ -64,7 +64,6 @@ pub fn ip_config_steps(
     if desired.announce && !addresses.is_empty() {
         steps.push(Step::Announce {
             dev: dev.clone(),
-            // No bridge port on the host is named for the announcement.
             port: None,
             mac: desired.mac,
             addresses,

@@ -506,8 +506,8 @@ fn restore_nic_route_steps(
     // They may be impossible to restore.
     let is_bridge_up = bridge_link.is_some_and(|bridge| bridge.up);
     let is_lost = |route: &RawRoute| {
-        // A bridge that is down has lost its routes anyway, so there a missing route proves
-        // nothing.
+        // A bridge that is down has lost all its routes, so a missing route counts as lost only if
+        // the bridge is up.
         is_bridge_up
             && !snapshot.has_route(bridge_link, route)
             && !snapshot.has_route(nic_link, route)
@@ -596,7 +596,7 @@ fn return_routes_and_reset_bridge_steps(
     for setting in moved.saved.iter().rev() {
         steps.extend(set_sysctl_step(snapshot, setting));
     }
-    // The bridge was down before it took over.
+    // If the bridge was down before it took over the NIC's addresses, set it down again.
     if !moved.bridge_up && bridge_link.up {
         let name = bridge.clone();
         steps.push(Step::Lan(HostIpConfigStep::SetAdmin { name, up: false }));

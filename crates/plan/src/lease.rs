@@ -41,8 +41,8 @@ use netpipe_sys::route::Route;
 /// derived from the attachment's ID alone, so that servers recognise the client after any restart.
 pub fn dhcp_client_identity(record: &AttachmentRecord) -> DhcpClientIdentity {
     let owner = &record.owner;
-    // Each identifier gets its own hash of the attachment's ID. The IAID is the first four bytes of
-    // one.
+    // Each identifier comes from its own hash of the attachment's ID. The IAID uses only the first
+    // four bytes of its hash.
     let digest = |purpose: &str| Md5::digest(format!("{purpose} {owner}").as_bytes());
     let options = &record.leasing.options;
     let configured_client_id = options.client_id.clone();

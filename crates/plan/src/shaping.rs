@@ -239,7 +239,7 @@ impl ShapingStep {
         let tc = |verb: &str, arguments: String| {
             format!("{enter} tc qdisc {verb} dev {dev} {arguments}")
         };
-        // The root is netem whenever there is one, so adding or removing netem changes the root's kind.
+        // A netem qdisc is always the root, so adding or removing netem changes the root's kind.
         let root_kind_changes = before.netem.is_some() != desired.netem.is_some();
         let deletes_root = desired.is_empty() || (root_kind_changes && !before.is_empty());
         let deletes_only_tbf = !root_kind_changes && before.tbf.is_some() && desired.tbf.is_none();

@@ -7,8 +7,9 @@
 //! used.
 //!
 //! Much may have happened in between, so each piece is checked first. Docker's old default route is
-//! not restored if someone has added another in its place. A bridge is deleted only if it is empty
-//! and its alias, the *owner mark*, shows that an attachment created it.
+//! not restored if someone has added another in its place. A bridge is deleted only if it is unused
+//! and an attachment created it. The bridge's alias, the *owner mark*, shows that, or its MAC if
+//! the mark was never set.
 
 use ipnetwork::IpNetwork;
 

@@ -124,8 +124,8 @@ pub fn router_port_update_steps(
             .push(router_netns.wrap_step(RouterStep::Add(object)));
     }
     for object in &old_objects - &new_objects {
-        // A route to an old address goes before the access list forgets that address, and an old
-        // gateway address afterwards. Other old items, such as the MTU, are simply overwritten.
+        // Delete a route to an old address before the access lists are updated, and an old gateway
+        // address afterwards. Other old items, such as the MTU, are not deleted.
         let step_list = match object {
             NetnsConfigObject::Route(_) => &mut steps.before_lists,
             NetnsConfigObject::Address(..) => &mut steps.after_lists,
@@ -579,7 +579,7 @@ pub fn routes_and_sysctls_still_displaced(
             displaces(before, &saved_route.route) && !displaces(after, &saved_route.route);
         !is_released
     });
-    // Likewise, a sysctl is restored if `before` set it and `after` does not.
+    // Keep a saved sysctl unless `before` set it and `after` does not.
     saved.sysctls.retain(|setting| {
         let is_released = before.required_sysctl_value(&setting.key).is_some()
             && after.required_sysctl_value(&setting.key).is_none();
