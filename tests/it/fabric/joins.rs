@@ -213,7 +213,7 @@ fn hosts_bring_their_containers_along_and_take_them_away() {
     scene.start_agent(1);
     let keys = scene.list_store_keys(1, "networks");
     let told = refused(&scene, 2, &format!("fabric join {token}"), 3);
-    told.stderr_has("network `lab`: the fabric has another")
+    told.stderr_has("network `lab`: the fabric has a different one")
         .stderr_has("10.1.0.5 of `acme`");
     assert_eq!(
         (

@@ -50,7 +50,8 @@ fn why_an_optional_link_is_not_there_is_in_the_systems_log() {
     std::fs::create_dir(&directory).unwrap();
     let directory = directory.display();
     host.sh(&format!(
-        "cd {directory} && echo '{{\"ID\":\"{id}\",\"Name\":\"/web\"}}' > config.v2.json && \
+        "cd {directory} && \
+         echo '{{\"ID\":\"{id}\",\"Name\":\"/web\",\"Config\":{{\"Labels\":{{}}}}}}' > config.v2.json && \
          echo '{{\"mounts\":[{{\"source\":\"{directory}/hostname\"}}]}}' > config.json && \
          mkdir dev && cp -a /dev/null /dev/urandom dev && mount --bind dev /dev"
     ));
