@@ -99,7 +99,7 @@ pub enum AttachChangeKind {
     Repaired,
     /// The link was recreated with other settings, or its settings were replaced in place.
     Replaced,
-    /// Only the attachment's traffic shaping changed.
+    /// The attachment's traffic shaping changed, and possibly its access lists.
     Reshaped,
     /// Only the attachment's access lists or services changed.
     Updated,
