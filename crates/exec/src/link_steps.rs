@@ -25,8 +25,8 @@ use netpipe_sys::netns::other_netns;
 use netpipe_sys::route;
 
 impl Executor<'_> {
-    /// Runs a step that needs only one kernel request. Steps that `apply_step` does not send here
-    /// are ignored.
+    /// Runs a step that creates a bridge, or changes a setting or an address of a link. Steps that
+    /// `apply_step` does not send here are ignored.
     pub(super) fn apply_link_step(&mut self, step: &Step) -> Result<bool> {
         let result = match step {
             Step::AddBridge {

@@ -34,7 +34,8 @@ impl Executor<'_> {
     /// Finds the NIC by its owner mark and its kind.
     ///
     /// The kind guards against a container that copies the mark to a link of its own: only hardware
-    /// has no kind, and a container cannot create that.
+    /// has no kind, and a container cannot create that. A virtual NIC, such as a VLAN, does have a
+    /// kind, so the guard is weaker for it.
     fn find_nic_by_owner_mark(
         &mut self,
         side: NetnsSide,

@@ -25,8 +25,8 @@ use netpipe_sys::firewall::{
 use netpipe_sys::link;
 use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
 
-/// The maximum number of attempts to update the table. An attempt is repeated only if another
-/// process has changed ports or the table meanwhile.
+/// The maximum number of attempts to update the table. Every write is followed by another attempt,
+/// which checks the result or retries after a failure.
 const MAX_UPDATE_ATTEMPTS: usize = 16;
 
 /// Updates the notrack table if `steps` may have made it outdated. A failure is only logged,

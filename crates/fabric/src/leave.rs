@@ -434,8 +434,8 @@ fn deregister_and_delete_key(
         delete_fabric_from_etcd(host, membership, keeps_records)?;
     }
 
-    // Delete the host's key, so that no later join reuses it: the fabric never admits a removed key
-    // again.
+    // Delete the host's key, so that no later join reuses it: the fabric refuses every key in its
+    // list of removed hosts.
     FabricFileName::Key.remove(state_dir)
 }
 

@@ -112,8 +112,8 @@ fn find_disputes_of_attachments(
         .find_disputed_addresses(records, no_other_keys)
 }
 
-/// The problem that the store has lost recent changes. Only a read-only command reports this
-/// problem, because any other command first restores the changes.
+/// The problem that the store has lost recent changes. Only a read-only command or a dry run
+/// reports this problem, because any other command first restores the changes.
 struct StoreMissingChanges;
 
 impl ReconciledObject for StoreMissingChanges {

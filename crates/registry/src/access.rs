@@ -135,7 +135,8 @@ impl AttachmentRecord {
 
     /// Returns the name of the container or other named target. Until Docker has reported the
     /// container's start, the name is taken from the record's DNS names, where it follows the
-    /// container's short ID.
+    /// container's short ID. If the name is not a valid DNS name, the hostname or an alias may be
+    /// returned instead.
     pub fn container_name(&self) -> Option<&str> {
         const INDEX_OF_CONTAINER_NAME: usize = 1;
 

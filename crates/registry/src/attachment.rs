@@ -88,8 +88,8 @@ pub struct AttachmentRecord {
     /// agent in that file.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub resolv_conf: Option<PathBuf>,
-    /// The container's DNS settings. Set on Docker networks once the container runs, and elsewhere
-    /// if the container has its own DNS servers.
+    /// The container's DNS settings. Set on Docker networks when the container starts, and
+    /// elsewhere if netpipe must forward to DNS servers other than the host's.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub dns: Option<Box<ContainerDnsNamesAndServers>>,
 
@@ -218,8 +218,8 @@ pub struct AttachmentRecord {
     /// The services for which the attachment is a backend, and the backend's health.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub backend: Option<Box<BackendRecord>>,
-    /// What the discovery API shows about the container. Set only while the network has a container
-    /// that uses discovery.
+    /// What the discovery API shows about the container. Set while the network has a container that
+    /// uses discovery, and for a grace period after the last one has left.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub listing: Option<ContainerDiscoveryRecord>,
 
@@ -323,8 +323,8 @@ pub struct SavedRoutesAndSysctls {
 #[serde(default)]
 pub struct ContainerDnsNamesAndServers {
     /// The container's automatic DNS names: its short ID and its hostname. Before Docker has
-    /// reported the container's start, the short ID is followed by the container's name and
-    /// aliases.
+    /// reported the container's start, the short ID is followed by the container's name, hostname
+    /// and aliases. A text that is not a valid DNS name is left out.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<DnsAlias>,
     /// On a Docker network, the network alias that is the container's Compose service.
@@ -343,8 +343,9 @@ pub struct ContainerDnsNamesAndServers {
     /// The priority of this link among the container's links (`gw_priority`). `None` means 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub priority: Option<i64>,
-    /// The container's process ID. Set only if the container uses Docker's DNS server, and the
-    /// agent has no other way to find the container's namespace.
+    /// The container's process ID. netpipe's DNS server finds the container's namespace by it. Set
+    /// outside netpipe's engine networks, if netpipe takes the place of Docker's DNS server or of
+    /// the container's `--dns` servers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub process: Option<u32>,
 }

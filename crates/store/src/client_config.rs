@@ -39,8 +39,8 @@ pub struct KvClientConfig {
     pub dial_timeout: Duration,
     pub request_timeout: Duration,
     /// If set, opening the store sends a probe, and fails unless the store responds within this
-    /// time. This suits callers that can work without the store. With `None`, nothing is sent
-    /// before the first call.
+    /// time. This suits callers that can work without the store. With `None`, opening the store
+    /// still connects and logs in, but sends no probe.
     pub probe_timeout: Option<Duration>,
 }
 

@@ -279,7 +279,8 @@ impl FabricWorkerChannels {
     }
 }
 
-/// Opens a context that never waits for the store.
+/// Opens a context that does not wait for the store, unless neither the cache nor the copy on disk
+/// is usable.
 ///
 /// During an outage, the context uses this host's copy of the records on disk, which is then the
 /// only place that has this host's newest records.

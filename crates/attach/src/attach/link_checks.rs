@@ -25,7 +25,8 @@ pub(super) fn validate_link_options(
     Ok(subinterface)
 }
 
-/// Rejects options that apply only to another kind of link.
+/// Rejects options that apply only to another kind of link. An IPoIB link is not checked for
+/// `--take-default-route`.
 fn check_options_fit_link_kind(request: &AttachRequest, kind: LinkKind) -> Result<()> {
     const IPOIB_DESCRIPTION: &str = "a child of an InfiniBand interface";
     let reject = |option: &str, applies_to: &str| {

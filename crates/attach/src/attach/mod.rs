@@ -101,7 +101,8 @@ pub enum AttachChangeKind {
     Replaced,
     /// The attachment's traffic shaping changed, and possibly its access lists.
     Reshaped,
-    /// Only the attachment's access lists or services changed.
+    /// The attachment's access lists or services changed. With `--exact`, this also stands for any
+    /// other in-place change that counts as neither `Replaced` nor `Extended`.
     Updated,
     Unchanged,
 }

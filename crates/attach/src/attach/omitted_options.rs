@@ -158,8 +158,9 @@ fn add_default_route_extras(
     );
 }
 
-/// Describes the requested options that the attachment lacks, among those that `attach` compares
-/// only with `--exact`, such as `--same-subnet` and `--no-firewall`.
+/// Describes the requested options that the attachment lacks, among those that a plain `attach`
+/// does not compare, such as `--same-subnet` and `--no-firewall`. A topology compares them when it
+/// prunes settings.
 pub fn describe_unmet_minor_options(
     request: &AttachRequest,
     record: &AttachmentRecord,

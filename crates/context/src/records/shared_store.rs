@@ -172,8 +172,9 @@ impl RecordStore {
         self.recover_and_replay(remote, shared)
     }
 
-    /// Prepares a store that has been reached for use. The first process that reaches it replays the
-    /// offline changes, even if that process would otherwise only read.
+    /// Prepares a store that has been reached for use. The first process that reaches it replays
+    /// the offline changes, even if that process would otherwise only read. A dry run replays
+    /// nothing.
     fn recover_and_replay(
         &self,
         remote: &SharedStoreConfig,
@@ -387,7 +388,7 @@ impl RecordStore {
     }
 
     /// Opens the local copy of this host's records in the shared store, for reading only. Returns
-    /// `None` if there is no copy.
+    /// `None` if there is no copy, or if it cannot be opened.
     pub fn open_local_copy(&self) -> Option<LocalKv> {
         let copy = LocalStoreCopy::new(&self.config, self.shared_store_config()?)
             .open()
