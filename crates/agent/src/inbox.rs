@@ -243,8 +243,9 @@ impl WorkInbox {
         let _ = self.queue.send(WorkQueueMessage::Stop(result));
     }
 
-    /// Replaces the topics that `key` subscribes to, and returns whether they changed. Callers
-    /// subscribe before they read the state, so that they miss no event.
+    /// Replaces the topics that `key` subscribes to, and returns whether they changed. Events from
+    /// before the subscription are not delivered, so a caller that must miss none subscribes before
+    /// it reads the state.
     pub fn subscribe(&self, key: WorkKey, topics: Vec<WatchKey>) -> bool {
         let previous = lock_ignoring_poison(&self.subscriptions).insert(key, topics.clone());
         previous != Some(topics)

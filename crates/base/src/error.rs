@@ -15,11 +15,12 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// The kind of a failure, which determines the exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorKind {
-    /// The operation failed; nothing changed unless the message says so. Exit 1.
+    /// The operation failed. An operation on several objects may have changed some of them. Exit 1.
     Failed,
     /// The request itself is wrong. Exit 2.
     Usage,
-    /// An address, name or other resource is already in use. Exit 3.
+    /// An address, name or other resource is already in use, or the current state contradicts the
+    /// request. Exit 3.
     Conflict,
     /// The named object does not exist. Exit 4.
     NotFound,
@@ -27,8 +28,8 @@ pub enum ErrorKind {
     Unreachable,
     /// A program could not be run. Exit with this status, which follows the shell's convention.
     NotRun(i32),
-    /// A signal arrived; everything was undone unless a hint says otherwise. Exit 128 + the
-    /// signal's number.
+    /// A signal arrived. The change in progress was undone unless a hint says otherwise, but
+    /// changes that were already complete may stay. Exit 128 + the signal's number.
     Interrupted(i32),
 }
 

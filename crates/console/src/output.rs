@@ -51,7 +51,8 @@ const MIN_TRUNCATED_WIDTH: usize = 15;
 const COLUMN_GAP: usize = 2;
 
 /// The printer of one command. With `--json`, the methods for text and tables print nothing;
-/// without it, the methods for JSON print nothing.
+/// without it, `print_json` and `print_json_line` print nothing. Raw bytes, Compose messages and
+/// JSON log lines are printed either way.
 #[derive(Debug)]
 pub struct ConsolePrinter {
     json: bool,

@@ -164,8 +164,8 @@ keyword_enum! {
         Dummy = "dummy",
         /// A child of an IP-over-InfiniBand NIC of the host.
         Ipoib = "ipoib",
-        /// A veth pair whose other end is in a tenant's router. Only a `net:NAME` argument selects
-        /// this kind.
+        /// A veth pair whose other end is in a tenant's router. A `net:NAME` argument selects this
+        /// kind for a routed network. The keyword parses too, but is not offered to users.
         Routed = "routed",
     }
 }

@@ -326,8 +326,9 @@ pub struct AttachmentDiff {
     /// The requested settings that the attachment contradicts or lacks, as messages such as
     /// `its MTU is 1500, not 9000`.
     pub conflicts: Vec<String>,
-    /// The settings that the attachment has but the request lacks, as messages. Only `--exact` and
-    /// `apply --prune` treat extras as differences.
+    /// The settings that the attachment has but the request lacks, as messages. A plain `attach`
+    /// keeps them, and at most warns. `--exact`, a pruning `apply` and an edited Compose hook treat
+    /// them as differences.
     pub extras: Vec<String>,
 }
 

@@ -80,7 +80,7 @@ pub struct NetworkSpec {
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub nat: bool,
     /// Whether each container gets a default route through the gateway, as containers in managed
-    /// networks always do.
+    /// networks do even without this setting.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub default_route: bool,
     /// Whether new attachments get port security, unless they opt out with `--no-port-security`.

@@ -314,7 +314,7 @@ impl StoreEventSource {
     /// Queues the checks of objects that may have existed only for the sake of the record at `key`.
     fn queue_cleanup_after_deletion(&self, key: &[u8], kind: Option<ObjectKind>) {
         // Recheck the Compose projects that have hooks. The record of a project that is down is
-        // kept only while one of its tunnels, bridges, ports or routes exists.
+        // kept while one of its objects exists, such as a tunnel, a bridge, a port or a route.
         if let Some(
             ObjectKind::Tunnel | ObjectKind::Bridge | ObjectKind::Port | ObjectKind::Route,
         ) = kind

@@ -207,8 +207,8 @@ fn find_drift_of_self_managed(
     // may change it.
     drifts.retain(|item| !matches!(item, Drift::SubinterfaceMode(..)));
 
-    // Do not report a veth end as missing: both ends of the pair exist together, whatever the
-    // container has done to its end.
+    // Do not report a veth end as missing if its other end is on the host or in a router: both ends
+    // of the pair exist together, whatever the container has done to its end.
     let has_end_outside_target = record.kind.has_host_end() || record.kind == LinkKind::Routed;
     if link.is_none() && !has_end_outside_target {
         drifts.push(Drift::NoLink(record.owner.ifname.clone()));

@@ -41,10 +41,10 @@ use netpipe_tenants::services;
 use netpipe_tenants::services::allocate::CreatedServiceIds;
 
 /// Creates all attachments that the container requests, or none. Manually created attachments are
-/// restored if possible, but never block the start.
+/// restored if possible, and a failure to restore one does not block the start.
 ///
-/// # Errors
-/// Fails if a requested link cannot be created. The container must not start in that case.
+/// # Errors Fails if a requested link cannot be created, or if the labels' access lists cannot be
+/// applied, even to a manual attachment. The container must not start in that case.
 pub fn attach_starting_container(
     ctx: &Context,
     target: &Target,

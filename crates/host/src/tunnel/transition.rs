@@ -61,7 +61,7 @@ enum TransitionMode {
 
 /// Changes a tunnel to the record that `build_new_record` derives from the current one, and returns
 /// the new record. Returns `None` if the tunnel does not exist or `build_new_record` returns
-/// `None`. The caller must hold no lock.
+/// `None`. The caller must not have locked link changes, a target, a bridge or a tunnel.
 pub(super) fn change_tunnel(
     ctx: &Context,
     name: &IfName,
@@ -96,7 +96,8 @@ pub(super) fn change_tunnel(
 }
 
 /// Waits for a running change of the tunnel to end. If its command was killed, finishes the change,
-/// or undoes it if finishing fails. The caller must hold no lock.
+/// or undoes it if finishing fails. The caller must not have locked link changes, a target, a
+/// bridge or a tunnel.
 pub(super) fn await_or_finish_pending_change(
     ctx: &Context,
     name: &IfName,

@@ -240,7 +240,7 @@ fn change_tunnel_vlans(
     name: &IfName,
     compute_edits: impl Fn(&VlanEdits) -> Result<EditReplacement>,
 ) -> Result<Vec<Step>> {
-    // The steps can be planned only inside the callback, under the tunnel's lock.
+    // Plan the steps inside the callback, which gets the current record under the tunnel's lock.
     let mut steps = Vec::new();
     amend::lock_and_change_peers_or_vlans(ctx, name, amend::NO_FIREWALL_GUARD_UPDATE, |record| {
         let change = plan_tunnel_change(ctx, record, compute_edits)?;

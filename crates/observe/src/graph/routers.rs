@@ -54,8 +54,8 @@ fn add_local_routers(ctx: &Context, builder: &mut GraphBuilder<'_>) {
     }
 }
 
-/// Adds an uplink to each router of another host. Those routers are already in the graph, through
-/// their containers.
+/// Adds an uplink to each router of another host, if its tenant has an uplink. Those routers are
+/// already in the graph, through their containers.
 fn add_uplinks_of_remote_routers(builder: &mut GraphBuilder<'_>) {
     let managed_networks = builder.managed_networks;
     let tenants = managed_networks.tenants();

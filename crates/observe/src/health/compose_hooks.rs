@@ -33,7 +33,7 @@ pub(super) fn find_failed_or_unfinished_hooks(
             compose_project_and_service(&container.labels)
                 .is_some_and(|(project, _)| project == record.project)
         };
-        // A project that has no container left has been taken down, and is not reported.
+        // A project that has no container left has probably been taken down, and is not reported.
         if containers.iter().any(is_in_project)
             && let Some(run) = find_unfinished_run(&record.hooks, containers)
         {

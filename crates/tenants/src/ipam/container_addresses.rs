@@ -286,7 +286,7 @@ impl<'a> ContainerAddressRequest<'a> {
 
 /// Returns the link called `link` or, without one, the network's bridge. If neither is named,
 /// returns the host's link in one of the network's subnets. Returns `None` for a bridge VLAN other
-/// than the default, because the host is only in a bridge's default VLAN.
+/// than the default, because the bridge's own interface normally sends in the default VLAN.
 fn find_host_link_on_segment(
     host: &mut NetlinkSocket,
     spec: &NetworkSpec,

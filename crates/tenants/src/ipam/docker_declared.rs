@@ -69,7 +69,8 @@ pub fn create_or_join_network(
             }
         };
 
-        // If the record has changed, a failed write has only lost a race against another host.
+        // If the record has changed, assume that the failed write has lost a race against another
+        // process, and try again.
         if let Err(error) = write_result
             && registry.network_record(name)? == before
         {

@@ -22,7 +22,8 @@ use netpipe_spec::{
 };
 
 /// Sets a network's default access lists and its tenant's exit, all or nothing, provided that the
-/// network's record still equals `before`.
+/// network's record still equals `before`. Then marks the network as permanent. If only that last
+/// step fails, the new settings stay.
 ///
 /// With `ipv6`, adds a free IPv6 subnet unless the network has one. Returns whether the network has
 /// changed.

@@ -135,7 +135,8 @@ pub fn set_connection_limit(ctx: &Context, name: &TenantName, limit: Option<u32>
 
         let ctx = ctx.to_uninterruptible();
         write_connection_limit(&ctx, name, previous_limit)?;
-        // Ignore a second failure: a router that cannot be converged still has the earlier limit.
+        // Ignore a second failure: the records have the earlier limit again, so the next
+        // convergence of the router applies it.
         let _ = crate::converge(&ctx, ConvergeScope::Component(&component));
         Err(error.with_hint("the limit has not changed"))
     })

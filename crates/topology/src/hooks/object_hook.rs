@@ -66,8 +66,8 @@ impl LockedProjectHooks {
         command(&self.ctx)
     }
 
-    /// Runs the command of a new or edited hook, after removing any conflicting outdated object,
-    /// and giving the hook's subject exactly the new settings.
+    /// Runs the command of a new or edited hook, after removing any conflicting outdated object.
+    /// The hook's subject first gets the new settings, unless others use or define it.
     ///
     /// On failure, the removed object is restored.
     pub fn run_new_or_edited_hook(
@@ -82,8 +82,9 @@ impl LockedProjectHooks {
         result.map_err(|error| restore_host_object_after_hook_error(&self.ctx, displaced, error))
     }
 
-    /// Gives an existing object exactly the settings of the request, and expires the hooks that
-    /// defined it so far.
+    /// Gives an existing object the settings of the request, and expires the hooks that defined it
+    /// so far. Omitted settings are removed, but a tunnel may keep its peers and VLANs, and a
+    /// network its access lists.
     fn apply_edited_object_settings(
         &mut self,
         position: usize,

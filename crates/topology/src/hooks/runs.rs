@@ -19,7 +19,8 @@ use netpipe_registry::compose_hooks::{HookCommand, RecordedHook, SidecarRun};
 use netpipe_spec::ComposeName;
 
 /// Returns the current run (one start of the Compose sidecar's container) if one of `hooks` has
-/// already recorded it. Otherwise returns a new run with the next number.
+/// already recorded it. A `docker compose run` container gets its service's latest run, if there is
+/// one. Otherwise returns a new run with the next number.
 pub(super) fn current_or_next_sidecar_run(
     hooks: &[RecordedHook],
     sidecar: &OwnSidecarContainer,

@@ -146,8 +146,8 @@ impl OwnComposeSidecarContext {
             .unwrap_or_default())
     }
 
-    /// Returns whether an earlier run has recorded this hook. Only a recorded hook can run while a
-    /// shared store is unreachable.
+    /// Returns whether the project has this hook recorded, from any run, and it has not expired.
+    /// Only a recorded hook can run while a shared store is unreachable.
     pub fn is_hook_recorded(&self, ctx: &Context, request: &HookCommand) -> Result<bool> {
         Ok(self
             .read_hooks(ctx)?
