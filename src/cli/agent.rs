@@ -433,7 +433,8 @@ fn init_logging_and_tune_malloc(
     global: &GlobalOptions,
 ) -> ConsolePrinter {
     netpipe_sys::heap::tune_malloc_for_low_memory();
-    // Without `--log-format`, the log is JSON unless stdout is a terminal.
+    // Without `--log-format`, the log is JSON unless stdout is a terminal. `--json` makes it JSON
+    // in any case.
     let logs_json = format.map_or_else(
         || !ConsolePrinter::is_terminal(),
         |format| format == LogFormat::Json,

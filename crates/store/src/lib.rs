@@ -76,9 +76,10 @@ pub trait Kv: Send + Sync {
     /// revision (etcd: `KV.Txn`).
     ///
     /// # Errors
-    /// Fails with [`KvError::EmptyKey`], [`KvError::DuplicateKey`], [`KvError::TooManyOps`],
-    /// [`KvError::RequestTooLarge`], [`KvError::LeaseNotFound`], any error of [`Kv::range`], or a
-    /// storage failure. A transaction that fails changes nothing.
+    /// Fails with `KvError::EmptyKey`, `KvError::DuplicateKey`, `KvError::TooManyOps`,
+    /// `KvError::RequestTooLarge`, `KvError::LeaseNotFound`, any error of `Kv::range`, or a storage
+    /// failure. A transaction that the store rejects changes nothing. But if a remote store's
+    /// response is lost, the call fails although the transaction may have been applied.
     fn txn(&self, txn: &Txn) -> KvResult<TxnResponse>;
 
     /// Like [`Kv::txn`], but may return before the change is on disk, where that is faster. The

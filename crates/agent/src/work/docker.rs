@@ -285,8 +285,8 @@ pub(super) fn sync_container_endpoints(
     outcome.and(shared.docker.record_address_owners(ctx, container))
 }
 
-/// Warns about container labels that have no effect. Errors are ignored, because a failing engine
-/// or store is reported under its own key.
+/// Warns about container labels that have no effect. An error is ignored, and the check is not
+/// retried. An outage of the engine or the store is reported under its own key.
 pub(super) fn warn_of_ineffective_labels(
     shared: &AgentSharedResources,
     socket: &Path,
@@ -374,8 +374,8 @@ pub(super) fn remove_unused_tenant_networks(shared: &AgentSharedResources) -> Re
         Ok(unused) if !unused.is_empty() => {
             run_store_write_unless_paused(shared, docker_declared::remove_unused_networks)
         }
-        // A read error is reported under `WorkKey::Store`, and a full pass follows when the store
-        // returns.
+        // Every read error is ignored. `WorkKey::Store` reports an unreachable store, and the next
+        // full pass reads again.
         _ => Ok(WorkOutcome::Done),
     }
 }

@@ -154,7 +154,8 @@ impl AgentLivenessLease {
         matches!(self.0.try_lock(), Err(TryLockError::WouldBlock))
     }
 
-    /// Revokes the lease, which deletes its keys. Waits at most `REVOKE_TIMEOUT`.
+    /// Tries to revoke the lease, which deletes its keys. Waits at most `REVOKE_TIMEOUT`. After a
+    /// failed renewal there is no connection, so the lease is left to expire.
     pub(super) fn revoke_lease(&self) {
         let session = Arc::clone(&self.0);
         let (result_tx, result_rx) = mpsc::channel();

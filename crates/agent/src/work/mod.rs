@@ -138,7 +138,8 @@ impl WorkRunner<WorkKey> for Arc<AgentSharedResources> {
     }
 }
 
-/// Returns the kind and the name under which problems with `key` are reported.
+/// Returns the kind and the default name under which problems with `key` are reported. The work on
+/// an object or its leases replaces that name once it has read the record.
 fn describe_work_key(key: &WorkKey) -> WorkSubject {
     match key {
         WorkKey::All | WorkKey::Kind(_) | WorkKey::Store | WorkKey::Presence => {
@@ -476,8 +477,8 @@ impl AgentSharedResources {
     }
 
     /// Returns whether the engine at `socket` may be queried, which requires that it runs and is
-    /// not marked as silent (hung). Otherwise the caller skips its work until the full pass that
-    /// follows the engine's return. For a silent engine, queues a probe.
+    /// not marked as silent (hung). Otherwise the caller skips its work or does without the engine.
+    /// A full pass follows the engine's return. For a silent engine, queues a probe.
     fn probe_engine_or_queue_recheck(&self, socket: &Path) -> bool {
         let is_silent = lock_ignoring_poison(&self.memory.silent_engines)
             .contains(&canonical_socket_path(socket));

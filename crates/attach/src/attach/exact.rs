@@ -408,7 +408,8 @@ fn plan_steps_to_draft(
     })
 }
 
-/// Returns whether the change from `before` to `after` cannot be applied to the existing link.
+/// Returns whether the two records alone show that the change needs a new link.
+/// `can_link_take_change` also checks the link's name and the target's other attachments.
 pub(super) fn needs_new_link(before: &AttachmentRecord, after: &AttachmentRecord) -> bool {
     // A lease stores its router only if the lease provides the default route, so changing the
     // default route needs a new lease.

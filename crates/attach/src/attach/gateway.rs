@@ -89,8 +89,9 @@ fn is_multi_access_link(record: &AttachmentRecord, attach_point: &AttachPoint) -
         AttachPoint::OnNic(_) => !record
             .nic_mode()
             .is_some_and(NicSubinterfaceMode::is_routed),
-        // Only a real NIC is on a shared segment: a virtual link that is moved into the target is a
-        // veth pair or a tunnel, and so point-to-point.
+        // A virtual link that is moved into the target is assumed to be point-to-point, like a veth
+        // pair or a tunnel. So a moved VLAN link or bond does not count as being on a shared
+        // segment, although it is.
         AttachPoint::Nic(_, link) => is_real_nic(link),
         AttachPoint::Nothing | AttachPoint::Veth => false,
     }

@@ -95,8 +95,8 @@ pub fn try_attach_targets(ctx: &Context, jobs: &[TargetAttachJob<'_>]) -> Option
     }
 }
 
-/// Makes one attempt at the batch. Errors are dropped: running the requests one by one reports
-/// them.
+/// Makes one attempt at the batch. An error before the steps run is dropped: running the requests
+/// one by one reports it. A later error is returned as its target's result.
 fn lock_targets_and_attach_batch(
     ctx: &Context,
     jobs: &[TargetAttachJob<'_>],
@@ -209,7 +209,7 @@ pub fn create_attachments(
     let (link_locks, mut host_snapshot) =
         lock_and_snapshot_host_links(ctx, &mut targets, batch_mode)?;
 
-    // Plan every attachment before anything is changed.
+    // Plan every attachment before any of them is reserved or created.
     let mut plans: Vec<TargetAttachPlan> = targets
         .iter_mut()
         .map(|target| target.plan_attachments(ctx, &mut host_snapshot, batch_mode))

@@ -276,8 +276,8 @@ fn answers_inside(netns: &Netns, server: IpAddr) -> bool {
 }
 
 /// Returns whether a tenant's container can use the server on its router. If netpipe's DNS is
-/// enabled, that is true even without an answer: only netpipe's own firewall rules lie in between,
-/// so a silent server is just slow to start.
+/// enabled, that is true even without an answer. Only netpipe's own firewall rules lie in between,
+/// so a silent server is assumed to be still starting.
 fn probe_tenant_router(ctx: &Context, server: IpAddr, netns: &Netns) -> bool {
     if answers_inside(netns, server) {
         return true;

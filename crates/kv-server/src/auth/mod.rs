@@ -137,8 +137,9 @@ impl AuthStore {
         self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Replaces the users and roles with a snapshot's. Tokens stay valid, as they do on the other
-    /// members, unless the snapshot has authentication off.
+    /// Replaces the users and roles with a snapshot's. All tokens are kept, unless the snapshot has
+    /// authentication off. That includes tokens that the other members have revoked in the skipped
+    /// log entries, as for a changed password.
     pub fn replace_state(&self, state: AuthState) {
         let enabled = state.enabled();
         *self.state.write().unwrap_or_else(PoisonError::into_inner) = state;

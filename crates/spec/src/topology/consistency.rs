@@ -107,8 +107,8 @@ fn check_veths_defined_once(topology: &Topology, problems: &mut FileProblems) {
             item.request.ifname.is_some() && item.request.peer_ifname.is_some()
         };
 
-        // Look for an earlier attachment with the two ends swapped. That is a mistake, unless both
-        // attachments name both of their interfaces.
+        // Look at the latest earlier attachment with the two ends swapped. That is a mistake,
+        // unless both attachments name both of their interfaces.
         if let Some(reverse_item) = veths.get(&(&peer.target, &item.request.target))
             && !(names_both_ends(item) && names_both_ends(reverse_item))
         {

@@ -115,7 +115,8 @@ impl Topology {
         Some(topology)
     }
 
-    /// Moves each `vlans` item that names one of the file's tunnels into that tunnel.
+    /// Moves each `vlans` item that names one of the file's tunnels, and that tunnel's bridge, into
+    /// the tunnel.
     ///
     /// A tunnel can get VLANs from its own `trunk` key and from the `vlans` section. Afterwards,
     /// the tunnel's spec has both.

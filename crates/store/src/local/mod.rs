@@ -63,9 +63,10 @@ pub fn ensure_state_dir(state_dir: &Path) -> netpipe_base::Result<()> {
 
 /// The embedded store.
 ///
-/// The file lock is held only during a call, so a long-running process such as the agent blocks
-/// other processes for at most one commit, about half a millisecond. Data read from the file is
-/// cached between calls; a call reads only what other processes have added since.
+/// The file lock is held only during a call, so a long-running process such as the agent usually
+/// blocks other processes for one commit, about half a millisecond. A checkpoint or a crash
+/// recovery takes longer. Data read from the file is cached between calls. A call reads only what
+/// other processes have added since, unless one of them has written a checkpoint.
 #[derive(Debug)]
 pub struct LocalKv {
     path: PathBuf,

@@ -49,8 +49,9 @@ use netpipe_sys::{addr, sysctl};
 
 /// Plans the changes to the host's NAT.
 ///
-/// Without `is_full`, reads no attachments or tunnels, and the plan only shows whether any change
-/// is needed. Unneeded NAT is kept as long as a router exists whose tenant has no network records.
+/// Without `is_full`, does not compare published ports or tunnels, and the plan only shows whether
+/// any other change is needed. Unneeded NAT is kept as long as a router exists whose tenant has no
+/// network records.
 pub(crate) fn plan_nat_changes(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
@@ -72,7 +73,8 @@ struct NatComparison<'a> {
     old_undo_state: Option<NatUndoState>,
     /// The NAT table, unless it is missing or foreign.
     existing_table: Option<NftTableSnapshot>,
-    /// Whether the NAT table belongs to another state directory. Such a table is never changed.
+    /// Whether the NAT table belongs to another state directory. This comparison plans no change to
+    /// such a table.
     is_table_foreign: bool,
 }
 

@@ -193,7 +193,8 @@ impl HostBridge {
     /// Returns whether the bridge is an engine's that must be blocked, and needs a set element for
     /// that.
     fn belongs_on_blocklist(&self) -> bool {
-        // The NAT table already blocks `docker*` and `podman*` by name.
+        // The NAT table blocks `docker*` and `podman*` by name, except for packets from a NAT
+        // bridge whose own name matches the same pattern.
         let is_blocked_by_name = ["docker", "podman"]
             .iter()
             .any(|prefix| self.name.starts_with(prefix));

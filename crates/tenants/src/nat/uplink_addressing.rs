@@ -70,7 +70,8 @@ pub(crate) fn choose_and_store_range(
     Ok(true)
 }
 
-/// Returns whether netpipe has already set up NAT on this host, which leaves an undo state file.
+/// Returns whether netpipe's NAT is set up on this host, as its undo state file shows. That file is
+/// removed when NAT is taken down.
 fn has_used_nat(ctx: &Context) -> bool {
     nat_undo::state_file_exists(ctx)
 }

@@ -24,8 +24,8 @@ use netpipe_sys::link;
 
 /// Plans the change to the nftables table that protects the fabric's traffic on this host.
 ///
-/// If `is_current` is false, `hosts` may be stale, so only the table's rules are updated and its
-/// sets stay unchanged.
+/// If `is_current` is false, `hosts` may be stale, so the table's sets are not compared. If the
+/// table is missing or its rules differ, it is still written whole, with sets built from `hosts`.
 pub(crate) fn plan_host_table_change(
     ctx: &Context,
     hosts: &FabricHosts,

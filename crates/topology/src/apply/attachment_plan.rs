@@ -295,8 +295,8 @@ impl<'t> TargetKernelState<'t> {
     }
 }
 
-/// Returns the task for one attachment, or `None` if it is unchanged. An error rejects only this
-/// attachment.
+/// Returns the task for one attachment, or `None` if it is unchanged. An error gives a `Rejected`
+/// task. Planning then goes on, but the whole target fails when it is applied.
 fn plan_one_attachment(
     host_records: &HostRecordsSnapshot<'_>,
     checker: &mut DriftChecker<'_>,
@@ -913,8 +913,9 @@ fn decide_without_replacement(
     let can_repair = matches!(drift.remedy, Some(DriftRemedy::Repair)) && !needs_attach;
     reasons.extend(drift.lines);
 
-    // So far, `reasons` has the missing addresses and the drift. Without either, the link itself is
-    // fine, and only the shaping, the lists or the services can differ.
+    // So far, `reasons` has the missing addresses and the drift. Without either, the link is left
+    // as it is, even if the file turns probing off. Only the shaping, the lists or the services
+    // then call for a change.
     let action = if !reasons.is_empty() {
         if can_repair {
             AttachmentAction::Repair

@@ -317,9 +317,9 @@ fn complete_spec(
 
 /// Runs those checks of a network's creation or change that are possible now.
 ///
-/// - A network that is managed, now or in the file, is checked in full, unless it has to wait:
-///   pruning has yet to free its addresses, or the file has yet to create its exit. The operation
-///   itself checks those cases later.
+/// - A network that is managed, now or in the file, is checked in full, with two exceptions:
+///   pruning has yet to free its addresses, or the file defines its exit, which may not exist yet.
+///   The operation itself checks those cases later.
 /// - Of any other network that exists already, the members are checked, if the change is allowed at
 ///   all.
 /// - A network whose record matches the file needs no check.
