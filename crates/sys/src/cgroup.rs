@@ -53,7 +53,8 @@ pub fn cached_cgroup_mounts() -> io::Result<&'static [mounts::MountInfo]> {
 }
 
 /// Returns the topmost cgroups whose path relative to `root` satisfies `is_match`. Cgroups that
-/// cannot be read are skipped, because they may be deleted during the scan.
+/// cannot be read are skipped, because they may be deleted during the scan. Reads the children of
+/// at most `MAX_CGROUPS_SCANNED` cgroups.
 pub fn list_topmost_matching(root: &Path, is_match: impl Fn(&Path) -> bool) -> Vec<PathBuf> {
     let mut matches = Vec::new();
     let mut pending = vec![root.to_owned()];
@@ -86,7 +87,8 @@ pub fn list_children(group: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Returns a cgroup and all its descendants, with parents before their children.
+/// Returns a cgroup and its descendants, with parents before their children. Reads the children of
+/// at most `MAX_CGROUPS_SCANNED` cgroups.
 pub fn list_subtree(group: &Path) -> Vec<PathBuf> {
     let mut groups = vec![group.to_owned()];
     // `groups` is also the queue of a breadth-first walk: the children of the cgroups before index

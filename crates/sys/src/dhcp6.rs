@@ -101,7 +101,7 @@ impl From<&MozimLease> for Dhcp6Lease {
 }
 
 /// Requests a DHCPv6 lease. Returns `None` only if `stop_on_silence` is set and no server has
-/// granted a lease within [`SERVER_SILENCE_TIMEOUT`].
+/// granted a lease within `SERVER_SILENCE_TIMEOUT`, or within `timeout` if that is shorter.
 pub fn request_lease(
     client_config: &Dhcp6ClientConfig<'_>,
     timeout: Duration,
