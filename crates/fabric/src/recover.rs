@@ -100,7 +100,8 @@ pub(super) fn recover_as_sole_voter(
     // Ignore signals from here on: the member may already be the only voter, so the request cannot
     // be withdrawn.
     let retry_timer = Interrupt::default().retry_timer(RECOVERY_TIMEOUT, POLL_INTERVAL);
-    // The controller deletes the request file once the member runs as the only voter.
+    // The controller deletes the request file once the member runs as the only voter. It also
+    // deletes the file when it archives the member, which this loop mistakes for success.
     while FabricFileName::Recover.path(state_dir).exists() {
         if !retry_timer.sleep_before_retry()? {
             // Time out, but leave the recovery request file in place. If the store member is merely

@@ -32,8 +32,8 @@ pub struct JoinToken {
     /// The digest of the CA's certificate at the time the token was created.
     pub fabric: HexBytes32,
     pub secret: [u8; 16],
-    /// The expiry time, in seconds since the Unix epoch. Only used to report "expired" after the
-    /// manager has deleted the token.
+    /// The expiry time, in seconds since the Unix epoch. The manager trusts only its own record of
+    /// the token. It uses this time to report "expired" after it has deleted that record.
     pub expires: u64,
     /// The managers' control port.
     pub port: u16,

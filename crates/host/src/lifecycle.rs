@@ -126,7 +126,7 @@ pub enum CrashRecoveryOutcome<T> {
     /// The record was pending in an earlier boot, and has been deleted or reverted to its previous
     /// version.
     Discarded,
-    /// The kernel had only part of the object, so the creation was rolled back.
+    /// The kernel did not have the whole object, so the creation was rolled back.
     RolledBack,
     /// An interrupted removal was finished. Holds the message for `gc`.
     Removed(&'static str),

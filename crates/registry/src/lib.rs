@@ -391,9 +391,9 @@ impl<'a> Registry<'a> {
 
     /// Reserves several new attachments in one transaction, all or none.
     ///
-    /// Returns `false` if a record already exists, an address is taken or requested twice, or the
-    /// writes do not fit. The caller must limit the number of records, with the help of
-    /// `reservation_op_count`.
+    /// Returns `false` if a record already exists, an address is taken or requested twice on one
+    /// layer 2 segment, or the writes do not fit. The caller must limit the number of records, with
+    /// the help of `reservation_op_count`.
     pub fn reserve_attachments(&self, records: &[&AttachmentRecord]) -> Result<bool> {
         let ips_by_record: Vec<Vec<IpAddr>> = records
             .iter()
@@ -476,8 +476,8 @@ impl<'a> Registry<'a> {
     /// Marks a pending record as active, frees whatever the attachment replaces, and returns the
     /// active record.
     ///
-    /// The write does not wait for the disk. A power cut destroys the attachment anyway, and the
-    /// reservation is already on disk.
+    /// The write does not wait for the disk. A power cut destroys the attachment anyway. The
+    /// reservation is already on disk, unless the link is still waiting for its engine to move it.
     pub fn activate_attachment(&self, record: &AttachmentRecord) -> Result<AttachmentRecord> {
         let active = record.to_active();
         let (guard, mut txn) = build_attachment_update_txn(record, &active)?;

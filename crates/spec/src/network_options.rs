@@ -184,7 +184,8 @@ impl NetworkRequest {
     /// Returns whether an existing network has every setting that the request specifies.
     ///
     /// The network may have more. For example, a request without `--subnet` is satisfied by any
-    /// subnets. Access lists and `--exit` are not compared.
+    /// subnets. Access lists and `--exit` are not compared. Any managed network satisfies `--ipv6`,
+    /// even without an IPv6 subnet.
     pub fn is_satisfied_by(&self, registered: &NetworkSpec) -> bool {
         for (requested, actual) in self.spec.zip_options_with(registered) {
             // The exit may change on an existing network, like the access lists.

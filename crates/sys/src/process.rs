@@ -134,7 +134,7 @@ static LAST_FOUND_LISTENER: Mutex<Option<ListenerFd>> = Mutex::new(None);
 ///
 /// - `Some(true)`: `pid` has the socket open, perhaps along with other processes.
 /// - `Some(false)`: there is such a socket, but `pid` does not have it, or has exited.
-/// - `None`: no process has such a socket, or `/proc` cannot be read.
+/// - `None`: this network namespace has no such socket, or `/proc` cannot be read.
 pub fn is_pid_listening_on_unix_socket(pid: u32, path: &str) -> Option<bool> {
     let last_found = lock_ignoring_poison(&LAST_FOUND_LISTENER).clone();
     if last_found.is_some_and(|listener| listener.is_still_open_for(pid, path)) {
@@ -294,9 +294,10 @@ static CHILD_CLOSE_DELAY: libc::timespec = libc::timespec {
     tv_nsec: 1_000_000,
 };
 
-/// A child process that holds sockets open until the parent has closed them, and then exits. It
-/// first closes its copies of the descriptors outside `keep`, so that it does not keep the parent's
-/// locks, pipes or namespaces open.
+/// A child process that holds sockets open for a short, fixed time, in which the parent closes
+/// them. It first closes its copies of the descriptors outside `keep`, so that it does not keep the
+/// parent's locks, pipes or namespaces open. Any other descriptor whose number lies within `keep`
+/// stays open until the child exits.
 ///
 /// The child shares this process's memory, because a fork would copy the page tables and make every
 /// later write a page fault, about 0.5 ms in total. The child therefore also shares this thread's

@@ -108,8 +108,8 @@ pub enum ConvergeScope<'a> {
     /// The records of these attachments have been changed, renamed or deleted. An attachment that
     /// is marked as detaching no longer has a link.
     Attachments(&'a [&'a AttachmentRecord]),
-    /// Only the owner or the names of an attachment have changed. The fields hold the attachment's
-    /// record before and after the change.
+    /// An attachment's owner or names may have changed. This scope does not look for other changes
+    /// to the record. The fields hold the attachment's record before and after the change.
     Renamed(&'a AttachmentRecord, &'a AttachmentRecord),
     /// Only the services or the health of these attachments have changed. This scope does not wait
     /// for the routes lock.
@@ -777,7 +777,8 @@ struct GatewayUpdate<'a> {
     /// The tenant whose router is updated besides NAT.
     tenant: Option<&'a TenantName>,
     /// The networks that the caller is setting up, whose planning failures are errors. With
-    /// `ALL_NETWORKS_FATAL`, no network is being set up, and only the router's failures are errors.
+    /// `ALL_NETWORKS_FATAL`, no network is being set up. The router's planning failures are then
+    /// errors, but NAT's failure to plan a network's bridge is only a warning.
     fatal_networks: NetworksWithFatalErrors<'a>,
     /// The networks whose links and bridges may still have to be deleted.
     removed_networks: &'a [NamedNetworkSpec],

@@ -360,7 +360,7 @@ impl LeaseUpdate {
     }
 
     /// Returns the step that announces the leased addresses to the neighbours, unless announcements
-    /// are off or just the lifetimes have changed.
+    /// are off or `is_lifetime_only` is set.
     fn announce_step(&self) -> Option<Step> {
         let leased_ips: Vec<IpAddr> = self.after.leasing.addresses().map(|ip| ip.ip()).collect();
         let should_announce = self.after.should_announce_addresses()
@@ -466,9 +466,9 @@ fn plan_update_from_responses(
     // A reused lease must not count as fresh, so it keeps its original expiry.
     lease_fallback::backdate_reused_leases(ctx, record, &mut new_leases, reused_leases);
     for error in lease_dependent_routes::unreachable_gateway_errors(record, &new_leases) {
-        // A route's gateway is unreachable with these leases. Fail for a new attachment, which must
-        // be created completely or not at all. For an existing one only warn, so that it survives a
-        // move to another subnet.
+        // A route's gateway is unreachable with these leases. Fail an attach, which must succeed
+        // completely or not at all, even if it extends or replaces an attachment. In a renewal or a
+        // repair only warn, so that the attachment survives a move to another subnet.
         if record.state == RecordState::Pending && !record.restoring {
             return Err(error);
         }

@@ -464,7 +464,8 @@ impl RecordStore {
     }
 
     /// Ends the host's membership of a fabric, and removes the copy unless the settings also name
-    /// its store. Writers of the copy take the same lock, so none of them recreates it.
+    /// its store. Writers of the copy take the same lock, so none of them fills it again. A
+    /// concurrent refresh can still recreate an empty copy.
     pub fn delete_fabric_membership(&self) -> Result<()> {
         let directory = self.config.state_dir.join(LOCAL_COPY_DIR);
         let _lock = lock_local_copy(&self.config.state_dir)?;

@@ -70,7 +70,7 @@ pub(super) struct LossWarningsAndFlags {
     warnings: Mutex<Vec<String>>,
     /// Set after lost changes were republished, which invalidates the local copy's revision.
     pub has_restored: AtomicBool,
-    /// Set if a read-only request has found a loss.
+    /// Set if a read-only request or a dry run has found a loss.
     is_behind: AtomicBool,
 }
 

@@ -410,8 +410,8 @@ impl ClientIdentity {
 /// A query that is waiting for upstream servers. If the client repeats the query, the repeat waits
 /// for the same response.
 ///
-/// An attacker therefore has only one ID to guess (RFC 5452 section 5), and a forwarding loop
-/// through other servers ends here.
+/// Repeats therefore give an attacker no further IDs to guess (RFC 5452 section 5), and a
+/// forwarding loop through other servers ends here.
 struct InFlightQuery {
     client: ClientIdentity,
     is_from_tenant: bool,
@@ -459,7 +459,8 @@ fn is_unreachable_from_tenants(server: &SocketAddr) -> bool {
         IpAddr::V4(ip) => ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
     };
-    // Binding an address succeeds only if the host has that address.
+    // Binding an address succeeds only if the host has that address, unless the sysctl
+    // `ip_nonlocal_bind` is set.
     let is_on_host = || !ip.is_loopback() && UdpSocket::bind((ip, 0)).is_ok();
     is_link_local || is_on_host()
 }

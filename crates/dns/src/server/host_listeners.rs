@@ -29,7 +29,8 @@ use netpipe_exec::dns::port_redirect::{
 const RESTART_HINT: &str = "systemctl restart netpipe-dns";
 
 struct BridgeListener {
-    /// The port of the sockets: netpipe's own port, or 53 if queries cannot be redirected.
+    /// The port of the sockets: netpipe's own port, or 53 if that port cannot be bound or queries
+    /// cannot be redirected.
     port: u16,
     handle: ListenerHandle,
 }

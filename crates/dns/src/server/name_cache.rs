@@ -63,8 +63,8 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(50);
 /// store during a store outage.
 const LOCAL_COPY_READ_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The minimum interval between checks for an outage. Each check opens a file, which is too slow
-/// for every query.
+/// The minimum interval between checks for an outage, unless a read is forced. Each check opens a
+/// file, which is too slow for every query.
 const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A `max_age` that accepts no earlier read, and so forces a new one.
@@ -298,8 +298,8 @@ impl CachedNamesAndAttachments {
                 self.changed_tenants.insert(tenant.clone());
                 self.tenants_changed.notify_one();
                 if spec.outbound.is_some() || spec.exit.is_some() {
-                    // A network with an outbound list or an exit needs netpipe's DNS server even in
-                    // containers with `netpipe.dns=false`, so recheck every container.
+                    // A network with an outbound list or an exit may need netpipe's DNS server even
+                    // in containers with `netpipe.dns=false`, so recheck every container.
                     for cookie in self.containers.netns_cookies() {
                         self.joined.notify_container_changed(cookie);
                     }

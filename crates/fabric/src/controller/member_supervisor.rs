@@ -282,7 +282,8 @@ impl Controller {
     }
 
     /// Declares this host's member to be the fabric's store, if `--recover` or a snapshot restore
-    /// has made it the only member. Returns whether it is the only member.
+    /// has made it the only member. Returns whether it did so, which also requires this host to
+    /// have the CA's key.
     ///
     /// This begins a new epoch of the store, which tells the former voters to stop. This host saves
     /// the epoch locally before writing it to the store, because a host that reads a later epoch

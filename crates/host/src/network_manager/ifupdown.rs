@@ -88,7 +88,8 @@ pub fn detect_management(link: &Link) -> LinkManagementState {
     LinkManagementState::WithAddresses(LinkManagerConfig::Ifupdown(files))
 }
 
-/// Parses the link's configuration from /etc/network/interfaces and every file that it includes.
+/// Parses the link's configuration from /etc/network/interfaces and the files that it includes.
+/// Reads at most `MAX_INCLUDED_FILES` files.
 fn read_link_config_per_file(name: &str) -> Vec<(PathBuf, ParsedLinkConfig)> {
     let mut files = vec![PathBuf::from(INTERFACES_FILE)];
     let mut configs = Vec::new();

@@ -180,8 +180,8 @@ fn write_in_batches(
     Ok(true)
 }
 
-/// Builds the transaction that writes `batch`. It succeeds only if the batch's keys are still as in
-/// `stored`, and no network has changed since `networks_revision`.
+/// Builds the transaction that writes `batch`. It succeeds only if the batch's keys, apart from
+/// index entries, are still as in `stored`, and no network has changed since `networks_revision`.
 fn build_batch_txn(
     batch: &[(Vec<u8>, Vec<u8>)],
     stored: &DestinationSnapshot,

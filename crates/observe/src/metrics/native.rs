@@ -26,8 +26,8 @@ use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsTextBuilder};
 use netpipe_sys::firewall::IpFamily;
 use netpipe_tenants::ipam::network;
 
-/// Appends every `netpipe_…` metric to `text`. `stats` has the containers' usage and traffic, which
-/// the caller has already measured.
+/// Appends the `netpipe_…` metrics to `text`, except those of `render_finding_metrics`. `stats` has
+/// the containers' usage and traffic, which the caller has already measured.
 pub(super) fn append_all_netpipe_metrics(
     ctx: &Context,
     stats: &StatsReport,

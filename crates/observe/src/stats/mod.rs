@@ -196,7 +196,8 @@ enum SamplingMode {
     /// Samples for `netpipe stats`: all counters with rates. Each sample is also saved for the next
     /// command.
     Stats,
-    /// Samples for `netpipe top`: the containers' rates, and only the CPU and memory of the host.
+    /// Samples for `netpipe top`: the containers' rates, and the host without its disks and
+    /// interfaces.
     Screen,
     /// Samples for the metrics: counters without rates, which need only one sample.
     Metrics,

@@ -36,7 +36,7 @@ use netpipe_sys::link_monitor::LinkMonitor;
 use netpipe_sys::procfile::OpenFileCache;
 
 /// The maximum age of a cached inventory. A container without a network causes no link event, so it
-/// is noticed only when the cache expires.
+/// may go unnoticed until the cache expires.
 const INVENTORY_MAX_AGE: Duration = Duration::from_secs(15);
 
 /// The latest container inventory, and a monitor for the link events that invalidate it.

@@ -334,9 +334,10 @@ impl<'a> HostTopology<'a> {
         })
     }
 
-    /// Returns the Open vSwitch bridges, querying the database on first use. The database is the
-    /// one in `record` if it names one, or else the default. `port_name` is the port being looked
-    /// for, and appears only in the error.
+    /// Returns the Open vSwitch bridges, querying the database on first use. The first call chooses
+    /// the database: the one in `record` if it names one, or else the default. Later calls get the
+    /// same bridges, whatever their `record`. `port_name` is the port being looked for, and appears
+    /// only in the error.
     fn read_ovs_bridges(
         &self,
         port_name: &str,

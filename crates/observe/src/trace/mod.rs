@@ -694,8 +694,9 @@ impl PathWalker<'_> {
             return false;
         };
 
-        // A missing firewall accept rule for the bridge can explain only a drop by the firewall.
-        // The blockages that blame the firewall are among those with `is_certain`.
+        // A missing firewall accept rule for the bridge can explain only a drop by the firewall. A
+        // drop by a default-deny firewall has `is_certain`. A drop by a rule with conditions does
+        // not, and so is not blamed on the missing rule.
         let may_be_firewall_drop = blockage.is_certain;
         let mut drifts = attachments.iter().flat_map(|attachment| &attachment.drift);
         drifts.any(|drift| may_be_firewall_drop || !matches!(drift, Drift::NoRule(_)))

@@ -88,8 +88,8 @@ fn parse_port_mappings(config: &CniConfig) -> Result<Vec<PortMapping>> {
 /// Adds the container's published ports and aliases from the runtime to `options`.
 ///
 /// A runtime may connect a container's networks concurrently, and passes the same ports to each.
-/// The returned lock keeps the other networks from publishing those ports too. It is `None` if this
-/// network has nothing to publish.
+/// The returned lock keeps the other networks from publishing those ports too. It is `None` if the
+/// runtime passes no ports, or the network has no NAT.
 pub(super) fn lock_and_fill_port_and_alias_options(
     ctx: &Context,
     cni_env: &CniEnvParameters,

@@ -120,7 +120,8 @@ fn run_command(
 
     let command = Command::parse(&cni_env.command)?;
     let result = run_as_main_or_ipam_plugin(command, cni_env, &config?, warn);
-    // STATUS reports its failures with an error code of its own.
+    // STATUS reports its failures with an error code of its own. An unreadable configuration has
+    // already returned above, with the usual code.
     if command == Command::Status {
         return result.map_err(CniError::into_status_command_error);
     }

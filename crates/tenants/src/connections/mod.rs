@@ -37,8 +37,7 @@ pub struct HostConnectionCountsReport {
     version: u32,
     /// The connection counts of each service backend on the host.
     pub connections: Vec<BackendConnectionCounts>,
-    /// The ports that are published on all hosts, but that something else already uses on this
-    /// host.
+    /// The ports that are published on all hosts, but that something else uses too on this host.
     pub conflicts: Vec<FabricPortConflict>,
     /// On a drained host, the containers whose connections delay the drain. `None` if the host is
     /// not drained or cannot list sockets.

@@ -66,7 +66,7 @@ fn parse_options(words: &[String]) -> Vec<RuleOption<'_>> {
         let Some(name) = words.next() else {
             return options;
         };
-        // Only a comment's text may look like the next option.
+        // A word that looks like an option counts as a value only after `--comment`.
         let value = words.next_if(|word| name == "--comment" || !word.starts_with(['-', '!']));
         options.push(RuleOption {
             is_negated,
