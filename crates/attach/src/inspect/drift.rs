@@ -108,8 +108,8 @@ pub enum Drift {
 }
 
 impl Drift {
-    /// Returns whether this drift can only be repaired by recreating the link. Other drift is
-    /// repaired in place.
+    /// Returns whether this drift can only be repaired by recreating the link. `needs_new_link`
+    /// also recreates a port with VLANs that has lost its bridge.
     fn rules_out_in_place_repair(&self) -> bool {
         match self {
             Self::Peer(drift) => drift.rules_out_in_place_repair(),

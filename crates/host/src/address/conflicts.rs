@@ -237,7 +237,7 @@ enum Verdict<'a> {
 /// address counts as free but keeps its records. At `Recorded`, an abandoned address is freed.
 ///
 /// At `Restoring`, a repair gives the link an address that it had before. That fails only if a
-/// running container of this host has the address.
+/// container of this host has the address, and is running or cannot be queried.
 fn reject_or_reclaim_for_host_link(
     ctx: &Context,
     conflict: AddressConflict,

@@ -113,7 +113,7 @@ impl<'a> AddressConflictQuery<'a> {
 
 /// Fails if one of the addresses is in use, after freeing stale claims on them. An attachment's
 /// addresses are not looked up in the registry here. Probes are slow, so they are only queued: the
-/// caller sends them while it holds no lock, and then calls this function again.
+/// caller sends them, if possible while it holds no lock, and then calls this function again.
 ///
 /// # Errors
 /// Returns a conflict that names the address's owner.

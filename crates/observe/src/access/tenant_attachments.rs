@@ -117,8 +117,8 @@ impl FlowClientOrDestination {
     }
 
     /// Returns whether the peer is a client whose real address was hidden by masquerading on the
-    /// way to a published port. This also happens to other containers of the same host. Only the
-    /// access list entry `internet` would allow such a client.
+    /// way to a published port. This also happens to other containers of the same host. The
+    /// narrowest keyword of an access list that allows such a client is `internet`.
     pub fn is_masqueraded(&self) -> bool {
         let Self::Client(client) = self else {
             return false;
