@@ -155,7 +155,8 @@ pub enum DhcpOrSlaacResult {
 }
 
 /// Requests a DHCPv4 lease, asking for `previous_address` first. Returns `None` only if
-/// `stop_on_silence` is set and no server has replied within [`SERVER_SILENCE_TIMEOUT`].
+/// `stop_on_silence` is set and no server has replied within `SERVER_SILENCE_TIMEOUT`, or within
+/// `timeout` if that is shorter.
 pub fn request_lease(
     client_config: &Dhcp4ClientConfig,
     previous_address: Option<Ipv4Addr>,
