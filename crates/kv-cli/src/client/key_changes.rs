@@ -40,7 +40,7 @@ impl<'a> KeyRangeWatcher<'a> {
     }
 
     /// Returns the range's keys: immediately on the first call, and on later calls once they may
-    /// have changed. Only the first call fails if no server answers.
+    /// have changed. The first call, and the first after a `reset`, fails if no server answers.
     pub async fn next_snapshot(&mut self) -> Result<pb::RangeResponse> {
         if !self.has_read {
             let remote = self.remote;
