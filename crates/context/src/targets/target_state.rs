@@ -649,8 +649,9 @@ fn has_same_ends(a: &AttachmentRecord, b: &AttachmentRecord) -> bool {
 /// Returns whether other attachments may take a record's addresses and ports.
 ///
 /// A namespace that cannot be found by name may still exist: a process may hold it, or an engine
-/// may call netpipe in another mount namespace. In such cases, only the disappearance of the link's
-/// host end proves that the namespace was deleted.
+/// may call netpipe in another mount namespace. So a proof of its deletion may be required: the
+/// link's host end has disappeared, or no path leads to a namespace with the recorded cookie. See
+/// `is_target_provably_gone`.
 pub fn may_reclaim_addresses_and_ports(
     ctx: &Context,
     record: &AttachmentRecord,
