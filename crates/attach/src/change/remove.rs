@@ -50,8 +50,7 @@ use netpipe_tenants::{ConvergeScope, converge};
 /// Detaches one attachment. The caller holds the target's lock. The record is first marked as
 /// detaching, so that another command can finish the removal after a crash.
 ///
-/// # Errors
-/// Lists everything that could not be removed. The record is kept, so that the command can be
+/// # Errors Says what could not be removed. The record is kept, so that the command can be
 /// repeated.
 pub fn remove_attachment(
     ctx: &Context,

@@ -50,8 +50,8 @@ pub struct DeniedTrafficRow {
     pub age: Option<u64>,
     /// Whether probes of `netpipe trace` account for all packets of this row.
     pub only_trace: bool,
-    /// Whether the host masqueraded the client's address. The entry that netpipe suggests for such
-    /// a client is `internet`, which also admits every other internet client.
+    /// Whether the host masqueraded the client's address. The narrowest keyword of an access list
+    /// that allows such a client is `internet`, which also admits every other internet client.
     #[serde(rename = "masqueraded", skip_serializing_if = "std::ops::Not::not")]
     pub is_masqueraded: bool,
 }

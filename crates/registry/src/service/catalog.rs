@@ -92,7 +92,8 @@ pub struct ServiceWithBackends {
 }
 
 /// Everything that a store holds about services. Building the catalog reads every attachment
-/// record, so it is never built when a container starts.
+/// record, so a container's start normally avoids it. It may be needed if the container reuses an
+/// address that another host has just released.
 #[derive(Debug, Clone, Default)]
 pub struct ServiceCatalog {
     pub services: BTreeMap<ServiceId, ServiceWithBackends>,
