@@ -165,7 +165,7 @@ pub fn main() -> ExitCode {
         .first()
         .and_then(|program| Path::new(program).file_name());
     if program_name == Some(RUNC_WRAPPER_NAME.as_ref()) {
-        // This call returns only if runc could not be executed.
+        // This call returns only if the hook could not be added or runc could not be executed.
         let error = runc_wrapper::add_hook_and_exec_runc(&args[1..]);
         text_printer().print_error(&error);
         return ExitCode::FAILURE;

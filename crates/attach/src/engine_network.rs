@@ -245,8 +245,9 @@ fn take_over_previous_record(
         // and so inherits the old one.
         NameHolder::Gone if record_by_container_id.is_none() => Ok(Some(record_under_name)),
         NameHolder::Gone => {
-            // Both containers were renamed before a reboot. Move the other container's record to
-            // its id, so that each container finds its own record.
+            // This container has its own record under another name, as when both containers were
+            // renamed before a reboot. Move the other container's record to its id, so that each
+            // container finds its own record.
             rename_to_id_or_detach(ctx, &record_under_name)?;
             Ok(record_by_container_id)
         }
@@ -538,7 +539,8 @@ fn check_same_container(ctx: &Context, record: &AttachmentRecord) -> Result<()> 
     }
 }
 
-/// The link's addresses and route destinations, as reported by the last plugin of a CNI chain.
+/// The link's addresses and the destinations of all routes, as reported by the last plugin of a CNI
+/// chain.
 #[derive(Debug)]
 pub struct CniPrevResult {
     pub addresses: Vec<IpNetwork>,

@@ -20,8 +20,8 @@ use netpipe_plan::router::names;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, NetworkRecord};
 use netpipe_spec::LinkKind;
 
-/// Removes the attachment if its network was deleted or another host now owns its address. Both
-/// conditions are checked under the attachment's lock.
+/// Removes the attachment if it is on a tenant's network, and that network was deleted or another
+/// host now owns its address. Both conditions are checked under the attachment's lock.
 pub fn detach_if_evictable(ctx: &Context, owner: &AttachmentId) -> Result<()> {
     let Some(record) = ctx.registry()?.attachment(owner)? else {
         return Ok(());

@@ -49,9 +49,9 @@ pub(crate) fn read_attachment_network_record(
 
 /// Returns the record that an attachment in `network` should have.
 ///
-/// `None` means that there is nothing to update in place: the record is up to date, or the network
-/// has moved to another bridge or VLAN. In a new subnet, the subnet itself is a placeholder for the
-/// address that `auto` will choose.
+/// `None` means that there is nothing to update in place: the record is up to date, its inherited
+/// settings are unknown, or the network has moved to another bridge or VLAN. In a new subnet, the
+/// subnet itself is a placeholder for the address that `auto` will choose.
 pub(crate) fn plan_record_matching_network(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -79,8 +79,8 @@ pub(crate) fn list_subnets_needing_address(
 }
 
 /// Returns a copy of the attachment's record with the network's current settings, and with
-/// `added_addresses` for new subnets. Returns `None` if nothing changes, or if the network has
-/// moved to another bridge or VLAN.
+/// `added_addresses` for new subnets. Returns `None` if nothing changes, if the inherited settings
+/// are unknown, or if the network has moved to another bridge or VLAN.
 fn apply_network_settings(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -147,14 +147,15 @@ fn avoid_default_route_clashes(
     let read_target_records = || ctx.registry()?.attachments_of_target(&record.owner.target);
 
     if updated.gateways.is_empty() {
-        // The attachment has no gateway, and so no default route. The metric that ranked such a
-        // route below another interface's has no use any more.
+        // The attachment has no gateway, so drop the metric that ranked its default route below
+        // another interface's. This also happens if `default_route` leaves it a direct route.
         if updated.metric == Some(backup_metric) {
             updated.metric = None;
         }
     } else if record.gateways.is_empty() {
-        // The attachment gains its first default route. If the container has one through another
-        // interface already, the backup metric ranks the new route below that one.
+        // The attachment gains its first gateway. If the container has a default route already, the
+        // backup metric ranks the new route below that one. The search includes this attachment's
+        // own stored record, so its own `default_route` counts too.
         let target_records = read_target_records()?;
         if target_records
             .iter()

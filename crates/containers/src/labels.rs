@@ -169,8 +169,9 @@ impl EngineLabels {
     /// which belong to its `pre_start` hook container.
     ///
     /// Also marks the hook as a one-off job, as `docker compose run` would. Image labels must
-    /// already be removed from both. Does nothing if `service_labels` belong to a different Compose
-    /// service.
+    /// already be removed from both. Does nothing if `service_labels` are not those of a container
+    /// that Compose created for the same service, or if these labels have access lists of their
+    /// own.
     pub fn inherit_hook_service_labels(&mut self, service_labels: &Self) {
         // A Compose `pre_start` hook never has access list labels of its own, apart from those of
         // its image. A container that has some was started with `docker run --volumes-from`
@@ -203,8 +204,8 @@ impl EngineLabels {
         self.keys().any(|name| is_access_list_label(name))
     }
 
-    /// Returns whether the container declares services or published ports. A one-off job inherits
-    /// only the access lists of its Compose service, so it has neither.
+    /// Returns whether the container declares services or published ports. A one-off job counts as
+    /// having neither, even if it carries those labels of its Compose service.
     pub fn has_services_or_ports(&self) -> bool {
         !is_one_off(self) && (declares_service_backend(self) || self.contains_key(PUBLISH_LABEL))
     }
@@ -213,8 +214,8 @@ impl EngineLabels {
     pub fn parse(&self) -> ContainerLabels {
         // Leave the service label out unless it makes the container a service's backend; an entry
         // `<NAME>:<PORT>`, for example, just announces a port. Otherwise a mistake in that label
-        // would make the container lose its published ports. netpipe's daemon reports such a
-        // mistake separately.
+        // would make the container lose its published ports. The result does not report such a
+        // mistake.
         let mut labels = self.all.clone();
         labels.retain(|name, _| name != SERVICE_LABEL || declares_service_backend(self));
 

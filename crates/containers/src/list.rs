@@ -157,8 +157,8 @@ impl EngineClient {
     }
 
     /// Reduces `labels` to the labels that take effect. The image's netpipe labels are removed,
-    /// except its access lists, which can only restrict access. If the image no longer exists, all
-    /// labels are kept.
+    /// except its valid access lists, which can only restrict access. If the image no longer
+    /// exists, all labels are kept.
     pub fn remove_image_labels(
         &mut self,
         labels: &mut EngineLabels,

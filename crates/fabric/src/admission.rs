@@ -321,17 +321,18 @@ impl FabricAdminClient {
         Ok(())
     }
 
-    /// Rolls back a host's admission to the fabric. Records that the host already had in an
-    /// external etcd are kept.
+    /// Rolls back a host's admission to the fabric. The host is deregistered even if it was
+    /// repeating an earlier join. Records that it already had in an external etcd are kept, unless
+    /// the import created keys and changed none.
     pub(super) fn roll_back_admission(
         &self,
         joining_host: &JoiningHost<'_>,
         undo_log: &AdmissionUndoLog,
     ) -> Result<()> {
         let delete_records = |registry: &Registry<'_>| {
-            // In an external etcd, the host may have had records before the join, which must
-            // survive. All of its records are deleted there only if the import did nothing but
-            // create keys.
+            // In an external etcd, the host may have had records before the join, which should
+            // survive. An import that did nothing but create keys is taken to show that it had
+            // none. Only then are all of its records deleted there.
             if self.runs_own_store || undo_log.imported.has_only_new_keys() {
                 self.delete_host_records(registry, joining_host.name)?;
             }

@@ -227,9 +227,9 @@ impl ShapingStep {
     ///
     /// `tc qdisc replace` adds or changes a qdisc. Three changes need a `del` too:
     /// - All shaping ends: the root is deleted.
-    /// - A delay is added to a rate, or taken from it: the root changes between tbf and netem, so
-    ///   the old root is deleted first.
-    /// - The rate ends and the delay stays: only the tbf below netem is deleted.
+    /// - netem (delay, loss and the like) is added to a rate, or gives way to one: the root changes
+    ///   between tbf and netem, so the old root is deleted first.
+    /// - The rate ends and netem stays: only the tbf below netem is deleted.
     pub fn to_shell_command(&self, enter: &str) -> String {
         let Self {
             dev,

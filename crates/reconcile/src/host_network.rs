@@ -29,8 +29,9 @@ use netpipe_registry::port::{DirectRouteRecord, NicPortRecord};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, escape_and_truncate};
 
-/// Returns the bridges that were created on request, or that have recorded VLANs. Other bridge
-/// records only name the topology that the bridge belongs to, and have nothing to reconcile.
+/// Returns the bridges that were created on request or have recorded VLANs, and the unreadable
+/// bridge records. Other records only say who owns or uses the bridge, and have nothing to
+/// reconcile.
 pub(super) fn list_bridge_objects(ctx: &Context) -> Result<ReconciledObjects> {
     let mut records = ctx
         .registry()?

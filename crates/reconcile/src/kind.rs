@@ -250,7 +250,8 @@ impl ObjectId {
     }
 
     /// Loads the object from its current record, or returns `None` if it no longer exists. For an
-    /// attachment or a link without a record, reads only the objects of its own target.
+    /// attachment, reads only the records of its target. For a stray link, searches only the host
+    /// and the link's namespace.
     pub fn load_object(&self, ctx: &Context) -> Result<Option<Box<dyn ReconciledObject>>> {
         // Narrow the search by what the key reveals, and then pick the object with exactly this
         // key.

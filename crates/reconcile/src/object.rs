@@ -171,7 +171,7 @@ pub enum DriftRemedy {
     /// A port that every host opens is already in use on this host, and only an administrator can
     /// free it.
     FreePort,
-    /// The comparison failed. The diff's lines give the reason.
+    /// The state of an attachment's target cannot be read. The diff's lines give the reason.
     Unknown,
     /// There is no remedy, because the record cannot be read.
     Unreadable,

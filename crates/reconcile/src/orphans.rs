@@ -135,8 +135,9 @@ impl CandidateKind<'_> {
 
 /// Tells from a link's owner mark whether the link may be an orphan.
 ///
-/// It matches only this host's and this store's marks. Links of other hosts in this namespace, and
-/// of other stores on this host, are left to their own `gc`.
+/// It matches only this store's marks. Links of other stores, and other hosts' attachments and
+/// shims, are left to their own `gc`. The marks of automatic bridges and VLANs name no host, so
+/// they match whichever host of this store created the link.
 struct LinkClassifier {
     recorded_links: RecordedLinks,
     /// `netpipe:STORE/HOST/`, with which the marks of this host's attachments and tunnels start.

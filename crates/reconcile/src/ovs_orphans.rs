@@ -22,7 +22,7 @@ use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::ovsdb::{self, OvsBridgeRow, OvsPortRow, OvsdbClient};
 
 /// Removes orphans from every Open vSwitch database of this host: the default database, and those
-/// named in records.
+/// named in attachments' records.
 pub fn remove_orphans_in_all_ovsdbs(
     ctx: &Context,
     force: bool,

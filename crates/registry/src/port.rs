@@ -73,7 +73,7 @@ pub struct MovedNicConfig {
     #[serde(default, with = "stored_format")]
     pub addresses: Vec<RawAddress>,
     /// The link-local addresses (fe80::/10), which are copied so that both the NIC and the bridge
-    /// have them.
+    /// have them. Any that the bridge had already are left out.
     #[serde(default, with = "stored_format")]
     pub copied: Vec<RawAddress>,
     /// The moved routes, in creation order. Routes without a next hop come first, because they make

@@ -55,7 +55,8 @@ pub fn encode<T: Serialize>(record: &T) -> Result<Vec<u8>> {
 /// field has passed its own parser.
 ///
 /// # Errors
-/// Fails if the value is not a record of this type, or was written by a newer netpipe.
+/// Fails if the value is not a record of this type, or has a version that only a newer netpipe
+/// supports.
 pub fn decode<T: for<'de> Deserialize<'de>>(key: &[u8], value: &[u8]) -> Result<T> {
     let version = read_version(key, value)?;
     check_version_is_supported(key, version)?;

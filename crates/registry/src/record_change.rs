@@ -137,7 +137,7 @@ impl<'a> RecordBeforeAndAfter<'a, AttachmentRecord> {
     }
 
     /// Returns the record before and after the change, like [`Self::before_and_after`], but only
-    /// where it is a service backend. Other attachments are not decoded.
+    /// where it is a service backend. Most other attachments are not decoded.
     pub fn backend_before_and_after(&self) -> [Option<&AttachmentRecord>; 2] {
         [self.before.get_if_backend(), self.now.get_if_backend()]
     }
@@ -165,7 +165,8 @@ impl LazyRecord<'_, AttachmentRecord> {
         self.get().filter(|record| record.backend.is_some())
     }
 
-    /// Returns the attachment if it has a discovery listing. Other attachments are not decoded.
+    /// Returns the attachment if it has a discovery listing. Most other attachments are not
+    /// decoded.
     pub fn get_if_has_listing(&self) -> Option<&AttachmentRecord> {
         if !self.bytes.is_some_and(may_have_discovery_listing) {
             return None;

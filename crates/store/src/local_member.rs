@@ -113,7 +113,8 @@ fn add_members_file_to_config(
 
 /// Returns the name of the auth role that marks a private key as revoked. `digest` is the
 /// hexadecimal SHA-256 of its public key, of which the name has the first 32 digits. While that
-/// role exists, a member with `--known-users-only` rejects certificates for that key.
+/// role exists and authentication is on, a member with `--known-users-only` rejects certificates
+/// for that key.
 ///
 /// A role is needed because all managers (the hosts that run a fabric's store) authenticate as the
 /// user `root`, so deleting a user cannot lock out a single manager.

@@ -19,8 +19,8 @@ use netpipe_spec::BackendHealth;
 /// What the agent knows about one container's health.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ContainerHealthState {
-    /// The health that the engine reported, or `None` until it has been queried about the
-    /// container's current run.
+    /// The health that the engine reported, in an event or in response to a query. `None` until it
+    /// is known for the container's current run.
     reported: Option<BackendHealth>,
     /// The signals that the container is configured to stop on, or `None` until the engine has
     /// responded.
@@ -69,6 +69,7 @@ impl ContainerHealthState {
     }
 
     /// Applies the result of a health check, unless the container is paused, stopping or stopped.
+    /// While the health is still unknown, only a failed check is applied.
     fn apply_check_result(&mut self, result: BackendHealth) {
         use BackendHealth::{Healthy, Starting, Unhealthy};
         let takes_effect = match self.reported {

@@ -527,7 +527,8 @@ fn list_unregistered_ips_in_use(
         .filter(|address| Some(address.link) != replaced_link);
     used.extend(addresses_on_other_links.map(|address| address.ip.ip()));
 
-    // The host is not part of a routed network, so its addresses cannot conflict there.
+    // A routed network is separate from the host's other networks, so the host's addresses in those
+    // cannot conflict there.
     if request.link.kind != Some(LinkKind::Routed) {
         used.extend(ip_and_mac_in_use::list_host_and_gateway_ips(
             ctx,

@@ -36,7 +36,8 @@ use netpipe_spec::{
 /// The differences between a request and a record.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct AttachRequestDiff {
-    /// The differences that make `attach` fail unless `--exact` is passed. See [`AttachmentDiff`].
+    /// The differences that make `attach` fail unless `--exact` or `--replace` is passed. See
+    /// `AttachmentDiff`.
     pub conflicts: Vec<String>,
     /// The settings that the attachment has but the request omits. They do not keep the attachment
     /// from satisfying the request.
@@ -66,8 +67,8 @@ impl AttachRequestDiff {
         self.lists.is_some() || self.services.is_some()
     }
 
-    /// Returns whether the request differs from the record in nothing but access lists and
-    /// services.
+    /// Returns whether the request changes at most the access lists and services. The settings that
+    /// the request omits (`extras`) do not count as changes.
     pub fn leaves_link_unchanged(&self) -> bool {
         self.conflicts.is_empty() && !self.adds_addresses() && self.missing_leases.is_empty()
     }
@@ -467,7 +468,8 @@ pub fn with_previous_access_lists(
 /// Copies the replaced attachment's traffic shaping and port security into a request that omits
 /// them, because both persist until they are cleared or changed.
 ///
-/// Port security is not copied at container start, where the request always specifies it.
+/// Port security is not copied at container start. There the request comes from the container's
+/// labels, which must name it if it is wanted.
 pub fn with_previous_shape_and_security(
     request: &AttachRequest,
     previous: &AttachmentRecord,

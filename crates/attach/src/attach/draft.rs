@@ -320,9 +320,9 @@ impl AttachmentDraft {
     /// Returns the name (or name pattern) and kind of each new host link that a network manager
     /// might take over.
     ///
-    /// Only the first attachment on a bridge or NIC, or an attachment of the host itself, has such
-    /// links. For other attachments the list is empty, which skips the slow check for network
-    /// managers.
+    /// The list has links only if the attachment creates a bridge, a VLAN interface or a shim, or
+    /// attaches the host itself. For other attachments it is empty, which skips the slow check for
+    /// network managers.
     fn host_links_to_create(&self) -> Vec<(&str, &str)> {
         match &self.attach_point {
             // A bridge that does not exist yet is created together with the first veth pair.

@@ -378,10 +378,10 @@ impl LeaseRenewer {
     }
 
     /// Removes a lease that has expired or been refused from the link and the record, unless
-    /// another process has meanwhile leased a different address.
+    /// another process has meanwhile leased a different IPv4 address.
     fn drop_lost_lease(&mut self, ctx: &Context, kind: LeaseKind) -> Result<()> {
         let _lock = ctx.lock_target(&self.record.owner.target)?;
-        // Only a DHCPv4 lease has a binding, so the check for another address skips other kinds.
+        // The check for another address covers DHCPv4 leases only.
         let lost_binding = self
             .record
             .leasing

@@ -165,8 +165,9 @@ pub fn restart_if_needed(ctx: &Context, owner: &AttachmentId, is_new_link: bool)
     }
 }
 
-/// Restarts the renewer after a failed replacement was rolled back. Errors are only warnings,
-/// because the replacement's error is the one to report.
+/// Restarts the renewer after a failed replacement was rolled back. Never fails, because the
+/// replacement's error is the one to report. A failed restart causes a warning, and a failure to
+/// list the records is ignored.
 pub fn restart_after_failed_replace(ctx: &Context, request: &AttachRequest) {
     let records = ctx
         .recorded_target_name(&request.target)
@@ -189,7 +190,7 @@ pub fn restart_after_failed_replace(ctx: &Context, request: &AttachRequest) {
 }
 
 /// Runs `netpipe dhcp hold` as a detached process, and returns its PID. Waits until the renewer is
-/// running, unless the engine is waiting for this process.
+/// running, unless this process is a hook, which blocks the engine's API.
 fn spawn_renewer(ctx: &Context, owner: &AttachmentId) -> Result<u32> {
     let args = build_dhcp_hold_args(ctx, owner)?;
     let error_message = || "cannot start a process in the background".to_owned();

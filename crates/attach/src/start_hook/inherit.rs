@@ -121,7 +121,7 @@ fn name_in_two_engines_error(record: &AttachmentRecord) -> Error {
 }
 
 /// Moves a renamed container's records to its new name, unless that name already has records. Skips
-/// a record whose old name is locked.
+/// veth pairs, and a record whose old name is locked.
 fn move_records_after_rename(ctx: &Context, resolved_target: &ResolvedTarget) -> Result<()> {
     // Postpone the rename while the shared store is unreachable.
     let Some(registry) = ctx.records.up_to_date_registry()? else {

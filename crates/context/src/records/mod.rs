@@ -72,7 +72,8 @@ pub const STORE_RESTART_TIMEOUT: Duration = Duration::from_secs(25);
 /// How a request accesses the records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StoreAccessMode {
-    /// Only reads, and creates no store. In a process with a cache, reads may lag behind the store.
+    /// For work that only reads. Creates no store, but opening a shared store still replays this
+    /// host's offline changes to it. In a process with a cache, reads may lag behind the store.
     Read,
     /// Like `Read`, but uses the local copy during an outage, so that status reports still work.
     Report,

@@ -171,7 +171,8 @@ fn replay_batch(
 }
 
 /// Writes the changes in one transaction, with as many `freed_address_ops` as fit into it. Returns
-/// false, and writes nothing, if a record has changed in the store.
+/// false, and writes nothing, if a record has changed in the store, unless its change
+/// `is_unconditional_deletion`.
 fn try_replay_atomically(
     shared: &dyn Kv,
     changes: &[&OfflineChange],
@@ -233,9 +234,9 @@ enum ReplayOutcome {
 
 /// Checks whether the shared store already has an offline change.
 ///
-/// If not, and another writer has changed the record, merges the two versions where possible. The
-/// other writer's fields win. This host's remaining changes are kept, because only this host knows
-/// the link's namespace and boot ID.
+/// If not, merges the change into the store's record where `three_way_merge` can, and otherwise
+/// drops it. Fields that another writer has changed win. This host's remaining changes are kept,
+/// because only this host knows the link's namespace and boot ID.
 fn confirm_replayed_or_merge(shared: &dyn Kv, change: &OfflineChange) -> Result<ReplayOutcome> {
     let stored = shared.get(&change.key)?;
     if stored.as_ref().map(|pair| &pair.value) == change.now.as_ref() {

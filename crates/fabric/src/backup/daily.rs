@@ -32,8 +32,8 @@ pub struct DailyBackupScheduler {
 }
 
 impl DailyBackupScheduler {
-    /// Creates today's backup unless it exists or the last attempt was too recent, and then deletes
-    /// outdated backups.
+    /// Creates today's backup, and then deletes outdated backups. Does nothing if today's backup
+    /// exists for the current hosts and CA, or the last attempt was too recent.
     pub fn back_up_and_prune(
         &mut self,
         admin: &FabricAdminClient,

@@ -122,10 +122,10 @@ enum CertificateIssuer {
     Unknown,
 }
 
-/// Fetches the host list of every host that the backup or another response names, except hosts
-/// behind NAT. `responses` holds the lists that are already known. `staging_dir` is a state
-/// directory with a manager certificate issued by `ca`. The result leaves out the responses of
-/// removed hosts.
+/// Fetches the host lists of the hosts that the backup or another response names, except hosts
+/// behind NAT. Stops once `MAX_QUERIED_HOSTS` have been queried. `responses` holds the lists that
+/// are already known. `staging_dir` is a state directory with a manager certificate issued by `ca`.
+/// The result leaves out the responses of removed hosts.
 pub fn fetch_all_host_lists(
     staging_dir: &Path,
     ca: &FabricCa,

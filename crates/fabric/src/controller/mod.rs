@@ -623,7 +623,8 @@ impl Controller {
     /// - The host's member is the only one of a recovered store: a new epoch begins. This comes
     ///   first, because such a member can look obsolete.
     /// - The host has a member or the CA's key that it should not have: it gives them up.
-    /// - The fabric has no manager left, and this host has the key: it appoints itself.
+    /// - The fabric has no manager left, and this host has the key and an assigned member: it
+    ///   appoints itself.
     /// - The host is not a manager: there is nothing to do.
     /// - The host is a manager: it fetches the CA's key if necessary, and does a manager's work.
     fn reconcile_manager_role(

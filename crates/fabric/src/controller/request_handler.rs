@@ -190,7 +190,7 @@ impl ControlRequestHandler {
             .or_else(|error| channel.refuse(error))
     }
 
-    /// Returns the record of the caller's removal from the fabric, if it was removed.
+    /// Returns the record of the caller's removal from the fabric, if this host has learned of it.
     fn find_removal(&self, caller: &PublicKey) -> Option<HostRemovalRecord> {
         // Treat a damaged file of removed hosts as empty: the controller rewrites it in its next
         // round, and the store has the removals too.
@@ -247,7 +247,8 @@ impl ControlRequestHandler {
 
         let certificate = authority.issue_host_certificate(&caller)?;
 
-        // `ca` was read with its private key, which only a manager may receive.
+        // `ca` was read with its private key, which the caller may receive only if it is a manager,
+        // or was one at the rotation.
         let may_receive_key = ca.was_manager_at_rotation(caller.digest())
             || self.is_manager_in_store(membership, caller)?;
         if !may_receive_key {

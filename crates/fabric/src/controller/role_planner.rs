@@ -35,7 +35,7 @@ pub struct HostRoleState {
     /// lost.
     pub is_lost: bool,
     /// Whether the host reports that its store member keeps exiting or lags. A voter that does so
-    /// gets a new member.
+    /// is replaced or gets a new member, provided that a majority of the other voters are live.
     pub member_fails: bool,
     /// Whether the host's agent runs, but its new store member has exceeded its time to start. Such
     /// a learner gets a new member.

@@ -57,7 +57,8 @@ pub struct PlannedBridgeChange {
 
 /// Creates a bridge, or changes it to have exactly the requested options. The bridge keeps its
 /// owner, the gateway addresses of networks, and the NICs added with `bridge port add`. The caller
-/// must hold no lock.
+/// may hold the claims lock, which comes before all others, but no lock of a target, a bridge or
+/// link changes.
 pub fn create_or_reconfigure_bridge(
     ctx: &Context,
     desired: &DesiredBridgeConfig,
@@ -303,7 +304,8 @@ fn create_or_complete_bridge(
 }
 
 /// Plans [`create_or_reconfigure_bridge`]. Returns `None` if the bridge is missing, lacks netpipe's
-/// owner mark, or already has exactly the requested options.
+/// owner mark, or already has exactly the requested options. That comparison mostly uses the
+/// bridge's record, not its live state.
 pub fn reclaim_ips_and_plan_change(
     ctx: &Context,
     desired: &DesiredBridgeConfig,

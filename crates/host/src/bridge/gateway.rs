@@ -38,7 +38,8 @@ pub fn configure_host_as_gateway(
     let mut missing = gateways.to_vec();
     missing.retain(|gateway| !current.contains(gateway));
 
-    // Only a missing gateway displaces other addresses, and it never displaces another gateway.
+    // Only a missing gateway displaces other addresses, and it never displaces one of `gateways`.
+    // It may displace another network's gateway.
     let mut conflicting = find_conflicting_addresses(&current, &missing);
     conflicting.retain(|ip| !gateways.contains(ip));
     if !replace_conflicting

@@ -117,7 +117,8 @@ pub struct PortWithVlansAndIsolation {
     pub vlans: Option<PortVlans>,
     /// Whether the port does not forward to other isolated ports (`protected` in Open vSwitch).
     pub is_isolated: bool,
-    /// Whether the port appears to lead into a container, and so cannot be part of a loop.
+    /// Whether the port appears to lead into a container, and so is assumed not to be part of a
+    /// loop.
     pub is_container: bool,
 }
 
@@ -159,7 +160,8 @@ impl PortWithVlansAndIsolation {
     }
 
     /// Returns whether the port forwards frames or is about to. A port that has just come up is in
-    /// the disabled state until the kernel notices its carrier. An Open vSwitch port always counts.
+    /// the disabled state until the kernel notices its carrier, so a disabled port counts if it is
+    /// up. An Open vSwitch port always counts.
     fn may_forward(&self) -> bool {
         let is_forwarding = |link: &Link| {
             link.up

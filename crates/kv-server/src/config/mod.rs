@@ -182,7 +182,7 @@ pub struct MemberConfig {
     pub max_learners: usize,
 
     /// Whether to serve only clients whose certificate names an existing user. The user must exist
-    /// for as long as the client stays connected.
+    /// for as long as the client stays connected. This has no effect while authentication is off.
     pub known_users_only: bool,
     /// The maximum TCP segment size in bytes; 0 for no limit.
     pub max_segment: u32,

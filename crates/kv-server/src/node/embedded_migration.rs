@@ -250,7 +250,8 @@ fn cannot_create_message(state_dir: &Path) -> String {
 }
 
 /// Renames a former member's data directory to `NAME.old`, so that the member is not started again.
-/// Deletes any earlier `NAME.old`, and the member's log if `--wal-dir` placed it elsewhere.
+/// Deletes any earlier `NAME.old`, and the member's log if `--wal-dir` placed it elsewhere. If the
+/// directory's name has an extension, `.old` replaces it.
 fn rename_member_data_dir_to_old(data_dir: &Path) -> std::io::Result<()> {
     log_dir::delete_external_log(data_dir);
     let old_path = data_dir.with_extension("old");

@@ -83,7 +83,8 @@ struct LogProgress {
 impl RaftNode {
     /// Triggers a snapshot when the log has grown by `--snapshot-count` entries, is too large, or
     /// is out of space. openraft then purges all but the last `--snapshot-catchup-entries` entries.
-    /// Also checks the quota on every poll.
+    /// A log that is too large or out of space is purged right up to the snapshot. Also checks the
+    /// quota on every poll.
     pub(super) async fn run_log_compaction(self) {
         let mut compactor = LogCompactor {
             last_snapshot: Instant::now(),

@@ -84,7 +84,7 @@ struct RaftNodeInner {
     /// the write lock therefore waits for all such requests in flight.
     requests_in_flight: tokio::sync::RwLock<()>,
     /// The database's lowest usage in bytes since the quota last forced a compaction. If usage is
-    /// still near it, another compaction would free nothing.
+    /// still near it, another compaction would free little.
     ///
     /// The mutex also ensures that only one such compaction runs at a time.
     lowest_used_bytes: tokio::sync::Mutex<u64>,
@@ -357,7 +357,8 @@ impl RaftNode {
     }
 
     /// Sends a request to the leader, which may be this member, and retries until there is a
-    /// response or a timeout. A request that may have arrived is retried only if it is idempotent.
+    /// response or a timeout. A request that may have been carried out is retried only if it is
+    /// idempotent.
     async fn send_to_leader(&self, request: PeerRequest) -> EtcdResult<PeerResponse> {
         let deadline = Instant::now() + self.request_timeout();
         let mut leader_changes = self.inner.leader.subscribe();

@@ -111,9 +111,9 @@ impl RaftNode {
         is_sole_voter && self.inner.state_machine.is_primary_lessor()
     }
 
-    /// Handles a request that only the leader can answer. Responds `NotLeader` if this member is
-    /// not the leader. Requests that need no leader, such as `ListMembers`, are not handled here
-    /// and also get `NotLeader`.
+    /// Handles a request that only the leader can answer. The caller has checked that this member
+    /// leads. If it has lost its leadership since, most requests get `NotLeader`. Requests that
+    /// need no leader, such as `ListMembers`, are not handled here and also get `NotLeader`.
     pub(super) async fn handle_as_leader(&self, request: PeerRequest) -> PeerResponse {
         let machine = &self.inner.state_machine;
         match request {

@@ -92,7 +92,7 @@ impl RaftNode {
         }
 
         // Skip the compaction if the usage has hardly changed since its low point. Live keys then
-        // fill the quota, so compacting would free nothing and only break watches.
+        // fill the quota, so compacting would free little and could break watches.
         let usage_change = machine.count_used_bytes().abs_diff(*lowest_used);
         let is_futile = usage_change < machine.quota() / MIN_CHANGE_DIVISOR;
         // Deleting those rows, or another caller's compaction, may have made enough room already.

@@ -163,7 +163,7 @@ fn write_restored_member(
 }
 
 /// Fails unless the directory is empty, or has only the leftovers of an interrupted restore. A
-/// state file without an identity file is such a leftover.
+/// state file without an identity file is such a leftover. An unreadable directory counts as empty.
 fn require_unused_data_dir(directory: &Path) -> Result<()> {
     let is_leftover = |name: &OsStr| {
         name == DataDirLock::FILE_NAME

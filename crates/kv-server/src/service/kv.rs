@@ -191,7 +191,8 @@ impl EtcdServices {
         Ok(response)
     }
 
-    /// Identifies the request's user, and fails unless the user is an administrator.
+    /// Identifies the request's user. With authentication on, fails unless the user is an
+    /// administrator.
     pub(super) async fn require_admin<T>(&self, request: &Request<T>) -> EtcdResult<UserIdentity> {
         let identity = self.identify_user(request).await?;
         self.auth().state().check_admin(&identity)?;

@@ -232,8 +232,8 @@ impl StateMachine {
         self.with_reader(|reader| reader.read_events(request))
     }
 
-    /// Sets the observer that is notified of every change from now on, replacing any previous
-    /// observer.
+    /// Sets the observer, replacing any previous one. From now on, it is notified of changes to
+    /// keys while its `needs_events` is true.
     pub fn set_observer(&self, observer: Arc<dyn ApplyObserver>) {
         self.lock_state().observer = Some(observer);
     }

@@ -26,7 +26,7 @@ use netpipe_tenants::managed_network::ManagedNetworks;
 const CHECK_NAME: &str = "connections";
 
 /// Checks the conntrack table and each tenant's limit. A host without tenants gets a finding only
-/// if its table is full.
+/// if its table is nearly full.
 pub fn check_table_and_tenant_limits(ctx: &Context) -> Result<Vec<Finding>> {
     let managed_networks = lookup::read_managed_networks(ctx)?;
     let mut findings = Vec::from_iter(

@@ -367,7 +367,8 @@ fn run_local_checks(
             .findings
             .push(FindingCode::StoreFailed.finding_from_error("", &error));
     } else if let Some(error) = ctx.records.outage_error() {
-        // In a fabric, the fabric's findings already report the outage with a fix.
+        // In a fabric, the fabric's findings report the outage with a fix. If the store has
+        // answered the fabric's probe, `group_remote_findings` reports the outage instead.
         if ctx.membership.is_none() {
             results.findings.push(store_outage_finding(ctx, &error));
         }

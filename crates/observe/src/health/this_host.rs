@@ -39,6 +39,8 @@ const DOCKER_ENABLED_SYMLINK: &str = "/etc/systemd/system/multi-user.target.want
 pub enum HealthCheckScope {
     Full,
     /// Skips comparing this host's records with the kernel, because the caller has already done so.
+    /// Also skips the checks of tunnels, exits, published ports, unknown clients in access lists,
+    /// and the store's members.
     WithoutRecords,
     /// Probes the other hosts, but does not query their agents.
     OwnView,
@@ -211,8 +213,9 @@ fn attached_target(outcome: &ObjectReconcileOutcome) -> Option<&Target> {
     Some(&outcome.object.attachment_record()?.owner.target)
 }
 
-/// Returns whether an object's drift is harmless, as that of a stopped or missing container is. A
-/// crashed container already has a finding, so any other container was stopped or removed by a user.
+/// Returns whether an object's drift is harmless, as that of a stopped or missing container is.
+/// Such a container is taken to have been stopped or removed by a user. A crashed one gets a
+/// finding from the container check, but only if the engine responds.
 fn is_merely_unused(outcome: &ObjectReconcileOutcome) -> bool {
     match outcome.diff.remedy {
         // The fix would be to start the container.

@@ -128,7 +128,8 @@ pub enum DhcpStep {
 }
 
 impl DhcpStep {
-    /// Returns the step that undoes this one, or `None` if there is nothing to undo.
+    /// Returns the step that undoes this one, or `None` if it needs no undo or has none. A release
+    /// or a renewal, for example, is not undone.
     pub fn inverse(&self) -> Option<Step> {
         match self {
             // SLAAC has no server at which to release an address.

@@ -70,7 +70,8 @@ pub struct CniAddressPlan {
     /// The known addresses and the pool's subnets, each with its gateway, plus the routes and the
     /// DNS settings.
     pub ipam_result: CniResult,
-    /// The pool from which `auto` allocates, or `None` if netpipe has no subnet to allocate from.
+    /// The pool from which `auto` allocates, or `None` if no address is `auto` or netpipe has no
+    /// subnet to allocate from.
     pub pool: Option<NetworkSpec>,
 }
 
@@ -344,9 +345,8 @@ impl<'a> CniNetworkOptions<'a> {
 
     /// Fills `args.addresses` if no other IPAM plugin is involved.
     ///
-    /// The addresses that the runtime requests for the container come first, and then those of the
-    /// `address` key. Without either, the address is `auto`, or `none` if there is nothing to
-    /// allocate from.
+    /// The addresses that the runtime requests for the container replace those of the `address`
+    /// key. Without either, `choose_auto_or_none` decides.
     pub fn fill_address_args(
         &self,
         ctx: &Context,
@@ -372,8 +372,8 @@ impl<'a> CniNetworkOptions<'a> {
             .filter_map(ip_if_static_address)
             .collect();
 
-        // The container needs an address in every inline subnet. Add `auto` to allocate in those
-        // that contain no requested address.
+        // If the runtime requests addresses, add `auto` to allocate in the inline subnets that
+        // contain none of them. No `auto` is added to the entries of the `address` key.
         let mut subnets_lacking_address = source.inline_pool.subnets.clone();
         if has_requested_ips {
             subnets_lacking_address

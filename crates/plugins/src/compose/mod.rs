@@ -104,7 +104,7 @@ pub fn handle_up(
 }
 
 /// Releases the interfaces that netpipe still has on record for removed containers, if the user has
-/// changed the service's options.
+/// changed an option of the service other than `address`. Skips other projects' containers.
 ///
 /// Those records could block the change. A failure to release them is only a warning.
 fn free_stale_attachments_if_options_changed(

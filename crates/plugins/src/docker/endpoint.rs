@@ -462,8 +462,8 @@ fn apply_container_labels(
 /// Returns the gateways that Docker routes through. May drop unconfirmed gateways from `network`.
 ///
 /// There are three cases:
-/// - A managed network that is internal has none.
-/// - Any other managed network has netpipe's own, unless Docker's network is `--internal`.
+/// - There are none if netpipe's network or Docker's is internal.
+/// - Any other managed network has netpipe's own.
 /// - Otherwise the Docker network's gateways are used, if they are reachable on the link and lead
 ///   off this host.
 fn choose_gateways(
@@ -755,7 +755,7 @@ fn detach_recorded_link(ctx: &Context, endpoint: &str, record: AttachmentRecord)
         Ok(TargetState::Here(_))
     );
     let sandbox = match &record.sandbox {
-        // The container is no longer running, and its recorded PID may now belong to another
+        // The container is not known to be running, so its recorded PID may now belong to another
         // process. A path that cannot exist keeps the detach away from that process.
         Some(_) if !is_running => Some(NONEXISTENT_NETNS.parse()?),
         sandbox => sandbox.clone(),

@@ -50,8 +50,9 @@ const PUBLIC_NAMESERVERS_IPV6: &str =
 /// - If a label disables netpipe's DNS, nothing changes.
 /// - If the container has its own DNS servers, the file stays unchanged, and netpipe only replaces
 ///   Docker's embedded server.
+/// - If the file lists other servers than the engine's defaults, it stays unchanged too.
 /// - If a link needs netpipe's DNS, for its outbound access list or its tenant's exit, netpipe
-///   becomes the only server even in these two cases.
+///   becomes the only server even in these cases.
 pub fn set_agent_as_first_nameserver(
     ctx: &Context,
     starting: &StartingContainer,
@@ -120,7 +121,8 @@ fn sort_by_dns_preference<'a>(records: &[&'a AttachmentRecord]) -> Vec<&'a Attac
 }
 
 /// Records the container's own DNS servers, if netpipe's server takes their place and must forward
-/// to them. `record_needing_dns` is a link whose outbound access list needs netpipe's DNS.
+/// to them. `record_needing_dns` is a link that needs netpipe's DNS, for its outbound access list
+/// or its tenant's exit.
 fn record_container_servers_if_needed(
     ctx: &Context,
     starting: &StartingContainer,

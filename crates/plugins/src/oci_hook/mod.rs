@@ -148,7 +148,8 @@ fn run_attach_operation(
     let ctx = settings.build_context(StoreAccessMode::RESTORE, interrupt)?;
 
     let mut starting = starting.clone();
-    // Ignore a store error here: the attach below fails too, and reports it.
+    // An error leaves the count uncorrected. If the store stays unavailable, the attach below
+    // reports that.
     let _ = recount_networks_without_own_links(&ctx, &mut starting);
     let starting = Rc::new(starting);
 
@@ -264,8 +265,9 @@ fn list_device_networks(
     networks
 }
 
-/// Returns whether the start must fail if the labelled ports cannot be published. That is so under
-/// Docker, and for ports from an annotation. Otherwise the attach is retried without them.
+/// Returns whether the attach must fail if the labelled ports cannot be published. That is so under
+/// Docker, and for ports from an annotation. Otherwise the attach is retried without the ports,
+/// unless the labels also name services.
 fn are_labelled_ports_required(starting: &StartingContainer) -> bool {
     let labels = &starting.container.labels;
     labels.has_services_or_ports() && (starting.is_docker() || labels.is_annotation(PUBLISH_LABEL))

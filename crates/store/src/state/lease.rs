@@ -148,7 +148,8 @@ impl MvccTables {
         Ok(())
     }
 
-    /// Removes a lease. The caller must delete the keys attached to it.
+    /// Removes a lease, but not the keys attached to it. A caller that ends the lease must delete
+    /// those keys.
     pub(super) fn delete_lease(&mut self, id: LeaseId) -> KvResult<()> {
         if let Some(lease) = find(&self.leases, id)? {
             self.leases.remove(&encode_lease_key(id));

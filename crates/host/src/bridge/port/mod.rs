@@ -96,7 +96,8 @@ impl GatewayCheck {
 /// The result of `add`.
 #[derive(Debug, Default)]
 pub struct PortAddOutcome {
-    /// Whether the NIC was added. False if it already was a port.
+    /// Whether the NIC was added, or its addresses were moved. False if it already was a port, and
+    /// no addresses had to move.
     pub created: bool,
     /// The IP configuration that was moved to the bridge, if any.
     pub moved: Option<MovedNicConfig>,

@@ -111,8 +111,8 @@ impl NftTablePatch {
     }
 
     /// Returns a copy of this patch that also changes the mark for allowed connections, so that all
-    /// connections are filtered again. Returns `None` if the patch forbids nothing, or if the table
-    /// does not let marked connections skip its rules.
+    /// connections are filtered again. Returns `None` if the table does not let marked connections
+    /// skip its rules, or if the patch forbids nothing and is not a generation bump.
     pub(super) fn with_next_generation(
         &self,
         nf: &mut NfnetlinkSocket,

@@ -177,9 +177,9 @@ pub struct NftTable {
     /// table's comment.
     pub owner: String,
     /// Whether the table is updated chain by chain ("patched"), because it is too large to replace
-    /// on every change. If so, this `NftTable` holds only the layout: the sets, and base chains
-    /// with just the rules of [`build_skip_if_allowed_nft_rules`]. The full rules are in
-    /// [`DesiredChainsAndElements`].
+    /// on every change. If so, this `NftTable` holds only the layout: the sets and the base chains.
+    /// A base chain there is empty, or has just the rules of `build_skip_if_allowed_nft_rules`. The
+    /// full rules are in `DesiredChainsAndElements`.
     pub is_patched: bool,
     pub chains: Vec<NftChain>,
     pub sets: Vec<NftSet>,
