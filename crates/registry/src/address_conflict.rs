@@ -268,7 +268,7 @@ impl Registry<'_> {
                     |entry: &AddressRecord| record.reserved.contains(&ip) && entry.owner.is_none();
                 match owners.iter_mut().find(|entry| is_borrowable(entry)) {
                     Some(reservation) => {
-                        *reservation = reservation.clone().with_borrower(attachment_id)
+                        *reservation = reservation.clone().with_borrower(attachment_id);
                     }
                     None => owners.push(AddressRecord::new_owned_by(attachment_id)),
                 }

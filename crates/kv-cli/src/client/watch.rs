@@ -679,7 +679,7 @@ impl RenderToFileArgs {
         match (child.as_ref(), command.split_first()) {
             (None, Some(command)) => *child = Some(SignalableChild::start(command, &[])?),
             (Some(running_child), _) if changed => {
-                running_child.send_signal_when_ready(self.signal).await
+                running_child.send_signal_when_ready(self.signal).await;
             }
             _ => {}
         }
