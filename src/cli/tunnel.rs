@@ -207,8 +207,8 @@ impl TunnelAddArgs {
             tunnel::exact::warn_of_kept_options(ctx, &added.record, &spec)?;
         }
 
-        // Record that a command uses the tunnel. While a topology file is being applied, the
-        // topology is recorded as the user instead.
+        // Record who needs the tunnel: the topology whose file is being applied, or else a plain
+        // command.
         let tunnel_name = NetworkBridgeOrTunnelName::Tunnel(spec.name.clone());
         claim_for_topology_or_command(ctx, &[tunnel_name])?;
 
@@ -359,8 +359,8 @@ TunnelView of listed: TunnelListEntry where
     addresses: &'a [IpNetwork] = record.map(|record| &*record.addresses).unwrap_or_default(),
     routes: &'a [IpNetwork] = record.map(|record| &*record.routes).unwrap_or_default(),
     peers: &'a [IpAddr] = record.map(|record| &*record.peers).unwrap_or_default(),
-    /// For a recorded tunnel: `active`, `pending`, `removing`, or `missing` if its link does
-    /// not exist. For a foreign or Open vSwitch tunnel: `up` or `down`.
+    /// `active`, `pending`, `removing` or `missing` for a recorded tunnel. `up` or `down` for a
+    /// foreign tunnel, and for a finished one whose port exists in Open vSwitch.
             state: &'static str = state_label(listed),
             /// Whether netpipe created the tunnel.
             owned: bool = record.is_some() || ovs_port.is_some_and(|port| port.owned),

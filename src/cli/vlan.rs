@@ -95,7 +95,8 @@ define_json_view! {
         vlans: VlanSet = vlans.all_vlans(),
         pvid: Option<VlanId> = vlans.pvid,
         untagged: &'a VlanSet = &vlans.untagged,
-        /// The target of the attachment that owns the port, or `None` for other ports.
+        /// The container or namespace that is attached through this port, or `None` if the port
+        /// belongs to no attachment.
         target: Option<String> = owner.map(|owner| owner.target.to_string()),
         ifname: Option<&'a str> = owner.map(|owner| owner.ifname.as_str()),
     }
