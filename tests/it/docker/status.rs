@@ -132,3 +132,19 @@ fn jobs_and_a_stopped_service_raise_no_alarm() {
         "{warnings:?}"
     );
 }
+
+#[test]
+fn an_invalid_announced_port_is_a_label_mistake() {
+    let site = start_fixture();
+    add_network(&site, "shop");
+    for options in [
+        "valid -l netpipe.service=db:5432",
+        "empty -l netpipe.service=",
+        "typo -l netpipe.service=db:abc",
+    ] {
+        run(&site, &format!("-d --name {options}"), "httpd -f").status(0);
+    }
+
+    await_problems(&site, &["label-mistake typo"]);
+    netpipe(&site, "status").stdout_has("`db:abc` is not a valid service and port");
+}

@@ -218,7 +218,7 @@ fn endpoints_announced_by_label(
     let services = label
         .parse::<ParsedServiceLabel>()
         .map(|label| label.announced);
-    // Ignore an invalid label here: it is reported along with other labels that have no effect.
+    // An invalid label announces nothing. `find_ineffective_label_warnings` reports it to the user.
     let services = services.unwrap_or_default();
     let at_address = |AnnouncedPort { name, port }| (name, SocketAddr::new(address, port));
     services.into_iter().map(at_address).collect()

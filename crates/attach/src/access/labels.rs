@@ -41,12 +41,13 @@ use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{AttachmentRecord, EngineNetworkName};
 use netpipe_spec::labels::{
     ATTACH_LABEL, AttachEntryPointKind, IN_LABEL, LabelDefinition, LabelValueKind, OPTIONAL_LABEL,
-    OUT_LABEL, PUBLISH_LABEL, SERVICE_LABEL, check_known_name_and_bool_value, is_access_list_label,
-    is_marked_as_image_label, is_netpipe_label,
+    OUT_LABEL, PUBLISH_LABEL, SERVICE_LABEL, check_known_name_and_bool_value,
+    declares_service_backend, is_access_list_label, is_marked_as_image_label, is_netpipe_label,
+    prefix_error_with_label,
 };
 use netpipe_spec::{
-    AccessLists, ContainerLabels, NetworkName, NetworkSpec, PortMapping, ServiceName,
-    ServicesAndPorts, escape_and_truncate,
+    AccessLists, ContainerLabels, NetworkName, NetworkSpec, ParsedServiceLabel, PortMapping,
+    ServiceName, ServicesAndPorts, escape_and_truncate,
 };
 
 /// The length of a short container id, which is one of the container's names on Docker networks.
@@ -218,6 +219,9 @@ fn check_container(
     {
         engine.remove_image_labels(&mut own_labels, &ctx.interrupt)?;
         add_label_problems(&mut findings, container, &own_labels, links);
+        findings
+            .mistakes
+            .extend(describe_invalid_announced_ports(&own_labels));
         findings.mistakes.extend(compare_labels_with_links(
             networks,
             container,
@@ -350,6 +354,19 @@ fn describe_invalid_or_image_label(
          keep it, write it differently, such as with a {suffix} at its end",
         escape_and_truncate(name)
     ))
+}
+
+/// Describes the error in a `netpipe.service` label that only announces ports, such as `db:abc`.
+/// `EngineLabels::parse` skips a label of that form, so `compare_labels_with_links` cannot see it.
+fn describe_invalid_announced_ports(own_labels: &EngineLabels) -> Option<String> {
+    let value = own_labels.get(SERVICE_LABEL)?;
+    if !value.contains(':') || declares_service_backend(own_labels) {
+        return None;
+    }
+
+    let error = value.parse::<ParsedServiceLabel>().err()?;
+    let error = prefix_error_with_label(SERVICE_LABEL, error);
+    Some(format_error_with_hints(&error))
 }
 
 /// Describes a valid label that has no effect for the way in which the container was attached.
