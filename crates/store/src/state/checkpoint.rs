@@ -24,8 +24,8 @@ use super::tables::{
     CHANGES_TABLE, HISTORY_TABLE, META_TABLE, REVISIONS_ROW_KEY, StoreRevisions, TABLE_NAMES,
 };
 
-/// The frozen changes of all tables, each with its table's name, ready to be written: see
-/// [`super::MvccTables::freeze_changes`].
+/// The in-memory changes that a checkpoint is about to write to redb, each table's with its name:
+/// see [`super::MvccTables::freeze_changes`].
 pub struct ChangesToCheckpoint(pub(super) [(&'static str, Arc<ChangeLayer>); TABLE_NAMES.len()]);
 
 impl ChangesToCheckpoint {
@@ -106,7 +106,8 @@ pub fn put_meta_row(txn: &WriteTransaction, key: &[u8], row: &[u8]) -> KvResult<
     Ok(())
 }
 
-/// Returns the current and the compacted revision as stored in redb, without later changes.
+/// Returns the current and the compacted revision as stored in redb, without the changes that are
+/// still only in memory.
 pub fn read_store_revisions(txn: &ReadTransaction) -> KvResult<(Revision, Revision)> {
     let meta = match read_meta_row(txn, REVISIONS_ROW_KEY)? {
         Some(row) => StoreRevisions::decode(&row)?,

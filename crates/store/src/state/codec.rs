@@ -142,7 +142,7 @@ pub(super) fn encode_lease_key(id: LeaseId) -> Vec<u8> {
 }
 
 /// Encodes the key of the `leases` row that attaches `key` to a lease. An empty `key` gives the
-/// prefix of all those rows.
+/// prefix shared by the rows of all keys attached to lease `id`.
 pub(super) fn encode_lease_index_key(id: LeaseId, key: &[u8]) -> Vec<u8> {
     [ATTACHED_KEY_ROW_PREFIX, &id.to_be_bytes(), key].concat()
 }

@@ -59,8 +59,8 @@ impl MvccWriter<'_> {
         Ok(current)
     }
 
-    /// Like [`MvccWriter::compact`], but only hides the rows, and leaves their deletion to
-    /// [`super::purge_compacted_rows`].
+    /// Like [`MvccWriter::compact`], but only records `revision`, so that readers refuse earlier
+    /// ones. The obsolete rows are left for [`super::purge_compacted_rows`].
     pub fn mark_compacted(&mut self, revision: Revision) -> KvResult<Revision> {
         if revision <= self.meta.compacted {
             return Err(KvError::Compacted);

@@ -125,8 +125,8 @@ pub struct EventHistoryRequest {
     /// Whether to fill in [`KvEvent::prev_kv`].
     pub prev_kv: bool,
     /// The approximate maximum number of changes to scan, matching or not, which bounds the call's
-    /// duration. A change that replaced a long value counts as several. The events of one revision
-    /// are never split.
+    /// duration. A change counts once more for each KiB of its row, which includes the value that
+    /// it replaced. The events of one revision are never split.
     pub limit: usize,
 }
 
@@ -147,7 +147,8 @@ pub(super) fn decode_full_version(key: &[u8], row: &[u8]) -> KvResult<KeyValue> 
     decode_mvcc_version(key, row, with_value)
 }
 
-/// Decodes only a version's revisions, count and lease. Its key and value stay empty.
+/// Decodes only `create_revision`, `mod_revision`, `version` and `lease`. The result's key and
+/// value are empty.
 pub(super) fn decode_version_metadata(row: &[u8]) -> KvResult<KeyValue> {
     let no_key = [];
     let with_value = false;

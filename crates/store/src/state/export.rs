@@ -64,7 +64,8 @@ impl MvccReader<'_> {
     /// compaction. Their original order within a revision is lost.
     ///
     /// The `changes` table may no longer list them, so they must be sorted here. To limit memory,
-    /// each pass scans all versions, and keeps only the next `max_bytes` of them.
+    /// each pass scans all versions, and keeps only the earliest unvisited ones that fit into
+    /// `max_bytes`.
     fn visit_pre_compaction_versions(
         &self,
         max_bytes: usize,

@@ -60,7 +60,7 @@ impl HashAccumulator {
     }
 
     /// Adds a row of `table` to the hash. Skips key versions newer than the hashed revision, and
-    /// rows that can differ between members.
+    /// the `history` and `meta` tables, which can differ between members.
     fn add_row(&mut self, table: &str, key: &[u8], row: &[u8]) -> KvResult<()> {
         match table {
             CURRENT_TABLE => {
@@ -140,7 +140,7 @@ impl MvccReader<'_> {
     }
 
     /// Hashes the keys, leases, users, roles and alarms, which are equal on all members that have
-    /// applied the same entries.
+    /// applied the same Raft log entries.
     pub fn hash_replicated_state(&self) -> KvResult<StoreHash> {
         self.hash_tables(
             self.revision(),

@@ -4,8 +4,8 @@
 //! ordinary transactions would number them anew, but clients rely on the revisions. So
 //! `HistoryImporter` writes the tables of the redb database directly. For each change, it updates
 //! the key's row in `current`, and records the replaced version in `changes` and `history`. Changes
-//! from before the source's last *compaction*, which discarded the older history, just fill
-//! `current`. The `tables` module describes the rows.
+//! from before the source's last *compaction*, which discarded the older history, are not recorded
+//! in those two tables. The `tables` module describes the rows.
 
 use redb::{ReadableTable as _, Table, WriteTransaction};
 
@@ -98,7 +98,8 @@ impl<'t> HistoryImporter<'t> {
         )
     }
 
-    /// Moves `key` from the lease `from` to the lease `to` in the index. The id 0 means no lease.
+    /// Moves `key` from the lease `from` to the lease `to` in the `leases` table. The id 0 means no
+    /// lease.
     fn move_key_to_lease(&mut self, key: &[u8], from: LeaseId, to: LeaseId) -> KvResult<()> {
         if from != 0 {
             let index_key = encode_lease_index_key(from, key);

@@ -39,8 +39,8 @@ pub(super) type ChangeLayer = BTreeMap<Vec<u8>, ValueOrTombstone>;
 /// two allocations.
 const ROW_OVERHEAD_BYTES: usize = 112;
 
-/// A table with in-memory changes over redb's rows. If it is revertible, changes can be rolled back
-/// until they are committed.
+/// A table with in-memory changes over redb's rows. A table created as `revertible` can roll back
+/// the changes made since the last `commit_in_memory`.
 pub(super) struct LayeredTable {
     name: &'static str,
     read_txn: Option<Arc<ReadTransaction>>,
@@ -217,13 +217,14 @@ impl LayeredTable {
         write_layer_to_redb(self.name, &self.top_layer, txn).map(drop)
     }
 
-    /// Returns the approximate memory of the changes that are not frozen, in bytes.
+    /// Returns the approximate memory of the changes that no checkpoint has begun to write, in
+    /// bytes.
     pub(super) fn unfrozen_bytes(&self) -> usize {
         self.top_layer_bytes
     }
 
-    /// Freezes the current changes, so that another thread can write them to redb. Panics if a
-    /// frozen layer already exists.
+    /// Sets the current changes aside as a read-only (*frozen*) layer, so that another thread can
+    /// write them to redb. Panics if a frozen layer already exists.
     pub(super) fn freeze_changes(&mut self) -> (&'static str, Arc<ChangeLayer>) {
         assert!(self.frozen.is_none());
         let layer = Arc::new(std::mem::take(&mut self.top_layer));

@@ -106,8 +106,8 @@ impl<'a> RangeScan<'a> {
         budget: &mut usize,
     ) -> KvResult<bool> {
         if !self.done && *budget > 0 {
-            // The choice is made again for each chunk, because a write between two chunks turns the
-            // revision being read into a past one.
+            // Compare the revisions anew for each chunk, because a write between two chunks turns
+            // the revision being read into a past one.
             self.done = if self.read_revision < current_revision {
                 self.scan_past_revision(tables, budget)?
             } else {
@@ -155,7 +155,8 @@ impl<'a> RangeScan<'a> {
         for entry in tables.current.range((Bound::Included(&from), end))? {
             let (key, row) = entry?;
             if *budget == 0 {
-                // The next chunk may have to read `history` too, so keep that position in step.
+                // If a write comes before the next chunk, that chunk reads `history` too, and must
+                // skip the keys that have been read.
                 self.history_resume_key = escape_key_preserving_order(key.value());
                 self.set_resume_key(key.value());
                 return Ok(false);
@@ -201,7 +202,7 @@ impl<'a> RangeScan<'a> {
     /// Returns the rows of `history` that are in the span and not read yet.
     fn resume_history<'t>(&mut self, tables: &'t MvccTables) -> KvResult<MergedRowIter<'t>> {
         let (span_start, span_end) = history_key_range(self.span);
-        // On the first visit, the saved position is still before the span.
+        // `history_resume_key` starts out empty, which sorts before the requested range.
         if self.history_resume_key < span_start {
             self.history_resume_key = span_start;
         }

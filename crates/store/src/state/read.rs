@@ -140,7 +140,8 @@ pub(super) struct RangeResponseBuilder<'a> {
     kvs: Vec<KeyValue>,
     count: i64,
     /// The maximum number of rows to keep. It is one above the request's limit, to detect that
-    /// further keys exist, or unlimited if all rows must be sorted first.
+    /// further keys exist, or unlimited if the request has no limit or all rows must be sorted
+    /// first.
     max_rows: usize,
 }
 
