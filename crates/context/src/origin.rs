@@ -83,8 +83,8 @@ impl RequestOrigin {
     /// Returns whether the request checks and repairs a container's namespace even if the container
     /// has `NET_ADMIN`, and so may have changed its network on purpose.
     ///
-    /// True for `check`, because the user asked for it, and for an engine's request, because the
-    /// container's programs have not started.
+    /// True for `check`, because the user asked for it, and for an engine's request, which usually
+    /// comes before the container's programs start.
     pub fn forces_netns_repair(&self) -> bool {
         matches!(self, Self::Check) || self.is_from_engine()
     }
@@ -94,7 +94,8 @@ impl RequestOrigin {
         matches!(self, Self::Hook(_))
     }
 
-    /// Returns whether the link is only created, and left on the host for the engine to move.
+    /// Returns whether the container's new link is only created, and left on the host for the
+    /// engine to move.
     pub fn leaves_link_on_host(&self) -> bool {
         self.driver_call()
             .is_some_and(|call| call.sandbox.is_none())

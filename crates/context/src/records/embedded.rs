@@ -45,7 +45,8 @@ impl RecordStore {
     }
 
     /// Opens an existing embedded store ahead of its first use, while the caller waits for
-    /// something else. With a shared store, only reads the IDs. Errors are reported on use.
+    /// something else. With a shared store, only reads the store ID and the boot ID. Errors are
+    /// reported on use.
     pub fn preopen_embedded_store(&self) {
         let is_already_open = self.kv.get().is_some();
         if self.access_mode.is_read_only() || is_already_open || !self.store_exists() {
@@ -103,7 +104,7 @@ impl RecordStore {
 
 /// Returns the host name that the embedded store's records use, or else the kernel's host name.
 /// Also returns whether the name is certain enough to be saved. The kernel's name may change, but
-/// records and owner marks keep the first name.
+/// the records, and the labels on netpipe's kernel objects, keep the first name.
 pub fn resolve_host_name(state_dir: &Path) -> Result<(String, bool)> {
     const SAVE: bool = true;
     const DO_NOT_SAVE: bool = false;

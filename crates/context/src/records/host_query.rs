@@ -60,7 +60,7 @@ impl HostQueryKind {
     }
 
     /// Returns how long to wait for responses. The wait for `Services` is shorter, because the list
-    /// of services is useful without them.
+    /// of services is useful without the other hosts' responses.
     fn response_timeout(self) -> Duration {
         match self {
             Self::Denied | Self::Close | Self::Health => QUERY_TIMEOUT,
@@ -127,7 +127,8 @@ fn subscribe_to_responses(
     events
 }
 
-/// Returns whether one of `hosts` has neither responded nor been lost.
+/// Returns whether one of `hosts` is still awaited: it has not responded, and `is_lost` is false
+/// for it.
 fn is_any_response_due(
     hosts: &BTreeSet<String>,
     responses: &BTreeMap<String, Vec<u8>>,

@@ -45,14 +45,16 @@ const POSITION_DIGITS: usize = 20;
 /// The maximum size of the first two lines, in bytes.
 const MAX_HEAD_BYTES: usize = 4096;
 
-/// The slack before the journal is compacted, in bytes. The limit is twice the journal's size after
-/// the last rewrite, plus this slack.
+/// The journal is compacted once it is larger than twice the size that its changes had after the
+/// last rewrite, plus this many bytes.
 const REWRITE_SLACK_BYTES: u64 = 256 << 10;
 
-/// A rewrite keeps this many of the latest deletions, which the local copy may still lack.
+/// A rewrite keeps this many of the latest deletions, which the host's local copy of the shared
+/// store may still lack.
 const MAX_KEPT_DELETIONS: usize = 1000;
 
-/// The store that a journal belongs to, and the losses of that store that the host has noticed.
+/// The store that a journal belongs to, and what the host knows about changes that the store has
+/// lost, for example in a restore from a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalStoreIdentity {
     /// The ID of the boot in which the journal was started.
@@ -190,7 +192,8 @@ impl CommittedWritesJournal {
         }
     }
 
-    /// Reads the position and header. Returns `None` if the journal is empty or being rewritten.
+    /// Reads the journal's first two lines. Returns `None` if the journal is empty or being
+    /// rewritten.
     pub fn read_head(&self) -> Option<JournalRevisionAndStoreId> {
         let mut text = [0; MAX_HEAD_BYTES];
         let length = self.0.read_at(&mut text, 0).ok()?;
@@ -204,8 +207,8 @@ impl CommittedWritesJournal {
         })
     }
 
-    /// Reads the position and header, waiting for a rewrite to end if necessary. The caller must
-    /// not hold the lock.
+    /// Reads the journal's first two lines, waiting for a rewrite to end if necessary. The caller
+    /// must not hold the lock.
     pub fn read_head_blocking(&self) -> Option<JournalRevisionAndStoreId> {
         self.read_head()
             // A rewrite holds the lock, so after a failed read, taking the lock waits for any

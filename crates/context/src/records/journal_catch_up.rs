@@ -36,8 +36,9 @@ use netpipe_store::{Kv, KvResult, Op, RangeRequest, RangeResponse, Revision, Txn
 pub(super) struct OfflineStoreWithJournal {
     pub store: OfflineStore,
     pub journal: CommittedWritesJournal,
-    /// The journal's position and file length at the last sync. A process that appends an older
-    /// revision after a newer one changes only the length.
+    /// The journal's position (the revision of the host's last change) and file length when its
+    /// entries were last applied to the copy. A process that appends an older revision after a
+    /// newer one changes only the length.
     pub last_synced: Mutex<(Revision, u64)>,
 }
 
@@ -62,8 +63,8 @@ impl OfflineStoreWithJournal {
         &self.store
     }
 
-    /// Returns the journal's position and file length. Returns `None` if the journal is unreadable, or
-    /// if the store is known to have lost changes.
+    /// Returns the revision of the host's last change and the journal's file length. Returns `None`
+    /// if the journal is unreadable, or if the store is known to have lost changes.
     fn read_journal_state(&self) -> Option<(Revision, u64)> {
         let head = self.journal.read_head_blocking()?;
         if head.position == CHANGES_LOST_POSITION {
@@ -74,7 +75,8 @@ impl OfflineStoreWithJournal {
 
     /// Writes the changes that the copy lacks, for a journal that is at `position`.
     fn apply_journal_changes(&self, position: Revision) -> netpipe_base::Result<()> {
-        // Check first without the lock, which a replay holds while it waits for the store.
+        // Check first without the copy's lock: a process that sends offline changes to the store
+        // holds that lock while it waits for the store.
         if self.plan_missing_changes(position)?.is_empty() {
             return Ok(());
         }
@@ -89,7 +91,8 @@ impl OfflineStoreWithJournal {
     fn plan_missing_changes(&self, position: Revision) -> netpipe_base::Result<Vec<Op>> {
         let copy = &self.store.copy;
         let mut ops = Vec::new();
-        // Without a cursor, there is no refresh from which to catch up.
+        // The cursor records the copy's last refresh. Without it, there is no revision from which
+        // to catch up.
         let Some(mut cursor) = read_mirrored_store_cursor(copy)? else {
             return Ok(ops);
         };
@@ -187,8 +190,8 @@ fn decode_pre_outage_value(saved: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Returns the value that combines an offline change with the store's value. Returns `None` if the
-/// change must be left to the replay, as a creation or deletion is: a record is created or deleted
-/// together with its addresses.
+/// change must wait until the offline changes are replayed to the store. A creation or deletion
+/// must wait, because a record is created or deleted together with its addresses.
 fn merge_offline_change(change: &OfflineChange, stored: Vec<u8>) -> Option<Vec<u8>> {
     if let Some(merged) = three_way_merge(change, &stored) {
         return Some(merged);

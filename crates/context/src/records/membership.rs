@@ -43,8 +43,8 @@ pub const MANAGER_TLS_NAME: &str = "manager.netpipe.internal";
 /// How long a healthy store member may take to respond to a read.
 const MEMBER_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The class and name of the lock that `leave` takes exclusively while it moves the host's records
-/// to the local store. Docker's calls take it shared.
+/// The class and name of the lock that `fabric leave` takes exclusively while it moves the host's
+/// records to the embedded store. The Docker plugin takes it shared.
 pub const STORE_SWITCH_LOCK: (&str, &str) = ("switch", "the host's records");
 
 /// This host's place in its fabric, as saved in `membership.json`.
@@ -71,7 +71,8 @@ pub struct FabricMembership {
     pub chosen: (IpAddr, u32),
     /// Whether this host's store member is a voter, and so can serve requests.
     pub votes: bool,
-    /// Whether the store member's data, if any, belongs to the store of an earlier epoch.
+    /// Whether the data of this host's store member, if any, dates from before the store's last
+    /// recovery or restore.
     #[serde(default)]
     pub is_member_superseded: bool,
     /// The settings that the host keeps when its network changes.
@@ -181,9 +182,9 @@ impl FabricMembership {
         lock::acquire_exclusive(state_dir, "membership", "", &Interrupt::default())
     }
 
-    /// Adopts a fabric record from the store or a manager, if it is newer than this host's copy. If
-    /// the record has a later epoch, this host's store member is marked as superseded. Otherwise it
-    /// could form a second store with the other former voters.
+    /// Replaces this host's copy of the fabric record with `fabric`, if that is newer. If the store
+    /// has since been recovered or restored, also flags this host's store member as superseded, so
+    /// that it cannot form a second store with the other former voters.
     pub fn adopt_newer_fabric_record(&mut self, fabric: FabricRecord) {
         // A record's `generation` increases with each change of the managers. A record of another
         // fabric is never adopted.
@@ -274,7 +275,8 @@ impl FabricMembership {
         fabric::read_fabric_record(&*kv)
     }
 
-    /// Probes the store members at `addresses` in parallel, and returns whether each responds.
+    /// Probes the store members at `addresses` in parallel, and returns whether each serves a
+    /// linearizable read.
     pub fn probe_store_members(
         &self,
         state_dir: &Path,

@@ -2,9 +2,9 @@
 //!
 //! A container that restarts during an outage must still get its network back. Each host therefore
 //! saves its part of the store on disk, as the *local copy*, and `OfflineStore` stands in for the
-//! store by reading and writing that copy. This host's existing records can be changed, but nothing
-//! new can be claimed: the container `web` gets its recorded `10.0.0.5` again, whereas a request
-//! for a fresh address fails, because another host might have taken that address.
+//! store by reading and writing that copy. This host's existing records can be changed, but no new
+//! address can be allocated: the container `web` gets its recorded `10.0.0.5` again, whereas a
+//! request for a fresh address fails, because another host might have taken that address.
 //!
 //! The changes must reach the store once it is back. The first change to a key therefore also saves
 //! the key's value from before the outage, which later shows whether somebody else has changed the
@@ -26,7 +26,8 @@ use netpipe_sys::signal::Interrupt;
 /// The key prefix under which the local copy saves each changed key's value from before the outage.
 pub const PRE_OUTAGE_VALUE_PREFIX: &[u8] = b"before";
 
-/// The prefix of a saved value whose record existed.
+/// The prefix of a saved pre-outage value if the record existed. Otherwise the saved value is
+/// empty.
 const EXISTED_PREFIX: &[u8] = b"=";
 
 /// Builds the error for work that needs the unreachable shared store at `members`.
@@ -157,7 +158,7 @@ impl Kv for OfflineStore {
         Ok(response)
     }
 
-    /// Fails, because whatever the copy cannot do itself needs the shared store.
+    /// Always fails: the operations that the local copy cannot serve need the shared store.
     fn wrapped_store(&self) -> KvResult<&dyn Kv> {
         Err(self.unavailable_error())
     }

@@ -49,7 +49,7 @@ impl RecordStore {
         ))
     }
 
-    /// Returns those of `hosts` that have not yet applied the networks as they were at `revision`.
+    /// Returns those of `hosts` that have not yet applied the network definitions as of `revision`.
     /// Waits briefly for the hosts that run an agent.
     pub fn wait_for_hosts_to_apply(
         &self,
