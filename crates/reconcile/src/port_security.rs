@@ -30,8 +30,8 @@ fn describe_outdated_port_rules(
 ) -> Result<Option<String>> {
     let (name, mac) = record.host_end()?;
     let link = links::find(&mut ctx.open_host_netlink()?, name)?;
-    // A link of that name that has neither the recorded MAC nor the owner mark is not the
-    // attachment's port.
+    // The name alone does not identify the attachment's port. The link must also have the recorded
+    // MAC, or the alias that netpipe gave it.
     let link =
         link.filter(|link| link.matches_mac_or_owner_mark(Some(mac), Some(&record.owner_mark())));
     Ok(find_port_with_outdated_rules(record, link.as_ref())?

@@ -36,8 +36,7 @@ use netpipe_tenants::{ConvergeComponentId, ConvergeScope, access, host_member, l
 /// any fabric-wide ports are listed too.
 pub(super) fn list_nat_and_host_member_objects(ctx: &Context) -> Result<ReconciledObjects> {
     let is_needed = lookup::read_managed_networks(ctx)?.nat_config().is_needed();
-    // Even if no network needs NAT, a plan that is not empty shows that there are leftovers to
-    // remove.
+    // If no network needs NAT but changes to NAT are planned, there are leftovers to remove.
     let has_nat = is_needed
         || !netpipe_tenants::plan_component_convergence(ctx, &ConvergeComponentId::Nat)?.is_empty();
     let is_member = !host_member::compare::list_host_attachments(ctx)?.is_empty()
@@ -175,7 +174,8 @@ fn nat_watch_keys(ctx: &Context) -> Vec<WatchKey> {
     if nat::engine_isolation::has_non_engine_non_netpipe_bridge(ctx).unwrap_or(true) {
         keys.push(WatchKey::BridgePorts);
     }
-    // Watch the Open vSwitch database too, because its tunnels may have no records.
+    // Watch the Open vSwitch database too, because it may have tunnels that netpipe has no record
+    // of.
     if ctx.has_ovs() {
         keys.extend(WatchKey::for_ovsdb(ctx.ovsdb_address()));
     }
@@ -234,7 +234,8 @@ pub(super) fn remove_unused_routers(
     force: bool,
     report: &mut PruneReport,
 ) -> Result<()> {
-    // Remove unused fabric ports first, because a fabric port keeps its tenant's router alive.
+    // Remove unused fabric-wide published ports first, because each keeps its tenant's router in
+    // use.
     fabric_ports::remove_ports_without_backends(ctx, report);
 
     let routers = lookup::list_tenants_with_router(ctx)?;

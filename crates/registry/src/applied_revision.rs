@@ -22,8 +22,8 @@ use netpipe_store::{Kv, Revision};
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppliedRevisions {
     version: u32,
-    /// The revision up to which the host has applied changes to other hosts' network members, such
-    /// as their names and service backends. The host has also saved that state for its next boot.
+    /// The revision up to which the host has applied changes to other hosts' containers, such as
+    /// their names and service backends. The host has also saved that state for its next boot.
     pub members: Revision,
     /// The store revision up to which the host has applied changes to network settings, including
     /// access lists, `--exit` and limits.

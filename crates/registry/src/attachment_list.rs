@@ -168,8 +168,8 @@ fn decode_through_cache(key: &[u8], value: &[u8]) -> Result<AttachmentRecord> {
 /// Decoded attachment records, keyed by their stored bytes, so that an entry can never be stale.
 static DECODE_CACHE: OnceLock<Mutex<BTreeMap<Vec<u8>, AttachmentRecord>>> = OnceLock::new();
 
-/// Makes this process decode each distinct attachment record only once. The cache never shrinks, so
-/// long-running servers must not call this function.
+/// Makes this process decode each distinct valid attachment record only once. The cache never
+/// shrinks, so long-running servers must not call this function.
 pub fn enable_decode_cache() {
     DECODE_CACHE.get_or_init(Mutex::default);
 }

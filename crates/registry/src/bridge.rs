@@ -54,9 +54,10 @@ pub struct RecordedPortVlans {
 /// The requested settings of a bridge that netpipe created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordedBridgeConfig {
-    /// The boot in which the bridge was last created.
+    /// The kernel's ID of the boot in which the bridge was last created.
     pub boot_id: String,
-    /// The kernel's ID of the host's network namespace within that boot.
+    /// The cookie of the host's network namespace, which is the kernel's ID for it within the boot
+    /// `boot_id`.
     #[serde(default)]
     pub host_cookie: u64,
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]

@@ -40,7 +40,7 @@ const UNUSED_HOST_NAME: &str = "";
 pub struct RecordCache {
     cache: KvCache,
     addresses: Arc<Mutex<UsedIpsByNetwork>>,
-    /// Whether a request to the store has timed out. See `set_store_unresponsive`.
+    /// Whether a request has found the store unreachable. See `set_store_unresponsive`.
     is_unresponsive: Arc<AtomicBool>,
     subscribers: Arc<Mutex<Vec<Subscriber>>>,
 }
@@ -113,7 +113,7 @@ impl RecordCache {
             .add_late_subscriber(subscriber, replay_state, join_others);
     }
 
-    /// Records whether a request to the store has timed out. A timeout reveals an outage long
+    /// Records whether a request has found the store unreachable, which can reveal an outage long
     /// before the watch notices it. Returns the flag's previous value.
     pub fn set_store_unresponsive(&self, is_unresponsive: bool) -> bool {
         self.is_unresponsive.swap(is_unresponsive, Ordering::SeqCst)
@@ -154,7 +154,7 @@ fn notify_subscribers(
     contents: &CacheContents,
     subscribers: &mut [Subscriber],
 ) {
-    // The decoded change is declared out here, so that the event can borrow it beyond the `match`.
+    // `decoded_change` is declared before the `match`, so that `event` can borrow it afterwards.
     let decoded_change;
     let event = match raw_event {
         KvCacheEvent::Key { key, before, after } => {
@@ -184,7 +184,8 @@ impl std::fmt::Debug for RecordCache {
     }
 }
 
-/// An index of the addresses in use in every address space, and of this host's engine reservations.
+/// An index of the addresses in use in every network, and of those that this host's container
+/// engines have reserved.
 #[derive(Debug)]
 pub struct UsedIpsByNetwork {
     /// The prefix of the reservation notes that this host writes for Docker's containers.
@@ -195,8 +196,8 @@ pub struct UsedIpsByNetwork {
 #[derive(Debug, Default)]
 struct AddressSpaceIndex {
     used: BTreeSet<IpAddr>,
-    /// The addresses that have no owner and whose reservation note names this host, each with its
-    /// note.
+    /// The addresses that no attachment uses and whose reservation note names this host, each with
+    /// its note.
     own_reservations: BTreeMap<IpAddr, String>,
 }
 
@@ -275,7 +276,7 @@ impl UsedIpsByNetwork {
             .flat_map(|space| space.used.iter().copied())
     }
 
-    /// Returns the address spaces in which at least one address of `subnet` is in use.
+    /// Returns the networks in which at least one address of `subnet` is in use.
     pub fn networks_using_subnet(&self, subnet: IpNetwork) -> impl Iterator<Item = &NetworkName> {
         // The addresses are sorted, so it is enough to check the first one at or after the subnet's
         // start.
@@ -304,8 +305,8 @@ impl UsedIpsByNetwork {
             .collect()
     }
 
-    /// Returns the ownerless addresses that this host has reserved in `network`, each with its
-    /// reservation note.
+    /// Returns the addresses in `network` that this host has reserved and no attachment uses, each
+    /// with its reservation note.
     pub fn own_reservations(&self, network: &NetworkName) -> impl Iterator<Item = (IpAddr, &str)> {
         self.spaces
             .get(network)

@@ -323,8 +323,8 @@ impl Registry<'_> {
         Ok(())
     }
 
-    /// Makes `txn` require that `new_ips` are also free in the other address spaces of their
-    /// segments.
+    /// Makes `txn` require that `new_ips` are also free in the other networks on the same layer 2
+    /// segment.
     fn require_free_on_segments(&self, new_ips: IpsByNetwork<'_>, txn: &mut Txn) -> Result<()> {
         // A transaction may have just `MAX_TXN_OPS` comparisons, and two are still to come. One
         // guards the service's record. The store client adds the other, so that a request whose
@@ -363,8 +363,8 @@ impl Registry<'_> {
     }
 }
 
-/// Builds the record of a reserved address. An existing reservation gets the new note and keeps its
-/// owner.
+/// Builds the record of a reserved address. An existing reservation gets the new note, and stays
+/// with the attachment that uses it, if any.
 fn build_ip_reservation_record(
     note: &str,
     existing: Option<&VersionedAddressRecord>,

@@ -40,7 +40,8 @@ pub struct ProjectHooksRecord {
     pub topology: TopologyName,
     /// The project's hooks, in the order in which they are applied to a new container.
     pub hooks: Vec<RecordedHook>,
-    /// The host objects that the hooks use. Each object is released once no hook names it.
+    /// The bridges, tunnels and other host objects that the hooks use. Each is released once no
+    /// hook names it.
     pub objects: Vec<HookHostObjectId>,
     /// Whether a run has completed, but the objects and links that no hook requests any more have
     /// yet to be removed.
@@ -51,7 +52,7 @@ pub struct ProjectHooksRecord {
 /// One hook's command, and the interfaces that it has been applied to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordedHook {
-    /// The most recent sidecar run that included this hook.
+    /// The most recent start of the sidecar container in which Compose ran this hook.
     pub run: SidecarRun,
     /// The command that the hook runs.
     pub request: HookCommand,
@@ -124,8 +125,8 @@ pub struct HookedInterface {
     pub target: Target,
     pub ifname: IfName,
     pub container: Option<String>,
-    /// Whether the hook must be applied again, because the interface has settings that no hook
-    /// requests.
+    /// Whether the hook must be applied to the interface again, for example because the interface
+    /// has settings that no hook requests.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub stale: bool,
 }

@@ -22,7 +22,7 @@ use netpipe_base::Result;
 use netpipe_spec::BackendHealth;
 use netpipe_spec::labels::{COMPOSE_PROJECT_LABEL, COMPOSE_SERVICE_LABEL};
 
-/// A container's listing.
+/// What the discovery API shows about a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerDiscoveryRecord {
     pub container: Arc<ContainerDescription>,

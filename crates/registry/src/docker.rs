@@ -51,8 +51,8 @@ pub struct DockerNetworkRecord {
     pub subnets: Vec<IpNetwork>,
     #[serde(default)]
     pub gateways: Vec<IpAddr>,
-    /// Whether Docker, rather than the user, may have chosen the gateways. This is settled when the
-    /// first container connects.
+    /// Whether Docker, rather than the user, may have chosen the gateways. The driver checks this
+    /// when a container starts.
     #[serde(rename = "unsure", skip_serializing_if = "std::ops::Not::not", default)]
     pub gateways_unconfirmed: bool,
     /// Whether a container that connects with an unknown option is rejected. `false` for networks
