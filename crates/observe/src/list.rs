@@ -3,9 +3,9 @@
 //!
 //! A record says that `web` has `eth1` on `br0`, but not whether that link still works. Looking
 //! inside each container would take a query to the container engine every time. Most attachments
-//! are veth pairs, however, and their other end tells as much. So one dump of the host's links
-//! covers all attachments with a host end, and one dump of each tenant's router, a namespace that
-//! connects the tenant's networks, covers the attachments to that router.
+//! are veth pairs, however, and the end outside the container shows the state too. So one dump of
+//! the host's links covers all attachments with a host end, and one dump of each tenant's router, a
+//! namespace that connects the tenant's networks, covers the attachments to that router.
 //!
 //! The remaining attachments, such as macvlans, are examined inside their container, the target.
 //! `netpipe check` does the detailed comparison.
@@ -246,8 +246,8 @@ fn read_link_state_in_target(ctx: &Context, record: &AttachmentRecord) -> Kernel
         return KernelLinkState::Unknown;
     };
 
-    // An unrelated link may have the recorded name. Treat the link as missing unless its MAC
-    // address or its owner mark also matches the record.
+    // An unrelated link may have the recorded name. Treat the link as missing unless it has the
+    // recorded MAC address, or the alias by which netpipe labels it as this attachment's.
     let is_recorded_link = |link: &Link| {
         let (_, _, mac) = record.primary_link();
         link.matches_mac_or_owner_mark(mac, Some(&record.owner_mark()))

@@ -44,7 +44,8 @@ pub fn check_state_dir_access_and_space(state_dir: &Path) -> Vec<Finding> {
 fn check_shared_store(ctx: &Context) -> Option<Finding> {
     let remote = ctx.records.shared_store_config()?;
     let urls = join_with_commas(&remote.access.endpoints);
-    // A host of a fabric may read only netpipe's keys.
+    // A host of a fabric may read only netpipe's keys, so count only those. Any other host counts
+    // all keys under `/`.
     let prefix = ctx
         .membership
         .as_ref()

@@ -23,8 +23,8 @@ pub fn check_quota_usage(ctx: &Context, members: &[MemberCertsAndQuota]) -> Opti
         .filter_map(|member| member.usage)
         .map(|usage| 100.0 * usage.used / usage.quota)
         .fold(0.0, f64::max);
-    // In the agent, an unresponsive store may really be full: the agent's cache notices an outage,
-    // but not its cause. So also ask the store directly in that case.
+    // The agent's cache notices that the store does not respond, but not why. The cause may be a
+    // full store, so an unresponsive store is asked directly too.
     let is_unresponsive = ctx
         .settings
         .cache

@@ -1,11 +1,11 @@
 //! The checks of `netpipe status` for this host's tunnels, and for the VLANs of its bridge ports.
 //!
 //! A tunnel's link is up even if nothing gets through, so the only way to know is to send
-//! something. Each address that a tunnel sends to, a remote, has a prober for that. Bridges are
-//! probed for loops, which arise easily when three hosts are all connected to each other.
+//! something. So each of a tunnel's remote addresses gets a `TunnelProber`. Bridges are probed for
+//! loops, which arise easily when three hosts are all connected to each other.
 //!
-//! A probe returns a `TunnelFault`. Whether it names a remote host, and whether it is marked
-//! `is_risk`, decide which finding it becomes:
+//! A probe returns a `TunnelFault`. Its fields `lost_host` and `is_risk` decide which finding it
+//! becomes:
 //! - `HostUnreachable`: it names a host, and is certain.
 //! - `TunnelSilent`: it names a host, from which neither a reply nor an ICMP error came back. That
 //!   may mean a closed firewall, or just that the containers at the other end are stopped.
@@ -36,7 +36,6 @@ const MAX_PARALLEL_PROBES: usize = 64;
 
 pub fn find_tunnel_faults_and_unrecorded_vlans(ctx: &Context) -> Result<Vec<Finding>> {
     let mut faults = Vec::new();
-    // Reading the snapshot is skipped on a host without any tunnel.
     if !tunnel::list_recorded_and_unrecorded_ovs(ctx)?.is_empty() {
         faults = probe_for_loops_and_broken_tunnels(ctx, &TunnelAndBridgeSnapshot::read(ctx)?);
     }
@@ -49,8 +48,8 @@ pub fn find_tunnel_faults_and_unrecorded_vlans(ctx: &Context) -> Result<Vec<Find
 }
 
 fn fault_to_finding(fault: TunnelFault) -> Finding {
-    // A fault that names a remote host is reported for that host, and any other for the tunnel or
-    // bridge here.
+    // Report a fault that names a remote host under that host. Report any other fault under the
+    // local tunnel or bridge.
     let finding = if let Some(silent_host) = fault.lost_host {
         let code = if fault.is_risk {
             FindingCode::TunnelSilent
@@ -179,8 +178,8 @@ fn find_vlan_fault(
     let (bridge, _port) = prober.port?;
     let tunnel = prober.local_end;
 
-    // Check the VLANs that have containers. Add one that the tunnel carries, so that a bridge
-    // without containers is checked too.
+    // Check the VLANs that have containers. Also check one VLAN that the tunnel carries, so that a
+    // bridge without containers is checked too.
     let mut vlans = snapshot.topology.used_vlans(tunnel);
     vlans.insert(tunnel.vlan_ids().last().unwrap_or(DEFAULT_VLAN));
 
@@ -231,8 +230,8 @@ fn predict_loop_from_records(
     let registry = ctx.registry().ok()?;
     let (_host, start_bridge, _vlan) = start;
     let bridge = start_bridge?;
-    // A segment is one VLAN of one bridge on one host. STP (the spanning tree protocol) on any of
-    // them is taken to break the loop.
+    // A segment is one VLAN of one bridge on one host. Assume that the spanning tree protocol (STP)
+    // breaks the loop if any bridge that the broadcast reaches has STP enabled.
     if reached_segments
         .iter()
         .any(|segment| is_recorded_with_stp(&registry, *segment))

@@ -10,8 +10,8 @@
 //! through a VPN: the rule does not match. The fix is a rule for the uplink. Trouble also arises if
 //! a tenant's SNAT address lies in a network that the host has a route to.
 //!
-//! The range is normally a private one. It can also be link-local, for example if no private range
-//! is free, and the user's own rules for private ranges then do not match the tenants.
+//! The SNAT range is normally a private one. It can also be link-local, for example if no private
+//! range is free, and the user's own rules for private ranges then do not match the tenants.
 
 use std::net::IpAddr;
 
@@ -32,8 +32,8 @@ use netpipe_tenants::nat::uplink_addressing;
 const CHECK_NAME: &str = "uplinks";
 
 /// The minimum prefix length at which a host route counts as conflicting with a tenant's NAT
-/// address. Wider routes are ignored, because a real machine is unlikely to use exactly that
-/// address.
+/// address. Wider routes are ignored, because a real machine in so large a network is unlikely to
+/// have exactly the tenant's address.
 const MIN_CONFLICT_PREFIX_LEN: u8 = 16;
 
 /// Finds `ip rule` entries that fail to match a tenant's traffic because NAT has changed its source
@@ -57,8 +57,9 @@ pub fn check_snat_range_route_conflicts(ctx: &Context) -> Result<Vec<Finding>> {
     Ok(findings)
 }
 
-/// Checks that the SNAT range is private, and that no tenant's address in it lies inside one of the
-/// host's routes. Such a tenant would get the packets for the machine with that address.
+/// Checks that the SNAT range is private, and that no tenant's SNAT address lies inside one of the
+/// host's routes. Otherwise the tenant would get the packets meant for a real machine with the same
+/// address.
 fn check_snat_range(ctx: &Context, managed_networks: &ManagedNetworks) -> Result<Finding> {
     let range = managed_networks.snat_range;
     let reset_command = format!(
@@ -123,8 +124,8 @@ fn find_ip_rules_on_pre_nat_subnets(
             {
                 let traffic =
                     TranslatedTraffic::of_tenant(managed_networks, number, from.is_ipv6());
-                // The rule is harmless if another rule sends the translated packets to the same
-                // table.
+                // `rule` is harmless if some rule for the same routing table matches the packets
+                // after NAT.
                 let is_covered = rules
                     .iter()
                     .any(|other| other.table == rule.table && traffic.matches(other));
@@ -188,7 +189,8 @@ fn ineffective_rule_finding(
              {translated_ip}"
     );
 
-    // Suggest the same rule for the uplink. A rule without a table is taken to reject packets.
+    // Suggest a rule with the same action that matches the tenant's uplink (`iif`) instead of the
+    // source. A rule without a table is taken to reject packets.
     let ip = if traffic.ipv6 { "ip -6" } else { "ip" };
     let uplink = &traffic.uplink;
     let action = match rule.table {

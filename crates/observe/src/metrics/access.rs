@@ -74,7 +74,8 @@ fn list_labels(tenant: &TenantName, list: AccessDirection) -> MetricLabels {
     MetricLabels::from_pairs(&[("tenant", tenant.as_str()), ("list", list.as_str())])
 }
 
-/// Appends the numbers of packets that the tenants' access lists have denied or watched.
+/// Appends the numbers of packets that the tenants' access lists have denied, or would have denied
+/// without `watch`.
 fn append_deny_counters(
     ctx: &Context,
     tenants: BTreeSet<&TenantName>,

@@ -163,7 +163,8 @@ fn append_io_metric(
     }
 
     for (labels, cgroup) in cgroups {
-        // The samples of the mounted disks already stand for the host's cgroup.
+        // `/proc/diskstats` has already given the mounted disks a sample with `id="/"`. The host's
+        // cgroup has that label too, and would duplicate those samples.
         let skips_mounted_disks = cgroup.is_host && metric.disk_value.is_some();
         for io in &cgroup.detail.devices {
             if skips_mounted_disks && host_disks.is_mounted(io.number) {

@@ -283,7 +283,7 @@ pub(super) fn append_metrics(
     }
 
     // `read_container` skips a container whose cgroup could not be read. This gauge tells the
-    // scraper that there was one.
+    // scraper that a container is missing from the metrics.
     let has_unreadable_cgroup =
         |container: &ContainerStats| container.cgroup.is_some() && container.cgroup_usage.is_none();
     let name = "container_scrape_error";
@@ -301,7 +301,7 @@ fn append_cpu_metrics(
     let help = "Cumulative cpu time consumed in seconds.";
     text.write_header(MetricKind::Counter, name, help);
     for (labels, cgroup) in cgroups {
-        // A cgroup that has no times for the single processors gets one sample with the total.
+        // A cgroup without per-CPU times gets one sample with the total.
         if cgroup.detail.by_processor.is_empty() {
             let labels = labels.with_label("cpu", "total");
             text.write_sample(name, &labels, cgroup.usage.cpu.as_secs_f64());
