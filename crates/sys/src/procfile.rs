@@ -173,7 +173,8 @@ impl OpenFileCache {
         }
     }
 
-    /// Does the fast part of `open_via_parent_dir`. Returns `None` on any failure.
+    /// Opens `directory/name` with openat(2), relative to the cached handle of the directory's
+    /// parent. Returns `None` on any failure.
     fn try_open_relative_to_parent(&self, directory: &Path, name: &str) -> Option<File> {
         let (parent_path, directory_name) = directory.to_str()?.rsplit_once('/')?;
         let parent = self.find_or_open_parent(parent_path)?;
@@ -241,7 +242,8 @@ impl OpenFileCache {
 
     /// Reads a rarely changing settings file. The returned contents may be up to a minute old.
     pub fn read_cached_setting(&self, directory: &Path, name: &'static str) -> String {
-        // A cache for a single pass would not read the setting again, so it does not remember it.
+        // A cache that keeps no files open serves a command that reads each file once, so
+        // remembering the contents would be useless.
         if !self.keeps_files_open() {
             return self.read(directory, name);
         }

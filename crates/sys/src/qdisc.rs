@@ -228,7 +228,7 @@ pub fn classify_root_qdisc_ownership(qdiscs: &[Qdisc], link: u32) -> RootQdiscOw
     };
 
     // The root qdisc is netpipe's netem. Its child should be netpipe's tbf or nothing; any other
-    // child was added by someone else, and counts as a foreign option.
+    // child was added by someone else, and sets `has_foreign_options`.
     let child = find_configured_qdisc(qdiscs, link, NETEM_CLASS_ID);
     let tbf = child.and_then(Qdisc::netpipe_tbf);
     let has_foreign_child = child.is_some() && tbf.is_none();

@@ -451,9 +451,9 @@ pub enum TunnelProbeIcmpError {
 /// Tests whether a tunnel's packets are rejected on the way to `destination`.
 ///
 /// Sends up to `tries` encapsulated packets with a payload that the peer drops, and waits for an
-/// ICMP error. An error about the tunnel's real packets counts too, because Linux sends only about
-/// one error per second (icmp(7), `icmp_ratelimit`). Returns `None` if no error arrives or the
-/// packets cannot be sent.
+/// ICMP error. An error about the tunnel's real packets counts too: Linux sends a host only about
+/// one error per second (icmp(7), `icmp_ratelimit`), so the probe may get none of its own. Returns
+/// `None` if no error arrives or the packets cannot be sent.
 pub fn probe_tunnel_for_icmp_error(
     encap: &TunnelEncapParams,
     destination: IpAddr,
@@ -515,7 +515,8 @@ fn build_encap_header(encap: &TunnelEncapParams) -> Vec<u8> {
     };
     // The VNI has 24 bits, and is followed by a reserved byte.
     let vni_word = encap.id.map(|id| id << 8);
-    // Each header is a word with flags or the payload's type, and then a word with the key or VNI.
+    // Each header is a word with flags or the payload's type, and then a word with the key or VNI,
+    // if the tunnel has one.
     let (first_word, id_word) = match encap.kind {
         TunnelKind::Gre => (gre_flags | PAYLOAD_IPV4, encap.id),
         TunnelKind::Gretap | TunnelKind::Ip6gretap => (gre_flags | PAYLOAD_ETHERNET, encap.id),

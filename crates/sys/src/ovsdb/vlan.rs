@@ -65,7 +65,8 @@ impl OvsPortRow {
             // In this mode, Open vSwitch ignores the tag.
             "trunk" => self.to_trunk(None),
             mode if mode.starts_with("native") => self.to_trunk(tag),
-            // In any other mode, a tag makes the port an access port.
+            // In any other mode, including `dot1q-tunnel`, treat a port with a tag as an access
+            // port.
             _ => match tag {
                 Some(id) => Some(PortVlanMode::Access(id)),
                 None => self.to_trunk(None),
@@ -96,8 +97,8 @@ impl OvsPortRow {
         Some(vlans)
     }
 
-    /// Returns whether the port's columns have the same effect as those that netpipe writes for
-    /// `vlan`.
+    /// Returns whether the port's VLAN columns match those that netpipe writes for `vlan`. An unset
+    /// `vlan_mode` matches the mode that Open vSwitch infers.
     pub fn matches_vlan_config(&self, vlan: Option<&PortVlanMode>) -> bool {
         let is_mode_unset_or = |allowed_modes: &[&str]| match self.vlan_mode.as_deref() {
             None => true,

@@ -87,8 +87,7 @@ pub struct RawAddress {
 }
 
 impl RawAddress {
-    /// Returns whether `self` and `other` are the same address to the kernel, which identifies an
-    /// address by IP, prefix and peer.
+    /// Returns whether `self` and `other` have the same IP, prefix length and peer.
     pub fn is_same(&self, other: &Self) -> bool {
         self.ip == other.ip && self.peer == other.peer
     }

@@ -174,7 +174,8 @@ impl RawRoute {
         key(self) == key(other)
     }
 
-    /// Returns whether the route has the protocol `dhcp`, which most DHCP clients set.
+    /// Returns whether the route has the protocol `dhcp`, which DHCP clients such as
+    /// systemd-networkd set.
     pub fn is_proto_dhcp(&self) -> bool {
         self.protocol == RTPROT_DHCP
     }
@@ -370,8 +371,8 @@ fn parse_secs_to_expiry(cache_info: &[u8]) -> Option<u32> {
     (ticks != 0).then_some(ticks / TICKS_PER_SECOND)
 }
 
-/// Marks a route with a next-hop object as shared, unless it comes from a router advertisement and
-/// has one link.
+/// Sets `shared` on a route with a next-hop object, because routes of other links may use the
+/// object too. A route that comes from a router advertisement and has one link is exempt.
 ///
 /// systemd-networkd creates one object per router and uses it only for that link's routes, so such
 /// a route can be recreated with a plain gateway.
@@ -417,8 +418,9 @@ impl MultipathNextHop {
         Some(hop)
     }
 
-    /// Returns the part of `multipath_route` that uses this hop. It is shared, unless it is a plain
-    /// IPv6 next hop, which is really a separate route.
+    /// Returns the part of `multipath_route` that uses this hop. The result is `shared`, so it
+    /// cannot be moved with its link. The exception is an IPv6 hop with the default weight and just
+    /// a gateway, which is really a separate route.
     fn to_route(&self, multipath_route: &RawRoute) -> RawRoute {
         let is_separate_route = multipath_route.destination.is_ipv6() && self.is_plain;
         RawRoute {
@@ -479,7 +481,7 @@ pub(super) fn build_route_message(link: u32, route: &RawRoute) -> RouteMessage {
     message
 }
 
-/// Adds a route. Fails with EEXIST if one with the same destination and metric exists.
+/// Adds a route. Fails with EEXIST if its table has one with the same destination and metric.
 pub fn add_route(netlink: &mut NetlinkSocket, link: u32, route: &RawRoute) -> KernelResult<()> {
     add_route_with_flags(netlink, link, route, NLM_F_CREATE | NLM_F_EXCL)
 }
@@ -513,8 +515,8 @@ pub fn delete_route(
 ) -> KernelResult<bool> {
     let mut message = build_route_message(link, route);
     if let Some(id) = route.next_hop_id {
-        // Identify the route by its next-hop object, and remove the interface and gateway from the
-        // request. The kernel rejects a request that has both.
+        // Identify the route by its next-hop object alone. The kernel rejects a request that also
+        // names an interface or a gateway.
         let attributes = &mut message.attributes;
         attributes.retain(|attribute| ![RTA_OIF, RTA_GATEWAY].contains(&attribute.kind()));
         let id = DefaultNla::new(RTA_NH_ID, id.to_ne_bytes().to_vec());
