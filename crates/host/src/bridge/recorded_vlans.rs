@@ -6,8 +6,8 @@
 //! what `vlan add` and `vlan del` have changed, compared with the default VLAN. The edits of an
 //! absent port stay recorded until the port returns.
 //!
-//! `plan_port_vlans` compares those edits with the kernel. Callers that change anything hold the
-//! bridge's lock.
+//! `plan_port_vlans` compares the recorded edits with the kernel. Callers that change anything hold
+//! the bridge's lock.
 
 use super::loop_detection::{self, LoopCheck};
 use super::{bridge_record, linux_bridge, vlan_filtering};

@@ -85,8 +85,8 @@ pub(super) fn restore_bridge_from_record(ctx: &Context, name: &IfName) -> Result
     drop(lock);
 
     crate::direct_route::enable_forwarding_on_new_link(ctx, name);
-    // A Compose service that created the bridge remembers its interface index, and a recreated
-    // bridge has a new one.
+    // The record of a Compose service that created the bridge has the bridge's interface index, and
+    // a recreated bridge has a new one.
     if repair_plan.is_bridge_missing() && record.config.is_some_and(|config| config.compose) {
         bridge_record::point_compose_claims_at_new_link(ctx, name)?;
     }
@@ -394,8 +394,8 @@ fn plan_linux_repair(ctx: &Context, desired: DesiredBridgeConfig) -> Result<Vec<
     Ok(steps)
 }
 
-/// Plans *adopting* a bridge: marking it as netpipe's, if it has no owner mark but holds a NIC's
-/// addresses.
+/// Plans setting the alias that marks a bridge as netpipe's, if the bridge has no alias and is
+/// recorded as having taken over a NIC's addresses.
 ///
 /// The host's network manager creates such a bridge if it runs before netpipe. `link` is updated to
 /// match, so that later planning sees the mark.
@@ -441,8 +441,8 @@ fn plan_mtu_repair(
     })
 }
 
-/// Plans restoring the MAC of a bridge that has an owner mark. Without a mark, the MAC is what
-/// identifies the bridge as netpipe's, so it is left alone.
+/// Plans restoring the MAC of a bridge that has an alias, normally netpipe's owner mark. A bridge
+/// without an alias is recognised as netpipe's only by its MAC, so that MAC is left alone.
 fn plan_mac_repair(
     ctx: &Context,
     desired: &DesiredBridgeConfig,

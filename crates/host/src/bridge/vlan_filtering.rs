@@ -7,7 +7,7 @@
 //!
 //! What netpipe may do depends on whose bridge it is:
 //! - On its own bridge, netpipe enables filtering without asking. `plan_disable_if_unused` turns it
-//!   off again when the bridge's options drop it and nothing else needs it.
+//!   off again once the bridge's options, ports, tunnels and containers no longer need it.
 //! - On a *foreign* bridge, which someone else has created, the user must pass `--vlan-filtering`.
 //!   The record of the container's interface (its *attachment*) then notes that filtering is
 //!   netpipe's doing. `plan_disable_after_detach` turns it off when the last container that needs
@@ -123,8 +123,8 @@ pub fn list_vlan_memberships(netlink: &mut NetlinkSocket) -> Result<Vec<BridgePo
 /// this plans no step.
 ///
 /// `attach_point` is what the container is being attached to. `has_filtering_option` says whether
-/// the user passed `--vlan-filtering`. A foreign bridge with filtering off requires that option,
-/// and anything other than a bridge rejects it.
+/// the user passed `--vlan-filtering`. That option is required for a bridge that netpipe did not
+/// create and that has filtering off. It is rejected for anything other than a bridge.
 pub fn check_can_enable(
     netlink: &mut NetlinkSocket,
     attach_point: &AttachPoint,
@@ -164,8 +164,8 @@ pub fn check_can_enable(
     Ok(())
 }
 
-/// Returns whether the request has VLANs on a foreign bridge whose VLAN filtering is netpipe's
-/// doing.
+/// Returns whether the request has VLANs on a foreign bridge (one that netpipe did not create)
+/// whose VLAN filtering netpipe turns on or has turned on.
 ///
 /// For such a request, there are three cases:
 /// - Filtering is still off: true, because the request will turn it on.
@@ -214,8 +214,9 @@ fn has_non_default_vlans(
     }))
 }
 
-/// Plans turning a foreign bridge's VLAN filtering off when the last attachment that needed it is
-/// detached. Filtering stays on if someone has since put a port into other VLANs.
+/// Plans turning VLAN filtering off again on a bridge that netpipe did not create, when the last
+/// attachment that needed it is detached. Filtering stays on if someone has since put a port into
+/// other VLANs.
 ///
 /// The bridge is that of `record`. The attachments in `detached` are going away, so their VLANs do
 /// not count.
@@ -225,7 +226,7 @@ pub fn plan_disable_after_detach(
     record: &AttachmentRecord,
     detached: &[AttachmentRecord],
 ) -> Result<Vec<Step>> {
-    // Filtering stays if it was not netpipe's doing, or if another container may still need it.
+    // Filtering stays on if netpipe did not turn it on, or if another container may still need it.
     if !record.enabled_vlan_filtering || other_attachment_may_need_filtering(ctx, record, detached)?
     {
         return Ok(Vec::new());
@@ -247,8 +248,8 @@ pub fn plan_disable_after_detach(
     Ok(vec![disable_filtering_step(name)])
 }
 
-/// Returns whether an attachment that stays has VLANs on the bridge of `record`, or whether an
-/// unreadable record may.
+/// Returns whether an attachment that is not in `detached` has VLANs on the bridge of `record`.
+/// Also returns true if any attachment's record is unreadable, because that one may have VLANs.
 fn other_attachment_may_need_filtering(
     ctx: &Context,
     record: &AttachmentRecord,

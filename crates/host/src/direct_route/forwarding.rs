@@ -13,11 +13,11 @@
 //! policy of FORWARD to DROP only if it finds that sysctl off (`setupIPv4Forwarding` in moby's
 //! bridge driver), and every engine needs the sysctl for as long as it runs.
 //!
-//! Turning forwarding off is the harder half, because others may rely on it. The first route
-//! therefore *saves* the sysctls' values. A link goes back to off only if it was off then and no
-//! remaining route needs it. netpipe changes a *foreign* link (one that it did not create) only if
-//! that is an uplink or its old value is saved. The per-link method does not change the default for
-//! new interfaces.
+//! Turning forwarding off is the harder half, because others may rely on it. The first route's
+//! record therefore *saves* the sysctls' values. A link goes back to off only if it was off then
+//! and no remaining route needs it. netpipe changes a *foreign* link (one that it did not create)
+//! only if that is an uplink or its old value is saved. The per-link method does not change the
+//! default for new interfaces.
 
 use std::collections::BTreeSet;
 
@@ -39,11 +39,12 @@ const ACCEPT_RA_ALWAYS: &str = "2";
 /// What a route's saved sysctls say about the global sysctl before the first direct route.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SavedGlobalSysctl {
-    /// The sysctl is not among the saved ones. For IPv4 this means that it was off.
+    /// The global sysctl is not among the saved ones. For IPv4 this means that it was off.
     NotSaved,
-    /// Someone else had already turned it on.
+    /// Someone else had already turned the global sysctl on.
     WasOn,
-    /// It was off, and netpipe turned it on because the kernel has no per-link switch.
+    /// The global sysctl was off, and netpipe turned it on because the kernel has no per-link
+    /// switch.
     TurnedOnByNetpipe,
 }
 
@@ -207,9 +208,9 @@ impl ForwardingPlanner<'_> {
         names
     }
 
-    /// Returns whether a foreign Linux bridge, such as `docker0` or `podman0`, has an address of
-    /// this family. It is then assumed to be the gateway of a container engine that relies on the
-    /// global forwarding sysctl.
+    /// Returns whether a Linux bridge that netpipe did not create, such as `docker0` or `podman0`,
+    /// has an address of this family that is not link-local. It is then assumed to be the gateway
+    /// of a container engine that relies on the global forwarding sysctl.
     fn is_needed_by_engine(&self) -> bool {
         self.addresses
             .iter()
@@ -268,7 +269,8 @@ impl ForwardingPlanner<'_> {
     }
 
     /// Lists the global IPv6 sysctl, and the `forwarding` sysctls of the interfaces that act as
-    /// routers, which turning the global sysctl off again resets. Empty if it is on already.
+    /// routers, because turning the global sysctl off again resets those. The list is empty if the
+    /// global sysctl is already on.
     fn keys_to_save_for_global_ipv6(&self) -> Vec<String> {
         if self.is_enabled_globally() {
             return Vec::new();
@@ -290,9 +292,10 @@ impl ForwardingPlanner<'_> {
         uplink: &str,
     ) -> Vec<Sysctl> {
         let mut saved = earlier_saved;
-        // An uplink that netpipe did not create needs its present value saved. That is pointless if
-        // netpipe works with the global sysctl, or if the saved values have been overtaken by a
-        // change of it.
+        // Save the present value of an uplink that netpipe did not create. That is pointless if
+        // netpipe itself has turned on the global sysctl. It is also pointless if the global IPv4
+        // sysctl has changed since the first route, because that overwrites the sysctl of every
+        // link.
         let is_foreign_uplink = |link: &Link| link.name == uplink && !self.is_netpipe_link(link);
         if self.links.iter().any(is_foreign_uplink)
             && self.saved_global_sysctl(&saved) != SavedGlobalSysctl::TurnedOnByNetpipe
@@ -311,7 +314,7 @@ impl ForwardingPlanner<'_> {
     }
 
     /// Lists the per-link forwarding sysctls that a route needs, each with whether it was off
-    /// before the route.
+    /// before the first direct route. None counts as off while the global sysctl is on.
     pub fn required_link_sysctls(
         &self,
         route: RouteUplinkAndSavedSysctls<'_>,
@@ -447,8 +450,8 @@ impl ForwardingPlanner<'_> {
         link.master.is_none() && (is_permanent_bridge || has_address)
     }
 
-    /// Returns whether a foreign link may have to route for containers: it is a port of the uplink,
-    /// a bridge, or a VLAN on a bridge.
+    /// Returns whether a link that netpipe did not create may have to route for containers: it is a
+    /// port of the uplink, a bridge, or a VLAN on a bridge.
     fn may_route_for_containers(&self, link: &Link, uplink: &str) -> bool {
         let link_by_index = |index| self.links.iter().find(|link| Some(link.index) == index);
         if let Some(master) = link_by_index(link.master) {

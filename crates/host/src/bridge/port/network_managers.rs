@@ -9,8 +9,8 @@
 //! one. netpipe's daemon, the *agent*, does both as repairs.
 //!
 //! The lasting solution is to let the manager configure the bridge instead, so the second half of
-//! this file builds advice on how to do that. Once that is so, a snapshot has `is_bridge_managed`
-//! set.
+//! this file builds advice on how to do that. `is_bridge_managed` in a snapshot says whether a
+//! manager configures the bridge.
 
 use crate::network_manager::{
     self, LinkManagementState, LinkManagerConfig, NetworkManagerAdvice, ProposedManagerBridgeConfig,
@@ -89,8 +89,8 @@ pub(super) fn check_removal_keeps_host_online(
     record: &NicPortRecord,
     snapshot: &BridgeAndNicSnapshot,
 ) -> Result<()> {
-    // A port whose addresses did not move takes nothing away from the host when it leaves. The
-    // danger is a port that was to move addresses, but whose record has none to give back.
+    // Removing a port that was added without `--take-address` costs the host no address. The danger
+    // is a port that was added with that option, but whose record has no addresses to give back.
     let can_return_addresses = record
         .moved
         .as_ref()

@@ -233,7 +233,7 @@ fn reject_nic_with_addresses(
 
 /// Fails if the bridge cannot take over the NIC's addresses.
 ///
-/// `check_can_move_addresses` checks the bridge. The rest checks the addresses themselves.
+/// `check_can_move_addresses` checks the bridge, and this function the NIC's addresses.
 fn check_take_address_request(
     ctx: &Context,
     request: &NicPortAddRequest,
@@ -371,7 +371,8 @@ fn address_already_on_bridge_error(bridge: &Link, RawAddress { ip, .. }: &RawAdd
         .with_hint(format!("remove one: ip address del {ip} dev {name}"))
 }
 
-/// Fails if a route is `shared`: it has several next hops, or a next-hop object.
+/// Fails if a route's next hops may be shared with other interfaces, as for most routes with
+/// several next hops or a next-hop object.
 fn reject_multipath_routes(nic: &Link, routes: &[RawRoute]) -> Result<()> {
     let Some(multipath_route) = routes.iter().find(|route| route.shared) else {
         return Ok(());
@@ -383,7 +384,8 @@ fn reject_multipath_routes(nic: &Link, routes: &[RawRoute]) -> Result<()> {
     .with_hint("netpipe does not move such a route: remove it first, and add it again afterwards"))
 }
 
-/// Fails if a direct route is pinned to the interface, whose addresses therefore must not move.
+/// Fails if the user has named `dev` as the interface of a direct route. The route could not follow
+/// the addresses of `dev` to another link.
 pub fn reject_if_direct_route_pinned_to_link(ctx: &Context, dev: &IfName) -> Result<()> {
     let routes = direct_route::list_readable_records(ctx)?;
     let is_pinned_to_link = |record: &&DirectRouteRecord| record.pinned && record.dev == *dev;
@@ -441,8 +443,8 @@ fn find_managing_bridge(ctx: &Context, nic: &str) -> Option<IfName> {
 
 /// Builds an ARP or neighbour discovery query for each gateway of the NIC's routes.
 ///
-/// Its source is an address of the NIC in the gateway's subnet, or else in the gateway's family. A
-/// gateway without either is skipped.
+/// A query's source is an address of the NIC in the gateway's subnet, or else any that it has in
+/// the gateway's family. A gateway is skipped if the NIC has no address of that family.
 pub fn build_gateway_probes(
     moved: &MovedNicConfig,
     snapshot: &BridgeAndNicSnapshot,

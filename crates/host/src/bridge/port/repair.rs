@@ -32,7 +32,7 @@ use netpipe_sys::lock::FileLock;
 use netpipe_sys::netlink::NetlinkSocket;
 
 impl RecordedPortRouteOrTunnel for NicPortRecord {
-    // `gc` prints this when the NIC has left the bridge and has its own configuration again.
+    // Reported once an interrupted removal of the port has been finished.
     const REMOVED_MESSAGE: &'static str = "given back";
 
     fn lifecycle(&self) -> RecordLifecycle {
@@ -76,8 +76,8 @@ impl RecordedPortRouteOrTunnel for NicPortRecord {
             return plan_release_for_new_lease(self, &snapshot);
         }
 
-        // An active port also gets the configuration that the NIC has acquired since. An unfinished
-        // record is compared with the kernel exactly as it was written.
+        // For an active record, also move the addresses and routes that the NIC has acquired since
+        // the record was written. The record of an unfinished command is used unchanged.
         let updated_record = port_record_with_new_nic_config(self, &snapshot);
         let record = match &updated_record {
             Some(updated) if self.lifecycle.is_active() => updated,
@@ -162,7 +162,7 @@ impl RecordedPortRouteOrTunnel for NicPortRecord {
 }
 
 /// Makes the NIC a port again, and moves to the bridge any IP configuration that the NIC has
-/// acquired since.
+/// acquired since the record was written.
 fn reenslave_nic_and_move_addresses(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
