@@ -74,7 +74,8 @@ pub fn dhcp_client_identity(record: &AttachmentRecord) -> DhcpClientIdentity {
             .clone()
             .or_else(|| record.leasing.hostname.clone())
             .or(target_hostname),
-        // An ipvlan link shares its MAC with its parent NIC, so the client needs to know that NIC.
+        // An ipvlan link cannot receive the server's replies before it has an address, so the
+        // client uses the parent NIC.
         by_nic: (record.kind == LinkKind::Ipvlan).then(|| record.parent_link().clone()),
     }
 }
@@ -83,9 +84,9 @@ pub fn dhcp_client_identity(record: &AttachmentRecord) -> DhcpClientIdentity {
 /// IPv6.
 ///
 /// An offer should not silently redirect a container that already has a way out. So it is accepted
-/// if the user requested a default route or a metric, if the container has no other default route
-/// of that family, or if a current lease already provides one. An explicit gateway takes
-/// precedence.
+/// only if the user requested a default route or a metric, if no other link has a default route of
+/// that family, or if a current lease already provides one. It is never accepted if the user gave a
+/// gateway of that family.
 pub fn accepts_offered_default_routes(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
@@ -121,7 +122,7 @@ fn accepts_offered_default_route(
         return true;
     }
 
-    // Otherwise accept the offer only if no other link has a default route of this family.
+    // A default route that nobody asked for must not compete with that of another link.
     let attachment_link_index = netns_state
         .link(&record.owner.ifname)
         .map(|link| link.index);
@@ -245,8 +246,7 @@ impl OldAndNewLeases<'_> {
         let is_deleted_earlier =
             |route: &RouteWithIfName| earlier_steps.contains(&Step::DelRoute(route.clone()));
 
-        // First delete the old routes that the new leases do not have, unless an earlier step does
-        // so.
+        // Delete the old routes that the new leases do not have, unless `earlier_steps` already do.
         let mut steps = Vec::new();
         for route in self.old_routes()? {
             if !is_wanted(&route) && !is_deleted_earlier(&route) {
@@ -254,7 +254,7 @@ impl OldAndNewLeases<'_> {
             }
         }
 
-        // Then keep those of the new leases' steps that change something.
+        // Of the route steps for the new leases, keep only those that change something.
         for step in new_route_steps {
             let is_needed = match &step {
                 // Add each new route that the link lacks or is about to lose.
@@ -430,7 +430,7 @@ fn delete_route_step(dev: &IfName, route: Route) -> Step {
     Step::DelRoute(RouteWithIfName { dev, route })
 }
 
-/// Returns the routes that the servers offered in `leases`, as classless static routes.
+/// Returns the classless static routes that the servers offered in `leases`.
 fn classless_routes_from_leases(leases: &[AddressLease]) -> Vec<RouteSpec> {
     leases
         .iter()
@@ -497,8 +497,7 @@ fn set_address_step(
     })
 }
 
-/// Plans adding routes and replacing competing default routes, by keeping only the route steps of
-/// `ip_config_steps`.
+/// Plans adding routes, and deleting the default routes that `defaults` replace.
 fn add_or_replace_route_steps(
     record: &AttachmentRecord,
     routes: &[RouteSpec],
@@ -557,7 +556,7 @@ fn routes_that_need_lease(
     lease: &AddressLease,
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Route>> {
-    // Keep the user's routes if another lease of this family still reaches their gateways.
+    // Keep the user's routes if the link has another leased address of the same family.
     let family = lease_family(lease);
     let has_other_lease = record.leasing.leases.iter().any(|other| {
         other != lease
@@ -610,8 +609,8 @@ pub fn undo_interrupted_request_steps(record: &AttachmentRecord) -> Vec<Step> {
     // `adding` lists the kinds of lease that the interrupted command was requesting.
     let adding = &record.leasing.adding;
     let mut steps = release_and_delete_address_steps(record, adding);
-    // `Ignore` makes the link stop accepting router advertisements. Plan it if only the interrupted
-    // request needed them.
+    // `Ignore` makes the link stop accepting router advertisements. The link still needs them if it
+    // used DHCPv6 or SLAAC before the interrupted request.
     let was_adding_ipv6 = adding.iter().any(|kind| !kind.is_v4());
     let keeps_ipv6 = record
         .leasing

@@ -56,7 +56,8 @@ fn gateway_needs_lease(record: &AttachmentRecord, gateway: IpAddr) -> bool {
         return false;
     }
 
-    // An on-link route reaches the gateway too, unless that route itself ends with the lease.
+    // One of the user's on-link routes may reach the gateway without a lease. That does not help a
+    // link whose IPv4 addresses are all leased, because it loses all IPv4 routes with the lease.
     let loses_routes_with_lease = gateway.is_ipv4() && has_only_leased_ipv4(record);
     loses_routes_with_lease || !has_onlink_route_to(&record.routes, gateway)
 }
@@ -155,16 +156,16 @@ pub fn unreachable_gateway_errors(
         .collect()
 }
 
-/// Returns the user's routes and default routes to add with the new leases. An address family that
-/// keeps a lease already has its routes. Leaves out the routes whose gateway the new leases do not
-/// reach.
+/// Returns the user's routes and default routes to add with the new leases. Skips an address family
+/// in which a leased address stays on the link, because its routes exist already. Also skips routes
+/// whose gateway the new leases do not reach.
 pub(super) fn user_routes_enabled_by_new_leases(
     record: &AttachmentRecord,
     old_leases: &[AddressLease],
     new_leases: &[AddressLease],
     netns_state: &NetnsSnapshot,
 ) -> LeaseDependentRoutes {
-    // A recorded lease stays if it is on the link, unless it is an old lease that is not renewed.
+    // A lease stays if its address is on the link, and this change does not remove the address.
     let lease_stays = |lease: &AddressLease| {
         let is_renewed = new_leases
             .iter()

@@ -26,8 +26,8 @@ use netpipe_spec::IfName;
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::route::Route;
 
-/// The lifetime of a placeholder address, after which the kernel deletes one that a killed change
-/// has left behind.
+/// The lifetime of a placeholder address. If the command is killed before it deletes the address,
+/// the kernel does so after this time.
 pub const PLACEHOLDER_LIFETIME_SECS: u32 = 60;
 
 /// The metric that identifies a placeholder route. It is very high, so that the real route takes
@@ -76,7 +76,7 @@ impl PlaceholderAddressesAndRoutes {
     }
 
     /// Returns the steps that add the placeholders of `dev`, and the steps that delete them
-    /// together with any that a killed change has left.
+    /// together with any that a killed command has left.
     pub fn into_add_and_delete_steps(
         self,
         dev: &IfName,
@@ -111,7 +111,8 @@ impl PlaceholderAddressesAndRoutes {
         (add_steps, delete_steps)
     }
 
-    /// Plans adding the placeholder addresses that are needed and possible.
+    /// Plans adding the placeholder addresses. Skips one that already exists as a real address, and
+    /// IPv6 ones if `can_hold_ipv6_on_loopback` is false.
     fn add_address_steps(
         &self,
         dev: &IfName,
@@ -135,7 +136,7 @@ impl PlaceholderAddressesAndRoutes {
         steps
     }
 
-    /// Plans adding the placeholder routes, except where a killed change has left one.
+    /// Plans adding the placeholder routes, except where a killed command has left one.
     fn into_add_route_steps(self, leftover_routes: &[&Route]) -> Vec<Step> {
         let mut routes = self.routes;
         routes.retain(|placeholder| {
@@ -151,7 +152,8 @@ impl PlaceholderAddressesAndRoutes {
     }
 }
 
-/// Plans deleting the placeholder addresses that a killed change has left for a link.
+/// Plans deleting the placeholder addresses that a killed command has left: IPv4 ones on the given
+/// link, and IPv6 ones on the loopback.
 fn delete_leftover_address_steps(link_index: u32, netns_state: &NetnsSnapshot) -> Vec<Step> {
     let mut steps = Vec::new();
     for address in &netns_state.addresses {
@@ -187,8 +189,9 @@ pub(crate) fn can_hold_ipv6_on_loopback(dev: &IfName, netns_state: &NetnsSnapsho
         && disabled.is_none_or(|value| value == "0")
 }
 
-/// Returns whether `address` is a real address in the very form that a placeholder for `ip` would
-/// take. A link can have an IPv4 address with several prefix lengths, but an IPv6 address only once.
+/// Returns whether `address` is a real address that a placeholder for `ip` would collide with. A
+/// link can have an IPv6 address only once, but an IPv4 address once per prefix length, so for IPv4
+/// only a /32 collides.
 fn is_lasting_copy(address: &InterfaceAddress, ip: IpAddr) -> bool {
     let takes_placeholders_spot =
         address.ip.ip() == ip && (ip.is_ipv6() || is_host_address(address));

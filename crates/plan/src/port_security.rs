@@ -138,7 +138,8 @@ impl SecuredPort {
         [
             NftChain::new_regular("from-ipv4", build_ipv4_rules()),
             NftChain::new_regular("from-ipv6", self.build_ipv6_rules()),
-            // The priority of -500 puts the chain ahead of flowtables, which forward at this hook.
+            // In a netdev table, the number of `Prerouting` (0) means the ingress hook. Priority
+            // -500 puts the chain ahead of flowtables, which forward at that hook.
             NftChain::new_base(
                 "sources",
                 NfHook::Prerouting,
@@ -159,8 +160,8 @@ impl SecuredPort {
             });
         }
 
-        // Next come the packets without a source address, and ARP from each IPv4 address. The last
-        // rule drops whatever is left.
+        // Next come the packets from `0.0.0.0` or `::`, and ARP from each of the port's IPv4
+        // addresses. The last rule drops whatever is left.
         rules.extend(self.build_unspecified_source_rules());
         for ip in &self.addresses {
             if let IpAddr::V4(ip) = ip {
@@ -260,8 +261,8 @@ impl SecuredPort {
         rules
     }
 
-    /// Builds the rules that accept neighbour advertisements for the port's own addresses. They drop
-    /// all others, and the messages that only a router may send.
+    /// Builds the rules that accept neighbour advertisements for the port's own addresses. They
+    /// drop all other neighbour advertisements, and the messages that only a router may send.
     fn build_icmpv6_rules(&self) -> Vec<Vec<NftExpr>> {
         let mut rules = Vec::new();
         for ip in &self.addresses {
@@ -388,7 +389,8 @@ pub fn reject_userspace_ovs(record: &AttachmentRecord, bridge: &OvsBridge) -> Re
     Ok(())
 }
 
-/// Plans securing a new port and then setting it up. The port stays down until it is secured.
+/// Plans writing a new port's nftables table and then setting the port up. Returns no steps without
+/// port security, because the port is then created up.
 pub(crate) fn secure_and_bring_up_steps(record: &AttachmentRecord) -> impl Iterator<Item = Step> {
     let link_up_step =
         SecuredPort::from_record(record).map(|port| Step::new_link_up(NetnsSide::Host, &port.name));

@@ -40,14 +40,15 @@ pub fn disable_mcast_snooping_step(bridge: &Link) -> Option<Step> {
         .then_some(Step::SetSnooping { name, on: false })
 }
 
-/// Derives the MAC of a bridge that `owner` creates. The MAC is set explicitly, because otherwise a
-/// bridge takes its lowest port MAC, and changes it when that port is removed.
+/// Derives a new bridge's MAC from its name and from `owner`, the attachment, tunnel or host that
+/// creates it. Without an explicit MAC, a bridge takes the lowest MAC of its ports, and changes it
+/// when that port is removed.
 pub fn derive_bridge_mac(owner: &str, bridge: &IfName) -> Mac {
     Mac::from_seed(format!("bridge {bridge} {owner}").as_bytes())
 }
 
-/// Plans creating an automatic bridge, which is deleted with its last attachment or tunnel. `owner`
-/// seeds the bridge's MAC, and `accept_ra` is the value that a new link starts with.
+/// Plans creating a bridge that is deleted with its last attachment or tunnel. `owner` seeds the
+/// bridge's MAC, and `accept_ra` is the value of that sysctl with which a new link starts.
 pub fn create_bridge_steps(
     name: &IfName,
     store: Option<StoreId>,
@@ -79,8 +80,8 @@ pub fn create_bridge_steps(
     steps
 }
 
-/// Returns whether a command created this bridge for an attachment, and was killed before setting
-/// its owner mark.
+/// Returns whether a command created this bridge, but was killed before it set the alias that
+/// identifies the bridge as netpipe's.
 pub fn is_half_created(bridge: &Link, store: Option<StoreId>) -> bool {
     bridge.is_unmarked_in_creation_group(Some(&auto_bridge_owner_mark(store)))
 }

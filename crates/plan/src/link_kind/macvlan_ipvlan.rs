@@ -81,7 +81,7 @@ fn plan_parent_vlan_link_setup(record: &AttachmentRecord, nic: &ParentNic) -> Re
             })));
         }
 
-        // Also mark a VLAN link that a crash left without its owner mark.
+        // Set netpipe's alias on a new VLAN link, and on one that a crash left without it.
         if vlan.existing_link.as_ref().is_none_or(is_half_created) {
             steps.push(Step::new_mark_created_link(NetnsSide::Host, &name, mark));
         }
@@ -158,7 +158,7 @@ fn host_shim_sysctl_steps(shim_state: &HostShimKernelState) -> Vec<Step> {
         steps.push(sysctl_step("net/ipv6/conf/NAME/forwarding", "1", "0"));
         steps.push(sysctl_step("net/ipv6/conf/NAME/proxy_ndp", "1", "0"));
         // Disable duplicate address detection, or the host could not resolve any neighbour during
-        // the first seconds.
+        // the shim's first seconds.
         steps.push(sysctl_step("net/ipv6/conf/NAME/accept_dad", "0", "1"));
         steps.push(sysctl_step("net/ipv6/neigh/NAME/proxy_delay", "0", "80"));
     }

@@ -88,10 +88,10 @@ fn add_veth_pair_step(
     }))
 }
 
-/// Plans setting the owner mark on the attachment's link inside the target.
+/// Plans setting the alias by which netpipe recognises the attachment's link inside the target.
 fn set_owner_mark_step(record: &AttachmentRecord) -> Step {
     // A link without a MAC of its own, such as an ipvlan, cannot be recognised by its MAC. It is
-    // created in a special link group instead, which stands in until the mark is set.
+    // created in a special link group, which identifies it until its alias is set.
     if record.shares_parent_mac() {
         return Step::new_mark_created_link(
             NetnsSide::Target,

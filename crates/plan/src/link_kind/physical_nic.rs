@@ -27,8 +27,8 @@ pub fn record_to_moved_nic(record: &AttachmentRecord) -> Result<NicMovedIntoTarg
     })
 }
 
-/// Plans moving the NIC into the target. The owner mark is set first, so that the NIC can be
-/// recognised in any namespace.
+/// Plans moving the NIC into the target. Its alias is set to netpipe's owner mark first, so that
+/// the NIC can be recognised in any namespace.
 pub fn move_into_target_steps(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
     let record = input.record;
     let nic = record_to_moved_nic(record)?;
