@@ -36,7 +36,8 @@ use netpipe_spec::{IfName, Target, TrafficShape};
 use netpipe_sys::link::Link;
 use netpipe_sys::qdisc::RootQdiscOwnership;
 
-/// An attachment, seen from one of its ends.
+/// An attachment's record, and the interface in it that is meant. A veth pair between two targets
+/// has one record for both of its ends.
 #[derive(Debug, Clone)]
 struct AttachmentEnd {
     record: AttachmentRecord,
@@ -45,7 +46,7 @@ struct AttachmentEnd {
 }
 
 impl AttachmentEnd {
-    /// Returns the record as seen from this end: for the peer end, a copy with the two ends
+    /// Returns a copy of the record. For the peer end of a veth pair, the copy has the two ends
     /// swapped.
     fn to_record(&self) -> Result<AttachmentRecord> {
         let view = if self.is_peer {
@@ -284,8 +285,8 @@ fn plan_qdisc_change(
     })
 }
 
-/// Writes the record, then runs the steps. A crash in between leaves drift, which repeating the
-/// command or a repair fixes.
+/// Writes the record, then runs the steps. After a crash in between, the qdiscs differ from the
+/// record until the command is repeated or a repair runs.
 fn write_record_and_set_qdiscs(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -321,7 +322,8 @@ fn write_record_and_set_qdiscs(
     Ok(ShapingOutcome { record, changed })
 }
 
-/// Returns one record for each end of the attachments, as seen from that end.
+/// Returns one record per interface: `records`, and for each veth pair between two targets also a
+/// copy with the two ends swapped.
 fn list_ends(records: Vec<AttachmentRecord>) -> Vec<AttachmentRecord> {
     let mut ends = Vec::new();
     for record in records {

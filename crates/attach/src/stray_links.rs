@@ -62,7 +62,8 @@ pub struct StrayLink {
     pub cookie: Option<u64>,
 }
 
-/// Returns the stray links in all network namespaces.
+/// Returns the links that netpipe created but has no record of, on the host and in the network
+/// namespaces that have a name or a process.
 pub fn find_all(ctx: &Context) -> Result<Vec<StrayLink>> {
     find_in_namespaces(ctx, &other_netns::list_netns_paths_except_current())
 }
@@ -109,7 +110,8 @@ fn find_links_with_our_owner_mark(ctx: &Context, paths: &[PathBuf]) -> Result<Ve
     });
     let mut host_ends = links::list(&mut ctx.open_host_netlink()?)?;
     host_ends.retain(is_cross_netns_veth);
-    // The host comes last, so that its ends replace other links with the same mark.
+    // Both ends of a veth pair may have the same owner mark. The host comes last, so that its end
+    // is the one that stays in the map.
     namespaces.push(NetnsLinks {
         cookie: None,
         links: host_ends,
@@ -133,7 +135,8 @@ struct NetnsLinks {
     links: Vec<Link>,
 }
 
-/// Returns the link with its owner, if its mark starts with `mark_prefix` and is not a tunnel's.
+/// Returns the link together with the attachment that its alias names. Returns `None` if the alias
+/// does not start with `mark_prefix`, or is a tunnel's.
 fn parse_marked_link(
     ctx: &Context,
     mark_prefix: &str,
@@ -719,8 +722,8 @@ fn may_reach_gateway(netlink: &mut NetlinkSocket, index: u32, gateway_netns: &Ne
     is_nic || other_netns::is_peer_or_parent_in_netns(netlink, &link, gateway_netns.as_fd())
 }
 
-/// Rejects an address that an engine has reserved on this host, if a container is using it right
-/// now.
+/// Rejects an address that an engine has reserved on this host, if a container or the host is using
+/// it right now.
 pub fn reject_ip_in_use_by_engine(
     ctx: &Context,
     network: &NetworkName,
@@ -764,8 +767,8 @@ pub fn delete_link_returned_by_docker(ctx: &Context, name: IfName) -> Result<boo
     Ok(true)
 }
 
-/// Refuses to remove a routed network that has a stray link, because that link would be cut off.
-/// `is_being_removed` selects the networks to check.
+/// Refuses to remove a routed network that still has a container's link without a record, because
+/// that link would be cut off. `is_being_removed` selects the networks to check.
 pub fn refuse_network_removal_if_strays(
     ctx: &Context,
     is_being_removed: impl Fn(&NetworkName, &NetworkSpec) -> bool,

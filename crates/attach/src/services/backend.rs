@@ -54,8 +54,8 @@ pub fn restore_lost_service_records(
     edit_record_and_sync_router(ctx, owner, |_| Ok(()))
 }
 
-/// Edits the record as one atomic change: creates its services, checks its ports, and updates the
-/// router.
+/// Edits an attachment's record, creates any of its services that do not exist, checks its
+/// published ports, and updates the tenant's router. Rolls back on failure.
 pub fn edit_record_and_sync_router(
     ctx: &Context,
     owner: &AttachmentId,
@@ -67,8 +67,8 @@ pub fn edit_record_and_sync_router(
         edit(after)?;
         created_services = services::allocate::ensure_backend_services(ctx, after)?;
 
-        // A backend's ports belong to its service, so they must be checked again if that service
-        // changes, even though the ports stay the same.
+        // A backend's published ports belong to its first service. If that service changes, even
+        // unchanged ports must be checked again.
         let ports_changed = before.publish != after.publish
             || before.published_ports_service() != after.published_ports_service();
         if ports_changed {

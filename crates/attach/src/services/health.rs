@@ -5,9 +5,8 @@
 //! *agent*, netpipe's daemon, follows the engines' health checks and updates the backend's record.
 //! So a starting container begins as `Starting`, and waits for the agent to mark it as healthy.
 //!
-//! That would be a trap on a host where no agent watches the container's engine: the backend would
-//! stay `Starting` for good. There it begins as `Healthy` instead, with a warning if it has a
-//! health check that will be ignored.
+//! If no agent watches the container's engine, the backend would stay `Starting` for good. So it
+//! begins as `Healthy` instead, with a warning if it has a health check that will be ignored.
 
 use std::path::PathBuf;
 
@@ -17,7 +16,8 @@ use netpipe_lookup::ResolvedTarget;
 use netpipe_registry::record::{AttachmentRecord, EngineNetworkName};
 use netpipe_spec::{BackendHealth, Target};
 
-/// Sets the initial health of a backend that gets its first link in a namespace.
+/// Sets the initial health in `record` if the attachment is a backend of a service. Call it when
+/// the backend is new, or its container has a new network namespace.
 pub(crate) fn set_initial_status(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -28,14 +28,15 @@ pub(crate) fn set_initial_status(
     }
 }
 
-/// Chooses a new backend's health. Outside Docker's networks, a container that no agent monitors
-/// counts as healthy, because it would otherwise never receive a connection.
+/// Chooses a new backend's health. A container that no agent monitors counts as healthy, because it
+/// would otherwise never receive a connection.
 fn choose_initial_status(ctx: &Context, resolved_target: &ResolvedTarget) -> BackendHealth {
     let engine_network = ctx
         .origin
         .engine_network()
         .map(|membership| &membership.name);
-    // The agent is Docker's network driver, so it always monitors these containers.
+    // On a Docker network the agent itself is the network driver, so it is known to be running and
+    // to monitor the container.
     if matches!(engine_network, Some(EngineNetworkName::Docker(_))) {
         return BackendHealth::Starting;
     }

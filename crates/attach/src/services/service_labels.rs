@@ -64,8 +64,9 @@ impl OtherContainerLink {
         self.backend_in.is_some() && self.backend_in == network.tenant
     }
 
-    /// Returns whether this link stays the tenant's backend when a link in `network` is added. It gives
-    /// way only if it lacks outbound NAT and the new link has it.
+    /// Returns whether this link keeps the container's services when the container gets a new link
+    /// in `network`. A backend in the same tenant keeps them, unless only the new link has outbound
+    /// NAT.
     fn keeps_services_from(&self, network: &NetworkSpec) -> bool {
         let gives_way = network.has_outbound_nat() && !self.has_outbound_nat;
         self.is_backend_in(network) && !gives_way
@@ -196,7 +197,8 @@ pub fn list_engine_attachments_in_netns(
     Ok(links)
 }
 
-/// Adds this link's share of the labelled services and ports to a plugin's request.
+/// Adds to a plugin's attach request those services and ports from the container's labels that the
+/// new link should get.
 ///
 /// `is_last` says that the engine connects no further network. Returns the container's other links,
 /// for `deregister_other_links_as_backends`, or no links if the labels ask for nothing.
@@ -231,8 +233,8 @@ pub fn add_services_and_ports_to_request(
     Ok(other_records)
 }
 
-/// Adds the label's ports to the request, and checks that the added ones are free. Podman does this
-/// for the ports of `-p` by binding them, but does not know the label's ports.
+/// Adds the ports of the label `netpipe.publish` to the request, and checks that the added ones are
+/// free. Podman checks the ports of `-p` by binding them, but does not know the label's ports.
 fn add_and_check_label_ports(
     ctx: &Context,
     request: &mut AttachRequest,
@@ -244,9 +246,10 @@ fn add_and_check_label_ports(
     // The merge appends to the engine's ports.
     let mut added_ports = request.publish[engine_port_count..].to_vec();
     // Skip fabric ports, those that a service opens on every host. The attach checks them later,
-    // unless the service has already claimed them.
+    // unless they are already open for the service.
     added_ports.retain(|port| !port.fabric);
-    // Check as netpipe itself and not as the engine, so that the host's sockets are not skipped.
+    // Check as `RequestOrigin::Netpipe`: for an engine that binds its ports itself, the check would
+    // not look for conflicting sockets on the host.
     publish::check_host_ip_and_port_available(&ctx.for_origin(RequestOrigin::Netpipe), &added_ports)
 }
 
@@ -276,8 +279,9 @@ pub fn connect_or_retry_without_ports<T>(
     Ok(value)
 }
 
-/// Removes the services from a container's other links that an engine created in the same tenant,
-/// with the same services, as the new backend.
+/// Keeps a container from being a backend twice in one tenant. Removes the services from each of
+/// its `others` links that has the same tenant and services as `new_backend`, and that an engine's
+/// network or the container's start created.
 ///
 /// A failure is only a warning, because the container is then merely counted twice.
 pub fn deregister_other_links_as_backends(

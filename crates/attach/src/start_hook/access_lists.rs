@@ -29,8 +29,8 @@ pub(super) fn apply_to_attachments(
 ) -> Result<Vec<AttachmentRecord>> {
     let mut updated = Vec::new();
     for mut record in records {
-        // `at_start` has the arguments that asked for a link, and so pairs a request with its
-        // record.
+        // `at_start` holds the attach arguments that the container declared for a link, so a
+        // request and its record have the same value.
         let request = requests
             .iter()
             .find(|request| request.at_start == record.at_start);
