@@ -11,8 +11,8 @@
 //! - A `FileLock` (start at `acquire_exclusive`) is held during one change. A file for each
 //!   container that ever ran would pile up, so names are hashed into 256 files per class, called
 //!   *buckets*. Two objects can therefore share a lock.
-//! - A `PidFileLock` (start at `try_acquire_pid_lock`) has a file of its own. It marks the running
-//!   process that looks after an object, such as the one that renews a DHCP lease.
+//! - A `PidFileLock` (start at `try_acquire_pid_lock`) has a file of its own. The file has the PID
+//!   of the running process that looks after an object, such as the one that renews a DHCP lease.
 //!
 //! To avoid deadlock, take the locks of one class in the order of `hash_name_to_lock_bucket`, and
 //! the main classes in this order: `fabric`, `switch`, `hooks`, `objects`, `docker`, `compose`,
@@ -41,7 +41,7 @@ use netpipe_base::{
 /// How long to wait for a lock after telling the user about the wait.
 pub const LOCK_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A lock on one bucket, which is released when dropped.
+/// A lock on one of a class's 256 lock files, which is released when dropped.
 #[derive(Debug)]
 pub struct FileLock {
     _lock: Flock<File>,
@@ -190,7 +190,8 @@ fn keep_waiting_or_fail(
     .with_hint("stop that process, or repeat the command when it has finished"))
 }
 
-/// Tells the user who holds the lock, and waits. Returns whether the locking thread was done in time.
+/// Tells the user who holds the lock, and waits. Returns whether the locking thread was done in
+/// time.
 fn announce_and_wait(
     thread_done: &UnixStream,
     holder: &LockHolder,
@@ -242,8 +243,8 @@ impl LockHolder {
             .is_some_and(|pid| lock_ignoring_poison(&TIMED_OUT_HOLDER_PIDS).contains(&pid))
     }
 
-    /// Notes that waiting for this holder has timed out, unless it is unknown or is this very
-    /// process.
+    /// Notes that waiting for this holder has timed out, unless its PID is unknown or is this
+    /// process's own.
     fn remember_timeout(&self) {
         if let Some(pid) = self.pid
             && !self.is_this_process()
@@ -270,7 +271,7 @@ impl Drop for PidFileLock {
 }
 
 /// Returns the file of the `PidFileLock` for one object. The whole hash of `name` is in the file's
-/// name, so objects do not share it.
+/// name, so no two objects share a file.
 pub fn pid_lock_path(state_dir: &Path, class: &str, name: &str) -> PathBuf {
     let hex = crate::raw_ip_config::to_hex(&Md5::digest(name.as_bytes()));
     state_dir.join("locks").join(format!("{class}-{hex}"))
@@ -288,8 +289,8 @@ pub fn try_acquire_pid_lock(
         let file = open_or_create_lock_file(&path)?;
         let lock = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(lock) => lock,
-            // The exclusive lock is refused if the file has an owner, but also while another
-            // process briefly reads the file. Give up only if there is an owner.
+            // The lock is refused if another process holds it exclusively, but also while one
+            // briefly holds it shared to read the PID. Give up only in the first case.
             Err((file, Errno::EWOULDBLOCK)) => {
                 if has_exclusive_owner(file) {
                     return Ok(None);
@@ -301,8 +302,8 @@ pub fn try_acquire_pid_lock(
             Err((_, errno)) => return Err(lock_failed_error(&path, errno)),
         };
 
-        // The previous owner may have removed the file since it was opened. A lock on a removed
-        // file excludes nobody, so retry.
+        // The lock's previous holder may have removed the file since it was opened here. A lock on
+        // a removed file excludes nobody, so retry.
         if !is_file_at_path(&lock, &path) {
             continue;
         }
@@ -341,7 +342,7 @@ pub fn read_pid_lock_holder(state_dir: &Path, class: &str, name: &str) -> Option
 }
 
 /// Returns which of a class's 256 lock files `name` uses. A caller that needs several locks of one
-/// class must take them in bucket order, and each bucket only once.
+/// class must take them in the order of these numbers, and each number only once.
 pub fn hash_name_to_lock_bucket(name: &str) -> u8 {
     Md5::digest(name.as_bytes())[0]
 }

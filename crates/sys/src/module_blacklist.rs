@@ -130,7 +130,8 @@ fn find_blocking_modprobe_line(
 }
 
 /// Returns whether the shell command of an `install` line calls modprobe or insmod. That command
-/// runs instead of loading the module, so any other command blocks the module.
+/// runs instead of loading the module, so a command that calls neither, such as `/bin/true`, blocks
+/// the module.
 fn loads_a_module(shell_words: &[&str]) -> bool {
     shell_words
         .iter()

@@ -65,7 +65,8 @@ const TYPE_FIELD: Range<usize> = 4..6;
 const FLAGS_FIELD: Range<usize> = 6..8;
 const SEQUENCE_FIELD: Range<usize> = 8..12;
 
-/// The error with which the lower layers ask `collect_with_retries` to repeat a request.
+/// The error with which `exchange_once` and `read_datagram` ask `collect_with_retries` to repeat a
+/// request.
 const REPEAT_REQUEST: Errno = Errno::EINTR;
 
 const NLMSG_ERROR: u16 = 2;
@@ -203,7 +204,8 @@ impl NetlinkSocket {
     }
 
     fn connect_to_kernel(socket: Socket) -> KernelResult<Self> {
-        // Connect to the kernel, because any process may write to an unconnected netlink socket.
+        // Connect to the kernel, because an unconnected netlink socket also accepts messages from
+        // other processes.
         socket.connect(&SocketAddr::new(0, 0))?;
         // Ignore failure: kernels before 4.12 lack extended acks, and report only an errno. Without
         // `cap_ack`, an error echoes the whole request, followed by the error text.
@@ -369,7 +371,8 @@ impl NetlinkSocket {
         self.assign_sequence_and_header(request);
         self.socket.send(&request.bytes, 0)?;
 
-        // Without an ack or a dump, the kernel sends only the requested object, and no end marker.
+        // If the request has neither `NLM_F_ACK` nor `NLM_F_DUMP`, the kernel sends only the
+        // requested object, and no end marker.
         let expects_single_reply = request.flags & (NLM_F_ACK | NLM_F_DUMP) == 0;
         let mut was_dump_interrupted = false;
         self.receive_responses(self.sequence, |reply| {
@@ -406,8 +409,7 @@ impl NetlinkSocket {
     /// that acknowledgement.
     pub(super) fn send_batch(&mut self, mut requests: Vec<NetlinkRequest>) -> KernelResult<()> {
         // Let the kernel drop replies silently, without ENOBUFS, when the socket's buffer is full.
-        // It holds about two hundred replies, and the first errors are enough to report a failed
-        // batch.
+        // The first errors are enough to report a failed batch.
         let _ = self.socket.set_no_enobufs(true);
         keep_only_last_ack(&mut requests);
 
@@ -429,7 +431,8 @@ impl NetlinkSocket {
             _ => Ok(Replies::Incomplete),
         });
 
-        // Discard any further errors, which would leave no buffer space for the next reply.
+        // Discard any further errors, which could fill the socket's buffer and leave no room for
+        // the reply to the next request.
         if outcome.is_err() {
             self.discard_queued_replies();
         }

@@ -103,8 +103,8 @@ impl Netns {
         self.inode == other.inode
     }
 
-    /// Returns whether `path` refers to this namespace. This only calls stat, which takes two
-    /// system calls instead of the nine needed to open the namespace.
+    /// Returns whether `path` refers to this namespace. Takes just two stat calls, which is cheaper
+    /// than opening `path` as a `Netns`.
     pub fn is_at_path(&self, path: &Path) -> bool {
         let file_id = std::fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino()));
         let netns_id = fstat(&self.fd).map(|metadata| (metadata.st_dev, metadata.st_ino));
@@ -115,8 +115,9 @@ impl Netns {
     /// back, which takes a tenth of the time of starting a thread. If the calling thread lacks the
     /// privilege to switch back, `work` runs on a new thread.
     ///
-    /// A thread always switches back to the namespace in which it first called this function. It
-    /// must therefore not call this function after changing its namespace by other means.
+    /// The namespace to switch back to is cached per thread, by the first call of this function or
+    /// `is_current`. A thread that changes its namespace by other means after that must not call
+    /// this function again.
     pub fn run_inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T> {
         let mut value = None;
         self.run_inside_boxed(Box::new(|| value = Some(work())))?;
@@ -179,7 +180,7 @@ thread_local! {
 
 struct OriginalThreadNetns {
     netns: Netns,
-    /// Whether the thread has proved that it has the privilege to enter this namespace.
+    /// Whether a trial setns(2) has shown that the thread has the privilege to re-enter `netns`.
     may_return: bool,
 }
 
@@ -289,7 +290,8 @@ fn open_current() -> nix::Result<OwnedFd> {
 /// Returns the number that identifies the calling thread's network namespace for this boot, or 0 if
 /// the kernel has no such cookies.
 pub fn current_netns_cookie() -> u64 {
-    // Any socket has the cookie, and every kernel with networking supports Unix sockets.
+    // Any socket reports its namespace's cookie, and every kernel with networking supports Unix
+    // sockets.
     UnixDatagram::unbound().map_or(0, |socket| socket_netns_cookie(&socket))
 }
 
