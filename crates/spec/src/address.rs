@@ -233,9 +233,8 @@ pub fn check_gateway_usable(address: IpNetwork, gateway: GatewayIp) -> Result<()
         return check_gateway_in_subnet(address, gateway);
     }
 
-    // The gateway's subnet is unknown, so assume a /24 or /64 and reject its reserved addresses.
-    // Few subnets have a longer prefix, so the first and last address of that range hardly ever
-    // belong to a router.
+    // The gateway's subnet is unknown, so assume a /24 or /64 and reject its reserved addresses. An
+    // IPv4 address that ends in `.0` or `.255`, for example, hardly ever belongs to a router.
     check_gateway_is_assignable(gateway, typical_prefix_length(gateway))
 }
 

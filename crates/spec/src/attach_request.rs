@@ -170,8 +170,8 @@ impl AttachRequest {
             .map(|address| address.ip.ip())
     }
 
-    /// Returns the IP addresses that the request may take from a reservation: all static addresses
-    /// with `--reserved`, and none without.
+    /// Returns the IP addresses that the request may use even if they are reserved: the static
+    /// addresses of both ends with `--reserved`, and none without.
     pub fn requested_reserved_ips(&self) -> Vec<IpAddr> {
         if self.config.reserved {
             self.static_ips_of_both_ends().collect()
@@ -486,8 +486,8 @@ impl AttachRequest {
     /// already covers the gateway.
     fn add_onlink_gateway_routes(&mut self) {
         for gateway in self.all_gateways() {
-            // A route is added if some address needs one to reach the gateway, no address has the
-            // gateway in its subnet, and the user has not given such a route.
+            // Skip a gateway that is already reachable, through an address's subnet or a route that
+            // the user gave.
             let static_ips = || self.static_addresses().map(|address| address.ip);
             let is_in_subnet = static_ips().any(|ip| ip.contains(gateway));
             let needs_onlink_route = static_ips().any(|ip| needs_onlink_gateway_route(ip, gateway));
@@ -526,7 +526,7 @@ impl AttachRequest {
     }
 
     /// Checks that `gateway` is reachable from a static address or through an on-link route. Any
-    /// gateway passes if the link's subnet is not known yet.
+    /// gateway passes if `auto`, DHCP or SLAAC will supply a subnet that is not known yet.
     fn check_gateway_reachable(&self, gateway: IpAddr) -> Result<()> {
         // The gateway passes as soon as one static address of its family can reach it. The other
         // addresses' objections are kept for the error below.

@@ -31,8 +31,8 @@ const MAX_LABEL_BYTES: usize = 32;
 
 validated_string_type! {
     /// A Compose project or service name: 1 to 64 letters, digits, `.`, `_` and `-`, starting with
-    /// a letter, a digit or `_`. Compose has the same rule for service names, and a stricter rule
-    /// for project names (`loader.NormalizeProjectName` of compose-go).
+    /// a letter, a digit or `_`. Compose allows the same characters in service names, and fewer in
+    /// project names (`loader.NormalizeProjectName` of compose-go).
     ComposeName, |text| is_valid_name(text, 64, "_", "._-"),
     "the name of a project or service of Compose",
     "use 1 to 64 letters, digits, '.', '_' or '-', starting with a letter or digit"
@@ -166,7 +166,7 @@ pub fn reservation_label_to_env_name(label: &str) -> String {
 /// `[LABEL=]IP` or `[LABEL=]auto`: an address reserved for a project.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IpReservationSpec {
-    /// The label that identifies the address within the project, if the user gave `LABEL=`.
+    /// The label that identifies the address within the service, if the user gave `LABEL=`.
     pub label: Option<String>,
     /// The address to reserve. `None` means `auto`: the network's next free address.
     pub ip: Option<IpAddr>,
@@ -229,8 +229,8 @@ impl fmt::Display for IpReservationSpec {
 /// The bridge that a Compose provider service declares.
 #[derive(Debug, Clone)]
 pub struct ProviderBridge {
-    /// The bridge's name and kind. Without a kind, a name that starts with `ovs` selects Open
-    /// vSwitch.
+    /// The bridge's name and kind. Without a kind, the option `ovs` or a name that starts with
+    /// `ovs` selects Open vSwitch.
     pub link: LinkSpec,
     pub options: BridgeOptions,
 }

@@ -63,8 +63,8 @@ pub struct AccessList<E> {
     /// Whether the list is in `watch` mode, in which traffic that matches no entry is reported but
     /// not blocked.
     pub watch: bool,
-    /// Whether the list may have come from the container's image. Such a list can only narrow the
-    /// list that it replaces, never allow more.
+    /// Whether the list may have come from the container's image. Such a list is intersected with
+    /// the list that it would replace, such as the network's default, so it can never allow more.
     pub only_narrows: bool,
 }
 
@@ -106,7 +106,8 @@ pub trait AccessEntryGrammar: Display + PartialEq + Clone {
     /// for error messages.
     fn parse_entry(text: &str, written: &str) -> Result<Self>;
 
-    /// Returns how much the entry counts towards `MAX_ENTRIES`.
+    /// Returns how much the entry counts towards `MAX_ENTRIES`. For example, `80 443 from a b`
+    /// counts as four.
     fn rule_count(&self) -> usize;
 
     /// Guesses the list that the user meant by an invalid `list`. The guess may be invalid too, so

@@ -100,7 +100,8 @@ impl OutboundDestination {
         Self::parse_domain(word)
     }
 
-    /// Parses a DNS name or wildcard outside the tenant. A name without a dot would be a container's.
+    /// Parses an external DNS name or a wildcard. A plain name without a dot, such as `db`, is
+    /// rejected, because it would name a container.
     fn parse_domain(word: &str) -> Result<Self> {
         let invalid = |hint| Err(invalid_value_error(word, "a destination", hint));
 

@@ -5,9 +5,9 @@
 //! missing comma. For an outbound list, `https://api.example.com/v1` becomes `api.example.com:443`.
 //! Either list may also contain the keyword `watch`, which is passed through.
 //!
-//! A guess is only shown, and never takes effect. But users paste hints, so no guess is made that
-//! could allow more than they intended. In `icmp from lan`, for example, the first word was meant
-//! to restrict the entry, and dropping it would open all ports.
+//! A guess is only shown, and never takes effect. But users paste hints, so no guess is made when a
+//! word's role is uncertain. In `icmp from lan`, for example, the first word was meant to restrict
+//! the entry, and dropping it would open all ports.
 //!
 //! The entry points are `corrected_inbound_list` and `corrected_outbound_list`. Their results may
 //! still be invalid, and the caller parses them before showing them.
@@ -85,8 +85,8 @@ impl InboundGuess {
         Ok(())
     }
 
-    /// Reads `from`, which may follow only ports. Another word before it, like `icmp`, was meant to
-    /// restrict the entry.
+    /// Reads `from`, and gives up if the entry has anything but ports before it. A word such as
+    /// `icmp` there was meant to restrict the entry, and must not be dropped.
     fn read_from_keyword(&mut self) -> Result<(), Uncertain> {
         if !self.current.is_before_clients() {
             return Err(Uncertain);
@@ -308,8 +308,8 @@ impl OutboundGuess {
     }
 }
 
-/// Gives `port` to the last destination, in a further entry if that already has a port. Fails if
-/// there is no destination, because a guess would open the port to every destination.
+/// Gives `port` to the last destination, repeating the destination if it already has a port. Fails
+/// if there is no destination, because a guess would open the port to every destination.
 fn add_port_to_last_destination(
     guesses: &mut Vec<OutboundGuess>,
     port: String,
@@ -358,8 +358,8 @@ fn correct_keyword_subnet_or_port(written: &str) -> String {
     }
 }
 
-/// Returns the keyword of which `word` is a synonym or misspelling. Such a word is never accepted
-/// as a container's name.
+/// Returns the keyword of which `word` is a synonym or misspelling. Access lists reject such a word
+/// as a client or a destination.
 pub(super) fn keyword_for_synonym_or_typo(word: &str) -> Option<&'static str> {
     match word {
         "*" | "all" | "anywhere" | "anyone" | "everyone" | "everything" => Some("any"),
