@@ -3,7 +3,7 @@
 //! A container can ask netpipe for a link in two ways that depend on the engine's configuration. It
 //! can name a device that is described in a file of the Container Device Interface (CDI), which
 //! Docker supports from version 25 on. Or it can be started with an OCI runtime that calls netpipe.
-//! netpipe reads this information to see which of the two will work, and for a few other facts,
+//! netpipe reads the engine's `/info` to see which of the two will work, and for a few other facts,
 //! such as the address pools from which Docker takes subnets.
 
 use std::path::{Path, PathBuf};

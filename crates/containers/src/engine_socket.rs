@@ -41,7 +41,7 @@ pub fn is_default_socket_url(url: &str) -> bool {
     DEFAULT_SOCKETS.contains(&url.trim_start_matches("unix://"))
 }
 
-/// Returns a socket's path on the host, which is the form in the records of netpipe's database. A
+/// Returns a socket's path on the host, which is the path that netpipe saves in its records. A
 /// netpipe that runs in a container may have the socket mounted at any path.
 pub(super) fn socket_path_on_host(socket: &Path) -> PathBuf {
     mounts::path_on_host(socket)

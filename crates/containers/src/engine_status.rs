@@ -30,9 +30,9 @@ fn is_docker_path_on_systemd_host(socket: &Path) -> bool {
     (is_default_path("") || is_default_path("/var")) && Path::new("/run/systemd/system").exists()
 }
 
-/// Returns whether systemd holds Docker's socket, but Docker itself is not listening. This is also
-/// the case during shutdown: Docker closes its API before it stops its containers, and keeps its
-/// PID file until it exits.
+/// Returns whether systemd holds Docker's socket, but Docker itself is not listening. That is
+/// already true while Docker shuts down: Docker closes its API before it stops its containers, and
+/// keeps its PID file until it exits.
 pub fn is_only_systemd_listening(socket: &Path) -> bool {
     if !is_docker_path_on_systemd_host(socket) {
         return false;
@@ -87,7 +87,7 @@ pub(super) fn is_stale_socket(socket: &Path) -> bool {
         return false;
     }
 
-    // A refusal is immediate, so the attempt need not wait.
+    // `ECONNREFUSED` comes at once, so the connection attempt need not wait.
     let deadline = Instant::now();
     let Ok(connection) = connect_with_deadline(socket, deadline, &Interrupt::default()) else {
         return false;

@@ -50,8 +50,8 @@ impl PastEvent {
 
 impl EngineClient {
     /// Returns the time of Docker's latest event, as a bookmark for checking later whether data
-    /// listed at `listed_at` is still current. Returns `None` if the events do not prove that it is
-    /// current now, which they never do for Podman.
+    /// listed at `listed_at` is still current. Returns `None` if the data may be out of date
+    /// already, and always for Podman.
     pub fn find_event_bookmark(
         &mut self,
         listed_at: SystemTime,

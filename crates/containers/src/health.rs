@@ -8,7 +8,7 @@
 //! with those that *would stop* the container. A `docker kill --signal HUP` that reloads a
 //! configuration then does not count.
 //!
-//! Podman is the other way round. It sends no such event, but has the state `stopping`.
+//! `podman stop` sends no `kill` event, but Podman has the container state `stopping`.
 
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
@@ -138,8 +138,8 @@ impl EngineClient {
             ContainerHealthAndSignals::from_inspect_response(&inspected, signals, is_podman);
 
         // Podman's inspect response may not show that the container is stopping, so check Podman's
-        // container list too. That is unnecessary without a namespace, as after the container has
-        // exited.
+        // container list too. Skip that request if the container has no network namespace, as after
+        // it has exited.
         let has_namespace = status.cookie.is_some();
         if is_podman
             && has_namespace

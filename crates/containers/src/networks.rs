@@ -160,7 +160,8 @@ impl EngineClient {
 
     /// Returns whether the container with this `id` is in a non-internal IPv6 network or, without
     /// an `id`, whether any such network exists. Returns `None` if the engine does not respond
-    /// promptly. Docker answers both requests even while it is starting the container.
+    /// promptly. Only lists networks and containers, which Docker can do even while it is starting
+    /// the container.
     pub fn has_ipv6_network(&mut self, id: Option<&str>, interrupt: &Interrupt) -> Option<bool> {
         let result = self.run_request(NO_SUBJECT, interrupt, async |api| {
             with_timeout(OPTIONAL_LIST_TIMEOUT, query_has_ipv6_network(api, id)).await
@@ -302,8 +303,9 @@ impl EngineClient {
     /// Reconnects the stopped containers of the removed network `old_network_id` to the new network
     /// called `network_name`.
     ///
-    /// Otherwise Docker would look for the old id when it starts them. For a stopped container,
-    /// Docker's `connect` replaces the old endpoint settings (`ConnectToNetwork` in moby).
+    /// Without this, Docker would look for the old id when it starts the containers. For a stopped
+    /// container, Docker's `connect` replaces the old endpoint settings (`ConnectToNetwork` in
+    /// moby).
     pub fn reconnect_stopped_containers(
         &mut self,
         network_name: &str,
@@ -481,8 +483,8 @@ async fn is_container_in_any_network(
     container_id: &str,
     networks: &[Network],
 ) -> EngineApiResult<bool> {
-    // If the user referred to a network by id, the container lists it under that id until it is
-    // connected.
+    // If the user referred to a network by its id or an id prefix, the container's entry has that
+    // text in place of the network's name until the container is connected.
     let is_named = |network: &Network, name: &str| {
         network.name.as_deref() == Some(name)
             || network

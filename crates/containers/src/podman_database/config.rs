@@ -95,8 +95,8 @@ impl PodmanContainerConfig {
 
     /// Returns whether this Podman container configuration appears to have the expected format. It
     /// must name an image or a root file system, and have no access list or service label in an
-    /// unknown field. That search is needed because Podman omits empty fields, so a missing
-    /// `labels` is normal.
+    /// unknown field. A missing `labels` field would not reveal a rename, because Podman omits
+    /// empty fields.
     fn has_known_format(&self) -> bool {
         let has_root = !self.image.is_empty() || !self.rootfs.is_empty();
         let mut unread = self.unread.values().chain(self.spec.unread.values());
