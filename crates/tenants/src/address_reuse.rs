@@ -95,8 +95,8 @@ pub(crate) fn block_for_lagging_hosts(
     Ok(true)
 }
 
-/// Prepares this host for each address that `record` takes over from another owner. Returns the
-/// blocks that these addresses need.
+/// Returns the traffic blocks for the addresses that `record` takes over from other containers.
+/// Also updates this host's services if they may still point to a previous owner.
 fn prepare_new_addresses<'r>(
     ctx: &Context,
     record: &'r AttachmentRecord,
@@ -139,8 +139,8 @@ fn prepare_new_addresses<'r>(
     Ok(blocks)
 }
 
-/// Updates the services in this host's routers if this host is itself lagging behind another host's
-/// `release`.
+/// Updates the services in this host's routers if another host has freed the address (`release`),
+/// and this host has not applied that change yet.
 ///
 /// A service here could otherwise still send the previous owner's clients to the address.
 fn update_services_if_this_host_lags(
@@ -155,7 +155,8 @@ fn update_services_if_this_host_lags(
     Ok(())
 }
 
-/// Adds `blocks` to the blocklist and to the routers. An existing block keeps its cause.
+/// Adds `blocks` to the blocklist file and to the routers. A block that is already listed keeps its
+/// recorded `AddressReuseCause`.
 fn add_blocks(ctx: &Context, blocks: Vec<Block<'_>>) -> Result<()> {
     let cause = if ctx.records.is_offline() {
         AddressReuseCause::Outage
@@ -173,7 +174,8 @@ fn add_blocks(ctx: &Context, blocks: Vec<Block<'_>>) -> Result<()> {
     Ok(())
 }
 
-/// Returns the last release of `ip`, or `None` if no previous owner is on record.
+/// Returns who last freed `ip` and at which revision, or `None` if the address counts as never
+/// used.
 ///
 /// There are three cases, which differ in the revision that other hosts must reach:
 ///

@@ -92,8 +92,9 @@ impl ConvergePlan {
             .collect()
     }
 
-    /// Applies the changes, and returns whether there was anything to do. NAT's undo state file
-    /// lists each object from before the object is created until after it is deleted.
+    /// Applies the changes, and returns whether there was anything to do. An object is added to
+    /// NAT's undo state file before it is created, and removed from the file only after it is
+    /// deleted.
     pub(crate) fn apply(
         self,
         ctx: &Context,

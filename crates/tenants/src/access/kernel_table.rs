@@ -54,8 +54,8 @@ pub fn read_host_lan_addresses_by_netlink() -> Result<HostLanAddresses> {
     ))
 }
 
-/// Widens a temporary /128 address, which is assumed to come from DHCPv6, to its subnet. DHCPv6
-/// assigns a /128, but the subnet is a /64 (RFC 4291 section 2.5.1).
+/// Widens a /128 address with a limited lifetime to a /64. The address is assumed to come from
+/// DHCPv6, which assigns a /128 although the subnet is a /64 (RFC 4291 section 2.5.1).
 fn widen_dhcpv6_address_to_subnet(address: &InterfaceAddress) -> IpNetwork {
     if address.temporary && address.ip.prefix() == 128 {
         names::build_ip_network(address.ip.ip(), 64)
@@ -64,8 +64,9 @@ fn widen_dhcpv6_address_to_subnet(address: &InterfaceAddress) -> IpNetwork {
     }
 }
 
-/// Adds or renews the `new` resolved addresses in a router, and deletes the `expired` addresses
-/// that are not in use. Takes no lock, and does nothing if the router has no access lists.
+/// Adds or renews the `new` addresses from DNS answers in a router's nftables sets, and deletes the
+/// `expired` addresses that are not in use. Takes no lock, and does nothing if the router has no
+/// access lists.
 pub fn update_resolved_ips(
     router_netns_name: &str,
     new: &[AllowedDnsAnswer],
@@ -100,8 +101,9 @@ fn open_table_by_netns_name(name: &str) -> Result<Option<OpenNftTable>> {
     ACCESS_TABLE.open_in_netns(open_named_netns_if_exists(name)?.as_ref())
 }
 
-/// Returns whether a resolved address is known to be unused. An address in use has a longer timeout
-/// than a newly written element. An address whose timeout cannot be read may be in use too.
+/// Returns whether an address from a DNS answer is known to be unused. Traffic to the address
+/// raises its element's timeout above `RESOLVED_IP_TIMEOUT`. If the timeout cannot be read, the
+/// address counts as in use.
 fn is_safe_to_delete(table: &mut OpenNftTable, element: &SetElement) -> bool {
     table
         .expires_later_than(element, RESOLVED_IP_TIMEOUT)

@@ -41,7 +41,8 @@ pub struct ComposeDownOutcome {
     pub handed_over: Vec<String>,
 }
 
-/// What becomes of a claim after the attempt to release its object.
+/// Whether a service's record keeps its entry (claim) for a bridge, network or tunnel after the
+/// attempt to release that object.
 #[derive(PartialEq, Eq)]
 enum ClaimFate {
     /// The object is removed, or is no longer this service's concern.
@@ -76,7 +77,7 @@ impl ComposeDownOutcome {
 }
 
 /// Removes the unused objects that were created for a service, and then the service's record,
-/// unless an object is still in use. The caller must hold the claims lock.
+/// unless an object is still in use. The caller must hold `lock_all_claims_on_host`.
 pub(super) fn delete_unused_objects_and_record(
     ctx: &Context,
     record: &ComposeServiceRecord,
@@ -133,16 +134,17 @@ pub(super) fn delete_objects_no_longer_declared(
     Ok((kept, outcome.removed))
 }
 
-/// Releases all of a service's claims and reserved addresses, and deletes the objects that nothing
-/// else uses. Returns the record with only the claims of objects that could not be deleted yet,
-/// because they are in use.
+/// Gives up a service's bridge, network, tunnel and reserved addresses, and deletes those that were
+/// created for it and that nothing else uses. Returns the record with only the objects that are
+/// still in use, and so must be deleted later.
 fn release_claims_and_delete_unused(
     ctx: &Context,
     record: &ComposeServiceRecord,
 ) -> Result<(ComposeServiceRecord, ComposeDownOutcome)> {
     let mut outcome = ComposeDownOutcome::default();
     let other_services = super::list_other_active_services_on_host(ctx, record)?;
-    // Hand over to the heirs first, so that a crash cannot leave a shared object without a creator.
+    // First make another service the creator of each shared object, so that a crash cannot leave
+    // the object without a creator to remove it.
     transfer_ownership_to_other_services(ctx, record, &other_services)?;
 
     let mut remaining = record.clone();
@@ -309,8 +311,8 @@ fn release_tunnel_and_delete_if_unused(
     outcome: &mut ComposeDownOutcome,
 ) -> Result<ClaimFate> {
     let name = &claim.name;
-    // If another service still claims the tunnel, the tunnel stays. Any role as its creator has
-    // already passed to such a service.
+    // The tunnel stays if another service uses it. If this service created the tunnel, one of the
+    // other services has already been made its creator.
     if is_claimed_by_others(others, claimed_tunnel_name, name.as_str()) {
         return Ok(ClaimFate::Dropped);
     }
@@ -349,9 +351,9 @@ fn release_network_and_delete_if_unused(
     }
 
     // If the network's spec differs from the one in the service's claim, someone has replaced the
-    // network, and the service no longer counts as its creator. It is no replacement if the
-    // service's options are being edited, or if a Docker address pool has added its gateway and
-    // exclusions.
+    // network, and the service no longer counts as its creator. The spec may also differ because
+    // the service's options are being edited, or because an engine's network has added its gateway
+    // and excluded addresses. Neither is a replacement.
     let network = ctx.registry()?.network_record(name)?;
     let is_replaced = record.edit.is_none()
         && network.is_some_and(|network| {
@@ -425,8 +427,9 @@ fn release_bridge_as_last_service(
         None => claim.created,
     };
 
-    // The bridge lacks its permanent mark if `up` was killed before marking it, or if an attachment
-    // created it. Finish creating the bridge as `up` would, so that the release finds it complete.
+    // `up` flags its bridge as permanent, which keeps the bridge when its last port goes. The flag
+    // is missing if `up` was killed early, or if an attachment created the bridge. Finish creating
+    // the bridge as `up` would before releasing it.
     let lacks_permanent_mark = existing.is_some_and(|existing| !existing.is_permanent);
     if is_creator && !claim.ovs && lacks_permanent_mark {
         let config = DesiredBridgeConfig {
@@ -492,7 +495,8 @@ fn list_recorded_and_actual_addresses(
     Ok(only_recorded.chain(&existing.addresses).copied().collect())
 }
 
-/// Marks the service's record as `leaving` in the store, and returns the marked record.
+/// Sets `leaving` in the service's stored record, which says that the service has been taken down.
+/// Returns the updated record.
 pub(super) fn mark_service_record_for_removal(
     ctx: &Context,
     record: &ComposeServiceRecord,

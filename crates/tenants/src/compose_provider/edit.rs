@@ -67,7 +67,7 @@ pub fn has_changed_options(
 }
 
 /// Applies a service's changed options, and restores the previous options on failure. The caller
-/// must hold the claims lock.
+/// must hold `lock_all_claims_on_host`.
 pub(super) fn apply_changed_options_or_roll_back(
     ctx: &Context,
     updater: &dyn OptionParserAndNetworkUpdater,
@@ -101,8 +101,8 @@ pub(super) fn apply_changed_options_or_roll_back(
     result.map_err(|error| edit.roll_back(existing, error))
 }
 
-/// Restores the recorded options of a service whose edit was killed. The caller must hold the
-/// claims lock.
+/// Restores the recorded options of a service whose edit was killed. The caller must hold
+/// `lock_all_claims_on_host`.
 pub(super) fn restore_options_after_killed_edit(
     ctx: &Context,
     updater: &dyn OptionParserAndNetworkUpdater,
@@ -153,7 +153,7 @@ impl ServiceEdit<'_> {
     }
 
     /// Recreates a bridge that a reboot has removed. Returns the record as reread afterwards,
-    /// because the repair writes the bridge's new index into the claim.
+    /// because the repair writes the bridge's new interface index into the record.
     fn recreate_missing_bridge(
         &self,
         record: ComposeServiceRecord,
@@ -193,7 +193,7 @@ impl ServiceEdit<'_> {
         Ok(changed)
     }
 
-    /// Returns whether the edit replaces or drops the claimed bridge.
+    /// Returns whether the edit replaces or drops the bridge in the service's record.
     fn would_release_bridge(&self, record: &ComposeServiceRecord) -> bool {
         let Some(claim) = &record.bridge else {
             return false;
@@ -234,9 +234,9 @@ impl ServiceEdit<'_> {
     /// Returns the users of `object` that prevent this edit from changing it. An empty list means
     /// that the edit may go ahead.
     ///
-    /// Other services of the same project count only if their options conflict with the edit. An
-    /// object that outlives its last user belongs to the command that added it, so that command is
-    /// then the only user returned.
+    /// Other services of the same project count only if their options conflict with the edit. For a
+    /// permanent object, such as a bridge from `netpipe bridge add` or one that netpipe did not
+    /// create, returns just `ObjectUser::Command`.
     fn find_blocking_users(
         &self,
         record: &ComposeServiceRecord,
@@ -264,8 +264,7 @@ impl ServiceEdit<'_> {
             }
 
             let sibling_options = read_recorded_service_options(self.ctx, self.updater, &sibling)?;
-            // A sibling that declares the bridge without options has no wishes that the edit could
-            // violate.
+            // A service that declares the bridge without options cannot conflict with the edit.
             let agrees_with_edit = is_bridge_without_options(object, &sibling_options)
                 || object_has_same_options_in_both(object, &sibling_options, self.from)
                 || object_has_same_options_in_both(object, &sibling_options, self.to);
@@ -556,7 +555,7 @@ fn read_recorded_service_options(
 ) -> Result<DeclaredNetworkResources> {
     let mut options = resolve_link_altnames(ctx, updater.parse_options(&record.raw_options)?)?;
     options.raw_options.clone_from(&record.raw_options);
-    // Take the network's spec from the claim, instead of from the parsed options.
+    // Take the network's spec as saved in the service's record, instead of from the parsed options.
     if let Some((name, spec)) = &mut options.network
         && let Some(claim) = &record.network
         && *name == claim.name
@@ -571,8 +570,8 @@ fn read_recorded_service_options(
     Ok(options)
 }
 
-/// Removes from `options` what a leaving service has released: its addresses, and each object for
-/// which its record has no claim left.
+/// Removes from `options` what `docker compose down` has already released: the service's addresses,
+/// and each object that its record no longer lists.
 fn drop_released_objects(options: &mut DeclaredNetworkResources, record: &ComposeServiceRecord) {
     if record.bridge.is_none() {
         options.bridge = None;
