@@ -5,9 +5,10 @@
 //! value)])` creates a key unless somebody else has, and `TxnResponse::succeeded` tells which
 //! happened.
 //!
-//! Every change gives the store a new *revision*, and a key remembers the revisions at which it was
-//! created and last modified. To update a key safely, a caller reads it, and then writes on the
-//! condition `Compare::mod_revision_equals`. That fails if the key was changed in between.
+//! Every transaction that changes keys gives the store a new *revision*, and a key remembers the
+//! revisions at which it was created and last modified. To update a key safely, a caller reads it,
+//! and then writes on the condition `Compare::mod_revision_equals`. That fails if the key was
+//! changed in between.
 
 use serde::{Deserialize, Serialize};
 

@@ -4,9 +4,9 @@
 //! host changes them. The interface is blocking: a thread calls `next_batch` in a loop, and may
 //! sleep there for hours.
 //!
-//! Other threads sometimes need that thread's attention, for example to ask how current it is. A
-//! `WatchWaker` is a pair of sockets for that purpose, so that a watch can wait for it and for the
-//! store at the same time.
+//! Other threads sometimes need to interrupt that sleep, for example to learn which revision the
+//! watch has reached. A `WatchWaker` is a pair of sockets for that purpose, so that a watch can
+//! wait for it and for the store at the same time.
 
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd};

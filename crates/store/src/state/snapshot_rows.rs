@@ -45,7 +45,7 @@ pub struct SnapshotRow {
 pub struct SnapshotCursor {
     /// The index in `TABLE_NAMES` of the table being exported.
     table: usize,
-    /// The last key exported from that table; `None` to start at its first key.
+    /// The last key exported from the current table; `None` to start at its first key.
     after: Option<Vec<u8>>,
     /// The number of rows exported so far.
     pub rows: u64,
@@ -96,7 +96,8 @@ pub fn encode_next_rows(
     Ok(false)
 }
 
-/// Appends a row as: table index (1), key length (4), value length (4), key, value.
+/// Appends a row as: table index (1 byte), key length and value length (4 bytes each, big-endian),
+/// key, value.
 fn encode_row(out: &mut Vec<u8>, table_index: usize, key: &[u8], value: &[u8]) -> KvResult<()> {
     let len = |bytes: &[u8]| {
         u32::try_from(bytes.len()).map_err(|_| damaged_store_error("a row is too long"))
@@ -225,7 +226,7 @@ impl RowIter<'_> {
 
         self.encoded.clear();
         self.offset = 0;
-        // No chunk follows an error.
+        // Cleared first, so that the iteration ends if `encode_next_rows` fails.
         self.has_more = false;
         self.has_more = encode_next_rows(
             self.txn,
@@ -333,7 +334,8 @@ fn export_lease_row(
     Ok(())
 }
 
-/// Returns whether a row is specific to this database, and so belongs in no snapshot.
+/// Returns whether a row describes the database file rather than the store's contents, and so
+/// belongs in no snapshot.
 fn is_local_meta_row(table_name: &str, key: &[u8]) -> bool {
     // Of the table `meta`, just the row with the store's revisions is copied.
     table_name == META_TABLE && key != REVISIONS_ROW_KEY

@@ -1,10 +1,10 @@
 //! The tables in which the key-value store keeps its keys, their history and the leases.
 //!
-//! Each change gives the store a new *revision*, and earlier revisions stay readable until a
-//! *compaction* discards them. Suppose that `greeting` is put at revision 5 and again at 9.
-//! `current` then has the value from 9. The row of `changes` for revision 9 has the value from 5,
-//! which it replaced. And `history` has a row for `greeting` and 5 that points there, by which a
-//! read at revision 7 finds the old value.
+//! Each transaction that changes keys gives the store a new *revision*, and earlier revisions stay
+//! readable until a *compaction* discards them. Suppose that `greeting` is put at revision 5 and
+//! again at 9. `current` then has the value from 9. The row of `changes` for revision 9 has the
+//! value from 5, which it replaced. And `history` has a row for `greeting` and 5 that points there,
+//! by which a read at revision 7 finds the old value.
 //!
 //! The tables live in a redb database. Changes collect in memory on top of it, until a *checkpoint*
 //! writes them.
@@ -202,8 +202,8 @@ impl MvccTables {
         }
     }
 
-    /// Writes all unfrozen in-memory changes to the database, together with the checkpoint's
-    /// generation number.
+    /// Writes the in-memory changes to the database, except any that `freeze_changes` has set
+    /// aside. Also stores `generation`, the number of this checkpoint.
     pub fn write_checkpoint(&mut self, txn: &WriteTransaction, generation: u64) -> KvResult<()> {
         let row = generation.to_be_bytes().to_vec();
         self.meta.insert(GENERATION_KEY, row);
@@ -222,9 +222,9 @@ impl MvccTables {
             .sum()
     }
 
-    /// Freezes the changes so far, for [`ChangesToCheckpoint::write_checkpoint`] to write to the
-    /// database; reads still see them. [`MvccTables::rebase_on_checkpoint`] must be called before
-    /// the next freeze.
+    /// Sets the changes so far aside as read-only (*frozen*), for
+    /// [`ChangesToCheckpoint::write_checkpoint`] to write to the database; reads still see them.
+    /// [`MvccTables::rebase_on_checkpoint`] must be called before the next freeze.
     pub fn freeze_changes(&mut self) -> ChangesToCheckpoint {
         ChangesToCheckpoint(self.all_tables_mut().map(LayeredTable::freeze_changes))
     }

@@ -13,8 +13,9 @@ use crate::{DeleteRequest, KvError, KvResult, Op, PutRequest, RangeRequest, Txn}
 use super::key_span::KeySpan;
 use super::{MAX_REQUEST_BYTES, MAX_TXN_OPS};
 
-/// Rejects a transaction that exceeds etcd's default limits. Call this only where requests are
-/// accepted: a transaction that is already committed must be applied by all members alike.
+/// Rejects a transaction that exceeds etcd's default limits. Call this only where a client's
+/// request is accepted, not where a committed one is applied: all servers of a cluster must apply a
+/// committed transaction alike.
 ///
 /// # Errors
 /// Fails with [`KvError::RequestTooLarge`] or [`KvError::TooManyOps`], or with any error of
@@ -117,7 +118,8 @@ fn collect_distinct_writes(ops: &[Op]) -> KvResult<WriteSet<'_>> {
         }
     }
 
-    // Then the nested transactions, each checked against those before it.
+    // Then the nested transactions. The puts of each are checked against the writes collected so
+    // far.
     for op in ops {
         if let Op::Txn(nested) = op {
             writes.add_nested_txn(nested)?;

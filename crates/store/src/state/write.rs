@@ -8,7 +8,7 @@
 //! A *version* is a key's value as written at one revision. When `greeting` is overwritten at
 //! revision 9, the new version goes into the table `current`. The old one moves into the row of
 //! `changes` that records this put, and a row of `history` points there, so that earlier revisions
-//! stay readable. The module `events` describes the tables.
+//! stay readable. The module `tables` describes the tables.
 
 use std::collections::HashSet;
 
@@ -182,7 +182,8 @@ impl<'t> MvccWriter<'t> {
             revision: self.visible_revision(),
             ..self.meta
         };
-        // The empty set hides no expired leases, because this write began by revoking them.
+        // The set of expired leases, whose keys a read hides, is empty: this write began by
+        // revoking them.
         read::read_range(self.tables, revisions, request, &HashSet::new())
     }
 
@@ -317,7 +318,8 @@ impl<'t> MvccWriter<'t> {
     }
 }
 
-/// Everything that a put writes or returns, so that it no longer borrows from the tables.
+/// Everything that a put writes or returns, as owned data, so that the tables can be changed after
+/// the key's old row has been read.
 struct PreparedPut {
     /// The row for the `current` table.
     new_row: Vec<u8>,
