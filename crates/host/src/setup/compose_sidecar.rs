@@ -102,8 +102,8 @@ fn host_paths_to_mount(
         .as_deref()
         .map(|url| PathBuf::from(url.trim_start_matches("unix://")));
 
-    // For a system image, omit the image's root directory from the path, because its files will be
-    // at `/` once it boots.
+    // For a system image at `/mnt`, the sidecar must mount `/etc/netpipe` and not
+    // `/mnt/etc/netpipe`, because the image's files will be at `/` once it boots.
     let is_image = !paths.is_host && options.state_dir.is_none();
     SidecarPaths {
         program: program.to_owned(),

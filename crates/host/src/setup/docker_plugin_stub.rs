@@ -17,7 +17,7 @@ use netpipe_context::Context;
 use netpipe_spec::escape_and_truncate;
 
 /// The stub's contents. The colon makes the address an invalid URL; Docker would try to connect to
-/// any other text.
+/// a valid one.
 const STUB_JSON: &str =
     "{\"Name\": \"netpipe\", \"Addr\": \"netpipe is not set up: this network needs it\"}\n";
 
@@ -42,8 +42,8 @@ pub(super) fn plan_removal_if_unused(ctx: &Context, paths: &SetupPaths) -> Optio
     is_unused.then_some(removal)
 }
 
-/// Plans writing the stub, if Docker has networks that need netpipe, and warns about them. Does
-/// nothing if the file exists, or for another system's root.
+/// Plans writing the stub, if Docker has networks that need netpipe, and warns about them. Returns
+/// `None` if the file exists, or if `paths` are under a root other than `/`.
 pub(super) fn plan_write_if_docker_networks_remain(
     ctx: &Context,
     paths: &SetupPaths,

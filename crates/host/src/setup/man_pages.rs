@@ -46,8 +46,8 @@ pub struct ManPagesAndCompletions {
     pub scripts: Vec<(&'static str, String)>,
 }
 
-/// Returns whether a package has installed netpipe, and so its manual pages and completions. Local
-/// copies would hide those of the package's next version.
+/// Returns whether a package has installed netpipe, and so its manual pages and completions. Copies
+/// under `/usr/local` would then hide the package's files, even after an upgrade.
 pub fn is_installed_by_package(paths: &SetupPaths) -> bool {
     paths.packaged_unit_file(units::AGENT_UNIT).exists()
 }
@@ -128,8 +128,8 @@ enum ExistingFile {
     Missing,
     /// netpipe's file, or an empty file, with its text.
     Own(String),
-    /// Something that may not be netpipe's: a file that lacks netpipe's mark, a symbolic link, or an
-    /// unreadable file.
+    /// Something that may not be netpipe's: a file that lacks netpipe's identifying text, a
+    /// symbolic link, or an unreadable file.
     Foreign,
 }
 
@@ -147,8 +147,8 @@ impl ExistingFile {
     }
 }
 
-/// Writes `text` to a file, unless a foreign file is in the way. Nothing is synced: there are many
-/// files, and the next `setup` rewrites any that a power failure has emptied.
+/// Writes `text` to a file, unless someone else's file is at `path`. Nothing is synced: there are
+/// many files, and the next `setup` rewrites any that a power failure has emptied.
 fn write_own_file(
     path: &Path,
     text: &str,

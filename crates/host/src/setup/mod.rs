@@ -49,7 +49,8 @@ pub enum SetupFileChangeKind {
     Written,
     Unchanged,
     Removed,
-    /// The file belongs to the administrator, and is left as it is.
+    /// The file belongs to the administrator, or holds settings that are still needed, and is left
+    /// as it is.
     Kept,
 }
 
@@ -69,8 +70,8 @@ impl SetupFileStep {
         Self { path, change, text }
     }
 
-    /// Plans giving a file `text`. A file that has the text is still rewritten if others can write
-    /// it.
+    /// Plans writing `text` to a file. A file that already has the text is still rewritten if its
+    /// group or others can write it.
     fn plan_write(path: PathBuf, text: String) -> Result<Self> {
         let is_up_to_date = read_if_exists(&path)?.is_some_and(|current_text| current_text == text)
             && is_writable_only_by_owner(&path);

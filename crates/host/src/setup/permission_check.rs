@@ -50,7 +50,7 @@ pub fn find_readable_keys_and_writable_paths(
 }
 
 /// Lists the key and password files for connecting to a remote store, and the key files of this
-/// host's own member of a store cluster.
+/// host's `kv serve` server.
 fn list_secret_files(settings: &SettingsFile) -> Vec<&Path> {
     let client = &settings.options.remote;
     let client_files = client.kv_key.iter().chain(&client.kv_password_file);

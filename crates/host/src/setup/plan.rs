@@ -48,8 +48,8 @@ pub struct SetupPlan {
     pub steps: Vec<SetupFileStep>,
     pub paths: SetupPaths,
     is_undo: bool,
-    /// Whether the host runs a member. Always true for an undo, so that the member's unit is
-    /// stopped too.
+    /// Whether the host runs a `kv serve` server. Always true for an undo, so that the server's
+    /// unit is stopped too.
     pub has_member: bool,
     /// Whether the store is reachable and has networks, for which Podman may need files.
     pub has_networks: bool,
@@ -75,8 +75,9 @@ struct StateBeforeSetup {
 }
 
 impl SetupPlan {
-    /// Plans setting up a host. `cli_options` and `member` replace the corresponding entries of its
-    /// settings file. `adds_runtime` requests netpipe's runtime in Docker's daemon.json.
+    /// Plans setting up a host. `cli_options` and `member`, the settings of its `kv serve` server,
+    /// replace the corresponding entries of its settings file. `adds_runtime` requests netpipe's
+    /// runtime in Docker's daemon.json.
     pub fn new(
         cli_options: &HostGlobalOptions,
         member: Option<&KvServeSettings>,
@@ -166,8 +167,9 @@ impl SetupPlan {
         };
         let ctx = settings.build_context(StoreAccessMode::Claim, interrupt)?;
 
-        // Plan removing each file that a setup may have written. Docker networks that still use
-        // netpipe get a stub of its plugin instead.
+        // Plan removing each file that a setup may have written. If Docker networks still use
+        // netpipe, also write a stub plugin file, so that Docker does not wait for the plugin at
+        // boot.
         let mut steps = vec![
             plan_settings_file_removal(&paths),
             SetupFileStep::plan_remove(paths.cdi_spec_file()),
@@ -193,8 +195,8 @@ impl SetupPlan {
         })
     }
 
-    /// Plans undoing the setup, and also removing the settings and Podman's networks, which no
-    /// container uses any more.
+    /// Plans undoing the setup for an uninstall. Unlike `plan_undo`, this also removes the settings
+    /// and the Podman networks whose driver is netpipe.
     pub fn plan_undo_all(
         cli_options: &HostGlobalOptions,
         paths: SetupPaths,
@@ -356,8 +358,8 @@ impl SetupPlan {
     /// Tidies up once the changes have succeeded. Failures here do not fail the setup.
     fn clean_up_after_success(&self, use_systemd: bool) {
         if use_systemd && !self.has_member && !is_taken_over_by_member(&self.ctx.state_dir) {
-            // Disable the member's unused unit. Otherwise the member would take over the embedded
-            // store again at the next boot, with default options.
+            // Disable the unused unit of the `kv serve` server. Otherwise the server would take
+            // over the embedded store again at the next boot, with default options.
             if let Err(error) = systemd::disable_if_stopped(MEMBER_UNIT) {
                 self.ctx.warn(error.to_string());
             }
@@ -402,7 +404,7 @@ impl SetupPlan {
                 self.stop_dns_unit();
             }
         }
-        // The member that this setup has started has already imported the embedded store.
+        // The `kv serve` server that this setup started has already imported the embedded store.
         if !before.had_member && is_taken_over_by_member(&self.ctx.state_dir) {
             self.reclaim_embedded_store();
         }
@@ -478,8 +480,8 @@ impl SetupPlan {
     }
 
     fn write_files(&self) -> Result<()> {
-        // Hold the CDI file's lock, or the agent could restore the file before the symbolic link to
-        // it is removed.
+        // Hold the CDI file's lock. During an undo, the agent could otherwise restore the deleted
+        // file before the symbolic link to it is removed.
         let is_set_up = cdi_devices::spec_path_under_saved_setup_root(&self.ctx).is_some();
         let _lock = if is_set_up {
             Some(cdi_devices::lock_spec_file(&self.ctx)?)
@@ -563,7 +565,8 @@ fn warn_of_insecure_files(ctx: &Context, file: &SettingsFile, paths: &SetupPaths
     }
 }
 
-/// Lists the units that must restart to pick up `new_options` and the member table of `new_file`.
+/// Lists the units that must restart to pick up `new_options` and the `kv serve` settings of
+/// `new_file`.
 fn list_units_with_changed_settings(
     old_file: &SettingsFile,
     new_options: &HostGlobalOptions,
@@ -641,9 +644,9 @@ fn plan_docker_runtime(
     SetupFileStep::plan_write(path, new_text).map(Some)
 }
 
-/// Lists the networks that get CDI devices. A store that is new to this host must be reachable,
-/// which catches a mistyped address. If a known store is unreachable, keeps the existing devices;
-/// the agent updates them later.
+/// Lists the networks that get CDI devices. If the store is unreachable and `is_known_store` is
+/// set, returns those already in the CDI file, which the agent updates later. Any other store must
+/// be reachable, which catches a mistyped address.
 fn list_networks_for_cdi(
     ctx: &Context,
     paths: &SetupPaths,

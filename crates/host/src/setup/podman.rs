@@ -58,7 +58,7 @@ pub struct PodmanNetworkDirs {
     is_host: bool,
 }
 
-/// Lists root's containers.conf files, in the order in which later ones override earlier ones
+/// Lists the containers.conf files of rootful Podman. Later ones override earlier ones
 /// (containers-config(5) of Podman 6). Earlier Podman versions read only some of them.
 fn list_containers_conf_files(root: &Path) -> Vec<PathBuf> {
     let config_dirs =

@@ -33,8 +33,8 @@ pub const HOOK_TIMEOUT_SECS: u32 = 60;
 pub const HOOK_OPTION_PREFIX: &str = "--netpipe-hook=";
 
 /// The environment variable that tells the hook not to fail. It is set, to the container's ID, if
-/// the container has none of netpipe's labels and so has not asked for netpipe. That also covers
-/// Docker's plugins, which use the same runtime but are not containers.
+/// the container has none of netpipe's labels and so has not asked for netpipe. Docker's plugins
+/// get the variable too, because they use the same runtime.
 pub const HOOK_IGNORE_ERRORS_ENV_VAR: &str = "NETPIPE_HOOK_UNASKED";
 
 /// Adds the hook if a container is being created, then executes runc. Returns only on failure.
