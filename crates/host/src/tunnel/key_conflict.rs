@@ -5,10 +5,10 @@
 //! remove it. The right advice depends on who created the link, which its alias (netpipe's *owner
 //! mark*) shows.
 //!
-//! Two culprits do not appear in `ip link` at all. One is a tunnel that netpipe has a record of but
-//! that is missing, as after a reboot; a repair will want its key back. The other is a tunnel that
-//! was created here and moved into a container. Finding that takes a search of all namespaces,
-//! which is done only after the kernel has refused.
+//! Two kinds of conflicting tunnel do not appear in the host's `ip link`. One is a tunnel that
+//! netpipe has a record of but that is missing, as after a reboot; a repair will recreate it with
+//! the same key. The other is a tunnel that was created here and moved into a container. Finding
+//! that takes a search of all namespaces, which is done only after the kernel has refused.
 
 use std::os::fd::AsFd;
 use std::path::PathBuf;
@@ -106,14 +106,15 @@ fn describe_tunnel_owner(ctx: &Context, other: &KernelTunnel) -> Result<(&'stati
     })
 }
 
-/// Returns whether a link alias is the owner mark of a tunnel of this host and store.
+/// Returns whether a link alias is one that netpipe gives to the tunnels of this host and store.
 pub fn is_tunnel_mark_of_this_host(ctx: &Context, alias: Option<&str>) -> Result<bool> {
     let mark_prefix = format_owner_mark(Some(ctx.store_id()?), &format!("{}/", ctx.host));
     let mark_suffix = alias.and_then(|alias| alias.strip_prefix(mark_prefix.as_str()));
     Ok(mark_suffix.and_then(parse_name_from_mark).is_some())
 }
 
-/// Returns whether a tunnel link has this host's owner mark but belongs to no record.
+/// Returns whether a tunnel link has the alias that netpipe gives to this host's tunnels, but
+/// belongs to no record.
 pub fn is_own_unrecorded_tunnel(ctx: &Context, kernel_tunnel: &KernelTunnel) -> Result<bool> {
     if !is_tunnel_mark_of_this_host(ctx, kernel_tunnel.link.alias.as_deref())? {
         return Ok(false);
@@ -126,9 +127,9 @@ pub fn is_own_unrecorded_tunnel(ctx: &Context, kernel_tunnel: &KernelTunnel) -> 
         .any(|record| record.has_link(&kernel_tunnel.link.name)))
 }
 
-/// Adds a hint to a conflict error without hints, which is assumed to be the kernel's `EEXIST`. If
-/// a tunnel with the same key or VNI was moved to another namespace, the hint names it. A moved
-/// tunnel still occupies its key or VNI in the namespace where it was created.
+/// Adds a hint to a conflict error without hints, which is assumed to be the kernel's refusal of a
+/// duplicate tunnel. If a tunnel with the same key or VNI was moved to another namespace, the hint
+/// names it. A moved tunnel still occupies its key or VNI in the namespace where it was created.
 pub fn add_key_used_in_other_netns_hint(
     ctx: &Context,
     record: &TunnelRecord,

@@ -9,7 +9,7 @@
 //! link has the tunnel's name. Suppose `wan` has the peers `192.0.2.2` and `192.0.2.3`, and the
 //! user removes the first. `192.0.2.3` is *promoted* to first peer, so its link should now be
 //! called `wan`:
-//! - On a recent kernel, netpipe deletes the old `wan` and renames the other link.
+//! - Since Linux 6.2, netpipe deletes the old `wan` and renames the other link.
 //! - Older kernels cannot rename a link that is up. There, a GRE link *takes over* instead: `wan`
 //!   is pointed at `192.0.2.3`, and then that peer's own link is deleted.
 //! - Open vSwitch cannot rename a port at all, so its port takes over in the same way.
@@ -90,7 +90,8 @@ pub(super) fn plan_links_from_old_to_new_record(
         steps.extend(plan_kernel_links(ctx, before, after)?);
     }
 
-    // An Open vSwitch port takes over a promoted peer with an extra step, ahead of all others.
+    // If another peer becomes the first one, point the first Open vSwitch port at that peer before
+    // any port is deleted.
     if has_promoted_peer && let Some(local) = find_local_ip_for_takeover(ctx, before, after)? {
         plan_ovs_port_taking_over_peer(&mut steps, &after.name, local);
     }
@@ -131,7 +132,7 @@ fn plan_kernel_links(
     Ok(steps)
 }
 
-/// Returns the local address from which the first Open vSwitch port reaches its promoted peer.
+/// Returns the local address from which the first Open vSwitch port reaches the new first peer.
 /// Returns `None` if the peer is unreachable, or if the change adds or drops `--local`.
 fn find_local_ip_for_takeover(
     ctx: &Context,
@@ -280,8 +281,8 @@ fn read_old_and_new_link_states(
 
     let mut link_states = Vec::new();
     for link in after.per_link_records().into_iter().chain(removed_links) {
-        // Read each link against the new bridge and device, and look for the old routes as well as
-        // the new ones, so that obsolete routes are found.
+        // Compare each link with the new record's bridge and underlay device, and look for the old
+        // routes as well as the new ones, so that obsolete routes are found.
         let record = TunnelRecord {
             bridge: after.bridge.clone(),
             dev: after.dev.clone(),
@@ -360,13 +361,13 @@ fn plan_gre_link_taking_over_peer(
     let new_first_peer = after.encap.remote?;
     let (first_link, other_links) = link_states.split_first_mut()?;
     let old_first_peer = first_link.remote()?;
-    // A takeover is needed only if the first link's present peer is leaving the tunnel.
+    // The first link needs another peer only if its present one is leaving the tunnel.
     if after.has_remote(old_first_peer) {
         return None;
     }
 
-    // Find the link that reaches the promoted peer now. Both links must be ports of the bridge, and
-    // fit the new record.
+    // Find the link that now sends to the new first peer. That link and the first link must be
+    // ports of the bridge, and fit the new record.
     let promoted_link = other_links
         .iter_mut()
         .find(|link| link.remote() == Some(new_first_peer))?;
@@ -461,9 +462,9 @@ fn plan_kernel_tunnel_link_changes(
     [deletions, in_place_changes, configuration].concat()
 }
 
-/// If the former first peer stays as an additional peer, treats its VXLAN flood entry as missing, so
-/// that it is added again. A killed change may have left only a temporary duplicate of the entry,
-/// which looks like a regular entry.
+/// If the former first peer stays as an additional peer, treats its VXLAN flood entry as missing,
+/// so that it is added again. A command that was killed while changing the link's remote may have
+/// left only its temporary stand-in for the entry, which looks like a regular entry.
 fn forget_flood_entry_of_demoted_peer(
     before: &TunnelRecord,
     after: &TunnelRecord,

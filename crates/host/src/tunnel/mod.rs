@@ -335,8 +335,9 @@ pub fn reject_tagged_only_trunk(ctx: &Context, spec: &TunnelSpec) -> Result<()> 
 
 /// Removes a tunnel that netpipe created, and returns whether it existed.
 ///
-/// The record is marked first, so that a killed removal can be finished. Then the containers' MTUs
-/// are raised, the links and the record are deleted, and the bridge's own MTU is restored.
+/// The record's `removing` flag is set first, so that a killed removal can be finished. Then the
+/// containers' MTUs are raised, the links and the record are deleted, and the bridge's own MTU is
+/// restored.
 ///
 /// # Errors
 /// Returns a conflict if netpipe did not create the tunnel, or else the error of the step that
@@ -348,7 +349,7 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
             return Ok(false);
         };
         // Containers must be locked before the tunnel is, so their MTUs are raised here, between
-        // marking the record and deleting the links.
+        // setting the record's `removing` flag and deleting the links.
         port_mtu::raise_attachment_mtus(ctx, &record);
 
         let netlink = &mut ctx.open_host_netlink()?;
@@ -362,12 +363,12 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
     })
 }
 
-/// Stores the tunnel's record in the life cycle stage "leaving", which sets its `removing` flag,
-/// and returns it. Returns `None` if there is no such tunnel.
+/// Sets the `removing` flag in the tunnel's stored record, and returns the record. Returns `None`
+/// if there is no such tunnel.
 fn mark_for_removal(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
     let _tunnel_lock = ctx.lock_tunnel(name)?;
-    // Without a record, the name is either a tunnel that must not be removed, or an old Open
-    // vSwitch tunnel, which gets a record now.
+    // A tunnel without a record must not be removed, unless an old release created it on Open
+    // vSwitch. In that case it gets a record now.
     if ctx.registry()?.tunnel(name)?.is_none() {
         reject_foreign_tunnel(ctx, name)?;
         ovs_tunnel::adopt_if_unrecorded(ctx, name)?;
@@ -498,7 +499,7 @@ fn take_links_of_record(
     ports: &mut Vec<OvsTunnelPort>,
 ) -> TunnelListEntry {
     let link_records = record.per_link_records();
-    // A kernel link is recognised by the owner mark in its alias. An Open vSwitch port must be
+    // A kernel link is recognised by the alias that netpipe gave it. An Open vSwitch port must be
     // netpipe's (`owned`), and have one of the record's names.
     let is_recorded_link = |tunnel: &mut KernelTunnel| {
         link_records
@@ -584,8 +585,8 @@ pub(crate) fn reject_mesh_peer_link(ctx: &Context, name: &IfName) -> Result<()> 
 /// Resumes the work of a killed command. Finishes a pending change of the tunnel, or raises the
 /// attachments' MTUs if the tunnel is being removed.
 ///
-/// Call this before locking the tunnel: it locks the attachments' targets, and those locks must be
-/// taken first.
+/// Call this before locking the tunnel: it locks the attached containers and namespaces, and those
+/// locks must be taken first.
 pub fn resume_interrupted_command(
     ctx: &Context,
     record: &TunnelRecord,

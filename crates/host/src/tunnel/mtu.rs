@@ -89,8 +89,8 @@ pub(super) fn choose_for_new_tunnel(
     }
     require_minimum_mtu(record, &underlay_interface)?;
 
-    // Tunnels other than ip6gretap keep an MTU that exceeds the path's limit. Warn that their
-    // packets will be fragmented.
+    // The requested MTU may still exceed what the underlay carries. Except for VXLAN with `--dev`,
+    // keep it, and warn that packets will be fragmented.
     if record.mtu > max_mtu {
         if record.encap.kind == TunnelKind::Vxlan && record.dev.is_some() {
             // Reject the MTU, because `vxlan_config_apply` in drivers/net/vxlan/vxlan_core.c would

@@ -64,7 +64,7 @@ pub struct OvsTunnelPort {
     /// The tunnel's MTU. `None` if the remote endpoint is not an address that the host can route
     /// to.
     pub mtu: Option<u32>,
-    /// Whether the port has netpipe's tunnel owner mark.
+    /// Whether the port is labelled as one of netpipe's tunnels (`TUNNEL_OWNER_MARK`).
     pub owned: bool,
     /// The error that Open vSwitch reports for the port's interface, if any.
     pub error: Option<String>,
@@ -84,7 +84,8 @@ pub(super) fn plan_create_or_update_ports(
     let ctx = &context_with_tunnel_ovs_db(ctx, record);
     let bridge = resolve_ovs_bridge_by_name(ctx, bridge_name)?;
 
-    // First make sure that the bridge exists and is finished.
+    // First create the bridge if it is missing, or finish setting it up if a killed command left it
+    // down.
     let mut steps = plan_missing_bridge(ctx, &bridge)?;
     steps.extend(plan_finishing_auto_bridge(ctx, &bridge)?);
 
@@ -457,7 +458,7 @@ pub(super) fn plan_teardown(ctx: &Context, record: &TunnelRecord) -> Result<Vec<
             .map(|link| plan_port_deletion(ctx, link)),
     );
 
-    // If no attachment uses the bridge, try deleting it too. The step's mark and `only_unused`
+    // If no attachment uses the bridge, try deleting it too. The step's `mark` and `only_unused`
     // restrict that to an automatically created bridge without ports or addresses.
     if let Some(bridge) = &record.bridge
         && !ctx.registry()?.link_is_used(bridge)?
@@ -644,8 +645,8 @@ pub fn adopt_if_unrecorded(ctx: &Context, name: &IfName) -> Result<()> {
         && let Some(record) = super::find(ctx, name)?
     {
         ctx.registry()?.insert_record(&record)?;
-        // Old releases kept the tunnel's owner in a bridge record of the same name, which is no
-        // longer needed.
+        // Old releases noted the tunnel's topology in a bridge record named after the tunnel, which
+        // is no longer needed.
         bridge_record::delete(ctx, name)?;
     }
     Ok(())
