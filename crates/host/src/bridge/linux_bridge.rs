@@ -46,8 +46,8 @@ pub fn read_default_accept_ra() -> Option<String> {
     sysctl::get("net/ipv6/conf/default/accept_ra")
 }
 
-/// Returns whether a bridge has attachments of any store, and so still needs its firewall rules. An
-/// attachment is a port with netpipe's owner mark that is not a tunnel.
+/// Returns whether a bridge still needs its firewall rules, because a port other than a tunnel has
+/// netpipe's owner mark in its alias. Ports made with another state directory count too.
 pub fn has_attachment_ports(netlink: &mut NetlinkSocket, name: &str) -> Result<bool> {
     let error_message = || format!("cannot look up the ports of `{name}`");
     let Some(bridge) = link::find(netlink, name).or_fail_with(error_message)? else {

@@ -152,12 +152,12 @@ fn lock_and_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<BridgeAd
     check_addresses(HostLinkIpAssignmentStage::Planned)?;
 
     // Write the record, and then change the kernel. A permanent bridge's record is merged with the
-    // request. For any other bridge, the recorded options are replaced, and the topology file that
-    // is being applied, if any, becomes the owner.
+    // request. For any other bridge, the recorded options are replaced, and the bridge is recorded
+    // as belonging to the topology file that is being applied, if any.
     let replaces_record = state != BridgeState::Permanent;
     bridge_record::record_then_create(ctx, desired, replaces_record, || {
-        // A container may have taken an address since the first check. The record now keeps
-        // containers away, so this check is final.
+        // A container may have taken an address since the first check. Now that the addresses are
+        // recorded, no container can take them, so this check is final.
         check_addresses(HostLinkIpAssignmentStage::Recorded)?;
         let loop_check = LoopCheck::probe_if(!desired.ports.is_empty());
         run_steps_and_restore_port_vlans(ctx, &desired.name, &steps, loop_check)
@@ -565,8 +565,8 @@ fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
     let bridge = find(ctx, name)?;
     if let Some(bridge) = &bridge {
         let is_unfinished = linux_bridge::is_half_created(ctx, &bridge.link, name);
-        // The bridge of this name belongs to someone else, for example because the user has deleted
-        // netpipe's bridge and created another by hand.
+        // The bridge may belong to someone else, for example if the user has deleted netpipe's
+        // bridge and created another of the same name.
         if !bridge.is_owned_by_netpipe() && !is_unfinished {
             return delete_record_of_replaced_bridge(ctx, name);
         }
@@ -659,7 +659,7 @@ fn reject_unrecorded_container_ports(ctx: &Context, bridge: &LinuxBridge) -> Res
         );
     }
 
-    // A port that netpipe made for a container has outlived its record.
+    // Look for a port that netpipe made for a container, and that has outlived its record.
     let container_port = bridge
         .ports
         .iter()

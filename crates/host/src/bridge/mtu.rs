@@ -138,9 +138,9 @@ impl BridgeAndPortMtus {
                 old_limit,
                 limit,
             );
-            // On a bridge that is not netpipe's, raise a port's MTU only if it equals the old
-            // default MTU. The kernel does not report whether an administrator has set the bridge's
-            // MTU explicitly.
+            // On a Linux bridge that is not netpipe's, raise a port's MTU only if it equals the old
+            // default MTU. An administrator may have fixed the bridge's MTU, which the kernel does
+            // not report, and a raised port could then exceed the bridge.
             let may_exceed_bridge =
                 is_foreign_linux_bridge && mtu > record.mtu && record.mtu != old_limit;
             // Resize just the attachments that are ports of the bridge, not a macvlan on it, for
@@ -346,9 +346,9 @@ pub(super) fn plan_bridge_mtu(bridge: &IfName, mtu: u32, before: u32) -> Vec<Ste
     steps
 }
 
-/// Clears the original bridge MTU in the records of the bridge's tunnels, so that removing a tunnel
-/// does not restore a value that a change has made obsolete. Skips a tunnel that is being changed.
-/// The caller holds the bridge's lock.
+/// Clears the MTU that each of the bridge's tunnels has saved as the bridge's original one, so that
+/// removing a tunnel does not undo a later change of the bridge's MTU. Skips a tunnel that is being
+/// changed. The caller holds the bridge's lock.
 pub(crate) fn clear_bridge_mtu_in_tunnel_records(ctx: &Context, bridge: &IfName) -> Result<()> {
     let registry = ctx.registry()?;
     for tunnel in registry.tunnels()? {
@@ -388,8 +388,8 @@ fn find_configured_mtu(
         return Ok(None);
     }
 
-    // On a foreign bridge, assume that the administrator has set an MTU that differs from the
-    // smallest port MTU.
+    // The bridge is not netpipe's. If its MTU differs from that of its smallest port, assume that
+    // an administrator has set it.
     let min_port_mtu = ports.iter().map(|port| port.mtu).min();
     Ok((min_port_mtu != Some(link.mtu)).then_some(link.mtu))
 }

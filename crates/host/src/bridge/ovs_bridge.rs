@@ -48,8 +48,8 @@ pub struct OvsBridgeState {
     /// The bridge's internal interface, or `None` if the kernel does not have it.
     pub link: Option<Link>,
     pub addresses: Vec<InterfaceAddress>,
-    /// For each port except the bridge's local port: its owner, and whether its kernel link is
-    /// missing.
+    /// For each port except the bridge's local port: which tool added it, and whether its kernel
+    /// link is missing.
     pub owners: Vec<(OvsPortOwner, bool)>,
 }
 
@@ -315,7 +315,7 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
         );
     }
 
-    // `owners` has one entry for each of these ports, in the same order.
+    // `owners` has one entry for each port of `ports_except_local`, in the same order.
     let ports = ovs_state.bridge.ports_except_local();
     for (port, (owner, _is_link_missing)) in ports.zip(&ovs_state.owners) {
         reject_port_that_blocks_removal(port, owner)?;

@@ -12,8 +12,8 @@ use netpipe_lookup::attach_point::is_bridge_owner_mark;
 use netpipe_spec::{OWNER_MARK_PREFIX, StoreId, escape_and_truncate};
 use netpipe_sys::ovsdb::{OvsBridgeRow, OvsPortRow};
 
-/// The owner mark of a port added with `netpipe bridge add --port`. Such a port is removed with its
-/// bridge.
+/// The owner mark of a host link that netpipe has made a port, as with `netpipe bridge add --port`
+/// or `netpipe bridge port add`.
 pub const PORT_OWNER_MARK: &str = "netpipe:port";
 
 /// The owner mark of a port that is a netpipe tunnel.

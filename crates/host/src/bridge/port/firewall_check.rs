@@ -34,8 +34,8 @@ const MAX_CHECKED_CLIENTS: usize = 8;
 const MAX_CHECKED_LISTENERS: usize = 128;
 
 /// Fails if the firewall would treat the host's traffic differently once the NIC's addresses are on
-/// the bridge. Skips a NIC that already was a port, or is being restored from `previous` with its
-/// addresses. An unreadable firewall is no error either; `doctor` reports it.
+/// the bridge. Skips the check if the NIC already was a port, or if its earlier record, `previous`,
+/// shows that the addresses were moved before. An unreadable firewall is no error.
 pub(super) fn require_same_verdicts_on_bridge_and_nic(
     request: &NicPortAddRequest,
     record: &NicPortRecord,
