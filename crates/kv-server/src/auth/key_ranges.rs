@@ -58,8 +58,8 @@ impl KeyRangeSet {
     }
 }
 
-/// Returns whether a permission's range is valid: the key is not empty, and the end is absent,
-/// open, or greater than the key (etcd: `isValidPermissionRange`).
+/// Returns whether a permission's range is valid: the key is not empty, and `range_end` is empty,
+/// `"\0"`, or greater than the key (etcd: `isValidPermissionRange`).
 pub(super) fn is_valid_permission_range(key: &[u8], range_end: &[u8]) -> bool {
     !key.is_empty() && (range_end.is_empty() || range_end == [0] || key < range_end)
 }

@@ -10,7 +10,7 @@
 //! authenticated before the change are recognised.
 //!
 //! Nothing here writes to the database. A command that succeeds returns an
-//! `IssuedTokenAndAuthRowUpdates`, which has one of three shapes:
+//! `IssuedTokenAndAuthRowUpdates`, which is one of three kinds:
 //! - A login has a token and no rows.
 //! - A change, such as the grant above, has the rows that the caller has to write.
 //! - A command with nothing to do, such as the same grant again, has neither: `NO_CHANGE`.

@@ -25,7 +25,7 @@ use crate::auth::generate_token_prefix;
 use crate::tls;
 use netpipe_base::{Error, Result, since_epoch};
 
-/// The validity of a CA in days, which is also the maximum for any certificate.
+/// The validity of a CA in days, which is also the maximum for a certificate that the CA signs.
 pub(super) const CA_VALIDITY_DAYS: u32 = 3650;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);

@@ -59,7 +59,7 @@ const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Where the members of a new cluster register.
 struct DiscoveryStore {
     client_config: KvClientConfig,
-    /// The name of the new cluster in that store.
+    /// The name of the new cluster in the discovery store.
     token: String,
 }
 
@@ -243,8 +243,8 @@ impl ClusterDiscoveryClient {
             .map(|url| format!("{name}={url}"))
             .collect::<Vec<_>>()
             .join(",");
-        // The key is a hash of the registration, so a member that is restarted while waiting finds
-        // its own earlier entry.
+        // The key ends in a hash of the registration, so a member that is restarted while waiting
+        // finds its own earlier entry.
         let own_key = format!("{prefix}{:x}", xxh3_64(registration.as_bytes()));
 
         let registered = self
@@ -320,8 +320,8 @@ impl ClusterDiscoveryClient {
         }
     }
 
-    /// Waits until a member registers after `revision`, the version of the store at which the
-    /// caller last read the list.
+    /// Waits until a member registers after `revision`, the store's revision at which the caller
+    /// last read the list.
     ///
     /// Also returns `Ok` after a timeout or a connection error, so the caller has to read the list
     /// again to learn whether anything has changed.
