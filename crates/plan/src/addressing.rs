@@ -26,8 +26,8 @@ use netpipe_spec::{IPV6_MIN_MTU, IfName, Mac, RouteSpec, Sysctl, sysctl_values_e
 use netpipe_sys::route::Route;
 
 /// Plans configuring a link, in this order: sysctls, addresses, link up, routes of the main table,
-/// announcement. Default routes that the link replaces are deleted first; a later detach restores
-/// them.
+/// announcement. An existing default route is deleted just before the one that replaces it is
+/// added; a later detach restores it.
 ///
 /// # Errors
 /// Returns a conflict if a replaced default route could not be restored later, and "not found" for
@@ -353,7 +353,8 @@ fn would_override_other_default(
 ) -> bool {
     let configured_link_index = netns_state.link(desired.dev).map(|link| link.index);
     netns_state.routes.iter().any(|other_route| {
-        // A route with a lower metric that is kept goes on carrying the traffic.
+        // With `keeps_other_defaults`, a route with a lower metric stays, and still carries the
+        // traffic.
         let other_takes_precedence =
             desired.keeps_other_defaults && other_route.metric < new_route.metric;
         other_route.destination == new_route.destination

@@ -78,14 +78,14 @@ impl BridgeAndNicSnapshot {
         routes.iter().any(|route| route.is_same(needle))
     }
 
-    /// Returns whether a route has its own record, and so moves with the addresses.
+    /// Returns whether a route is from `netpipe direct-route add`, and so has its own record.
     pub fn is_separately_recorded_route(&self, route: &RawRoute) -> bool {
         self.separately_recorded
             .iter()
             .any(|recorded| recorded.is_same(route))
     }
 
-    /// Returns a link's routes that have their own record, and so move with the addresses.
+    /// Returns a link's routes from `netpipe direct-route add`, which move with the addresses.
     fn separately_recorded_routes(&self, link: Option<&Link>) -> impl Iterator<Item = &RawRoute> {
         self.routes_on_link(link)
             .into_iter()
@@ -410,8 +410,8 @@ pub fn move_ip_config_back_to_nic_steps(
     let mut steps = Vec::new();
     let nic_link = snapshot.nic.as_ref();
 
-    // As in the other direction, the addresses come first, so that each is on some link throughout.
-    // They go back only if the NIC still exists.
+    // Add the addresses to the NIC before removing them from the bridge, so that each is on some
+    // link throughout. They go back only if the NIC still exists.
     if let (Some(moved), Some(_)) = (&record.moved, nic_link) {
         for address in nic_addresses_to_restore(moved, snapshot) {
             let dev = nic.clone();
@@ -464,7 +464,7 @@ fn nic_addresses_to_restore(
     to_restore
 }
 
-/// Plans restoring the NIC's routes, and moving back the routes that have their own record.
+/// Plans restoring the NIC's routes, and moving back those from `netpipe direct-route add`.
 fn restore_nic_route_steps(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
@@ -488,8 +488,8 @@ fn restore_nic_route_steps(
         return steps;
     }
 
-    // Add a connected route only if the NIC already has its address. Otherwise the kernel creates
-    // the route when the address is restored.
+    // Add a subnet route only if the NIC already has an address in that subnet. Otherwise the
+    // kernel creates the route when the address is restored.
     let nic_addresses = snapshot.addresses_on_link(nic_link);
     for route in &moved.connected {
         let has_subnet_address = nic_addresses
@@ -521,8 +521,9 @@ fn restore_nic_route_steps(
     steps
 }
 
-/// Returns the bridge's direct routes, which have their own records, that move back with the
-/// addresses. Routes through next hops in the bridge's own subnets stay.
+/// Returns the bridge's routes from `netpipe direct-route add` whose gateway is in the subnet of an
+/// address that returns to the NIC. A route stays if an address left on the bridge reaches its
+/// gateway too.
 fn direct_routes_to_move_back<'a>(
     moved: &MovedNicConfig,
     snapshot: &'a BridgeAndNicSnapshot,
@@ -605,7 +606,7 @@ fn return_routes_and_reset_bridge_steps(
 }
 
 /// Returns the NIC's connected routes, and its other routes in the order in which to add them to
-/// the bridge. Leaves out the routes that have their own record.
+/// the bridge. Leaves out the routes from `netpipe direct-route add`.
 pub fn nic_routes_to_move(snapshot: &BridgeAndNicSnapshot) -> (Vec<RawRoute>, Vec<RawRoute>) {
     let addresses = snapshot.nic_addresses_to_move();
     let has_address_in = |subnet| {
@@ -679,7 +680,7 @@ pub fn port_record_with_new_nic_config(
         .addresses
         .retain(|address| !is_lease_gone_from_nic_and_bridge(record, moved, snapshot, address));
 
-    // Add the new ones, keeping routes without a gateway first.
+    // Add the NIC's new addresses and routes, keeping routes without a gateway first.
     updated.addresses.extend(new_addresses.into_iter().cloned());
     updated.routes.extend(new_routes);
     updated.routes.sort_by_key(|route| route.gateway.is_some());
@@ -755,8 +756,8 @@ fn has_route_expired_with_lease(
         return true;
     }
 
-    // Any other route expires if its gateway was in the subnet of an expired address, and is in
-    // that of no valid one.
+    // A route that did not come with the lease expires too, if only expired addresses have its
+    // gateway in their subnet.
     let any_reaches_gateway = |addresses: &[&RawAddress]| {
         addresses
             .iter()
@@ -795,7 +796,8 @@ fn is_route_replaced(
         // A backup route has another metric, and a route from a router advertisement coexists with
         // any other, so neither replaces the recorded route.
         let has_same_rank = candidate.metric == recorded_route.metric && !candidate.is_proto_ra();
-        // A route on the bridge replaces it at any metric, if either of the two came from DHCP.
+        // A route on the bridge replaces the recorded route at any metric, if either of the two
+        // came from DHCP.
         let is_next_lease = Some(*link_index) == bridge_index
             && (recorded_route.is_proto_dhcp() || candidate.is_proto_dhcp());
         if has_same_rank || is_next_lease {

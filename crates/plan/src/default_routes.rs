@@ -27,7 +27,8 @@ const CONTAINER_METRIC_V6: u32 = 1023;
 /// Returns the metrics of an attachment's default routes.
 pub fn metrics_for_attachment(record: &AttachmentRecord) -> DefaultRouteMetrics {
     let requested = record.metric;
-    // The special metrics avoid clashes with a container engine. A plain namespace has no engine.
+    // `CONTAINER_METRIC_V4` and `CONTAINER_METRIC_V6` avoid clashes with a container engine. A
+    // plain namespace has no engine.
     if record.container.is_none() {
         return DefaultRouteMetrics {
             v4: requested,
@@ -48,8 +49,8 @@ pub fn metrics_for_attachment(record: &AttachmentRecord) -> DefaultRouteMetrics 
 }
 
 /// Returns whether `route` prevents restoring `saved`, a route that this attachment removed and
-/// saved earlier. That happens if someone has added `route` since, or if another attachment's route
-/// has replaced `saved` too.
+/// saved earlier. It does if it has the same destination and metric, or if `saved` is the engine's
+/// default route and `route` looks like another attachment's.
 pub fn conflicts_with_saved_route(route: &Route, saved: &Route, record: &AttachmentRecord) -> bool {
     let has_same_metric = route.metric == saved.metric;
     route.destination == saved.destination
@@ -100,7 +101,8 @@ pub fn find_overriding_engine_route<'a>(
     })
 }
 
-/// Lists the next hops of the default routes that the record requests, apart from those of leases.
+/// Lists the next hops of the default routes that the record requests, apart from those that come
+/// from DHCP or SLAAC.
 pub fn list_in_attachment_record(record: &AttachmentRecord) -> Vec<DefaultRouteNextHop> {
     let gateways = record.gateways.iter().copied();
     let mut defaults: Vec<_> = gateways.map(DefaultRouteNextHop::Via).collect();
@@ -135,7 +137,7 @@ pub fn list_not_displaced_by_other_attachment(
 }
 
 /// Returns whether this default route of `record` should exist. It should not if another attachment
-/// in the same namespace has displaced it.
+/// in the same namespace has replaced it with its own.
 pub fn is_not_displaced_by_other_attachment(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
@@ -149,7 +151,8 @@ pub fn is_not_displaced_by_other_attachment(
         .any(|other| has_displaced(other, record, &route))
 }
 
-/// Returns whether `other` has saved `route` of the attachment `record`, and so has displaced it.
+/// Returns whether `other` has deleted `route` of the attachment `record`, and saved it to restore
+/// when detached.
 fn has_displaced(other: &AttachmentRecord, record: &AttachmentRecord, route: &Route) -> bool {
     let shares_netns = other.owner != record.owner && other.netns_cookie == record.netns_cookie;
     shares_netns

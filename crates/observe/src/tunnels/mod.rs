@@ -67,7 +67,8 @@ impl TunnelAndBridgeSnapshot {
             .into_iter()
             .filter(|record| record.host != ctx.host);
         for record in local_records.into_iter().chain(remote_records) {
-            // For this host's ends, take the VLANs from the live port.
+            // For this host's tunnels, prefer the VLANs of the live bridge port to the recorded
+            // ones.
             let vlans = if record.host == ctx.host
                 && let Some((_bridge, live_port)) = snapshot.find_bridge_port(&record)
             {
@@ -123,8 +124,8 @@ impl TunnelAndBridgeSnapshot {
     }
 }
 
-/// Adds what a local tunnel's record lacks if it was configured by hand: its bridge and its peers. Also
-/// notes whether the tunnel fragments its packets.
+/// Adds to a local tunnel's record what the user may have configured by hand: its bridge, and the
+/// VXLAN peers in its forwarding database. Also notes whether the tunnel fragments its packets.
 fn complete_record_from_kernel(netlink: &mut NetlinkSocket, record: &mut TunnelRecord) {
     let Ok(Some(link)) = link::find(netlink, record.name.as_str()) else {
         return;

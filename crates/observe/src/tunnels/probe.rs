@@ -65,15 +65,15 @@ impl TunnelProber<'_> {
             local_end,
             ..
         } = *self;
-        // Compare the records first. The mesh and MTU checks need a remote end that pairs with the
-        // local one.
+        // Compare the records first. The mesh and MTU checks apply only if the two ends agree on
+        // kind, key and port, and send to each other.
         let mut faults = topology.find_config_mismatches(local_end, self.remote);
         if let Some(remote_end) = self.remote_end.filter(|end| local_end.pairs_with(end)) {
             faults.extend(topology.check_missing_mesh_peer(local_end, remote_end));
             faults.extend(topology.check_mtu_mismatch(local_end, remote_end));
         }
 
-        // Take the first fault that no reply disproves, trying real problems before risks.
+        // Take the first fault that no reply disproves, trying real problems before mere warnings.
         faults.sort_by_key(|fault| fault.is_risk);
         let is_not_disproved = |fault: &TunnelFault| {
             let is_disproved =
@@ -86,14 +86,14 @@ impl TunnelProber<'_> {
             return recorded_fault;
         }
 
-        // Run both probes concurrently, because another host waits only five seconds for this
-        // host's findings.
+        // Probe the MTU and the delivery concurrently, because another host that has asked for this
+        // host's findings waits only five seconds.
         std::thread::scope(|scope| {
             let mtu_probe = scope.spawn(|| self.probe_mtu());
             let delivery_fault = self.probe_delivery();
             let mtu_fault = mtu_probe.join().ok()?;
             let candidates = [delivery_fault, recorded_fault, mtu_fault];
-            // Problems sort before risks.
+            // Prefer a real problem to a fault that is only a warning (`is_risk`).
             candidates
                 .into_iter()
                 .flatten()
@@ -204,7 +204,7 @@ impl TunnelProber<'_> {
         if arp_outcome == ArpOutcome::NotProbed || !self.is_silence_meaningful() {
             return None;
         }
-        // The remote host counts as lost only now that no ICMP error has come back either.
+        // Neither an ARP reply nor an ICMP error has come back, so name the remote host as silent.
         let lost_host = self.remote_end.map(|end| end.record.host.clone());
         Some(TunnelFault {
             lost_host,

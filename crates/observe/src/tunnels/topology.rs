@@ -183,9 +183,9 @@ impl TunnelTopology {
         self.ends.iter().filter(move |end| end.receives_on(ip))
     }
 
-    /// Finds the tunnel end at `remote` that best matches `local_end`. An end with different
-    /// settings counts only if it sends to `local_end`, and no other tunnel of the local host pairs
-    /// with it.
+    /// Finds the tunnel end at `remote` that best matches `local_end`. An end with a different
+    /// kind, key or port counts only if it sends to `local_end`, and no other tunnel of the local
+    /// host pairs with it.
     pub fn find_remote_end(&self, local_end: &TunnelEnd, remote: IpAddr) -> Option<&TunnelEnd> {
         self.ends_at_address(remote)
             .filter(|end| self.may_be_counterpart(local_end, end, remote))
@@ -207,8 +207,9 @@ impl TunnelTopology {
             return true;
         }
 
-        // The settings differ, which may be a mistake. For a multicast remote, the names must be
-        // equal too, because unrelated tunnels may share the group.
+        // The kind, key or port differs, which may be the user's mistake. With a multicast remote,
+        // assume so only if the tunnels have the same name, because unrelated tunnels may share the
+        // group.
         if remote.is_multicast() && end.record.name != local_end.record.name {
             return false;
         }
@@ -219,8 +220,8 @@ impl TunnelTopology {
         end.has_as_remote(local_end) && !has_local_partner
     }
 
-    /// Returns the segments that a broadcast from `start` reaches. The result includes `start` only
-    /// if there is a loop.
+    /// Returns the segments (VLANs of bridges) that a broadcast from `start` reaches through
+    /// tunnels. The result includes `start` only if there is a loop.
     pub fn simulate_broadcast<'a>(
         &'a self,
         start: HostBridgeVlan<'a>,
