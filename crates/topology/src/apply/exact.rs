@@ -160,8 +160,8 @@ impl ExactObjectRequest {
             }
         };
 
-        // A container that declares the attachment itself recreates it at each start, which undoes
-        // this change.
+        // If a label or CDI device of the container defines the attachment, netpipe recreates the
+        // attachment from it at each start, which undoes this change.
         if self.record.is_some_and(|record| record.at_start.is_some()) {
             ctx.warn(
                 "the container's device or label defines this interface, and applies again at \
@@ -189,8 +189,8 @@ impl ExactObjectRequest {
     }
 }
 
-/// Copies the attachment's traffic shaping into the request. `attach` has no options for shaping,
-/// so omitting them cannot mean "remove it".
+/// Copies the attachment's traffic shaping (`netpipe shape`) into the request. `attach` has no
+/// options for shaping, so omitting them cannot mean "remove it".
 fn keep_existing_shaping(request: &mut AttachRequest, record: &AttachmentRecord) {
     let shaped = compare::with_previous_shape_and_security(request, record);
     request.shape = shaped.shape;

@@ -11,9 +11,9 @@
 //! a tenant or with NAT. Managed networks come after the bridges, and the others first.
 //!
 //! One step has to wait even longer. Suppose the file moves `10.0.0.1` from a container to `br0`.
-//! The containers' interfaces, or *attachments*, are applied after all of this, so the address is
-//! still taken when the bridge's turn comes. Such an address is *deferred*, and the caller adds it
-//! at the end with `DeferredBridgeAddresses::add_to_bridges`.
+//! The containers' interfaces, or *attachments*, are applied after the host's objects, so the
+//! address is still taken when the bridge's turn comes. Such an address is *deferred*, and the
+//! caller adds it at the end with `DeferredBridgeAddresses::add_to_bridges`.
 
 use super::snapshot::HostRecordsSnapshot;
 use super::{
@@ -43,8 +43,9 @@ pub(super) const SECTION_PLANNERS: [SectionPlanner; 5] = [
     plan_managed_networks,
 ];
 
-/// The order in which an apply plans and applies the sections. VLANs are recorded before their ports
-/// join a bridge, because a port in the default VLAN could form a loop.
+/// The order in which an apply plans and applies the sections. A port's VLANs are recorded before
+/// the port joins its bridge, because it would otherwise start in the default VLAN and could form a
+/// loop.
 const APPLY_ORDER: [SectionPlanner; 5] = [
     plan_unmanaged_networks,
     plan_vlans,

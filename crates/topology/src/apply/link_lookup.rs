@@ -32,8 +32,8 @@ fn declared_bridge_kind(topology: &Topology, name: &IfName) -> Option<LinkKind> 
     })
 }
 
-/// Fails if an earlier failure in this apply left a managed network missing, or left a network with
-/// another bridge or VLAN than the file's.
+/// Fails if the file's network has not been applied because of an earlier failure: either a network
+/// with a tenant or NAT has no record, or the record's bridge or VLAN differs from the file's.
 fn require_network_was_applied(
     host_records: &HostRecordsSnapshot<'_>,
     network: &NetworkItem,

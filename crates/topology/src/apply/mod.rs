@@ -238,7 +238,8 @@ pub struct ApplyPlan {
 pub enum ChangeResult {
     Done,
     Attached(Box<AttachOutcome>),
-    /// The change failed and was rolled back.
+    /// The change failed. Part of it may remain, as when a bridge got all its changes except an
+    /// address.
     Failed(Error),
     /// The change was rolled back, or never run, because another change of the same target failed.
     RolledBack,

@@ -54,8 +54,8 @@ pub(super) struct NetworkEdit {
     moved_by_file: Vec<AttachmentId>,
 }
 
-/// Returns whether a network is managed, now or in the file. A managed network needs its bridge to
-/// be as the file defines it, and so is applied after the bridges.
+/// Returns whether a network has a tenant or NAT, now or in the file. Such a network needs its
+/// bridge to be as the file defines it, and so is applied after the bridges.
 pub(super) fn is_applied_after_bridges(
     host_records: &HostRecordsSnapshot<'_>,
     item: &NetworkItem,
@@ -87,7 +87,8 @@ pub(super) fn plan_changes(
 }
 
 /// Plans the creation, repair or change of one network. Returns `None` if it is unchanged.
-/// `compared_objects` are the routers and NAT that were compared for earlier networks.
+/// `compared_objects` are the routers and NAT that were already compared with the kernel for
+/// earlier networks of the file.
 fn plan_network(
     host_records: &HostRecordsSnapshot<'_>,
     item: &NetworkItem,
@@ -179,8 +180,8 @@ fn plan_existing_network_edit(
         after.topology = host_records.ctx.origin.topology_name().cloned();
     }
 
-    // Some attachments do not record which settings they inherited. For them, the network's record
-    // keeps its earlier settings.
+    // Old attachment records do not say which of their settings came from the network. For them,
+    // `original` keeps the network's earlier settings to compare with.
     after.original = network_baseline_for_legacy_members(host_records.ctx, name, record, spec)?;
     let reasons = describe_member_updates(host_records.ctx, name, &after)?;
 
@@ -203,8 +204,8 @@ pub(super) fn list_members_given_new_link_or_route(
     new_spec: &NetworkSpec,
 ) -> Vec<AttachmentId> {
     let mut moved = Vec::new();
-    // Every attachment follows the network's change if the network is managed before or after. The
-    // list also stays empty if the change does not concern attachments.
+    // If the network has a tenant or NAT before or after the change, the change updates all of its
+    // attachments. A change that does not affect attachments needs no exceptions either.
     if old_spec.is_managed()
         || new_spec.is_managed()
         || !change_affects_attachments(old_spec, new_spec)
@@ -369,7 +370,8 @@ fn list_unused_routers_and_nat(host_records: &HostRecordsSnapshot<'_>) -> Result
         }
     }
 
-    // NAT is unused if it has left its state file, although no managed network remains.
+    // NAT is unused if its state file still exists, although no network with a tenant or NAT
+    // remains.
     if netpipe_host::nat_undo::state_file_exists(ctx) && !specs().any(NetworkSpec::is_managed) {
         let no_tenant = None;
         ids.extend(ObjectId::for_nat_and_router(no_tenant));

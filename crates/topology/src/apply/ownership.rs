@@ -22,8 +22,8 @@ use netpipe_tenants::object_claims::{
 
 /// Registers this topology as a user of the file's objects that another topology or a command
 /// created, so that their creators no longer remove them. Objects whose change failed are skipped.
-/// A file without a topology name claims objects as a command would, and only objects that belong
-/// to no topology.
+/// Without a topology name, the file registers as a plain command would. It then skips the objects
+/// of other topologies, except with `--exact`.
 pub(super) fn claim_shared_objects_in_file(
     host_records: &HostRecordsSnapshot<'_>,
     report: &mut ApplyReport,
@@ -107,7 +107,7 @@ pub(super) fn find_objects_dropped_from_file(
 }
 
 /// Returns whether the object is a shared bridge that one of the file's tunnels is a port of. The
-/// topology then keeps its claim, although the file does not define the bridge.
+/// topology then stays a user of the bridge, although the file does not define the bridge.
 fn is_shared_bridge_of_file_tunnel(topology: &Topology, recorded: &RecordedObject<'_>) -> bool {
     let NetworkBridgeOrTunnelName::Bridge(bridge) = &recorded.object else {
         return false;
@@ -196,14 +196,15 @@ fn has_failed(report: &ApplyReport, object: &NetworkBridgeOrTunnelName) -> bool 
     })
 }
 
-/// Returns whether the file may claim an object that belongs to the topology `owner`, or to none.
+/// Returns whether the file may register as a user of an object that belongs to the topology
+/// `owner`, or to none.
 fn may_claim(host_records: &HostRecordsSnapshot<'_>, owner: Option<&TopologyName>) -> bool {
     if host_records.is_owned_by_topology(owner) {
         return false;
     }
 
-    // Claim objects of other topologies only if the file has a name, or with `--exact`. A file
-    // without a name may be an export of several topologies, and must not claim their objects.
+    // Register as a user of another topology's object only if the file has a name, or with
+    // `--exact`. A file without a name may merely be an export of several topologies.
     let has_name = host_records.ctx.origin.topology_name().is_some();
     let is_exact = host_records.options.prune == PruneMode::Settings;
     owner.is_none() || has_name || is_exact

@@ -92,7 +92,7 @@ fn predict_new_bridge_links(
 ) -> Result<HashMap<IfName, Link>> {
     let ctx = host_records.ctx;
     let topology = host_records.topology;
-    // The closure describes a new bridge with the kernel's defaults, as netlink would report it.
+    // Describe a new bridge with the kernel's defaults, as netlink would report it.
     let new_bridge_link = |name: &IfName| Link {
         name: name.to_string(),
         kind: Some("bridge".into()),
@@ -121,7 +121,8 @@ fn predict_new_bridge_links(
     let specs = topology.networks.iter().map(|item| &item.request.spec);
     for spec in specs.filter(|spec| spec.is_managed()) {
         let Some(name) = &spec.bridge else { continue };
-        // A managed network creates its bridge if that is missing, unless the file's bridges do.
+        // A network with a tenant or NAT creates its missing bridge, unless the file's `bridges`
+        // section creates it first.
         let is_created_by_network = !host_records.is_bridge_to_be_created(name)
             && links::find(&mut ctx.open_host_netlink()?, name)?.is_none()
             && !ovs_bridge::name_refers_to_ovs(ctx, name)?;
@@ -242,8 +243,8 @@ impl<'a> SimulatedTarget<'a> {
         }
 
         match task.action {
-            // A plain new attachment is planned against the simulated state, and then becomes part
-            // of it.
+            // Plan a new attachment against the simulated state, and then add it to that state.
+            // This does not work for a veth pair between two targets, a NIC, or DHCP or SLAAC.
             AttachmentAction::New if !request.needs_peer_nic_or_lease() => {
                 self.simulate_new_attachment(host_records, new_bridges, &request)
             }

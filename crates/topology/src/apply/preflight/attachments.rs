@@ -132,8 +132,8 @@ fn records_of_target<'s>(
 }
 
 impl<'s> RequestedAttachment<'s> {
-    /// Gives the request the services that the attachment is to have, and finds the service that owns
-    /// its ports.
+    /// Sets the services that the request's attachment will be a backend of, and finds the service
+    /// that its published ports belong to.
     fn new(
         host_records: &HostRecordsSnapshot<'_>,
         networks: &[(NetworkName, NetworkSpec)],
@@ -270,8 +270,8 @@ fn check_request_fits_network(
     let network =
         network_name_of_request(request, networks).and_then(|name| find_network(networks, &name));
 
-    // A managed network's gateways are filled in before this check, so it lacks them only if that
-    // has failed. Skip such a network, because its own error has already been reported.
+    // A network with a tenant or NAT gets its gateways before this check, so it lacks them only if
+    // choosing them has failed. Skip such a network, because that error has already been reported.
     if network.is_some_and(|(_, spec)| spec.is_managed() && spec.gateways.is_empty()) {
         return Ok(());
     }
@@ -320,7 +320,8 @@ fn reject_ports_in_use(
     let service = attachment.service.as_ref();
     fabric_port::validate_fabric_ports(&attachment.request.publish, service)?;
 
-    // First, this host's other attachments. Ports that the attachment has already need no check.
+    // Check this host's other attachments first. Ports that the attachment has already need no
+    // check.
     let new_ports = list_new_ports(attachment);
     let own_id = attachment.record.map(|record| &record.owner);
     let other_owners = port_owners
@@ -328,7 +329,7 @@ fn reject_ports_in_use(
         .filter(|other| Some(&other.owner) != own_id);
     publish::reject_ports_of_other_attachments(ctx, &new_ports, service, other_owners)?;
 
-    // Then the other hosts, and last the programs on this host.
+    // Check the other hosts next, and the programs on this host last.
     let mut ports_to_probe =
         fabric_port::check_ports_against_other_hosts(ctx, &new_ports, service)?;
     // A port on an address that the file has yet to give the host cannot be probed now.

@@ -111,8 +111,13 @@ fn complete_networks_and_check(
     Ok(problems)
 }
 
-/// Returns whether there is something to choose, a managed network to conflict with, or a network
-/// change that attachments must follow.
+/// Returns whether the file needs the checks of networks and attachments. It does in any of these
+/// cases:
+///
+/// - A network in the file or in the store has a tenant or NAT.
+/// - A network in the file leaves the choice of its VLAN to netpipe.
+/// - An attachment has published ports, a route metric, access lists or services.
+/// - The file changes a network in a way that affects the network's attachments.
 fn needs_preflight_checks(ctx: &Context, topology: &Topology) -> Result<bool> {
     let needs_choices =
         |item: &NetworkItem| item.request.spec.is_managed() || item.request.auto_vlan;
