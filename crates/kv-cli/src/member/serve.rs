@@ -99,8 +99,8 @@ impl KvServeArgs {
     }
 }
 
-/// Fails if `--data-dir` was given but has no effect, for example because it is empty. An unset
-/// variable in a script must not make this member take over the host's own store.
+/// Fails if `--data-dir` was given but has no effect, for example because it is empty. `--data-dir
+/// "$UNSET"` in a script must not make this member take over the host's own store.
 fn reject_ignored_data_dir(flags: &RawFlags, config: &MemberConfig) -> Result<()> {
     // A member takes over the host's store only if it has no data directory of its own.
     let takes_over_host_store = config.local_state_dir.is_some();
@@ -176,8 +176,8 @@ fn read_flags_from_env(out: &ConsolePrinter) -> RawFlags {
         let Some(name_suffix) = name.strip_prefix("ETCD_") else {
             continue;
         };
-        // `ETCD_DATA_DIR` becomes `data-dir`. The lookup is lenient, so also check that the
-        // variable is spelt exactly as that flag's.
+        // `ETCD_DATA_DIR` becomes `data-dir`. `find_flag_definition` also accepts aliases and an
+        // `experimental-` prefix, so check that the variable has exactly the flag's variable name.
         let flag_name = name_suffix.to_lowercase().replace('_', "-");
         match find_flag_definition(&flag_name).filter(|flag| flag.env_var_name() == *name) {
             Some(flag) => drop(flags.insert(flag.name, value.into())),

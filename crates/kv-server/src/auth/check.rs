@@ -103,8 +103,8 @@ impl AuthState {
         Ok(())
     }
 
-    /// Checks that no user or role has changed since `identity` was authenticated. Callers repeat
-    /// this check after a read.
+    /// Checks that no user or role has changed since `identity` was authenticated. Repeat this
+    /// check after a read, because a permission may have been revoked during the read.
     pub fn check_auth_revision(&self, identity: &UserIdentity) -> EtcdResult {
         if self.enabled && !identity.is_anonymous() && identity.auth_revision < self.revision {
             return Err(EtcdError::AuthOldRevision);

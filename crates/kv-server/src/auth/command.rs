@@ -15,7 +15,8 @@ const ANONYMOUS_REVISION: u64 = 0;
 const INTERNAL_REVISION: u64 = u64::MAX;
 
 /// The user who sent a request, as authenticated by the member that received it. The identity is
-/// logged with the request, and checked again when the request is applied (etcd: `RequestHeader`).
+/// stored in the Raft log with the request, and checked when the request is applied (etcd:
+/// `RequestHeader`).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserIdentity {
     pub user: String,

@@ -1,7 +1,7 @@
 //! Loads the keys with which `netpipe kv serve` signs and verifies JSON Web Tokens.
 //!
 //! The user chooses them with a flag such as `--auth-token jwt,sign-method=RS256,priv-key=jwt.key`.
-//! The algorithms are those of RFC 7518, section 3, limited to what etcd accepts. The keys can be
+//! The algorithms are those of RFC 7518, section 3, except `ES512` and `none`. The keys can be
 //! given in these ways:
 //!
 //! - For an `HS…` method, `priv-key` is one shared secret.
