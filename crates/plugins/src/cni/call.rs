@@ -99,7 +99,7 @@ impl CniError {
     /// Converts the error to one of the two codes that STATUS may return.
     pub fn into_status_command_error(self) -> Self {
         let code = match self.code {
-            // Only a delegated plugin reports this code.
+            // `LIMITED_CONNECTIVITY` can come only from an IPAM plugin that netpipe has called.
             Self::LIMITED_CONNECTIVITY => Self::LIMITED_CONNECTIVITY,
             _ => Self::NOT_AVAILABLE,
         };

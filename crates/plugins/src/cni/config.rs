@@ -93,8 +93,7 @@ impl CniConfig {
 
     /// Returns the configuration's `cniVersion`. Fails if netpipe does not support that version.
     pub fn require_supported_version(&self) -> Result<&'static str, CniError> {
-        // A configuration without a version counts as the oldest one, which netpipe does not
-        // support.
+        // A configuration without a version counts as CNI 0.1.0, which netpipe does not support.
         let version = self.cni_version.as_deref().unwrap_or("0.1.0");
         let supported = SUPPORTED_VERSIONS
             .into_iter()
@@ -194,8 +193,8 @@ impl CniConfig {
 }
 
 /// The keys of the CNI specification and of the reference plugins, separated by whitespace. The
-/// reference plugins are written in Go, so these keys match in any case, and an empty string as
-/// their value means unset.
+/// reference plugins are written in Go, so these keys match in any case. An empty string as their
+/// value means unset, except for `master`.
 const GO_PLUGIN_KEYS: &str =
     "advmss aliases args bcqueuelen bridge capabilities cniVersion containerPort dataDir
     device deviceID disableContainerInterface dns dst enabledad forceAddress gateway gw hairpinMode
@@ -248,7 +247,7 @@ struct GcValidAttachment {
 }
 
 /// Rewrites keys to their spelling in `GO_PLUGIN_KEYS`, recursively. Drops keys whose value is
-/// `null`, and listed keys whose value is an empty string.
+/// `null`, or an empty string that means unset.
 fn normalize_like_go_json(value: Value) -> Value {
     match value {
         Value::Object(object) => Value::Object(

@@ -143,7 +143,7 @@ impl HostLocalConfig {
             add_subnet_to_pool(&mut pool, set, subnet);
         }
 
-        // The subnets together must be valid as those of one netpipe network.
+        // Check the chosen subnets by the rules for the subnets of one netpipe network.
         let subnets_only = NetworkSpec {
             subnets: pool.subnets.clone(),
             ..NetworkSpec::default()
@@ -186,8 +186,9 @@ struct IpamRange {
 }
 
 impl IpamRange {
-    /// Removes `subnet` and the keys that go with it. Returns `None` and removes nothing unless
-    /// `subnet` is a single subnet: a comma-separated list is netpipe's own option.
+    /// Removes `subnet`, `rangeStart`, `rangeEnd` and `gateway` from `ipam`, and returns them as a
+    /// range. Removes nothing and returns `None` if `subnet` is missing, or is a comma-separated
+    /// list, which is netpipe's own option.
     fn take_from_subnet_key(ipam: &mut CniConfigMap) -> Result<Option<Self>> {
         let Some(text) = ipam.get("subnet").and_then(Value::as_str) else {
             return Ok(None);

@@ -213,8 +213,8 @@ impl IpamCall<'_> {
             return reservations::get_network_spec_or_fail(ctx, &self.name);
         }
 
-        // With ranges, the network need not be registered. It is then described by the main
-        // plugin's link and VLAN.
+        // If the configuration has ranges, the network need not be registered. An unregistered
+        // network gets the link and VLAN of the plugin that creates the interface.
         let network =
             reservations::network::find(ctx, &self.name)?.unwrap_or_else(|| NetworkSpec {
                 bridge: main_plugin_link(self.config),

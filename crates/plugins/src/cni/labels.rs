@@ -47,7 +47,7 @@ pub(super) fn read_container_labels(
     config: &CniConfig,
     warn: &dyn Fn(&str),
 ) -> Result<(ContainerLabels, Option<Box<ComposeIdentity>>)> {
-    // If the runtime is not Podman, this is a placeholder without an ID or labels.
+    // If the runtime is not Podman, `podman_container` is a placeholder without an ID or labels.
     let podman_container = find_container_if_podman_calls(&cni_env.container, warn)
         .transpose()?
         .unwrap_or_default();
@@ -66,7 +66,8 @@ pub(super) fn read_container_labels(
     let mut labels = merge_labels(sources);
     remove_unsupported_and_warn(&mut labels, entry_point, warn);
 
-    // Podman's own Compose identity comes first. Otherwise look for one in the merged labels.
+    // Take the Compose project and service from the Podman container, or else from the merged
+    // labels.
     let has_volume = false;
     let identity = podman_container
         .compose_identity()

@@ -253,8 +253,8 @@ impl ImpliedPlugin {
             return Self::NicBased;
         }
 
-        // The `ipMasq` keys do not imply a bridge, because the `ptp` plugin has them too. On a
-        // bridge, containers of a `ptp` configuration would have no gateway.
+        // The `ipMasq` keys do not imply a bridge, because the `ptp` plugin has them too. A `ptp`
+        // configuration lacks `isGateway`, so on a bridge its containers would have no gateway.
         let has_bridge_key = BRIDGE_PLUGIN_KEYS
             .iter()
             .any(|key| !key.starts_with("ipMasq") && section.contains_key(*key));

@@ -239,8 +239,8 @@ impl CniResult {
         prev_result: Option<Self>,
         dns_candidates: impl Iterator<Item = Value>,
     ) -> Self {
-        // Drop the result of `loopback`, as the reference plugins do. Later plugins would mistake
-        // `lo` for the bridge, and 127.0.0.1 for the container's address.
+        // Drop the result of the `loopback` plugin. Later plugins would mistake `lo` for the
+        // bridge, and 127.0.0.1 for the container's address.
         let is_loopback = |result: &Self| matches!(&result.interfaces[..], [sole_interface] if sole_interface["name"] == "lo");
         let mut merged = prev_result
             .filter(|prev_result| !is_loopback(prev_result))
