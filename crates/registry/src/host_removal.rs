@@ -29,7 +29,7 @@ pub struct HostRecordsToRemove {
     pub addresses: BTreeSet<(NetworkName, IpAddr)>,
     /// The store keys of `addresses`.
     address_keys: Vec<Vec<u8>>,
-    /// Whether a machine has claimed the host's name.
+    /// Whether the store has a key that ties the host's name to a machine ID.
     pub has_name: bool,
 }
 

@@ -36,7 +36,7 @@ pub struct LocalRecordSnapshot<'a> {
     /// The revision of this host's latest change that is present in the store, or the revision at
     /// which the store was restored.
     pub position: Revision,
-    /// The freshness of the backup, if `fabric restore` created the store.
+    /// If `fabric restore` created the store from a backup, whether that backup is outdated.
     pub restored: Option<BackupFreshness>,
 }
 
@@ -204,15 +204,15 @@ impl LocalRecordSnapshot<'_> {
     /// - An owner on this host, such as an earlier container, is replaced by `web`.
     /// - An owner on another host stays beside `web`, unless the store was restored from a backup.
     ///   Then `settle_claims_after_restore` decides.
-    /// - A reservation that belongs to no host is dropped if it predates the loss or `web` has
-    ///   borrowed it, and stays otherwise.
+    /// - A reservation that belongs to no host is dropped if it predates the loss, or if `web` got
+    ///   the address from a reservation. Otherwise it stays.
     fn merged_address_owners(
         &self,
         mut local: Vec<AddressRecord>,
         mut stored: Vec<AddressRecord>,
         predates_data_loss: bool,
     ) -> Vec<AddressRecord> {
-        // If the snapshot has no owner of the address on this host, this host has no claim to put
+        // If the snapshot has no owner of the address on this host, this host has no owner to write
         // back.
         if !local.iter().any(|owner| self.is_own(owner)) {
             return self.owners_of_address_unused_here(local, stored);
@@ -226,9 +226,9 @@ impl LocalRecordSnapshot<'_> {
         }
 
         // The store may have a reservation that belongs to no host, as from `netpipe ip reserve`.
-        // If an owner on this host has borrowed it, that owner's entry stands for it. If it
-        // predates the data loss, it must have ended before this host took the address. In both
-        // cases it is dropped.
+        // Drop the reservation if an owner on this host is using it, because that owner's
+        // `reserved` flag already records it. Also drop a reservation from before the data loss,
+        // because it must have ended before this host took the address.
         let is_borrowed_here = local.iter().any(|owner| owner.reserved);
         if predates_data_loss || is_borrowed_here {
             stored.retain(|owner| owner.owner_host().is_some());
@@ -246,14 +246,15 @@ impl LocalRecordSnapshot<'_> {
         is_from_outdated_backup: bool,
     ) {
         // If the stored owners come from a backup that is older than this host's knowledge, this
-        // host has taken the address since then. So the other hosts' claims have ended.
+        // host has taken the address since then. So the owners on other hosts have released it.
         if is_from_outdated_backup {
             stored.retain(|owner| !self.is_on_other_host(owner));
             return;
         }
 
-        // A claim that merely keeps the address for a stopped container loses to the other side. If
-        // both sides are stopped, the store's owner stays. If both are in use, both stay.
+        // An owner that merely keeps the address for a stopped container loses to one that uses the
+        // address. If both this host's and the other host's container are stopped, the other host's
+        // stays. If both use the address, both stay.
         let is_in_use_here = !local.iter().all(AddressRecord::is_for_stopped_container);
         if is_in_use_here {
             stored.retain(|owner| {
@@ -311,8 +312,8 @@ impl LocalRecordSnapshot<'_> {
             return stored;
         }
         // This host has released the address since the store's entry was written, so its owners are
-        // removed. An owner that had borrowed a reservation of no host leaves that reservation
-        // behind.
+        // removed. If an owner got the address from a reservation that belongs to no host, the
+        // address becomes reserved again.
         stored
             .into_iter()
             .filter_map(|owner| owner.without_owner_on_host(self.host))

@@ -35,7 +35,8 @@ pub trait KeyedRecord: Serialize + DeserializeOwned {
 /// allows 128 operations.
 const MAX_ADDRESS_OPS_PER_TXN: usize = 100;
 
-/// The guards of a write that does not depend on the content of any stored record.
+/// An empty list of preconditions, for a write that does not depend on the content of any stored
+/// record.
 const NO_GUARDS: &[RecordGuard] = &[];
 
 /// Builds the operations that turn the address entries of `before` into the entries of `after`.

@@ -95,8 +95,8 @@ pub fn host_last_write_key(host: &str) -> Vec<u8> {
     build_key(["marks", host])
 }
 
-/// Returns the key that a host updates whenever it changes a key under its agent's lease. These
-/// changes are tracked separately from changes to the host's records.
+/// Returns the key that a host updates in place of `host_last_write_key` when it writes something
+/// other than records, such as its agent's key or a query to other hosts.
 pub fn agent_last_write_key(host: &str) -> Vec<u8> {
     build_key(["marks", host, "agent"])
 }
@@ -118,7 +118,8 @@ pub fn is_outgoing_host_query_key(key: &[u8]) -> bool {
     key.ends_with(b"/question") && split_key::<2>(key, "marks").is_some()
 }
 
-/// Returns the key of a host's last response to a query in an [`outgoing_host_query_key`].
+/// Returns the key of a host's last response to a query about denied traffic (see
+/// [`outgoing_host_query_key`]).
 pub fn query_response_key(host: &str) -> Vec<u8> {
     build_key(["marks", host, "answer"])
 }
@@ -183,7 +184,7 @@ pub fn per_host_kind_prefixes() -> [Vec<u8>; 7] {
 }
 
 /// Returns the prefixes of one host's records and index entries. The host's addresses, and keys
-/// such as its marks that exist only in a shared store, are not covered.
+/// that exist only in a shared store, such as those under `marks/<HOST>`, are not covered.
 pub fn host_record_prefixes(host: &str) -> [Vec<u8>; 9] {
     let kinds = [
         "attachments",
@@ -350,7 +351,8 @@ pub fn join_token_key(digest: HexBytes32) -> Vec<u8> {
     build_key(["tokens", &digest.to_string()])
 }
 
-/// Returns the single keys and the prefixes that only the named host of a fabric may write.
+/// Returns the single keys and the prefixes that belong to the fabric host `name`, and for which
+/// that host is granted write permission.
 pub fn keys_writable_by_host(name: &str) -> ([Vec<u8>; 4], Vec<Vec<u8>>) {
     let prefixes = host_record_prefixes(name)
         .into_iter()

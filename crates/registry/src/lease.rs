@@ -153,8 +153,8 @@ pub struct DhcpConfigAndLeases {
     pub hostname: Option<netpipe_spec::DhcpHostname>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub leases: Vec<AddressLease>,
-    /// Whether the leases must be kept at all times, also across a restart. If no agent runs, a
-    /// background process renews them.
+    /// Whether a background process must renew the leases if no agent runs, also after the
+    /// container restarts.
     #[serde(rename = "held", skip_serializing_if = "std::ops::Not::not", default)]
     pub keep_renewed: bool,
     /// Whether to skip probing for other users of an address that a server assigns or that a repair

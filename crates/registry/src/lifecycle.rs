@@ -26,13 +26,13 @@ pub enum RecordState {
 /// The phase of an object, derived from its record's state and progress fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LifecyclePhase {
-    /// The object is reserved, and may exist in the kernel fully, partly or not at all. Crash
+    /// The object is recorded, and may exist in the kernel fully, partly or not at all. Crash
     /// recovery rolls it back.
     Pending,
     /// Addresses are being added to an attachment. Crash recovery removes only those addresses.
     Extending,
-    /// An attachment is being changed in place, and stays in use. Any command that finds it in this
-    /// phase finishes the change.
+    /// An attachment is being changed in place, and stays in use. Crash recovery finishes the
+    /// change.
     Updating,
     /// An attachment is replacing another attachment, which is restored unless the replacement
     /// completes.
@@ -41,7 +41,7 @@ pub enum LifecyclePhase {
     /// the user's configuration.
     Restoring,
     Active,
-    /// The object is being removed. Any command that finds it in this phase finishes the removal.
+    /// The object is being removed. Crash recovery finishes the removal.
     Leaving,
 }
 

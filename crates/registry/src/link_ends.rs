@@ -198,11 +198,13 @@ impl AttachmentRecord {
     }
 }
 
-/// The text between the owner mark and the original name in the alias of a moved NIC.
+/// The text between netpipe's label (`netpipe:…`) and the original name in the alias of a NIC
+/// that has moved into a container.
 pub const OLD_NAME_SEPARATOR: &str = " was ";
 
-/// Builds the alias of a host NIC that has moved into a target, from the owner mark and the NIC's
-/// original name. The owner mark is shortened if both do not fit.
+/// Builds the alias of a host NIC that has moved into a target, from `mark` (the `netpipe:…`
+/// label that names the link's owner) and the NIC's original name. `mark` is shortened if both
+/// do not fit.
 pub fn format_alias_with_owner_and_old_name(mark: &str, name: &IfName) -> String {
     let suffix = format!("{OLD_NAME_SEPARATOR}{name}");
     let owner = truncate_with_digest(mark.to_owned(), MAX_OWNER_MARK_BYTES - suffix.len());
