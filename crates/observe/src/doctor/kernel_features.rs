@@ -129,7 +129,8 @@ fn unloaded_module_finding(
 }
 
 /// Returns a finding if the host's configuration prevents `module` from loading. `by_alias` says
-/// whether the kernel requests the module through an alias, which a `blacklist` line blocks too.
+/// whether the kernel requests the module through an alias; a `blacklist` line blocks only such
+/// requests.
 fn blocked_module_finding(
     code: FindingCode,
     label: &str,

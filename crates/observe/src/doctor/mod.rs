@@ -5,8 +5,8 @@
 //! command shows everything.
 //!
 //! Most hosts use only a part of netpipe. A kernel without Geneve is no reason to alarm a user who
-//! has no Geneve tunnel, so the records are read first to learn which features are in use. The
-//! other findings do not "matter", and are shown only with `--all`.
+//! has no Geneve tunnel, so the records are read first to learn which features are in use. Findings
+//! about unused features are shown only with `--all`.
 
 mod kernel_features;
 mod settings;
@@ -65,7 +65,7 @@ pub fn run_all_checks(
         .retain(|finding| store_finding.code.is_none() || finding.code != store_finding.code);
     findings.push(store_finding);
 
-    // Hide the risks of other hosts: `doctor` shows them when it runs on those hosts. A missing
+    // Hide warnings about risks on other hosts: `doctor` shows them when it runs there. A missing
     // backup is shown everywhere, because any host may need the backup.
     let is_remote = |finding: &Finding| {
         finding.host.as_ref().is_some_and(|host| *host != ctx.host)

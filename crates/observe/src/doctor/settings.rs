@@ -26,8 +26,8 @@ pub fn setting_and_permission_findings(
         .with_defaults_from(&file.options)
         .name_value_pairs()
         .into_iter();
-    // Both lists have the same keys in the same order. The first includes the values from the file,
-    // and the second has only those from options and variables.
+    // Both lists have the same keys in the same order. `entries` includes the values from the file,
+    // and `options` has only those from the command line and the environment.
     for ((key, value), (_, explicit_value)) in entries.zip(options.name_value_pairs()) {
         let source = match (&value, explicit_value) {
             (_, Some(_)) => name_flag_or_env_that_set_option(key),

@@ -54,8 +54,9 @@ impl LatestBackupTimes {
     }
 }
 
-/// Returns a warning if the store has only one copy and no recent backup, and another warning if
-/// this manager's daily backups have stopped. Returns nothing during an outage.
+/// Returns a warning if the store has only one copy and no recent `fabric backup`, and another
+/// warning if this manager's daily backups have stopped. Returns nothing while the store is
+/// unreachable.
 pub fn missing_or_stale_backup_findings(
     ctx: &Context,
     membership: &FabricMembership,

@@ -96,7 +96,7 @@ fn find_store_faults(
     if ctx.records.is_offline() && !ctx.records.is_host_removed() {
         return Ok(outage_findings(ctx, membership, hosts));
     }
-    // The removal is either known to this host, or shows in its absence from the list of hosts.
+    // A removed host has either been told so, or finds itself missing from the list of hosts.
     if ctx.records.is_host_removed() || !hosts.iter().any(|host| host.this_host) {
         return single_finding(FindingCode::HostRemoved, HOST_REMOVED_MESSAGE, REJOIN_HINT);
     }
@@ -112,7 +112,7 @@ fn find_store_faults(
     Ok(Vec::new())
 }
 
-/// Returns a finding for the cause of the current outage, and one for its effect.
+/// Returns two findings for an unreachable store: one for the cause, and one for the effect.
 fn outage_findings(
     ctx: &Context,
     membership: &FabricMembership,
@@ -157,8 +157,8 @@ fn find_missing_agent_faults(ctx: &Context, host: &str) -> Result<Vec<Finding>> 
         NO_AGENT_MESSAGE,
         START_AGENT_HINT,
     )];
-    // The plan lists the changes that would make the hub match the records. Its first change stands
-    // for all of them.
+    // The plan lists the changes that would make the hub namespace match the records. Only the
+    // first is reported.
     let hub_plan = netpipe_tenants::plan_component_convergence(ctx, &ConvergeComponentId::Hub)?;
     if let Some(first_change) = hub_plan.into_descriptions().first() {
         let detail = format!("the hub differs from the records: {first_change}");
@@ -183,7 +183,7 @@ pub(super) fn find_removed_hosts_still_recorded(ctx: &Context) -> Result<Vec<Fin
     }
 
     let FabricHosts(mut hosts) = FabricHosts::read(ctx.records.kv()?)?;
-    // The file lists removed hosts by their key rather than by name.
+    // The file lists removed hosts by the digest of their public key, not by name.
     hosts.retain(|name, (host_record, _)| {
         *name != ctx.host && removals_by_key.contains_key(&host_record.key)
     });

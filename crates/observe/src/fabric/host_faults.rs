@@ -74,8 +74,7 @@ fn explain_member_or_agent_fault(host: &FabricHostStatus) -> Option<Finding> {
             "its copy of the store keeps failing, or lags",
             SEE_AGENT_LOG_HINT.to_owned(),
         )
-    // Without an agent, a lagging copy is no surprise, and the next branch reports the agent
-    // instead.
+    // Without an agent, a lagging copy is no surprise, so it is not reported.
     } else if host.member_keeps_up == Some(false) && !is_agent_down {
         (
             "its copy of the store does not answer with the latest data",

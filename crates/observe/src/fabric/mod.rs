@@ -288,7 +288,7 @@ pub fn find_tunnel_faults(ctx: &Context) -> Result<Vec<Finding>> {
     Ok(hosts.iter().filter_map(tunnel_fault).collect())
 }
 
-/// A host's status, with the number in the fabric that determines the address at which it is probed.
+/// A host's status and its number in the fabric, from which the address to probe is derived.
 struct NumberedHost {
     number: u16,
     status: FabricHostStatus,

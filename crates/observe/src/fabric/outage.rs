@@ -79,8 +79,8 @@ pub(super) fn diagnose_store_outage(
     }
 
     let managers = probe_managers(membership, hosts);
-    // `votes` means that this host should be running a member itself, so that member's own error is
-    // the best evidence.
+    // `votes` means that this host should be running one of the store's servers, whose own error is
+    // then the best evidence.
     if membership.votes
         && let Some(error) = read_local_member_crash_reason(state_dir)
     {
@@ -153,8 +153,8 @@ pub fn probe_store_and_explain_tls_failure(
     Some((text, fix))
 }
 
-/// Reads from the store and returns the error, if any. Uses timeouts of one second, because the
-/// usual shorter timeout would hide the real error.
+/// Reads from the store and returns the error, if any. Uses timeouts of one second, because a
+/// shorter one could expire first and hide the real error.
 fn probe_store_for_error(mut store_config: SharedStoreConfig, host: &str) -> Option<Error> {
     store_config.access.dial_timeout = Duration::from_secs(1);
     store_config.access.request_timeout = Duration::from_secs(1);
@@ -241,7 +241,7 @@ fn diagnose_member_crash(
 ) -> OutageDiagnosis {
     let recover_text = recover_hint(managers);
     let restore_text = format_last_resort_hint(state_dir);
-    // The member's data is intact, and something else stops it, which the user can remove.
+    // The error does not point to damaged data, so the user can remove its cause.
     if !mentions_any(error, DAMAGED_COPY_ERRORS) {
         let cause = format!("it keeps exiting: {error}");
         let fix = format!("remove that cause; {recover_text}{restore_text}");
@@ -292,8 +292,8 @@ fn probe_manager_store_for_error(
     mut membership: FabricMembership,
     manager_ip: IpAddr,
 ) -> Option<String> {
-    // Pretend that this host runs no member, and that the fabric has only this manager. The store's
-    // settings then have just that one endpoint.
+    // Pretend that this host runs no store server, and that the fabric has only this manager. The
+    // store's settings then have just that one endpoint.
     membership.votes = false;
     membership.fabric.managers = vec![manager_ip];
 

@@ -37,8 +37,8 @@ const NEW_STORE_SECS: u64 = 60;
 
 const SETTLE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Returns whether the fabric's current faults may clear without intervention, because the store is
-/// new or its voters are changing.
+/// Returns whether the fabric's current faults may clear without intervention, because the store
+/// was just restored or recovered, or its voters are changing.
 pub fn may_faults_clear_by_themselves(ctx: &Context, status: &FabricStatus) -> bool {
     // After a restore, a running agent repairs its host's tunnel.
     let can_recover =
@@ -58,10 +58,10 @@ fn has_no_tunnel_fault(host: &FabricHostStatus) -> bool {
     host.probe.is_none_or(|probe| probe.all_passed())
 }
 
-/// Returns whether the store was just created, restored or recovered.
+/// Returns whether the store was just restored or recovered.
 fn is_store_new(ctx: &Context) -> bool {
-    // The fabric record's epoch is the store's creation time. Prefer the record in the store,
-    // because the local copy may still have an older epoch.
+    // The fabric record's epoch is the time of the last restore or recovery, or 0 if there was
+    // none. Prefer the record in the store, because the local copy may still have an older epoch.
     let epoch = if let Ok(Some(stored)) = ctx.records.kv().and_then(fabric::read_fabric_record) {
         stored.epoch()
     } else if let Some(membership) = &ctx.membership {
@@ -97,8 +97,8 @@ fn membership_file_age(ctx: &Context) -> Option<Duration> {
     metadata.modified().ok()?.elapsed().ok()
 }
 
-/// Probes all hosts, and retries while the faults may be due to a new store or to changing voters.
-/// For example, when a third host joins, the store gains two voters and the agents restart.
+/// Probes all hosts, and retries while the faults may be due to a restored store or to changing
+/// voters. For example, when a third host joins, the store gains two voters and the agents restart.
 /// `reopen` must return a context with the latest membership.
 pub fn wait_for_settled_status(
     ctx: &Context,
