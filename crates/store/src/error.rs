@@ -61,8 +61,7 @@ define_kv_errors! {
     RequestTooLarge = "etcdserver: request is too large",
     /// The sort order or sort target is unknown (`InvalidArgument`).
     InvalidSortOption = "etcdserver: invalid sort option",
-    /// A compare has an unknown operator or target (`InvalidArgument`). etcd has no such message,
-    /// because its clients cannot send one.
+    /// A compare has an unknown operator or target (`InvalidArgument`). etcd has no such message.
     InvalidCompare = "etcdserver: invalid compare in txn request",
     /// The requested revision has been compacted (`OutOfRange`).
     Compacted = "etcdserver: mvcc: required revision has been compacted",

@@ -254,7 +254,7 @@ fn encode_bucket_header(root_page: u64) -> Vec<u8> {
     header
 }
 
-/// Encodes the value of a bucket that contains its only leaf.
+/// Encodes the value of an inline bucket: a bucket header, followed by the bucket's only leaf page.
 fn encode_inline_bucket(elements: &[PageElement]) -> io::Result<Vec<u8>> {
     // The root page 0 marks a bucket as inline. The inline leaf is no page of the file, so its ID
     // is 0 too.

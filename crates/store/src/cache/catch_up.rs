@@ -42,8 +42,9 @@ impl CacheInner {
         let cache_revision_before = lock_ignoring_poison(&self.progress).revision;
         let store_revision = self.read_store_revision(store)?;
 
-        // A store that is behind the cache was restored from a backup. If the cache has gone back
-        // meanwhile too, it has already loaded the restored keys.
+        // A store whose revision is lower than the cache's was restored from a backup, so the cache
+        // must load all keys again. If the cache's revision has dropped meanwhile too, the cache
+        // has already done so.
         let was_restored = store_revision < cache_revision_before;
         let mut progress = lock_ignoring_poison(&self.progress);
         let has_reloaded = progress.revision < cache_revision_before;
@@ -120,7 +121,7 @@ impl CacheInner {
         }
 
         self.update_progress(|progress| {
-            // The result holds only for the contents that were compared.
+            // Advance only if the cache has not changed since it was compared with the store.
             if progress.revision == cached.revision {
                 progress.revision = response.revision.max(cached.revision);
             }

@@ -85,11 +85,12 @@ struct CacheInner {
 struct SyncProgress {
     state: ConnectionState,
     /// The revision up to which all changes have been applied to the contents and sent to the
-    /// subscribers; 0 before the keys are first listed.
+    /// subscribers; 0 before the keys are first loaded.
     revision: Revision,
     /// The revision of the last write through this cache, which reads must see.
     min_read_revision: Revision,
-    /// Whether the cache's thread must list all keys, instead of continuing its watch.
+    /// Whether the cache's thread must load all keys from the store, instead of continuing its
+    /// watch.
     must_list: bool,
     stopped: bool,
 }
@@ -174,8 +175,8 @@ impl KvCache {
         subscribers.push(Box::new(subscriber));
     }
 
-    /// Helps a subscriber that fans the cache's events out to its own list of listeners to add one
-    /// more, without a gap or a duplicate.
+    /// Adds a listener to a subscriber that passes the cache's events on to its own list of
+    /// listeners, so that the new listener misses no event and gets none twice.
     ///
     /// First `notify` gives `listener` the events that [`KvCache::subscribe`] would start with.
     /// Then `register` must add it to that list. The cache cannot change in between.
@@ -206,7 +207,7 @@ impl KvCache {
         lock_ignoring_poison(&self.inner.progress).has_listed()
     }
 
-    /// Returns whether the keys have been listed and the store is currently connected. The cache
+    /// Returns whether the keys have been loaded and the store is currently connected. The cache
     /// may still lag behind the store; see [`KvCache::wait_until_current`].
     pub fn is_current(&self) -> bool {
         lock_ignoring_poison(&self.inner.progress).state == ConnectionState::Current
@@ -268,8 +269,8 @@ impl KvCache {
         }
 
         let lacks_own_write = progress.min_read_revision > progress.revision;
-        // Wait for the caller's own write to come back through the watch, unless the store is down
-        // and it cannot arrive. If the wait fails, the read goes to the store.
+        // Wait for the caller's own write to come back through the watch, unless the store is down.
+        // If the wait fails, the read goes to the store.
         if lacks_own_write && progress.state != ConnectionState::Lost {
             self.inner
                 .wait_for_revision(progress.min_read_revision)

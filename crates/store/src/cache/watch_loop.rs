@@ -29,8 +29,9 @@ const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// The start revision of a watch that reports only future changes.
 const FROM_NOW: Revision = 0;
 
-/// The error with which a watch ends when the keys must be listed again. A store returns it if the
-/// next changes are gone, and this module also uses it whenever the cached keys are useless.
+/// The error that makes the cache load all keys again. A store returns `Compacted` if it has
+/// discarded the changes that the watch needs next. This module also returns it for other reasons,
+/// such as a store that was restored from a backup.
 const MUST_LIST_AGAIN: KvError = KvError::Compacted;
 
 /// An open watch, from which the cache continues.
@@ -112,7 +113,8 @@ fn list_range_into(store: &dyn Kv, range: &KeyRange, contents: &mut CacheContent
 }
 
 impl CacheInner {
-    /// Opens a watch, and lists the keys if necessary, so that the watch continues the contents.
+    /// Opens a watch that delivers every change after the cached contents. Loads all keys from the
+    /// store if `must_list` is set.
     fn connect_and_sync(&self) -> KvResult<Connection> {
         let store = self.store.get_or_open()?;
         let must_list = lock_ignoring_poison(&self.progress).must_list;

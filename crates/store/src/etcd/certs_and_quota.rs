@@ -154,8 +154,8 @@ fn parse_quota_usage(metrics: &str) -> Option<QuotaUsage> {
         value.parse::<f64>().ok()
     };
     Some(QuotaUsage {
-        // Prefer netpipe's metric, because its quota counts only live data. etcd lacks that metric,
-        // and its quota counts the whole database file.
+        // The quota of netpipe's server counts only live data, which a metric of its own reports.
+        // etcd lacks that metric, and its quota counts the whole database file.
         used: read_gauge("netpipe_member_quota_used_bytes")
             .or_else(|| read_gauge("etcd_mvcc_db_total_size_in_bytes"))?,
         quota: read_gauge("etcd_server_quota_backend_bytes").filter(|quota| *quota > 0.0)?,
