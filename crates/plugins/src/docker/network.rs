@@ -116,8 +116,8 @@ pub(super) fn create(
     if network.gives_addresses {
         reject_mode_sharing_parent_mac(&attach_args)?;
     }
-    // A managed network without further options needs no dry run, because `netpipe network add` has
-    // already validated it.
+    // Skip the dry run if the link is a network whose gateway netpipe provides and there are no
+    // attach options: `netpipe network add` has already validated that network.
     if has_attach_options
         || records::managed_network_named_by_link_arg(ctx, &attach_args.link)?.is_none()
     {
@@ -155,7 +155,8 @@ fn take_tunnel_spec(
     build_tunnel_spec(ctx, encap, network_options.trunk.take(), args).map(Some)
 }
 
-/// If the link is a bridge, records it for each of the network's subnets.
+/// If the link is a bridge, stores its name in the netpipe networks that were registered for the
+/// Docker network's subnets and have no bridge yet.
 fn record_bridge_of_pools(
     ctx: &Context,
     network: &DockerNetworkRecord,
@@ -325,8 +326,8 @@ fn record_and_create_host_links(
         && *kind == Some(LinkKind::Bridge)
     {
         // If netpipe has a record of this bridge, recreate it first. Otherwise a bridge that is
-        // missing only because of a reboot would be claimed by this network, although it has
-        // another owner.
+        // missing only because of a reboot would count as created by this network, and be deleted
+        // with it.
         repair::recreate_if_missing(ctx, name)?;
         let is_missing = links::find(&mut ctx.open_host_netlink()?, name)?.is_none();
         // The record names the bridge only if this network is the one to create it.
@@ -493,7 +494,8 @@ impl CreateNetworkRequest {
         )?;
         reject_host_subnet_overlap(ctx, &bridge_addresses)?;
 
-        // A gateway that Docker may have invented has to be confirmed before containers use it.
+        // Docker's default IPAM driver reports a gateway even if the user gave none, so the gateway
+        // is probed when a container starts.
         let may_be_invented = !uses_netpipe_ipam
             && !docker_gateways.is_empty()
             && network_options.host_is_gateway.is_none();
@@ -576,8 +578,9 @@ fn reject_host_subnet_overlap(ctx: &Context, bridge_addresses: &[IpNetwork]) -> 
     ))
 }
 
-/// Fails if a new Docker network contradicts the managed network that it uses. `gateways` are the
-/// gateways that Docker got from netpipe's IPAM driver, which include any `--gateway` values.
+/// Fails if a new Docker network's `--internal` or gateways contradict the netpipe network `name`
+/// that it uses. `gateways` are the gateways that Docker got from netpipe's IPAM driver, which
+/// include any `--gateway` values.
 fn reject_internal_or_gateway_mismatch(
     name: &NetworkName,
     spec: &NetworkSpec,
@@ -606,7 +609,7 @@ pub fn delete(ctx: &Context, id: &str) -> Result<()> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         result => result?,
     };
-    // Mark the record first, so that a crash from here on is cleaned up later.
+    // Flag the record as unfinished first, so that a crash from here on is cleaned up later.
     network.unfinished = true;
     records::write_network_record(ctx, &network)?;
 

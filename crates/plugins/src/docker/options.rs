@@ -308,7 +308,8 @@ struct NetpipeOptions {
     encap: Option<TunnelEncapOptions>,
 }
 
-/// Parses the options that remain after Docker's and the tenant's. Fails on an unknown option.
+/// Parses the options that remain once Docker's and the tenant's options have been removed. Fails
+/// on an unknown option.
 fn parse_netpipe_options(
     options: DriverOptionMap,
     tenant: Option<&TenantName>,
@@ -320,7 +321,7 @@ fn parse_netpipe_options(
     let attach_args = driver_options.to_args::<AttachLinkOptions>()?;
     let attach = take_attach_options(&mut driver_options)?;
 
-    // Only for a tenant's network is the kind of link known at this point.
+    // The kind of link is known here only for a tenant's network, whose links are routed.
     let known_link_kind = tenant.is_some().then_some(netpipe_spec::LinkKind::Routed);
     attach.check_port_security(known_link_kind)?;
 
@@ -347,7 +348,8 @@ fn bridge_name_with_tenant_error() -> Error {
         .with_hint("omit that option; in an override file, write `driver_opts: !override`")
 }
 
-/// Removes the prefix of the containers' interface names, and checks that it yields valid names.
+/// Removes and returns the option that sets the prefix of the containers' interface names. Fails if
+/// the prefix yields invalid names.
 fn take_ifname_prefix(options: &mut DriverOptionMap) -> Result<Option<String>> {
     let prefix =
         take_text_option(options, IFNAME_PREFIX_OPTION).filter(|prefix| !prefix.is_empty());

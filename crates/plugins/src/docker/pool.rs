@@ -12,8 +12,8 @@
 //! - `NEW_NETWORK_PLACEHOLDER_USER`: the network has just been registered, and its first pool is
 //!   about to be recorded.
 //! - The random *token* of each pool: the network is in use.
-//! - `NetworkRecord::PLACEHOLDER_USER`: the last pool was released. The network is removed together
-//!   with its last address.
+//! - `NetworkRecord::PLACEHOLDER_USER`: the last pool was released. `remove_unused_networks`
+//!   deletes the network once it has no addresses.
 //!
 //! The networks of a *tenant*, an isolated group of networks, may reuse other networks' subnets. So
 //! a subnet alone never selects one of them.
@@ -109,8 +109,9 @@ pub struct IpamPoolRequest {
 /// Handles `RequestPool`: uses the network named in the options, else the network that has the
 /// subnet, else a new network.
 ///
-/// `is_creating_tenant_network` means that Docker is creating a tenant's network. A pool that names
-/// no network then gets its network later.
+/// `is_creating_tenant_network` means that Docker is creating a tenant's network. A pool without
+/// `--ipam-opt network=NAME` then gets a placeholder name, because the tenant's network is not
+/// known yet.
 pub fn handle_request_pool(
     ctx: &Context,
     request: &IpamPoolRequest,
@@ -342,7 +343,8 @@ fn reject_overlap(networks: &[(NetworkName, NetworkSpec)], subnet: IpNetwork) ->
     Ok(())
 }
 
-/// Registers a network for `subnet`. Returns its name, or that of a network that won the race.
+/// Registers a network for `subnet`. Returns its name, or that of an older network that another
+/// host has just registered for the same subnet.
 fn create_network_for_subnet(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
     let name = choose_network_name(ctx, subnet)?;
     let spec = NetworkSpec {
@@ -446,9 +448,9 @@ impl DockerPool {
                 return;
             }
 
-            // The address is excluded already. If another pool has excluded it, this pool joins in,
-            // so that the exclusion lasts until both are released. If the network's own definition
-            // excludes it, that must remain after the pool is released.
+            // The address is excluded already. If another pool has excluded it, record this pool's
+            // exclusion too, so that the exclusion lasts until both are released. If the network's
+            // own definition excludes it, that must remain after the pool is released.
             let is_excluded_for_pool = engine_exclusions.iter().any(|other| other.ip == ip);
             if is_excluded_for_pool && !engine_exclusions.contains(&exclusion) {
                 engine_exclusions.push(exclusion.clone());
