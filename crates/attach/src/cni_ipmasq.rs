@@ -90,7 +90,7 @@ fn extend_network(
     if spec == existing.spec && spec.has_outbound_nat() {
         return Ok(());
     }
-    // The user has registered a network of this name, and a container's start must not change it.
+    // A container's start must not change a network that was not registered for `ipMasq`.
     if !existing.is_for_cni() {
         let message = format!("network `{name}` is registered without NAT for these addresses");
         return Err(Error::conflict(message).with_hint(format!(
@@ -132,8 +132,8 @@ fn add_missing_subnets(spec: &mut NetworkSpec, gateways: &[IpNetwork]) {
     }
 }
 
-/// Deletes the `ipMasq` networks that have no allocated address and no other *user*, such as an
-/// engine, on whose behalf the network is registered.
+/// Deletes the `ipMasq` networks that have no allocated address. A network stays if it is also
+/// registered for someone other than CNI, such as a container engine.
 pub fn unregister_unused_networks(ctx: &Context) -> Result<()> {
     // Do nothing while a shared store is unreachable: the local copy does not show other hosts'
     // addresses.

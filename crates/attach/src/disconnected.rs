@@ -122,7 +122,8 @@ fn read_eviction_markers(ctx: &Context) -> Vec<(PathBuf, TargetMissingItsNetwork
 /// Returns the markers whose network namespace still exists and still has no link in the marker's
 /// network.
 pub fn list_still_disconnected(ctx: &Context) -> Result<Vec<TargetMissingItsNetwork>> {
-    // One search of all namespaces serves all markers, provided that it began after this moment.
+    // `find_path_by_cookie` reuses a scan of all namespaces that began after `since`, so the loop
+    // scans at most once.
     let since = Instant::now();
     let mut disconnected = Vec::new();
     for (_, marker) in read_eviction_markers(ctx) {

@@ -287,7 +287,8 @@ impl<'a> DetachSimulation<'a> {
         Ok(steps.map(on_host).into())
     }
 
-    /// Returns the steps that restore the sysctls that a veth pair displaced in its peer target.
+    /// Returns the steps that restore the sysctls that attaching a veth pair changed in the
+    /// namespace of its peer end.
     fn peer_restore_steps(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
         let Some(peer_record) = record.peer_view() else {
             return Ok(Vec::new());
@@ -396,7 +397,8 @@ impl<'a> DetachSimulation<'a> {
         }
     }
 
-    /// Returns the steps that restore the routes and sysctls that the attachment displaced.
+    /// Returns the steps that restore the routes and sysctls that attaching the link replaced in
+    /// the target, such as Docker's default route.
     fn simulate_config_restore(&mut self, boot_id: &str, record: &AttachmentRecord) -> Vec<Step> {
         // Prefer the simulated store's version of the record, which may have inherited saved
         // settings from an attachment that was detached before it.

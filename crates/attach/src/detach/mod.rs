@@ -98,7 +98,8 @@ fn detach_selected_links(
     if selection.includes_own_links {
         outcome.removed = lock_target_and_detach_links(ctx, target, selector)?;
     }
-    // An incoming veth is detached through the target under which it is recorded.
+    // A veth pair with its peer end in this target is detached through its other target, which has
+    // the record.
     for owner in selection.incoming_veths {
         let veth_selector = InterfaceSelector::Named(owner.ifname);
         outcome.removed.extend(lock_target_and_detach_links(
@@ -160,7 +161,8 @@ fn reject_target_as_ifname(
         return Ok(());
     };
 
-    // Read the argument as a target of the same kind, and see whether that exists.
+    // Read the argument as the name of a namespace if `target` is one, or else of a container. Then
+    // see whether it exists.
     let ifname_as_target = match target {
         Target::Netns(_) => Target::Netns(ifname.to_string()),
         _ => Target::Container(ifname.to_string()),
@@ -212,7 +214,8 @@ pub(crate) fn select_own_links_and_incoming_veths(
         InterfaceSelector::All => true,
         InterfaceSelector::Named(ifname) => {
             peer_ends.retain(|(peer_ifname, _)| peer_ifname == ifname);
-            // The target's own links are skipped if the name belongs to an incoming veth alone.
+            // The target's own links are skipped if the name belongs only to the peer end of
+            // another target's veth pair.
             own_ifnames.contains(ifname) || peer_ends.is_empty()
         }
         InterfaceSelector::Only if own_ifnames.len() + peer_ends.len() > 1 => {
@@ -221,7 +224,7 @@ pub(crate) fn select_own_links_and_incoming_veths(
                 own_ifnames.iter().chain(peer_ifnames),
             ));
         }
-        // The only interface is the incoming veth.
+        // The only interface is the peer end of another target's veth pair.
         InterfaceSelector::Only => false,
     };
 
@@ -387,8 +390,7 @@ fn resolve_target_by_recorded_id(
         Ok(TargetState::Recreated(_) | TargetState::Stopped | TargetState::Gone(_)) => {
             failed_lookup
         }
-        // Report the target as unreachable: a different engine cannot prove that the container no
-        // longer exists.
+        // The container's state is unknown, so report it as unreachable instead of gone.
         Err(error) => Err(Error::unreachable(error.to_string())),
     }
 }
@@ -428,8 +430,8 @@ fn load_selected_interface_records(
     Ok(records)
 }
 
-/// Plans the steps that release an attachment's leases, delete its link, and restore what it
-/// displaced in a target whose state is `netns_state`.
+/// Plans the steps that release an attachment's leases, delete its link, and restore the routes and
+/// sysctls that it replaced. `netns_state` is the state of its target.
 pub fn plan_teardown(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -502,8 +504,8 @@ fn delete_links_in_batch(ctx: &Context, records: &[AttachmentRecord]) -> Result<
         let Ok((name, mac)) = record.host_end() else {
             continue;
         };
-        // Delete the host end only if its MAC or netpipe's mark matches, because another program
-        // may have a link of that name by now.
+        // Delete the host end only if its MAC, or the alias that netpipe gave it, matches the
+        // record, because another program may have a link of that name by now.
         let host_end = link::find(&mut netlink, name.as_str());
         let mark = record.owner_mark();
         let is_recorded_link = host_end

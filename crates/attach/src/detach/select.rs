@@ -69,9 +69,8 @@ fn is_eth_or_np_numbered_name(name: &AttachmentSearchTerm) -> bool {
 /// `narrowing` is the command's second argument, such as `eth1`, which the attachment must match
 /// too.
 ///
-/// # Errors
-/// Fails if `name` belongs to another host, or refers to something else, such as a host link:
-/// detaching all containers on that link is not what the user meant.
+/// # Errors Fails if `name` belongs to another host, or refers to something else, such as a bridge:
+/// detaching all containers on that bridge is not what the user meant.
 pub fn select_by_address_or_host_ifname(
     ctx: &Context,
     name: &AttachmentSearchTerm,

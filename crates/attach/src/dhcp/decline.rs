@@ -116,7 +116,7 @@ pub fn decline_and_request_another(
     attempt: u32,
 ) -> Result<()> {
     let DeclineReason { ip, error } = reason;
-    // Only a DHCPv4 address can be declined.
+    // netpipe declines only DHCPv4 addresses.
     let Some(dhcp_lease) = find_acquired_dhcp4_lease(executor)
         .filter(|dhcp_lease| IpAddr::V4(dhcp_lease.address) == ip)
     else {

@@ -5,9 +5,9 @@
 //! 3.2 and 3.7). Without such a lease, it can start with no address, provided that the *agent*,
 //! netpipe's daemon, is running and will keep asking.
 //!
-//! `allow_fallback_in_steps` permits both before the requests are sent. The other functions deal
-//! with the outcome: they warn the user, and make sure that a reused lease does not count as a
-//! fresh one.
+//! `allow_fallback_in_steps` permits both fallbacks before the requests are sent. The other
+//! functions deal with the outcome: they warn the user, and make sure that a reused lease does not
+//! count as a fresh one.
 
 use netpipe_base::unix_now_secs;
 use netpipe_context::{Context, agent};
