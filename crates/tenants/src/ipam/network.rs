@@ -41,14 +41,14 @@ use netpipe_spec::{
 /// network is new.
 ///
 /// Repeating the same definition succeeds, even if the repeat omits the network's access lists and
-/// exit.
+/// its exit (the link or address for outbound traffic).
 pub fn add(ctx: &Context, name: &NetworkName, request: impl Into<NetworkRequest>) -> Result<bool> {
     let engine_users = [];
     add_on_behalf_of_engine(ctx, name, request, &engine_users)
 }
 
-/// Registers a network as [`add`] does, but on behalf of the engine networks in `users`. The
-/// network is removed with its last user.
+/// Registers a network as [`add`] does, but for a container engine. `users` identifies the engine's
+/// networks that need it, and is empty if a person asked for the network.
 pub fn add_on_behalf_of_engine(
     ctx: &Context,
     name: &NetworkName,
@@ -60,7 +60,8 @@ pub fn add_on_behalf_of_engine(
         reject_non_bridge_link(ctx, name, &ctx.canonical_link_name(bridge)?)?;
     }
 
-    // The checks are passed as a closure, which gets the spec that is about to be stored.
+    // The checks are a closure because they need the complete spec, whose subnet or VLAN may be
+    // chosen only while the network is being stored.
     let validate = |spec: &NetworkSpec| {
         if let Some(tenant) = &spec.tenant
             && let Some(exit) = &spec.exit
@@ -103,7 +104,8 @@ pub fn add_on_behalf_of_engine(
     }
 }
 
-/// Returns a new network's record, except for the spec and the numbers, which storing it fills in.
+/// Returns a new network's record, except for the spec, the tenant's and the segment's numbers, and
+/// the connection limit. Those are filled in when the record is stored.
 fn build_record_template(ctx: &Context, users: &[&str]) -> NetworkRecord {
     NetworkRecord {
         spec: NetworkSpec::default(),
@@ -212,7 +214,7 @@ fn validate_new_network_and_reclaim_ips(
     if spec.port_security {
         require_no_members(ctx, name, "port security")?;
     }
-    // `None` exempts no network's members, because the network is new.
+    // `None` exempts no attachments from the check, because a new network has none of its own.
     require_port_security_on_segment(ctx, spec, None)?;
     reclaim_and_check_gateway_ips(ctx, name, spec, &spec.gateways)
 }
@@ -261,10 +263,10 @@ fn require_no_members(ctx: &Context, name: &NetworkName, feature: &str) -> Resul
     )))
 }
 
-/// Rejects port security for a segment on which some of this host's attachments would remain
-/// without it.
+/// Rejects a network with port security if this host has attachments without port security on the
+/// network's bridge and VLAN.
 ///
-/// The members of the `changing` network are exempt, because they will get port security.
+/// Attachments in the `changing` network are exempt, because they will get port security.
 pub(super) fn require_port_security_on_segment(
     ctx: &Context,
     spec: &NetworkSpec,
@@ -305,7 +307,8 @@ pub(super) fn require_port_security_on_segment(
         .with_hint("detach each, or attach it with --port-security --exact"))
 }
 
-/// Rejects `ips` as a network's gateways if containers on the network's segment have them.
+/// Rejects `ips` as a network's gateways if they are in use on the network's bridge and VLAN. First
+/// frees those whose recorded owner no longer exists.
 pub fn reclaim_and_check_gateway_ips(
     ctx: &Context,
     name: &NetworkName,
@@ -318,8 +321,8 @@ pub fn reclaim_and_check_gateway_ips(
     reclaim_and_require_ips_free(ctx, name, Some(spec), AddressRequesterKind::Gateway, ips)
 }
 
-/// Checks that `ips` are free in a network according to the records, after reclaiming stale
-/// addresses. Does not probe the link.
+/// Checks that `ips` are free in a network according to the records, after freeing those whose
+/// recorded owner no longer exists. Does not probe the link.
 pub fn reclaim_and_require_ips_free(
     ctx: &Context,
     name: &NetworkName,
@@ -329,7 +332,8 @@ pub fn reclaim_and_require_ips_free(
 ) -> Result<()> {
     cache_link_altnames(ctx, name, spec)?;
     let segment = Segment::from_network(name, spec);
-    // Without a segment the network is routed, and shares its addresses with no other network.
+    // A network without a layer 2 segment is routed, and shares its addresses with no other
+    // network.
     let networks = match segment {
         Some(_) => ctx.registry()?.readable_networks()?,
         None => Vec::new(),
@@ -669,10 +673,10 @@ pub fn list_allocated_addresses(
 
     let mut allocated = Vec::with_capacity(used.len());
     for (space, ip, address_record) in used {
-        // An address that is claimed more than once has a record for each owner.
+        // An address that was allocated to several owners is listed once for each.
         for owner_record in address_record.into_owners() {
-            // An address of the host is listed under the network that it lies in, which may not be
-            // the one asked for.
+            // An address of the host is listed under the network whose subnet contains it, which
+            // may not be `name`.
             if let Some(host_link) = &owner_record.host_link {
                 let network =
                     choose_network_for_host_ip(&registry, &networks, &host_link.segment(), ip);
@@ -691,8 +695,8 @@ pub fn list_allocated_addresses(
     Ok(allocated)
 }
 
-/// Returns the address space that records the host's own addresses on the link of network `name`.
-/// Returns `None` if the network has no link, or is in a VLAN.
+/// Returns the name under which the registry records the host's own addresses on the link of
+/// network `name`. Returns `None` if the network has no link, or is in a VLAN.
 fn find_host_address_space(
     registry: &Registry<'_>,
     networks: &[(NetworkName, NetworkSpec)],

@@ -1,4 +1,4 @@
-//! Writes and deletes the records of networks, and makes the host follow them.
+//! Writes and deletes the records of networks, and updates the host to match.
 //!
 //! `netpipe network add shop` has to choose a free subnet, and a number for the new tenant. Another
 //! host that shares the store may be doing the same. So the record is written only if no network
@@ -61,8 +61,8 @@ impl<'a> RecordChange<'a> {
         }
     }
 
-    /// Returns whether the host must follow. Creating or deleting an unmanaged network changes
-    /// nothing on the host.
+    /// Returns whether the host's kernel state must be updated for this change. Creating or
+    /// deleting an unmanaged network changes nothing on the host.
     fn affects_host(&self) -> bool {
         let is_update = !self.old.is_empty() && !self.new.is_empty();
         let mut records = self.old.iter().chain(self.new);
@@ -114,8 +114,8 @@ pub(super) fn store_network_and_converge_host(
         let stored = registry.network_record(name)?;
         if !is_record_unchanged(stored.as_ref(), before, &spec) {
             return match stored {
-                // The caller wanted to create the network. Whether the existing one is as good is
-                // for the caller to decide.
+                // The caller wanted to create the network. The caller decides whether the existing
+                // network satisfies the request.
                 Some(stored) if before.is_none() => Ok(NetworkWriteOutcome::AlreadyExists {
                     existing: Box::new(stored.spec),
                     requested: Box::new(spec),
@@ -133,8 +133,8 @@ pub(super) fn store_network_and_converge_host(
         }
         validate(&spec)?;
 
-        // The tenant's networks must agree on the exit. `siblings` are those that have to be
-        // rewritten for that.
+        // All networks of a tenant must have the same exit for outbound traffic. `siblings` are the
+        // tenant's other networks whose exit has to be rewritten.
         let siblings =
             exit::validate::inherit_exit_find_stale_networks(name, &mut spec, before, &networks);
         let numbering = choose_tenant_number(ctx, spec.tenant.as_ref(), &networks)?;
@@ -151,7 +151,7 @@ pub(super) fn store_network_and_converge_host(
             continue;
         }
 
-        // The records are written. Now make the host follow them.
+        // The records are written. Now make the host's kernel match them.
         let change = RecordChange {
             old: &Vec::from_iter(stored.map(|previous| (name.clone(), previous))),
             new: &[(name.clone(), record.clone())],
@@ -184,8 +184,8 @@ fn is_record_unchanged(
     stored == before || stored == before_with_exit.as_ref()
 }
 
-/// Returns `template` with `spec`, the network's numbers, and the connection limit that the
-/// tenant's networks share.
+/// Returns `template` with `spec`, the tenant's number, the layer 2 segment's number, and the
+/// connection limit that the tenant's networks share.
 fn complete_record(
     template: &NetworkRecord,
     name: &NetworkName,
@@ -205,7 +205,7 @@ fn complete_record(
     }
 }
 
-/// Returns `record`, followed by `siblings` with the same exit.
+/// Returns `record`, followed by copies of `siblings` that have been given the exit of `record`.
 fn list_records_to_write(
     name: &NetworkName,
     record: &NetworkRecord,
@@ -301,8 +301,8 @@ fn do_all_hosts_run_agents(kv: &dyn Kv) -> Result<bool> {
 
 /// Deletes all of `networks` or none. Fails if an address is in use in any of them.
 ///
-/// In managed networks, first releases the addresses of stopped Docker containers and of services
-/// without backends.
+/// If all of `networks` are managed (have a tenant or NAT), first releases the addresses of stopped
+/// Docker containers and of services without backends.
 pub(super) fn delete_networks(ctx: &Context, networks: &[NamedNetworkRecord]) -> Result<()> {
     if networks.iter().any(|(_, record)| record.spec.is_managed()) {
         require_net_admin()?;
@@ -393,8 +393,8 @@ pub(super) fn require_net_admin() -> Result<()> {
     )
 }
 
-/// Converges the host from the `old` network records to the `new` records, which belong to one
-/// tenant or to none.
+/// Updates the host after the `old` network records were replaced by the `new` ones. The records
+/// belong to one tenant or to none.
 fn converge_network_change(
     ctx: &Context,
     old: &[NamedNetworkRecord],

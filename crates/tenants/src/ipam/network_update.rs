@@ -3,8 +3,8 @@
 //! Suppose that the user shrinks `10.0.0.0/23` to `10.0.0.0/24`. A container at `10.0.0.5` can
 //! follow, but one at `10.0.1.7` cannot, because attachments are not renumbered. So before anything
 //! is written, the new record of each *member* (an attachment in the network, on any host) is
-//! computed, and the change is refused if one of them is stuck. Docker adds obstacles of its own:
-//! it cannot change its copy of a network, and a stopped container may insist on its `--ip`.
+//! computed, and the change is refused if one of them cannot follow. Docker adds obstacles of its
+//! own: it cannot change its copy of a network, and a stopped container may insist on its `--ip`.
 //!
 //! Throughout, `before` and `after` are the network's records, and `old` and `new` its specs. A
 //! *legacy* member is from a release that did not record which of its settings came from the
@@ -39,9 +39,9 @@ use netpipe_spec::{LinkArg, NetworkName, NetworkSpec, escape_and_truncate, join_
 
 /// Replaces a network's record, all or nothing, provided that the record still equals `before`.
 ///
-/// The caller itself moves or detaches the members in `moving`. `update_members` updates this
-/// host's members to match the stored network; after a failure it runs again, with the old network
-/// restored.
+/// The caller itself moves or detaches the attachments in `moving`. `update_members` updates this
+/// host's attachments to match the stored network; after a failure it runs again, with the old
+/// network restored.
 pub fn replace_network_and_update_members(
     ctx: &Context,
     name: &NetworkName,
@@ -53,9 +53,9 @@ pub fn replace_network_and_update_members(
     let mut after = after.clone();
     after.original = network_baseline_for_legacy_members(ctx, name, before, &after.spec)?;
 
-    // Making room for the change frees reservations, which `undo_log` takes back if the change
-    // fails. `validate` checks the members, frees what cannot stay, and then requires the remaining
-    // addresses and the new gateways to fit.
+    // `validate` checks the network's attachments, and frees the reservations and services that the
+    // new spec cannot keep. It then requires that the remaining addresses lie in the new subnets
+    // and that the new gateways are free. If the change fails, `undo_log` restores what was freed.
     idle_reservations::with_reservation_rollback(ctx, |undo_log| {
         let validate = |new: &NetworkSpec| {
             let released = validate_network_change(ctx, name, before, new, moving)?;
@@ -88,8 +88,9 @@ fn release_what_cannot_stay(
     new: &NetworkSpec,
     released: &[IpAddr],
 ) -> Result<()> {
-    // Services survive if the network stays with the same tenant and still passes its router.
-    // Otherwise all of them (`|_| true`) have to be removed, which fails if one has a backend.
+    // Services survive if the network keeps its tenant, and its traffic still passes the tenant's
+    // router. Otherwise all of them (`|_| true`) have to be removed, which fails if one has a
+    // backend.
     let keeps_services = old.tenant == new.tenant && supports_services(new);
     if supports_services(old) && !keeps_services {
         undo_log.remove_affected_services(&[name], |_| true)?;
@@ -116,7 +117,7 @@ pub fn network_baseline_for_legacy_members(
     before: &NetworkRecord,
     new: &NetworkSpec,
 ) -> Result<Option<Box<InheritedNetworkSettings>>> {
-    // A change that leaves the attachments alone keeps whatever baseline the record has.
+    // A change that leaves the attachments alone keeps the record's `original` settings.
     if !change_affects_attachments(&before.spec, new) {
         return Ok(before.original.clone());
     }
@@ -148,8 +149,8 @@ fn affects_unaddressed_members(before: &NetworkRecord, new: &NetworkSpec) -> boo
             || settings.vlan != new.vlan
             || settings.port_security != new.port_security
     };
-    // Besides this change, an earlier one counts too, because legacy members may still have the
-    // `original` settings.
+    // An earlier change of the network counts too, because attachments made by an older release may
+    // still have the `original` settings from before that change.
     !old.is_routed()
         && (disruptive_setting_change_name(old, new).is_some()
             || differs_in_port_settings(&old.into())
@@ -239,8 +240,8 @@ fn validate_bridge_change(
     {
         network::reject_non_bridge_link(ctx, name, bridge)?;
     }
-    // The segment has been checked already if the network had port security before, and stays where
-    // it is.
+    // Skip the check if the network already had port security and keeps its bridge and VLAN,
+    // because it was made when port security was turned on.
     if !old.port_security || changes_bridge_or_vlan(old, new) {
         network::require_port_security_on_segment(ctx, new, Some(name))?;
     }
@@ -421,8 +422,8 @@ fn is_docker_network_outdated(
         old.subnets.contains(subnet) && changes_subnet_or_gateway(old, new, *subnet)
     };
 
-    // A Docker network that declares this tenant network itself is outdated by any disruptive
-    // change, or by a change to any subnet.
+    // A Docker network that declares this tenant network itself is outdated by a change that needs
+    // containers to be reattached, such as another tenant, or by a change to any subnet.
     let declares_network = docker.tenant_network_name().as_ref() == Some(name);
     if declares_network {
         return disruptive_setting_change_name(old, new).is_some()
@@ -450,8 +451,8 @@ fn uses_network(docker: &DockerNetworkRecord, name: &NetworkName, spec: &Network
 /// Rejects removing a subnet from which a Docker network of another driver takes addresses through
 /// netpipe's IPAM.
 ///
-/// Such a Docker network has no record, so it is recognised by the gateway address that it
-/// excludes.
+/// netpipe has no record of a Docker network of another driver. It is recognised by its gateway
+/// address, which is listed in the network's `engine_exclusions`.
 fn reject_subnet_change_of_docker_pool(
     name: &NetworkName,
     before: &NetworkRecord,

@@ -324,8 +324,8 @@ impl HostAddressUsage {
             }
         }
 
-        // The host may be connected to a tenant itself. That address does not count, because
-        // tenants may use the same subnets.
+        // The host itself may be connected to a tenant's network. Its address there does not count,
+        // because tenants may use the same subnets.
         if spec.tenant.is_some() {
             links::filter_out_host_ips_in_tenants(netlink, &mut usage.addresses)?;
         }
@@ -525,8 +525,8 @@ fn find_free_vlan(
     bridge: &IfName,
     mut used: VlanSet,
 ) -> Result<VlanId> {
-    // Sort the ports' VLANs into two sets. Untagged VLANs and the host's own are `used`. Those that
-    // a trunk merely carries are a second choice.
+    // Sort the ports' VLANs into two sets. Untagged VLANs, and all VLANs of the host's own port,
+    // are `used`. Those that a trunk merely carries are a second choice.
     let mut trunk_vlans = used.clone();
     for BridgePort {
         is_host_port,
