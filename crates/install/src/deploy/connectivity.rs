@@ -55,7 +55,8 @@ struct HostAddresses {
     /// The addresses of the existing hosts, followed by those of the new hosts.
     list: Vec<IpAddr>,
     existing_count: usize,
-    /// Whether `plan_manager_at_nat_ip_if_unreachable` chose the manager's address.
+    /// Whether the manager's planned address was replaced by the one that a new host's SSH server
+    /// sees for this host (`plan_manager_at_nat_ip_if_unreachable`).
     is_manager_guessed: bool,
 }
 
@@ -108,9 +109,9 @@ fn predict_peer_source_ips_after_nat(receiver: IpAddr, hosts: &[IpAddr]) -> Vec<
         .collect()
 }
 
-/// If `host` cannot reach this host's own address, plans the new fabric's manager at the address
-/// that its SSH server sees for this host. Keeps that change only if the new address works, or if
-/// NAT is likely.
+/// If the new host `host` cannot reach this host's own address, plans the new fabric's manager at
+/// the client address that `host`'s SSH server sees. Keeps that change only if the new address
+/// works, or if NAT is likely.
 fn plan_manager_at_nat_ip_if_unreachable(
     requirements: &mut FabricPreflightConfig,
     host: &mut InstallerSession,
@@ -153,7 +154,8 @@ fn unreachable_manager_hint(
     if addresses.has_other_hosts() {
         return "it needs a route to the addresses that the fabric uses, such as a VPN".into();
     }
-    // The address that SSH reported has been tried as the manager's, and has failed too.
+    // The address that SSH reports for this host may already have been tried as the manager's, and
+    // have failed too.
     if let Some(ssh_client_address) = ssh_client_address
         && addresses.is_manager_guessed
         && requirements.managers().contains(&ssh_client_address)

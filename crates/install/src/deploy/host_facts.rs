@@ -61,8 +61,8 @@ pub struct InstalledProgram {
     pub is_packaged: bool,
     /// Whether the installed `netpipe` and `netpipe-member` are identical to the uploaded binaries.
     pub is_same: bool,
-    /// Whether the agent is running the installed executable, as is the controller if one is
-    /// running.
+    /// Whether the agent runs the installed executable. If a controller is running, it must run
+    /// that executable too.
     pub is_running: bool,
 }
 

@@ -174,9 +174,9 @@ impl FabricMonitor<'_> {
         })
     }
 
-    /// Waits until the host's agent runs this version, the fabric has no faults, and neither the
-    /// host nor any service has a problem beyond `known_problems`. A starting container that is
-    /// briefly missing from discovery does not count.
+    /// Waits until the agent of the host `name` runs this version, the fabric has no faults, and
+    /// there is no problem beyond `known_problems`. Other hosts' problems do not count, nor does a
+    /// starting container that is briefly missing from service discovery.
     pub fn wait_until_upgraded(
         &self,
         name: &str,
@@ -205,7 +205,8 @@ impl FabricMonitor<'_> {
 struct UpgradeWatch<'a> {
     host_name: &'a str,
     known_problems: &'a [FindingId],
-    /// `None` makes the next check start a new observation.
+    /// How long containers have been missing from service discovery in the checks so far. `None`
+    /// makes the next check start counting anew.
     observation: Option<DiscoveryObservation>,
 }
 
@@ -218,8 +219,8 @@ struct DiscoveryObservation {
 impl UpgradeWatch<'_> {
     /// Runs one health check, and fails if the fabric has a fault or there is a new problem.
     fn require_no_new_problem(&mut self, ctx: &Context) -> Result<()> {
-        // Take the observation out, so that it is reset if this check returns early with another
-        // problem, which may have hidden a container that is missing from discovery.
+        // Take `observation` out of `self`, so that an early return resets it. The problem that
+        // causes such a return may have hidden that a container is missing from service discovery.
         let mut observation = self
             .observation
             .take()

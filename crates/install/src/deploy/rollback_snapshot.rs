@@ -115,7 +115,7 @@ impl PreInstallSnapshot {
         // Leave the fabric first, while the new programs are still in place. `outcome` keeps the
         // first error, so that the later steps run regardless.
         let mut outcome = self.leave_newly_joined_fabric();
-        // This lock keeps the agent from recreating its Docker networks until the end.
+        // This lock keeps the agent from recreating its Docker networks until the rollback is over.
         let mut _suspend_lock = None;
 
         // Uninstall netpipe from a host that did not use it before.
@@ -165,7 +165,7 @@ impl PreInstallSnapshot {
     }
 
     /// Stops a controller that still runs the removed executable: a crashed agent leaves it
-    /// running, and the next agent would adopt it.
+    /// running, and the next agent would keep it instead of starting a new one.
     fn stop_outdated_controller(&self) -> Result<()> {
         let state_dir = self.options.state_dir_or_default();
         let controller_pid = netpipe_fabric::controller_process::running_pid(&state_dir);

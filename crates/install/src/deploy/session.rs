@@ -223,7 +223,7 @@ impl InstallerSession {
     /// Makes the installation permanent. Signals are ignored meanwhile, because interrupting would
     /// leave the outcome unknown.
     pub fn commit(&mut self) -> Result<()> {
-        // Swap in a default `Interrupt` for the duration of the request.
+        // For the duration of the request, use a default `Interrupt`, which no signal triggers.
         let interrupt = std::mem::take(&mut self.shell.interrupt);
         self.shell.read_timeout = Some(COMMIT_TIMEOUT);
         let result = self.send_and_expect_done(&InstallerRequest::Commit);
