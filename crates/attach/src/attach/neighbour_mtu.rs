@@ -66,8 +66,8 @@ impl NeighbourMtuUpdate {
         let Some(default_mtu) = find_default_attachment_mtu(ctx, &record.link)? else {
             return Ok(None);
         };
-        // If the chosen MTU equals the default, the neighbours would have that MTU without this
-        // attachment too, so they need no update.
+        // If the user's MTU equals the default, the bridge's other attachments would have that MTU
+        // anyway, so they need no update.
         if default_mtu == old_mtu {
             return Ok(None);
         }
@@ -80,7 +80,7 @@ impl NeighbourMtuUpdate {
             return Ok(None);
         };
 
-        // The bridge's remaining ports keep their MTUs, and so limit the new one.
+        // The ports that did not inherit the MTU keep theirs, and so limit the new one.
         let neighbours = find_inheriting_neighbours(ctx, record)?;
         let other_mtus = list_unchanged_port_mtus(&bridge, record, &neighbours);
         let new_mtu = choose_inherited_mtu(old_mtu, requested.unwrap_or(default_mtu), other_mtus);
@@ -152,13 +152,14 @@ fn has_user_chosen_mtu(record: &AttachmentRecord) -> bool {
     record.own_mtu == Some(true)
 }
 
-/// Returns whether the MTU is known to be inherited. Returns `false` for a record of an earlier
-/// release, which does not store that.
+/// Returns whether the MTU is known to be a default, not the user's choice. Returns `false` for a
+/// record of an earlier release, which does not store that.
 fn has_inherited_mtu(record: &AttachmentRecord) -> bool {
     record.own_mtu == Some(false)
 }
 
-/// Returns the neighbours that inherited the MTU of `record`.
+/// Returns the attachments on the bridge of `record` that have its port's MTU, although the user
+/// did not choose it for them.
 fn find_inheriting_neighbours(
     ctx: &Context,
     record: &AttachmentRecord,

@@ -23,8 +23,9 @@ use netpipe_plan::addressing::{self, IpFamilySet, TargetLinkPresence};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{AttachRequest, IfName};
 
-/// Opens a target for the given requests, and also the peer target if a request is for a veth pair.
-/// Reads from the store which veth pairs have their peer end in the target.
+/// Takes a snapshot of a target's namespace for the given requests, and of the peer target's if a
+/// request is for a veth pair. Reads from the store which veth pairs have their peer end in the
+/// target.
 pub fn open_target_for_requests<'a>(
     ctx: &Context,
     resolved_target: &'a ResolvedTarget,
@@ -48,8 +49,9 @@ pub fn open_target_for_requests<'a>(
     Ok(open_target)
 }
 
-/// Opens a target for the given requests. Unlike [`open_target_for_requests`], it opens no peer
-/// target, and the caller supplies the veth peer ends that are in the target.
+/// Takes a snapshot of a target's namespace for the given requests. Unlike
+/// [`open_target_for_requests`], it opens no peer target, and the caller supplies the veth peer
+/// ends that are in the target.
 pub fn open_target_with_known_peer_ends<'a>(
     ctx: &Context,
     resolved_target: &'a ResolvedTarget,

@@ -95,8 +95,8 @@ fn remove_inherited_pipework_links(
 
     let kept_link = find_exactly_matching_link(request, &records);
 
-    // Remove the links that were made for another container. `pipework_for` holds the ID of the
-    // container for which `pipework` was called.
+    // Remove the links that were made for an earlier container with this name. `pipework_for` holds
+    // the ID of the container for which `pipework` was called.
     for record in &records {
         let is_inherited = record
             .pipework_for

@@ -44,7 +44,8 @@ pub(super) fn build_for_resolved_link(
         }
     }
     request.inherit_network_vlan(resolved_link.vlan)?;
-    // A metric is only valid with a default route, which this network provides anyway.
+    // Validation rejects `--metric` without a default route. The network provides one anyway, so
+    // request it explicitly.
     if resolved_link.gives_default_route && request.metric.is_some() {
         request.default_route = true;
     }

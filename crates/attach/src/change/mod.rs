@@ -1,5 +1,6 @@
-//! Creates, updates, repairs, removes and recovers one attachment whose target is already locked.
-//! The commands, such as `attach` and `detach`, are built from these operations.
+//! Creates, updates, repairs, removes and recovers one attachment. Most operations expect the
+//! caller to hold the lock of its target. The commands, such as `attach` and `detach`, are built
+//! from these operations.
 
 pub mod recover;
 pub mod remove;

@@ -117,8 +117,9 @@ fn write_with_repair_hint(
 /// Recovers a target's unfinished records, and removes the records of a deleted container that had
 /// the same name or of an exited process that had the same PID.
 ///
-/// Returns the remaining records, except those of another namespace that are left to an engine or
-/// to the user. The caller holds the target's lock, so no other process is changing these records.
+/// Returns the remaining records. An engine's call leaves the records of a user's command
+/// untouched, and vice versa; those are returned only if they are for the target's current
+/// namespace. The caller holds the target's lock, so no other process is changing these records.
 ///
 /// # Errors
 /// Fails if a leftover cannot be removed. Fails with a conflict if the earlier container still
@@ -312,8 +313,8 @@ fn copy_record_without_added_ips(record: &AttachmentRecord) -> AttachmentRecord 
             .retain(|ip| record.adding.iter().all(|added| added.ip() != *ip));
     }
 
-    // Keep a reservation only if the record still has that address. The copy is needed because
-    // `before` is borrowed mutably.
+    // Drop the `--reserved` entries of the addresses that were just removed. The copy is needed
+    // because `before` is borrowed mutably.
     let remaining = before.clone();
     before
         .reserved
@@ -398,8 +399,8 @@ fn fail_if_rollback_must_be_repeated(
 ) -> Result<()> {
     let mut failed =
         physical_nic::filter_failures_to_retry(ctx, &mut ctx.open_host_netlink()?, record, failed)?;
-    // An unreachable Open vSwitch does not block the rollback: `gc` later finds the port by its
-    // owner mark.
+    // An unreachable Open vSwitch does not block the rollback: `gc` later recognises the port as
+    // netpipe's, and removes it.
     failed.retain(|(step, error)| {
         let is_ovs_unreachable =
             matches!(step, Step::Ovs(_)) && error.kind() == ErrorKind::Unreachable;
@@ -414,8 +415,8 @@ pub fn reclaim_abandoned_addresses(ctx: &Context, spaces: &[NetworkName]) -> Res
     let registry = ctx.registry()?;
     let mut has_freed_any = false;
     for space in spaces {
-        // Try each used address of the network, as if it were in conflict. Records that cannot be
-        // read are skipped.
+        // Try to free each used address of the network, as if a new attachment had asked for it.
+        // Records that cannot be read are skipped.
         for (network, ip, address_record) in registry
             .used_address_results(Some(space))?
             .into_iter()
@@ -466,8 +467,8 @@ fn reclaim_address(ctx: &Context, conflict: &AddressConflict) -> Result<bool> {
             .find_or_free_stale_address(&entry, free_if_stale);
     }
     let owner = conflict.existing.owner.as_ref();
-    // A reservation has no owner, and this host cannot tell whether another host's container still
-    // exists.
+    // Free only the address of an attachment on this host. A reserved address belongs to no
+    // attachment, and this host cannot tell whether another host's container still exists.
     let Some(owner) = owner.filter(|owner| owner.host == ctx.host) else {
         return Ok(false);
     };
@@ -491,7 +492,7 @@ fn reclaim_address(ctx: &Context, conflict: &AddressConflict) -> Result<bool> {
         return Ok(false);
     }
     let (Some(record), Some(target_state)) = (record, target_state) else {
-        // The owner has no record.
+        // The store lists the address for an attachment that has no record.
         return registry.free_orphan_address(&conflict.network, conflict.ip, owner);
     };
 
@@ -505,7 +506,7 @@ fn reclaim_address(ctx: &Context, conflict: &AddressConflict) -> Result<bool> {
         _peer_lock = Some(lock);
     }
 
-    // If the owner's target is gone for good, remove its attachment.
+    // If the target that has the address is gone for good, remove its attachment.
     if target_state::may_reclaim_addresses_and_ports(ctx, &record, &target_state)? {
         remove_orphaned_attachment(ctx, &record)?;
     // If this process held the target's lock already, an unfinished record may be its own work in
@@ -529,8 +530,8 @@ fn needs_crash_recovery(record: &AttachmentRecord, target_state: &TargetState) -
 /// Frees the request's ports if they are published by another target's attachment that is
 /// unfinished or whose target no longer exists.
 ///
-/// An attachment without a network or a static address is skipped. The caller must not hold a link
-/// lock.
+/// An attachment is skipped unless it has both a network and a static address. The caller must not
+/// hold the lock of a bridge or NIC.
 pub fn reclaim_abandoned_published_ports(
     ctx: &Context,
     target: &Target,

@@ -57,8 +57,8 @@ pub(crate) fn plan_repair_steps(
         steps.extend(drift_to_repair_steps(record, host_side, netns_state, item));
     }
 
-    // Then come the repairs that are planned as a whole: the Open vSwitch port, the link's IP
-    // configuration, and the shim.
+    // Three repairs are planned as a whole, not for each item of drift: the Open vSwitch port, the
+    // link's IP configuration, and the host's own subinterface on the NIC (the shim).
     if let HostSideState::Ovs(side) = host_side
         && drift.iter().any(|item| matches!(item, Drift::Ovs(_)))
     {
@@ -249,7 +249,8 @@ fn plan_ip_config_steps(
         })
         .collect();
 
-    // Plan the link as if it were new, with the changes that chained plugins have made to it.
+    // Plan the link as if it were new, with the changes that CNI plugins chained after netpipe have
+    // made to it.
     let adjusted_record = cni_chain::copy_record_with_plugin_changes(record, netns_state);
     let default_routes_to_have =
         default_routes::list_not_displaced_by_other_attachment(&adjusted_record, records);

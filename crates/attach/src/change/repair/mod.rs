@@ -124,8 +124,9 @@ impl NetAdminRepairMode {
         let mut all_drift = find_all_drift(netns_state)?;
         let dev = &record.owner.ifname;
         if all_drift.iter().any(|item| makes_link_unusable(item, dev)) {
-            // The container has taken the link over. Routes cannot be added then, so treat it as
-            // self-managed again.
+            // The link is down, is missing or lacks an address, presumably by the container's
+            // choice. Routes cannot be added then, so leave the container's configuration alone
+            // after all.
             netns_state.is_self_managed = true;
             return Ok(limited_drift);
         }
@@ -144,8 +145,8 @@ fn makes_link_unusable(drift: &Drift, dev: &IfName) -> bool {
     }
 }
 
-/// Returns whether the drift is a choice that a self-managed container may make: the MTU or MAC of
-/// the link `dev`, or its own default route.
+/// Returns whether the drift is a choice that a container which manages its own network may make:
+/// the MTU or MAC of the link `dev`, or its own default route.
 fn is_left_to_container(drift: &Drift, dev: &IfName) -> bool {
     match drift {
         Drift::Mtu(name, ..) | Drift::Mac(name) => name == dev,
@@ -200,7 +201,8 @@ fn refresh_lists_and_services(
     Ok(record)
 }
 
-/// Adds or removes the block on Docker's DNS, if the link is in the target's current namespace.
+/// Blocks or unblocks the container's access to Docker's DNS server, if the link is in the target's
+/// current namespace.
 fn repair_docker_dns_block(
     ctx: &Context,
     open_target: &OpenTarget<'_>,
@@ -368,8 +370,8 @@ fn check_lost_addresses_free(
     )
 }
 
-/// Repairs an attachment in place, atomically. Returns the record, updated with the routes and
-/// sysctls that the steps displaced.
+/// Repairs an attachment in place, atomically. Returns the record, which now saves the routes and
+/// sysctls that the steps replaced, for a detach to restore.
 fn apply_repair_steps(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -383,8 +385,8 @@ fn apply_repair_steps(
         .routes
         .retain(|route| route.dev != record.owner.ifname);
 
-    // Save the displaced settings before running the steps. After a crash in between, a detach
-    // finds those settings still in place and leaves them alone.
+    // Save the routes and sysctls that the steps replace before running the steps. After a crash in
+    // between, a detach finds those settings still in place and leaves them alone.
     let mut repaired = AttachmentRecord {
         saved: displaced_config::merge_saved_routes_and_sysctls(&record.saved, displaced),
         ..record.clone()
@@ -620,7 +622,8 @@ fn commit_new_link(
     let reservation = PendingRecordAndNewIps {
         pending,
         previous: Some(record),
-        // Reserve lost addresses again. This fails if another attachment has taken them meanwhile.
+        // Reserve the recorded addresses that the store no longer lists for this attachment. This
+        // fails if another attachment has taken one meanwhile.
         new_ips: ctx.registry()?.find_lost_addresses(pending)?,
     };
     if !same_netns {
@@ -698,8 +701,9 @@ fn start_peer_teardown(
     Ok(deletion.into_iter().collect())
 }
 
-/// Saves the routes and sysctls that the steps displace in a recreated link's record. In the same
-/// namespace, the originally saved values take precedence, so that a detach still restores them.
+/// Saves, in a recreated link's record, the routes and sysctls that the steps delete or overwrite.
+/// In the same namespace, the originally saved values take precedence, so that a detach still
+/// restores them.
 fn add_displaced_config_to_record(
     pending: &mut AttachmentRecord,
     record: &AttachmentRecord,
@@ -713,7 +717,7 @@ fn add_displaced_config_to_record(
             displaced_config::merge_saved_routes_and_sysctls(&record.saved, newly_displaced);
     }
 
-    // Do the same for the sysctls at the other end of a veth pair.
+    // Also save the sysctls that the steps overwrite at the other end of a veth pair.
     if let (Some(peer), Some(previous_peer)) = (&mut pending.peer, &record.peer) {
         let displaced = displaced_config::original_peer_sysctls_from_steps(peer, steps);
         peer.saved = if peer.netns_cookie == previous_peer.netns_cookie {
