@@ -79,8 +79,9 @@ fn find_service_name_clashes(records: &[AttachmentRecord]) -> Vec<Finding> {
 }
 
 fn collect_name_usage(records: &[AttachmentRecord]) -> NameUsage<'_> {
-    // Identify the backends by project and Compose service instead of by record, because a
-    // container is a backend on only one of its links in a tenant.
+    // Identify the backends of load-balanced services by project and Compose service, not by
+    // record. A container with several links in a tenant is recorded as a backend on only one of
+    // them.
     let backends: BTreeSet<_> = records
         .iter()
         .filter(|record| record.backend.is_some())

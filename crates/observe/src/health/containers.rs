@@ -54,7 +54,6 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
     let managed_networks = lookup::read_managed_networks(ctx)?.networks;
     netpipe_networks.extend(managed_networks.keys().map(ToString::to_string));
 
-    // The first listing is filtered by health, and the second has no filter.
     let unhealthy = engine.list_containers(&[("health", &["unhealthy"])], interrupt)?;
     let containers = engine.list_containers(&[], interrupt)?;
     let hook_targets = list_hook_target_containers(ctx, &containers)?;
@@ -117,7 +116,7 @@ struct NetpipeUsage<'a> {
     /// The first of netpipe's networks that the container is connected to, or was started with.
     network: Option<&'a String>,
     has_netpipe_label: bool,
-    /// Whether the container has no network of its own, and relies on a hook.
+    /// Whether the container has no network of its own, and relies on a Compose hook to attach it.
     is_hook_target: bool,
 }
 
@@ -262,14 +261,14 @@ fn crashed_or_unhealthy_finding(
             format!("{logs_hint}, then: docker restart {name}"),
         )
     };
-    // An unhealthy or paused backend is reported with its service, whose finding says whether other
-    // backends take over.
+    // An unhealthy or paused backend of a load-balanced service is left to the check of services,
+    // which knows whether other backends take over.
     let is_backend = attachments.iter().any(|record| record.backend.is_some());
 
     match run_state {
         ContainerRunState::Crashing(restart_count) => crashing_finding(restart_count),
         // A running container is reported only if it has a closed port. After recent restarts, the
-        // port is closed because the container crashes before it listens.
+        // likely reason is that the container crashes before it listens.
         ContainerRunState::Running(recent_restart_count) => {
             let problem = closed_port?;
             match recent_restart_count {

@@ -49,8 +49,8 @@ impl ProblemDebouncer {
         let is_incomplete = findings.iter().any(shows_check_could_not_run);
         self.rounds += 1;
         let accepts_new_problems = now <= NEW_PROBLEM_WINDOW || self.rounds <= NEW_PROBLEM_ROUNDS;
-        // An incomplete round cannot show that a problem has cleared, so it must not end the checks
-        // with a success.
+        // If a check could not run, the round cannot show that a problem has cleared. Keep waiting
+        // for all problems then, so that the command does not end with a success.
         if accepts_new_problems || is_incomplete {
             self.new_problem_cutoff = now;
         }

@@ -4,7 +4,6 @@
 //! The module `crate::fabric` probes the hosts, and this file turns its result into findings. It
 //! adds the risks that concern the fabric as a whole, such as unencrypted traffic between public
 //! addresses, or a host whose old release ignores the containers' firewall rules (access lists).
-//! `doctor` shows the fabric's faults only as warnings, because this host still works.
 
 use crate::fabric;
 use crate::finding::{Finding, FindingCode};
@@ -15,8 +14,9 @@ use netpipe_tenants::{access, address_reuse};
 
 const CHECK_NAME: &str = "fabric";
 
-/// Finds fabric hosts that run a netpipe release too old to enforce access lists. Also finds hosts
-/// that prevent freed IP addresses from being reused.
+/// Finds fabric hosts that run a netpipe release too old to enforce access lists. Also finds reused
+/// IP addresses whose traffic with a host is blocked, because that host may not know yet which
+/// container has the address now.
 pub fn find_old_hosts_and_ip_reuse_blocks(ctx: &Context) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
     if ctx.membership.is_none() {

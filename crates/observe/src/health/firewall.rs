@@ -6,8 +6,8 @@
 //! `FirewallBlockerCollector` about the traffic that each thing needs. For each rule in the way,
 //! the collector keeps a blocker, with a suggested fix, and the blockers become findings.
 //!
-//! A record's `firewall` is false if the user passed `--no-firewall`, and such traffic is not
-//! checked.
+//! A record's `firewall` is false if the user passed `--no-firewall`, and its subnets are then not
+//! checked. A bridge that netpipe created is checked in any case.
 
 use std::collections::BTreeMap;
 
@@ -75,8 +75,8 @@ fn check_bridge_and_dhcp(
     Ok(())
 }
 
-/// Adds the bridges of attachments and networks to `bridges`. On the way, checks the ports that the
-/// host's own attachments accept.
+/// Adds the bridges of attachments and networks to `bridges`. If the host itself is attached to a
+/// network, also checks the ports that its inbound access list allows.
 fn check_host_ports_and_collect_bridges(
     ctx: &Context,
     collector: &mut FirewallBlockerCollector<'_>,

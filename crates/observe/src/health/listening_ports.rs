@@ -23,7 +23,7 @@ const EMBEDDED_DNS_IP: [u8; 4] = [127, 0, 0, 11];
 const MAX_LISTED_LISTENERS: usize = 4;
 
 /// Returns a description if the container refuses TCP connections on a published or allowed port
-/// that it certainly needs. Returns `None` otherwise, and also if the container has just exited.
+/// that it clearly needs. Returns `None` otherwise, and also if the container has just exited.
 pub fn probe_and_describe_closed_tcp_port(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -105,9 +105,9 @@ fn find_port_without_listener(
     Some((port, PortNeed::Allowed))
 }
 
-/// Returns the container port of a published mapping on which nothing listens. A port is returned
-/// only if nothing listens on any published port, or if the mapping's host port and container port
-/// seem swapped.
+/// Returns the container port of a published TCP mapping on which nothing listens. A port is
+/// returned only if all mappings are TCP and lack a listener, or if the mapping's host port and
+/// container port seem swapped.
 fn find_closed_published_port(published: &[PortMapping], open_ports: &[u16]) -> Option<u16> {
     let is_closed = |mapping: &&PortMapping| {
         let has_listener = open_ports.iter().any(|port| forwards_to(mapping, *port));

@@ -136,8 +136,9 @@ fn other_nat_rule_finding(mapping: &PortMapping, target: &Target) -> Finding {
     FindingCode::PortAtRisk.finding(port, detail).with_fix(fix)
 }
 
-/// Returns a finding if a program bound one of the mapping's ports while no agent was reserving it.
-/// `bound_ports` are all bound ports of the mapping's protocol.
+/// Returns a finding if a program on the host has bound one of the mapping's ports, which it can do
+/// while netpipe's agent is not reserving them. `bound_ports` are all bound ports of the mapping's
+/// protocol.
 fn check_port_bound_by_program(
     mapping: &PortMapping,
     target: &Target,

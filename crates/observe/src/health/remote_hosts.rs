@@ -158,7 +158,7 @@ pub fn request_health_from_agents(
 
     let mut agents = host_list::list_with_agents(ctx)?;
     agents.remove(&ctx.host);
-    // Ask just the hosts that can answer: those with a running agent that is recent enough.
+    // Ask just the hosts that can answer: those with a running agent of release 0.4 or later.
     let hosts_to_query = agents
         .iter()
         .filter(|(_, agent)| {

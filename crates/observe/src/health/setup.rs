@@ -70,8 +70,8 @@ pub fn check_installed_hooks_and_units(
     findings
 }
 
-/// Checks a hook, CDI or unit file: the program that it names must exist, only its owner may write
-/// it, and it must have no legacy options. A missing file gives only an informational finding.
+/// Checks a hook, CDI or unit file. The file must be writable only by its owner, have no legacy
+/// options, and name a program that exists. A missing file gives only an informational finding.
 fn check_installed_file(check_name: &str, path: &Path) -> Finding {
     let path_text = path.display();
     let program = match setup::read_program_path_from_hook_or_unit(path) {
@@ -290,8 +290,6 @@ fn check_cdi_file(ctx: &Context, path: &Path) -> Finding {
     // reports the store's failure.
     let is_outdated =
         || cdi_devices::render_spec_if_outdated(ctx, path).is_ok_and(|spec| spec.is_some());
-    // The contents are compared only if the file is otherwise in order, which is why `is_outdated`
-    // is a closure.
     if file_finding.status != FindingStatus::Ok || !is_outdated() {
         return file_finding;
     }
