@@ -138,8 +138,7 @@ impl ListAttachmentsCommand {
             return self.list_alias_matches(ctx, alias_matches);
         }
 
-        // Otherwise collect the attachments of the other hosts, if requested, and those of this
-        // host.
+        // Collect the attachments of the other hosts, if requested, and those of this host.
         let mut attachments = if self.all_hosts {
             list::remote_attachments(ctx, target, |record| self.matches_tenant(record))?
         } else {

@@ -221,8 +221,8 @@ fn append_subcommand_sections(command: &Command, page: &mut String) -> Result<()
         });
 
         append_section_heading(page, subcommand.get_bin_name().unwrap_or_default());
-        // If the subcommand has a long description, the body below shows that without its first
-        // paragraph, the summary. So print the summary here.
+        // `render_page_body` omits the first paragraph of a long description, which is the summary.
+        // So print the summary here.
         if subcommand.get_long_about().is_some()
             && let Some(about) = subcommand.get_about()
         {

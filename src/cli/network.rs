@@ -171,8 +171,8 @@ fn delete_network(ctx: &Context, name: &NetworkName, out: &ConsolePrinter) -> Re
     let is_being_removed = |candidate: &NetworkName, _: &NetworkSpec| candidate == name;
     stray_links::refuse_network_removal_if_strays(ctx, is_being_removed)?;
 
-    // Look at the network before it is deleted: a managed one has a Docker network that must go
-    // too.
+    // Look at the network before it is deleted: if netpipe provides its gateway, a Docker network
+    // mirrors it and must go too.
     let was_managed = matches!(network::find(ctx, name), Ok(Some(spec)) if spec.is_managed());
     let removed = network::delete(ctx, name)?;
     if was_managed {
@@ -192,7 +192,7 @@ enum NetworkChange {
 }
 
 impl NetworkChange {
-    /// Translates what `--exact` has done. `None` means that it found nothing to do.
+    /// Converts the action that `--exact` has taken. `None` means that the network already matched.
     fn from_exact_action(action: Option<ChangeAction>) -> Self {
         match action {
             Some(ChangeAction::Add) => Self::Created,
@@ -345,7 +345,7 @@ impl NetworkAddArgs {
     /// Returns the existing network if the command asks for an in-place update, and the network
     /// matches the command's other settings.
     ///
-    /// After `None`, the command is treated as a request to create the network.
+    /// If this returns `None`, the command is treated as a request to create the network.
     fn find_network_to_update_in_place(
         &self,
         ctx: &Context,
@@ -384,7 +384,7 @@ impl NetworkAddArgs {
         } else {
             stored.exit.clone()
         };
-        // A list or an exit on the command line replaces the kept one.
+        // An access list or `--exit` on the command line replaces the existing one.
         let new_lists = request
             .spec
             .default_access_lists()
@@ -477,7 +477,8 @@ impl NetworkAddArgs {
     }
 }
 
-/// Returns whether a link called `name` exists, or is a bridge that `attach` would create.
+/// Returns whether a link called `name` exists, or the name starts with `br`, so that `attach`
+/// would create it as a bridge.
 fn is_named_after_link(name: &str) -> bool {
     name.starts_with("br") || std::path::Path::new("/sys/class/net").join(name).exists()
 }
@@ -518,7 +519,7 @@ fn print_network_details(ctx: &Context, name: NetworkName, out: &ConsolePrinter)
     let view = NetworkView::from(&network);
     let mut details = json!(view);
     details["addresses"] = json!(addresses);
-    // Both forms are sent to the printer, which shows the one for its output mode.
+    // Pass both JSON and text to the printer, which shows only the form for its output mode.
     out.print_json(&details);
 
     let show_tenant_columns = view.spec.is_managed();
