@@ -150,11 +150,11 @@ impl FabricAdminClient {
         Err(too_many_conflicts_error())
     }
 
-    /// On the acting manager, records which hosts hold the CA's key, and rotates the CA if that is
-    /// due. Returns whether it attempted a write.
+    /// Records which hosts hold the CA's key, and rotates the CA if that is due. Runs on the acting
+    /// manager, the one that currently maintains the fabric. Returns whether it attempted a write.
     ///
-    /// `may_replace` is false while a store member awaits removal, because its host would not get
-    /// the new key.
+    /// `may_replace` allows the rotation. It is false while a store member awaits removal, because
+    /// that member's host would not get the new key.
     pub(super) fn reconcile_ca(
         &self,
         state_dir: &Path,

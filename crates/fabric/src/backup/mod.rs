@@ -78,8 +78,8 @@ pub fn write_and_record_backup(ctx: &Context, path: &Path) -> Result<BackupSumma
 }
 
 /// Returns whether a key is useful in a restored store. Join tokens are not, because they may be
-/// used up or revoked by then. The hosts' marker keys are not either, because they hold revisions
-/// of this store.
+/// used up or revoked by then. The hosts' bookkeeping keys, such as the one that notes a host's
+/// last write, are not either, because they hold revisions of this store.
 fn should_back_up_key(key: &[u8]) -> bool {
     !key.starts_with(&keys::join_tokens_prefix())
         && !key.starts_with(&keys::all_hosts_marks_and_queries_prefix())

@@ -70,7 +70,7 @@ const MAX_PROBED_PEERS: usize = 32;
 /// How many hosts are probed at once for a working store.
 const MAX_PARALLEL_PROBES: usize = 64;
 
-/// How often to try for two adjacent free ports.
+/// How many times to try for two adjacent free ports.
 const MAX_PORT_ATTEMPTS: usize = 100;
 
 /// The result of a successful `netpipe fabric restore`.
@@ -220,8 +220,9 @@ impl<'a> RestoreStagingDir<'a> {
             None => self.build_new_host_membership(&survey.hosts, underlay_options)?,
         };
 
-        // Refuse to replace a store that still works, and make the new one supersede all that the
-        // hosts have seen. With the fabric's own store, this host becomes its one voter.
+        // Refuse to replace a store that still works, and give the new store a higher generation
+        // than any responding host has seen. Unless the store is an external etcd, this host
+        // becomes its only Raft voter.
         let uses_own_store = membership.etcd.is_none();
         join::require_same_store(self.host, &membership)?;
         if uses_own_store {
@@ -340,7 +341,8 @@ impl<'a> RestoreStagingDir<'a> {
         let name = &self.host.standalone_ctx.host;
         let fabric = &self.backup.fabric;
         let FabricHosts(hosts_by_name) = hosts;
-        // The other hosts that can be reached decide this host's address and MTU.
+        // Choose this host's address and MTU by the paths to the other hosts that are not behind
+        // NAT.
         let peers: Vec<_> = hosts_by_name
             .iter()
             .filter(|(other_name, (_, vtep))| *other_name != name && !vtep.behind_nat)
@@ -368,7 +370,7 @@ impl<'a> RestoreStagingDir<'a> {
             Some(mtu) => mtu,
             None => underlay::probe_path_mtu(local, &peers)?,
         };
-        // Take over the namesake's number if there is a namesake, and otherwise a free one.
+        // Reuse the host number of a lost host with the same name, or else take a free number.
         let used_numbers: BTreeSet<_> = hosts_by_name
             .values()
             .map(|(node, _)| node.number)
@@ -398,8 +400,8 @@ impl<'a> RestoreStagingDir<'a> {
         membership: &FabricMembership,
         hosts: &FabricHosts,
     ) -> Result<()> {
-        // Probe every reachable host, not just the backup's managers, because the managers may have
-        // changed since.
+        // Probe every host that is not behind NAT, not just the backup's managers, because the
+        // managers may have changed since.
         let reachable_hosts = hosts.0.values().filter(|(_, vtep)| !vtep.behind_nat);
         let addresses: Vec<_> = reachable_hosts.map(|(_, vtep)| vtep.address).collect();
         let probe = |chunk| {
@@ -494,8 +496,8 @@ impl<'a> RestoreStagingDir<'a> {
         let admin = self.open_external_etcd(membership)?;
         let is_in_use = self.is_etcd_in_use(&admin, &membership.name, responses)?;
 
-        // An empty etcd needs no checks. One that has a fabric's record must have this fabric's,
-        // and be abandoned.
+        // An etcd without a fabric needs no checks. If it has a fabric, that must be the backup's
+        // fabric, and no longer in use.
         if let Some(stored_fabric) = fabric::read_fabric_record(&admin.kv)? {
             if stored_fabric.id != membership.fabric.id {
                 return Err(Error::conflict("the etcd has another fabric").with_hint(
@@ -582,8 +584,8 @@ impl<'a> RestoreStagingDir<'a> {
         }
 
         self.ca.install(state_dir)?;
-        // Marking the old member as superseded makes the controller install the restored data. The
-        // controller clears the mark once it has done so.
+        // Setting `is_member_superseded` makes the controller replace the data of this host's store
+        // member with the restored data. The controller then clears the flag.
         FabricMembership::update_file(state_dir, |stored| {
             *stored = FabricMembership {
                 is_member_superseded: membership.votes,
@@ -591,7 +593,7 @@ impl<'a> RestoreStagingDir<'a> {
             };
         })?;
 
-        // Wait for the controller to clear the mark, but go on after the timeout.
+        // Wait for the controller to clear `is_member_superseded`, but go on after the timeout.
         let has_switched = || {
             FabricMembership::read(state_dir)
                 .map(|current| current.is_none_or(|current| !current.is_member_superseded))
@@ -661,7 +663,8 @@ impl<'a> RestoreStagingDir<'a> {
     }
 }
 
-/// Begins a new epoch, which gives the restored fabric a generation above any that a host has seen.
+/// Gives the restored fabric a generation number above those in all `responses`, so that the hosts
+/// switch to the new store.
 fn begin_epoch_after_all_responses(
     membership: &mut FabricMembership,
     responses: &HostListsByRespondingHost,

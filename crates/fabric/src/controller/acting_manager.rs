@@ -87,8 +87,8 @@ pub fn is_acting_manager(
 }
 
 impl ActingManager {
-    /// Resets the timers of unreachable hosts. Called on a manager that is not acting, because it
-    /// does not see those hosts return.
+    /// Resets the timers of unreachable hosts. Called while another manager is the acting one,
+    /// because this manager then does not notice when a host returns.
     pub fn reset_unreachable_timers(&mut self) {
         self.unreachable_since.clear();
     }
@@ -126,8 +126,8 @@ impl ActingManager {
         let Some(step) = step else {
             return Ok(may_promote_soon(&snapshot, &role_states));
         };
-        // If a candidate fails the probe, nothing is applied. The next round then plans without
-        // that host.
+        // If a host that is to become a manager does not accept connections, nothing is applied.
+        // The next round then plans without that host.
         if self.probe_candidates(&step, &snapshot) {
             tracing::info!(?step, "changing the managers");
             apply_manager_or_raft_member_change(admin, step, &snapshot.hosts)?;
@@ -210,8 +210,8 @@ impl ActingManager {
             name: name.to_owned(),
             number: node.number,
             is_manager: node.manager,
-            // A host can become a manager unless others cannot reach it, it is leaving the fabric,
-            // or it has failed a probe.
+            // A host can become a manager unless it is behind NAT, is leaving the fabric, or has
+            // failed a connection probe.
             is_eligible: !vtep.behind_nat
                 && !vtep.leaving
                 && !self.skipped_candidates.contains(name),

@@ -1,4 +1,5 @@
-//! Keeps the membership's address and MTU in step with the host's network configuration.
+//! Keeps the address and MTU that this host uses for the fabric's tunnels in step with the host's
+//! network configuration.
 
 use super::Controller;
 use crate::underlay;

@@ -64,8 +64,9 @@ impl Controller {
         files.install(&ca, None)
     }
 
-    /// Saves the removed hosts locally, and publishes which CA this host has. Polls the managers
-    /// instead while the store is unreachable or records a different CA.
+    /// Saves the store's list of removed hosts in a local file, and records in the store which CA
+    /// this host has. While the store is unreachable or names a different CA, polls the managers
+    /// instead of recording the CA.
     pub(super) fn sync_removals_and_ca(
         &self,
         membership: &FabricMembership,

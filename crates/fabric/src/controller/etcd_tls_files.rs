@@ -36,7 +36,7 @@ pub(super) struct RejectedTlsFiles {
     at: Instant,
 }
 
-/// A copy whose original has changed, with the original's content.
+/// A TLS file in the state directory whose original has changed, with the original's content.
 #[derive(PartialEq)]
 struct Renewal {
     copy: FabricFileName,
@@ -57,8 +57,9 @@ struct ChangeTime {
     nanoseconds: i64,
 }
 
-/// Copies the renewed originals over this host's copies, but only if etcd accepts them.
-/// `last_rejected` is the caller's memory between calls, by which a retry is delayed.
+/// Copies the administrator's renewed TLS files, the originals, over the copies in the state
+/// directory, but only if etcd accepts them. `last_rejected` remembers rejected files between
+/// calls, to delay the next attempt.
 ///
 /// Changed originals may be unusable for two reasons. A renewal may be half done, with a new
 /// certificate but the old key. And the paths come from the host that created the fabric, so on
@@ -92,7 +93,8 @@ pub(super) fn copy_renewed_client_certs_if_accepted(
     Ok(())
 }
 
-/// Compares the three originals with their copies.
+/// Compares the administrator's CA, key and certificate files with their copies in the state
+/// directory.
 fn plan_update(
     state_dir: &Path,
     membership: &FabricMembership,
