@@ -49,7 +49,7 @@ pub(crate) fn find_chain_with_bypassed_rule(
     flow: &SimulatedFlow,
     router_forward: &PortForward,
 ) -> Result<Option<String>> {
-    // Leave the client's address open, so that a rule counts whichever clients it is meant for.
+    // Simulate any source address, so that a rule counts whichever clients it is meant for.
     let published_flow = SimulatedFlow {
         has_any_source: true,
         ..flow.clone()

@@ -84,8 +84,9 @@ pub fn check_outbound_access(
         // The replies have to get back in, too.
         collector.check_flow(&flow.reply_flow())?;
 
-        // A container engine shows no warning when it publishes a port, so suggest the rule for
-        // published ports together with the outbound rules.
+        // A warning about the inbound direction would go unseen when a container engine later
+        // publishes a port. So suggest the rule for published ports now, together with the outbound
+        // rules.
         if is_blocked {
             collector.check_flow(&build_published_port_sample_flow(&flow, name))?;
         }

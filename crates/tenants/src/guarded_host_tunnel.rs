@@ -81,9 +81,9 @@ fn write_container_drop_nft_rules(ctx: &Context) -> Result<()> {
         .map_err(|error| error.with_prefix("cannot keep containers out of the tunnel"))
 }
 
-/// Brings the rules up to date after a tunnel operation, and returns the operation's `outcome`.
-/// This removes the drop rules of endpoints that were deleted or rolled back. A leftover drop rule
-/// is harmless, so a failure is only a warning.
+/// Brings the drop rules up to date after a tunnel operation, and returns the operation's
+/// `outcome`. This removes the drop rules of tunnels and peers that were deleted or rolled back. A
+/// leftover drop rule is harmless, so a failure is only a warning.
 fn resync_rules_after<T>(ctx: &Context, outcome: Result<T>) -> Result<T> {
     if outcome.is_ok() {
         sync_nat_with_host_routing(ctx);

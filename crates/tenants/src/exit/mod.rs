@@ -1,4 +1,4 @@
-//! Exits: a tenant's own address, link or gateway for outbound traffic.
+//! A tenant's *exit*: the host link or source address that the tenant's outbound traffic must use.
 
 pub mod compare;
 pub mod desired;

@@ -33,7 +33,8 @@ const MAX_CANDIDATES_IN_HINT: usize = 12;
 
 type NamedNetworkRecord = (NetworkName, NetworkRecord);
 
-/// Rejects a network's exit if it is new to the tenant and cannot be enforced. Changes nothing.
+/// Rejects a network's exit if the exit cannot be enforced. An exit that the tenant already has is
+/// accepted without a check. Changes nothing.
 pub(crate) fn validate_network_exit(
     ctx: &Context,
     name: &NetworkName,

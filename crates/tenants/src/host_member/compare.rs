@@ -48,8 +48,9 @@ const MIN_NON_DEFAULT_PREFIX_LEN: u8 = 8;
 /// of that use for error messages.
 pub type SubnetHostRoutesElsewhere = (IpNetwork, String);
 
-/// Converges the host's table and routes for its membership in tenants' networks, and returns
-/// whether anything changed. Takes the routes lock only if there is something to change.
+/// Updates the nftables table and the routes that the host needs for its own attachments to
+/// tenants' networks, and returns whether anything changed. Takes the routes lock only if there is
+/// something to change.
 pub(crate) fn converge_host_member(ctx: &Context) -> Result<bool> {
     if plan_host_filter_and_route_changes(ctx)?.is_empty() {
         return Ok(false);
@@ -77,7 +78,8 @@ pub(crate) fn plan_host_filter_and_route_changes(ctx: &Context) -> Result<Vec<Pl
 
     let mut changes = Vec::from_iter(plan_filter_table_change(ctx, read_result?, &members)?);
     let managed_networks = lookup::read_managed_networks(ctx)?;
-    // Two tenants may have the same subnet. The member that comes first gets the route.
+    // Two tenants may have the same subnet. The route then goes through the host's attachment that
+    // is listed first.
     let mut planned_subnets = Vec::new();
     for member in &members {
         changes.extend(plan_host_routes_to_tenant_subnets(
@@ -112,7 +114,8 @@ fn plan_leftover_table_deletion(
     Ok(Some(deletion))
 }
 
-/// Plans the table for the host's `members`. Fails if the existing table belongs to another store.
+/// Plans the nftables table for `members`, the host's own attachments. Fails if the existing table
+/// belongs to another netpipe database on this host.
 fn plan_filter_table_change(
     ctx: &Context,
     existing: Option<NftTableSnapshot>,
@@ -168,7 +171,7 @@ pub fn list_destinations_used_by_host(
         destinations.extend(other.addresses.iter().map(describe));
     }
 
-    // Add the host's specific routes and its addresses, except those on the member's link.
+    // Add the host's specific routes and its addresses, except those on the link of `member`.
     let (main_routes, other_tables) = policy_routing::list_routes_and_rules(&mut host)
         .or_fail_with(|| "cannot read the host's routes".into())?;
     let routes = main_routes

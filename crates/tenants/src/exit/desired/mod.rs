@@ -32,9 +32,9 @@ use netpipe_sys::route::tenant_exit_rule::TenantExitRule;
 const ROUTING_TABLE_BASE: u32 = 7_110_000;
 
 /// The priority of the exits' routing rules, unless a competing rule would come first. Rules with
-/// smaller numbers come first, and Tailscale's rules start at 5210. The numbers below this one stay
-/// free, because wg-quick adds rules without a priority, and the kernel then counts down from the
-/// first rule.
+/// smaller numbers come first, and Tailscale's rules start at 5210. This number leaves room below
+/// it for wg-quick, which adds rules without a priority: the kernel numbers each such rule one
+/// below the first rule after `local`.
 const ROUTING_RULE_PRIORITY: u32 = 5000;
 
 /// The ID of the `local` routing table, which has the host's own addresses (linux/rtnetlink.h).
@@ -49,7 +49,7 @@ pub fn is_exit_routing_table(table: u32) -> bool {
 #[derive(Debug)]
 pub struct ResolvedExit {
     pub tenant: TenantName,
-    /// The tenant's number.
+    /// The tenant's number, from which its uplink's name and its routing table's ID are derived.
     pub number: u16,
     /// The exit as the user specified it.
     pub exit: TenantExitSelector,
@@ -85,8 +85,9 @@ impl ResolvedExit {
     }
 
     /// Returns the exit's two routing rules, with a priority ahead of all `others` that could route
-    /// the tenant's packets. The second rule stops a VPN's default route from capturing the
-    /// replies. Returns no rules if the exit requires no particular link.
+    /// the tenant's packets. The first selects the exit's table for outbound packets. The second
+    /// routes replies to the tenant by the main table, so that a VPN's default route cannot capture
+    /// them. Returns no rules if the exit requires no particular link.
     pub fn desired_routing_rules(&self, others: &[RoutingRule]) -> Vec<TenantExitRule> {
         if self.required_egress_link().is_none() {
             return Vec::new();

@@ -110,8 +110,8 @@ pub fn parse_uplink_from_set_element(element: &SetElement) -> Option<&str> {
     }
 }
 
-/// Builds the first rule of most chains, which accepts the packets that do not come from a tenant
-/// with an exit.
+/// Builds the rule that accepts the packets that do not come from a tenant with an exit, so that
+/// they skip the rest of the chain.
 fn build_non_exit_accept_rule() -> NftRule {
     rule!("no tenant with an exit" => NftExpr::NotIn(TENANT_UPLINKS_SET.into(), vec![SetKeyField::Link(Source)]), Accept)
 }
@@ -270,8 +270,8 @@ fn build_wrong_snat_drop_rules() -> Vec<NftRule> {
 /// leave the host.
 fn build_local_container_accept_rules(nat: &HostNatConfig) -> Vec<NftRule> {
     let bridges = nat.gateways.iter().map(|(_, bridge, _)| bridge.as_str());
-    // Containers sit behind NAT's bridges, behind the routers' uplinks, or on the bridges of Docker
-    // and Podman.
+    // Containers sit on netpipe's bridges with NAT, behind the routers' uplinks, or on the bridges
+    // of Docker and Podman.
     let link_patterns =
         BTreeSet::from_iter(bridges.chain([UPLINK_IFNAME_PATTERN, "docker*", "br-*", "podman*"]));
     let accept = |name| rule!("containers of this host" => match_ifname(Destination, name), Accept);
