@@ -139,7 +139,8 @@ pub(super) fn list_own_accept_rules(family: IpFamily) -> Result<Vec<ForwardAccep
 }
 
 /// Appends the rule to its chain and deletes netpipe's earlier rules for the same traffic. Does
-/// nothing if such a rule is already in the right position.
+/// nothing if one of those already comes after every other program's rule that may block the
+/// traffic.
 pub(super) fn ensure_accept_rule_appended(rule: &ForwardAcceptRule) -> Result<()> {
     // Without a `filter` table there are no rules to compare with, and appending creates the table.
     let Some(snapshot) = read_forward_policy_and_rules(rule.family)? else {
@@ -334,8 +335,8 @@ fn parse_own_rule(family: IpFamily, line: &str) -> Option<ForwardAcceptRule> {
     (format_rule_line(&rule) == line).then_some(rule)
 }
 
-/// Parses `-s SUBNET` or `-d SUBNET`. That is a NAT subnet's rule if the link on the same side
-/// follows in `later_words`, and otherwise a route's rule.
+/// Parses `-s SUBNET` or `-d SUBNET`. The rule is a NAT subnet's if `later_words` start with `-i`
+/// (after `-s`) or `-o` (after `-d`), and otherwise a direct route's.
 fn parse_subnet_subject<'a>(
     address_flag: &str,
     subnet: &str,
@@ -359,8 +360,8 @@ fn parse_subnet_subject<'a>(
     Some(AcceptRuleMatch::Nat(nat_match))
 }
 
-/// Formats the rule as iptables lists it. The mark is quoted because it contains a colon, and
-/// quotes inside it are escaped (`xtables_save_string` in libxtables/xtables.c).
+/// Formats the rule as iptables lists it. The rule's comment is quoted because it contains a colon,
+/// and quotes inside it are escaped (`xtables_save_string` in libxtables/xtables.c).
 fn format_rule_line(rule: &ForwardAcceptRule) -> String {
     let mut mark = String::from("\"");
     for c in rule.subject.owner_comment().chars() {

@@ -106,8 +106,8 @@ enum RuleSelection {
     MissingOrMisplaced,
 }
 
-/// Returns the accept rules that the bridge needs, and that are missing or misplaced. Changes
-/// nothing.
+/// Returns the accept rules that the bridge needs, and that are missing or misplaced (before
+/// another program's rule that may block the same traffic). Changes nothing.
 ///
 /// `bridge_flags` are the bridge's own `nf_call_*` options. If br_netfilter is off for the bridge,
 /// the result is empty, and the call costs only two reads of /proc.
@@ -147,8 +147,8 @@ pub fn is_bridge_netfilter_on(family: IpFamily, bridge_flags: BridgeNfCallFlags)
     Ok(is_on_for_all_bridges || family.is_bridge_nf_call_enabled(bridge_flags))
 }
 
-/// Returns whether nf_tables has an active foreign table whose name is not one that iptables or a
-/// container engine uses. Costs one request, regardless of the number of chains.
+/// Returns whether nf_tables has an active table that is not netpipe's, and whose name is not one
+/// that iptables or a container engine uses. Costs one request, regardless of the number of chains.
 pub fn has_tables_besides_iptables_and_engines() -> Result<bool> {
     const IPTABLES_AND_ENGINE_TABLES: [&str; 7] = [
         "filter",
@@ -218,7 +218,8 @@ fn nat_match_family(nat_match: &LinkAndSubnetMatch) -> IpFamily {
     IpFamily::from_ip(nat_match.subnet.ip())
 }
 
-/// Converts the `matches` of `family` to subjects. Fails if a rule cannot express one of them.
+/// Converts the `matches` of `family` to `AcceptRuleMatch` values. Fails if a rule cannot express
+/// one of them.
 fn validate_nat_subjects(
     matches: &[LinkAndSubnetMatch],
     family: IpFamily,
@@ -237,7 +238,8 @@ fn validate_nat_subjects(
     Ok(subjects)
 }
 
-/// Plans one accept rule for each subject and each backend whose FORWARD policy is DROP.
+/// Plans one accept rule for each kind of traffic that `build_subjects` returns, in each backend
+/// (nf_tables or legacy iptables) whose FORWARD policy is DROP.
 ///
 /// `build_subjects` is called only if such a backend exists, so a name that is invalid in a rule
 /// causes no error on other hosts.
@@ -297,8 +299,8 @@ fn read_dropping_chains(nft: &mut NftBackend, family: IpFamily) -> Result<Vec<Dr
 }
 
 /// Returns the entries of `rules` that are not installed at any position in the firewall. Unlike
-/// the `missing_*` functions, this omits misplaced rules. `R` is a rule of any kind, such as a
-/// `BridgeAcceptRule` or a `RouteAcceptRule`.
+/// the `missing_*` functions, this omits rules that are installed in the wrong position. `R` is a
+/// rule of any kind, such as a `BridgeAcceptRule` or a `RouteAcceptRule`.
 pub fn accept_rules_not_yet_installed<R: Clone>(rules: &[R]) -> Result<Vec<R>>
 where
     for<'r> ForwardAcceptRule: From<&'r R>,
@@ -346,7 +348,7 @@ where
     Ok(())
 }
 
-/// Removes these rules if they carry netpipe's mark, including duplicates that a restored table may
+/// Removes `rules` if they carry netpipe's comment, including duplicates that a restored table may
 /// contain. Succeeds if a rule, its chain or its table does not exist.
 ///
 /// All nf_tables rules are removed in one transaction, so removing a bridge's IPv4 and IPv6 rules

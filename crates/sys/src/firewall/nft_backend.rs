@@ -79,14 +79,16 @@ impl NftBackend {
     }
 
     /// Appends each rule to its chain and deletes netpipe's earlier rules for the same traffic,
-    /// unless such a rule is already in the right position. All changes are one transaction.
+    /// unless one of those already comes after every other program's rule that may block the
+    /// traffic. All changes are one transaction.
     pub(super) fn add_rules(&mut self, rules: &[&ForwardAcceptRule]) -> Result<()> {
         let outcome = self.commit_edits_with_retry(rules, |rule, entries| {
             if is_own_rule_after_blockers(entries, &rule.subject) {
                 return Vec::new();
             }
-            // The rule is missing, or comes before a foreign rule that it must not override. Any
-            // existing copy is deleted in the same transaction that appends the new one.
+            // The rule is missing, or comes before another program's rule that it must not
+            // override. Any existing copy is deleted in the same transaction that appends the new
+            // one.
             let mut edits = build_own_rule_delete_requests(rule, entries, &IptablesChainName::ALL);
             edits.push(build_append_request(rule));
             edits
@@ -170,7 +172,8 @@ impl NftBackend {
     }
 }
 
-/// Returns the edits that `plan_edits` wants for each rule. Lists only the families that have rules.
+/// Returns the edits that `plan_edits` wants for each rule. Reads the kernel's chains only for the
+/// IP families that occur in `rules`.
 fn plan_batch(
     nf: &mut NfnetlinkSocket,
     rules: &[&ForwardAcceptRule],

@@ -132,9 +132,9 @@ fn emit_ct_load(attrs: &mut AttributeWriter, key: u32, direction: Option<u8>, re
     });
 }
 
-/// Loads the real address of the connection's client or server into `register`. Conntrack has it as
-/// the source address of the original direction for the client, and of the reply direction for the
-/// server.
+/// Loads the address that the connection's client or server really has, whatever NAT makes of it,
+/// into `register`. Conntrack has it as the source address of the original direction for the
+/// client, and of the reply direction for the server.
 pub(super) fn emit_ct_address_load(
     attrs: &mut AttributeWriter,
     family: IpFamily,
@@ -157,8 +157,8 @@ pub(super) fn emit_original_daddr_load(attrs: &mut AttributeWriter, family: IpFa
     emit_ct_load(attrs, key, Some(IP_CT_DIR_ORIGINAL), FIRST_REGISTER);
 }
 
-/// Loads the real port of the connection's client or server, which is the source port of the
-/// direction in which that end sends.
+/// Loads the port that the connection's client or server really uses, whatever NAT makes of it.
+/// That is the source port of the direction in which that end sends.
 pub(super) fn emit_ct_port_load(attrs: &mut AttributeWriter, side: PacketSide, register: u32) {
     emit_ct_load(
         attrs,

@@ -43,7 +43,7 @@ pub(super) const FIRST_REGISTER: RegisterIndex = 0;
 
 /// The TCP option kind for the maximum segment size (RFC 9293 section 3.2).
 const TCPOPT_MAXSEG: u8 = 2;
-/// The offset of the size in that option, after its kind and length.
+/// The offset of the size in the TCP MSS option, after its kind and length.
 const MSS_OFFSET: u32 = 2;
 const MSS_BYTES: u32 = 2;
 
@@ -611,7 +611,7 @@ pub(super) fn emit_mss_clamp(attrs: &mut AttributeWriter) {
         data.put_be32(NFTA_RT_KEY, NFT_RT_TCPMSS);
     });
 
-    // Convert that size to network byte order.
+    // Convert the MSS to network byte order.
     emit_named_expr_element(attrs, "byteorder", |data| {
         data.put_be32(NFTA_BYTEORDER_SREG, NFT_REG_1);
         data.put_be32(NFTA_BYTEORDER_DREG, NFT_REG_1);
