@@ -31,7 +31,8 @@ pub enum WriteOutFormat {
     Table,
 }
 
-/// A subcommand's response, which can be printed in every output format.
+/// A subcommand's response, with a method for each output format. The `fields` and `table` formats
+/// are optional.
 pub trait PrintableResponse {
     /// Writes the response in etcdctl's `simple` format.
     fn write_simple_format(&self, output: &mut OutputBuffer);

@@ -373,7 +373,7 @@ impl ServiceListArgs {
     }
 
     /// Lists the announced addresses after listing the tenants' services has failed with `error`.
-    /// Returns `error` if there is nothing else to list.
+    /// Returns `error` instead with `--tenant`, or if the host uses the embedded store.
     fn print_announced_only(
         &self,
         connect: &KvConnectionArgs,
@@ -628,8 +628,8 @@ async fn pick_address_and_print_or_run(
     Ok(())
 }
 
-/// Claims an address for the session, and runs the command with it. Returns the command's exit
-/// status.
+/// Picks the least used address, records its use under the session's lease, and runs the command
+/// with it. Returns the command's exit status.
 async fn run_with_least_used_address(
     remote: &KvServerConnection,
     session: &mut LeaseSession<'_>,
@@ -668,8 +668,8 @@ async fn claim_least_used_address(
         let uses = read_shared_and_usage_keys(remote, &shared_key).await?;
         let address = pick_least_used_address(&shared_key, addresses, &uses);
 
-        // Record that this client uses the address, unless another client has claimed an address
-        // since the read.
+        // Record that this client uses the address, unless another client has recorded a use since
+        // the read.
         let last_write = uses.iter().find(|kv| kv.key == shared_key.as_bytes());
         let is_unchanged = Compare::mod_revision_equals(
             shared_key.clone(),
@@ -688,7 +688,8 @@ async fn claim_least_used_address(
     }
 }
 
-/// Reads the shared key and the usage keys below it, in one range that starts at the shared key.
+/// Reads `shared_key`, which is `service-uses/NAME`, and the keys of the uses below it, in one
+/// range request.
 async fn read_shared_and_usage_keys(
     remote: &KvServerConnection,
     shared_key: &str,
@@ -699,7 +700,7 @@ async fn read_shared_and_usage_keys(
     Ok(call_rpc!(remote.call_with_failover(kv.range(request)))?.kvs)
 }
 
-/// Returns the first of the addresses that have the fewest keys among `uses`.
+/// Returns the address that has the fewest keys among `uses`. In a tie, the first one wins.
 fn pick_least_used_address(
     shared_key: &str,
     addresses: &[AnnouncedAddress],

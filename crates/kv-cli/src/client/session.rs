@@ -70,8 +70,8 @@ impl<'a> LeaseSession<'a> {
         self.lease_id
     }
 
-    /// Starts a session, and waits until `acquire` gets a lock or leadership with its lease.
-    /// Waiting means having a key in a queue.
+    /// Starts a session, and waits until `acquire` gets a lock or leadership with its lease. While
+    /// it waits, the client has a key in the store that keeps its place in the queue.
     ///
     /// If the cluster member becomes unreachable, joins the queue again with a new lease. The old
     /// lease would be unsafe, because that member may still delete the key that was written with
@@ -84,7 +84,8 @@ impl<'a> LeaseSession<'a> {
     where
         F: Future<Output = Result<T>>,
     {
-        // These handlers cover the time between two sessions.
+        // Each session has its own signal handlers. These catch a signal while a replacement
+        // session is being started.
         let mut signals = TerminationSignals::install_handlers()?;
         let mut session = Self::start(remote, ttl).await?;
         loop {
