@@ -190,7 +190,7 @@ fn has_either_end_restarted(drift: &[Drift]) -> bool {
         .any(|item| *drift_at_either_end(item) == Drift::NewNamespace)
 }
 
-/// Returns the drift itself, without the wrapper that places it at the peer's end.
+/// Unwraps `Drift::Peer`, so that a difference counts alike at either end of a veth pair.
 fn drift_at_either_end(item: &Drift) -> &Drift {
     match item {
         Drift::Peer(peer_drift) => peer_drift,
@@ -250,7 +250,8 @@ fn prune_with_running_target(
     Ok(None)
 }
 
-/// Prunes a locked attachment whose container is not running. Returns what was done, if anything.
+/// Prunes a locked attachment whose container is stopped, or has been replaced by a new one of the
+/// same name. Returns what was done, if anything.
 fn prune_with_stopped_target(
     ctx: &Context,
     record: &AttachmentRecord,

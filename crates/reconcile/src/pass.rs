@@ -179,8 +179,8 @@ fn list_objects_in_scope(ctx: &Context, scope: ReconcileScope<'_>) -> Result<Vec
 
     for kind in ObjectKind::ALL {
         let objects_of_kind = match kind {
-            // Skip these kinds: Compose claims are only pruned, each attachment reports its own
-            // missing rules, and record problems are already listed.
+            // Skip these kinds: the records of Compose services are left to pruning, each
+            // attachment reports its own missing rules, and record problems are already listed.
             ObjectKind::Claim | ObjectKind::Rules | ObjectKind::Records => continue,
             ObjectKind::Attachment => list_attachments(ctx, scope)?,
             _ => kind.list_objects(ctx)?,
@@ -377,8 +377,8 @@ pub fn prune_objects_and_remove_orphans(
     let mut report = PruneReport::default();
 
     for kind in ObjectKind::ALL.into_iter().rev() {
-        // Free the reserved addresses before pruning Compose claims, because an address keeps a
-        // claim's network from being removed.
+        // Free the reserved addresses before pruning the records of Compose services, because an
+        // address keeps a service's network from being removed.
         if kind == ObjectKind::Claim {
             let freed = free_engine_reservations(ctx, &mut report.actions);
             ctx.interrupt.fail_if_interrupted()?;

@@ -228,8 +228,8 @@ impl NetavarkNetwork {
         Ok(self.internal || self.translated_options()?.no_default_route)
     }
 
-    /// Returns the IPAM driver. Before `create`, that is the value of `--ipam-driver`, if any.
-    /// Afterwards it is `dhcp`, `none` or `netpipe`.
+    /// Returns the IPAM driver. Until the plugin's `create` command has run, that is the value of
+    /// `--ipam-driver`, if any. Afterwards it is `dhcp`, `none` or `netpipe`.
     pub fn ipam_driver(&self) -> Option<&str> {
         Some(self.ipam_options.as_ref()?.get("driver")?.as_str())
             .filter(|driver| !driver.is_empty())
@@ -247,7 +247,8 @@ impl NetavarkNetwork {
             .is_some_and(|ips| ips.contains(&ip))
     }
 
-    /// Returns a subnet's gateway, or `None` if it has none or Podman invented it.
+    /// Returns a subnet's gateway, or `None` if it has none, or if Podman filled it in without the
+    /// user or netpipe having chosen it.
     ///
     /// Networks from earlier releases do not record who chose a gateway, so their gateways are
     /// always returned.
@@ -412,7 +413,8 @@ impl NetavarkNetwork {
         Ok(())
     }
 
-    /// Returns whether there are gateways, and each is only assumed or is the host without NAT.
+    /// Returns whether there are gateways, and each is either netpipe's guess or the host's own
+    /// address on the network's bridge, where the host does no NAT.
     fn may_all_lead_nowhere(&self, gateways: &[IpAddr]) -> bool {
         let may_lead_nowhere = |ip: &IpAddr| {
             self.has_ip_in_ipam_option(ASSUMED_GATEWAYS_KEY, *ip)

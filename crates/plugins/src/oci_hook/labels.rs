@@ -221,7 +221,7 @@ pub(super) fn add_services_and_ports_to_requests(
         return Ok(());
     }
 
-    // This is the last chance, so anything that no link has taken is an error.
+    // No further link will be added, so a service or port that no link has taken is an error.
     let unassigned = service_labels::find_unassigned_services_and_ports(offer, &served_links);
     if !unassigned.services.is_empty()
         && let Some(link) = new_links.first_mut()
@@ -288,7 +288,8 @@ fn list_links_from_engine(
     OtherContainerLink::from_records(ctx, &records)
 }
 
-/// Pairs each request with its network, in the order in which they choose their share.
+/// Pairs each request with its network, in the order in which the links get to take the labels'
+/// services and ports.
 fn order_by_preference<'a>(
     ctx: &Context,
     requests: &'a mut [AttachRequest],
