@@ -136,7 +136,6 @@ fn is_named_host(text: &str) -> bool {
     let Some(host_name) = text.strip_prefix("host@") else {
         return false;
     };
-    // The same symbols are allowed as the first character and in the rest of the name.
     let symbols = "._-";
     is_valid_name(host_name, MAX_HOST_NAME_BYTES, symbols, symbols)
 }

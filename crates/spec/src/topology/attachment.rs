@@ -158,7 +158,7 @@ fn parse_attachment(
     let peer_shape = parse_traffic_shape(&fields, "peer-shape", problems);
     let wait = fields
         .parse_one_with("wait", problems, parse_wait_as_bool_or_seconds)
-        // A missing or invalid `wait` and `wait: false` all end up as `None`.
+        // A missing `wait`, an invalid one and `wait: false` all end up as `None`.
         .flatten();
 
     // Build the attach request, unless the target or the link failed to parse.

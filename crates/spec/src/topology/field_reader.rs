@@ -68,8 +68,8 @@ pub(super) struct MappingFields<'n> {
     entries: Vec<(&'static str, &'n YamlMapEntry)>,
 }
 
-/// Reads a mapping, and adds a problem for each unknown or repeated key. Returns `None` if the node
-/// is not a mapping.
+/// Reads a mapping, and adds a problem for each unknown or repeated key. A null value counts as an
+/// empty mapping. Returns `None` for a list or any other scalar.
 pub(super) fn parse_mapping_with_known_keys<'n>(
     node: &'n YamlNode,
     path: &str,

@@ -33,7 +33,8 @@ impl<T: SettableOptions + Clone> CliOptionsAsYamlKeys<T> {
         };
         Self {
             args: command.get_arguments().map(with_field).collect(),
-            // Taking the options from an empty set of driver options yields their defaults.
+            // `DriverOptions` builds a `T` from a container engine's key-value options. Without
+            // any, each field gets the value of its environment variable, or its default.
             defaults: DriverOptions::default().take_options().ok(),
         }
     }

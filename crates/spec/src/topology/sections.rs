@@ -156,7 +156,7 @@ fn parse_bridge(
     problems: &mut FileProblems,
 ) -> Option<BridgeItem> {
     let initial_problem_count = problems.count();
-    // The name is parsed as a `LinkSpec`, so it may have a prefix that gives the kind of bridge.
+    // The name may have a prefix that gives the kind of bridge, as in `ovs:sw`.
     let name: Option<LinkSpec> = problems.ok_or_add(entry.position, path, entry.key.parse());
     let fields = parse_mapping_with_known_keys(&entry.node, path, &BRIDGE_KEYS, problems)?;
     // A port may be a mapping with keys of its own, which the option `--port` cannot express, so
