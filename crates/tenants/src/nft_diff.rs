@@ -132,8 +132,8 @@ pub(crate) fn plan_host_table_deletion(
     PlannedChange::from_step(description, &HostOrRouterNetns::Host, step)
 }
 
-/// Returns the error for a table on the host that belongs to another store. `verb` says what that
-/// store does with the table, and completes "another state directory … the nftables table".
+/// Returns the error for a table on the host that netpipe has created from another state
+/// directory. `verb` completes the message "another state directory … the nftables table".
 pub(crate) fn table_owned_by_other_store_error(name: &str, verb: &str) -> Error {
     let hint = format!("use that one; if it no longer exists: nft delete table inet {name}");
     let message = format!("another state directory {verb} the nftables table `{name}`");

@@ -40,10 +40,10 @@ pub fn lock_all_claims_on_host(ctx: &Context) -> Result<FileLock> {
     lock::acquire_exclusive(&ctx.state_dir, "compose", "all", &ctx.interrupt)
 }
 
-/// Records the topology that is being applied as a user of `objects`, no matter who created them.
+/// Records the topology (the file of `netpipe apply`) that is being applied as a user of `objects`.
 ///
 /// If no topology is being applied, records that a command uses them instead. Skips objects that
-/// have no record.
+/// have no record, or that are not removed with their last user anyway.
 pub fn claim_for_topology_or_command(
     ctx: &Context,
     objects: &[NetworkBridgeOrTunnelName],
@@ -79,8 +79,8 @@ pub fn claim_for_topology_or_command(
     Ok(())
 }
 
-/// Marks an object as inherited, so that its last user removes it even if that user did not create
-/// it. The caller must hold [`lock_all_claims_on_host`].
+/// Sets `inherited` in the record of a network, bridge or tunnel, so that its last user removes it
+/// even if that user did not create it. The caller must hold [`lock_all_claims_on_host`].
 pub(crate) fn mark_removable_by_last_user(
     ctx: &Context,
     object: &NetworkBridgeOrTunnelName,
@@ -115,7 +115,7 @@ fn update_object_users_with_retry(
     Err(concurrent_change_error(object))
 }
 
-/// Releases one user's claim on an object, and returns whether that removed the object.
+/// Ends one user's use of a network, bridge or tunnel, and returns whether that removed the object.
 ///
 /// `is_creator` says whether `user` created the object. The cases are:
 ///
@@ -125,8 +125,9 @@ fn update_object_users_with_retry(
 ///   permanent.
 /// - Another user leaves: the object stays. A topology is taken off the object's record.
 ///
-/// The caller must hold [`lock_all_claims_on_host`], unless the object is a network. If `user` is a
-/// Compose service or a Docker network, it must already be marked as leaving.
+/// The caller must hold [`lock_all_claims_on_host`], unless the object is a network. This does not
+/// change the record of a Compose service or Docker network, which counts as a user until that
+/// record is flagged for removal or no longer names the object.
 ///
 /// # Errors
 /// Returns a conflict if attachments, ports or addresses prevent the removal, or if the object is a
@@ -173,8 +174,8 @@ fn attempt_release(
     user: &ObjectUser,
     is_creator: bool,
 ) -> Result<ReleaseAttempt> {
-    // A user that did not create the object has nothing to release if the record says nothing about
-    // sharing: the object is then not inherited, and lists no further topologies.
+    // A user that did not create the object has nothing to do if `sharing` is empty: the record
+    // does not list that user, and only the creator removes such an object.
     let record = NetworkBridgeOrTunnelRecord::find(ctx, object)?;
     let recorded_users = record
         .as_ref()
@@ -241,7 +242,8 @@ fn attempt_removal(
     })
 }
 
-/// Removes an object regardless of who has claimed it, and returns whether it existed.
+/// Removes a network, bridge or tunnel regardless of its recorded users, and returns whether it
+/// existed.
 pub fn delete_object_despite_claims(
     ctx: &Context,
     object: &NetworkBridgeOrTunnelName,
@@ -306,9 +308,9 @@ fn write_network_users_if_unchanged(
     after.compose =
         after.sharing.inherited && !is_permanent_or_owned && after.sharing.topologies.is_empty();
 
-    // The record's field `users` marks a network as declared by Docker, and netpipe creates the
-    // container engines' matching networks only for records without that mark. So clear the mark
-    // once a command or a topology has taken the network over.
+    // The record's field `users` lists the Docker networks that declared this network. netpipe
+    // creates no matching engine networks for such a network, so clear the list once a command or a
+    // topology has taken the network over.
     let is_taken_over_from_docker = after.is_declared_by_docker() && is_permanent_or_owned;
     if is_taken_over_from_docker {
         after.users.clear();

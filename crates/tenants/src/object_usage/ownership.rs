@@ -31,8 +31,8 @@ impl fmt::Display for NetworkBridgeOrTunnelName {
     }
 }
 
-/// A command, topology or engine that has claimed an object. Attachments are not users: instead,
-/// removing an object fails while it has attachments.
+/// Something that keeps a network, bridge or tunnel from being removed. Attachments are not users:
+/// instead, removing an object fails while it has attachments.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ObjectUser {
     Command,
@@ -124,14 +124,14 @@ impl ObjectUsage {
         !sharing.permanent && (owner.is_some() || sharing.inherited || self.is_created_by_engine)
     }
 
-    /// Returns whether a release by `user` removes the object now. That needs `user` to be the last
-    /// user, and either the creator (`is_creator`) or the user of an inherited object.
+    /// Returns whether a release by `user` removes the object now. `user` must be the last user. It
+    /// must also be the creator (`is_creator`), unless the object is flagged as `inherited`.
     pub fn is_removed_when_released_by(&self, user: &ObjectUser, is_creator: bool) -> bool {
         (is_creator || self.recorded.sharing.inherited) && self.users_besides(user).is_empty()
     }
 
-    /// Returns the recorded users after `topology` has claimed the object. `None` means that a
-    /// command claims it. An object that outlives its last user records no claims.
+    /// Returns the recorded users with `topology` added. `None` stands for a command, which makes
+    /// the object permanent. Nothing is added to an object that outlives its last user anyway.
     pub(crate) fn users_after_claim(&self, topology: Option<&TopologyName>) -> RecordedObjectUsers {
         let mut users = self.recorded.clone();
         if !self.is_removed_with_last_user() {

@@ -68,9 +68,9 @@ impl NetworkBridgeOrTunnelRecord {
             sharing: sharing.clone(),
         };
         if let Self::Network(_, record) = self {
-            // Three marks in a network's record also mean that the network goes with its last user:
-            // an earlier release's `compose` flag, the placeholder that remains after Docker has
-            // released its address pools, and a declaration by a Docker network.
+            // Three other things in a network's record also mean that the network goes with its
+            // last user: an earlier release's `compose` flag, the placeholder that remains after
+            // Docker has released its address pools, and a declaration by a Docker network.
             let is_temporary = record.compose
                 || record.users == [NetworkRecord::PLACEHOLDER_USER]
                 || record.is_declared_by_docker();
@@ -224,7 +224,7 @@ fn docker_network_uses_object(
     Ok(links_of_docker_network(ctx, docker_network)?.contains(object))
 }
 
-/// Adds the Compose services that have claimed `object` to `usage`, except those that are leaving.
+/// Adds the Compose services that use `object` to `usage`, except those that have been taken down.
 /// Notes whether one of them has created the object.
 fn add_compose_users(
     usage: &mut ObjectUsage,
@@ -250,8 +250,8 @@ fn add_address_pool_users(usage: &mut ObjectUsage, network: &NetworkRecord) {
     for user in &network.users {
         // Only a network that was created for an engine lists users.
         usage.is_created_by_engine = true;
-        // The list also has entries that are no pools: the placeholder, and the Docker networks
-        // that declared the network, which `add_docker_users` counts.
+        // The list also has entries that are not pools: the placeholder that remains after the last
+        // pool, and the Docker networks that declared the network, which `add_docker_users` counts.
         let is_pool = user != NetworkRecord::PLACEHOLDER_USER
             && DockerNetworkRecord::user_id_to_key(user).is_none();
         if is_pool {

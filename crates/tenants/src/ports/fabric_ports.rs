@@ -198,7 +198,7 @@ impl<'r> LocalPortUser<'r> {
     }
 }
 
-/// Returns the claimed ports to which a local socket is bound.
+/// Returns the fabric-wide ports to which a local socket is bound.
 fn find_bound_ports(FabricPortClaims(claims): &FabricPortClaims) -> BTreeSet<(PortProtocol, u16)> {
     let mut bound_ports = BTreeSet::new();
     for protocol in PortProtocol::ALL {

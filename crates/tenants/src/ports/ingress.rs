@@ -53,7 +53,8 @@ const MANGLE_PRIORITY: i32 = libc::NF_IP_PRI_MANGLE;
 /// address check, which exempts the marked packets.
 const BEFORE_SOURCE_CHECK_PRIORITY: i32 = RAW_PRIORITY - 1;
 
-/// The bit that keeps the addresses of local clients apart from those of the uplinks.
+/// The bit that is set in the IPv6 SNAT address of a host's own clients, so that the address
+/// differs from those of the veth pairs between host and routers (uplinks).
 const LOCAL_CLIENT_ADDRESS_BIT: u128 = 1 << 32;
 
 impl ManagedNetworks {

@@ -187,8 +187,8 @@ fn list_ports_to_bind(
     Ok(keys.take(limit as usize).collect())
 }
 
-/// Returns the fabric-wide ports, except those that a local server already uses. That server can
-/// then also bind its port in the other IP family.
+/// Returns the fabric-wide ports, except those that a local server already uses. No socket is
+/// reserved for such a port, so that the server can bind it in the other IP family too.
 fn list_free_fabric_ports(ctx: &Context) -> Result<Vec<PublishedRange>> {
     let FabricPortClaims(mut claims) = port_claims::read_fabric_port_claims(ctx)?;
     for protocol in PortProtocol::ALL {
