@@ -117,8 +117,9 @@ fn collect_name_usage(records: &[AttachmentRecord]) -> NameUsage<'_> {
             .or_default()
             .insert(compose_service);
 
-        // Backends are intended replicas, and were counted above. A one-off job belongs to a
-        // Compose service, but does not answer to its name.
+        // Skip the backends of load-balanced services, which are intended replicas. Also skip a
+        // one-off job (`docker compose run`), which belongs to a Compose service but does not
+        // answer to its name.
         let answers_to_service_name = !backends.contains(&(project, compose_service))
             && record
                 .dns_names()
