@@ -141,7 +141,8 @@ impl AppliedStoreData {
         Ok(ApplyResponse::Alarms(affected))
     }
 
-    /// Applies a change to keys or leases atomically, and notifies the observer of its events.
+    /// Applies a change to keys or leases atomically, and passes its events to the observer, which
+    /// serves watches.
     fn apply_kv_change(&mut self, change: &StateMachineOperation) -> KvResult<ApplyResponse> {
         // Collecting events takes time, so skip it while nobody watches.
         let observer = self

@@ -2,7 +2,7 @@
 //! *checkpoints*.
 //!
 //! Applied commands are already durable in the Raft log, so their changes can stay in memory, and
-//! are read from there. Once they amount to 16 MiB, `checkpoint_if_due` *freezes* them and has a
+//! are read from memory. Once they amount to 16 MiB, `checkpoint_if_due` *freezes* them and has a
 //! blocking thread write them, while new commands collect in a fresh set. Commands wait only if
 //! that set reaches 32 MiB before the write is done. Afterwards the state switches to a new *view*
 //! of the database, which includes the frozen changes.

@@ -49,8 +49,8 @@ struct WatcherId {
 #[derive(Default)]
 pub struct WatchDispatcher {
     inner: Mutex<WatchDispatcherState>,
-    /// The number of watchers in `inner`. It is separate, so that each write can check it without
-    /// taking the lock.
+    /// The number of watchers in `inner`. It is kept outside the mutex, so that each write to the
+    /// store can check it without locking.
     watcher_count: AtomicUsize,
 }
 

@@ -49,7 +49,7 @@ const MAX_HISTORY_RESPONSE_BYTES: usize = 1024 * 1024;
 /// maximum size.
 const HISTORY_EVENTS_PER_READ: usize = 64;
 
-/// The number of reads of the history before yielding to other tasks: about 2048 events.
+/// The maximum number of reads of the history before yielding to other tasks: about 2048 events.
 const MAX_HISTORY_READS_PER_POLL: usize = 32;
 
 /// An upper bound on the bytes that protobuf adds to each event: the tag (1) and the length (5).
@@ -277,7 +277,7 @@ impl WatchResponseStream {
         self.pending_responses.pop_front().unwrap_or_default()
     }
 
-    /// Reads a batch of history for the next unsynced watcher.
+    /// Reads a batch of history for the next watcher that is behind the store's current revision.
     fn catch_up_next_watcher(&mut self) -> CatchUpStep {
         let (id, spec, start_revision) = {
             let mut state = self.stream.lock_state();
@@ -349,8 +349,8 @@ impl WatchResponseStream {
 
         let mut state = self.stream.lock_state();
         let watcher = state.watchers.get_mut(&id)?;
-        // The watcher stays in the stream's list, marked as compacted. `None` switches its progress
-        // notifications off, and the dispatcher stops delivering events to it.
+        // The watcher stays in the stream's map, to reserve its id. It gets no more progress
+        // notifications or events.
         watcher.compacted = true;
         watcher.progress_due = None;
         let key_range = Arc::clone(&watcher.spec.key_range);
@@ -429,8 +429,8 @@ impl WatchResponseStream {
                 if is_idle && has_started && watcher.is_progress_due() {
                     due_ids.push(*id);
                 }
-                // Assume that the next interval will be quiet. Sending an event to the watcher
-                // clears the flag again.
+                // Assume that the next interval will have no events. Sending an event to the
+                // watcher clears `progress_due` again.
                 watcher.set_progress_due(true);
             }
             Ok((revision, due_ids))
@@ -573,7 +573,7 @@ pub fn split_into_fragments(
         }
     }
 
-    // The flag means that more fragments follow, so the last one must not have it.
+    // `fragment` means that more fragments follow, so the last one must not have it.
     if let Some(last_fragment) = fragments.back_mut() {
         last_fragment.fragment = false;
     }

@@ -147,7 +147,7 @@ pub struct WatchStreamState {
     /// The approximate bytes of the events in `queue`.
     queue_bytes: usize,
     queued_control_responses: usize,
-    /// The ids of the unsynced watchers, in the order in which they read history.
+    /// The ids of the watchers that are behind, in the order in which they read history.
     pub unsynced: VecDeque<i64>,
     /// Whether the client has sent a progress request that is not answered yet.
     pub progress_requested: bool,
@@ -284,8 +284,8 @@ impl SharedWatchStream {
     ///
     /// # Errors
     ///
-    /// Fails if the stream has too many watchers, or the store has failed. The caller must then end
-    /// the stream.
+    /// Fails if the stream's watchers would exceed `MAX_KEY_BYTES_PER_STREAM`, or the store has
+    /// failed. The caller must then end the stream.
     pub fn create_watcher(
         self: &Arc<Self>,
         dispatcher: &WatchDispatcher,
@@ -356,8 +356,8 @@ impl SharedWatchStream {
         let Some(watcher) = watchers.get_mut(&id) else {
             return;
         };
-        // An unsynced watcher finds these events in the history. A synced one may have asked to
-        // start at a later revision.
+        // A watcher that is behind (not `synced`) finds the events in the history. A synced one may
+        // have asked to start at a later revision.
         if !watcher.synced || batch.revision < watcher.next_revision {
             return;
         }
