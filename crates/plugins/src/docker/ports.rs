@@ -12,7 +12,7 @@
 //! libnetwork/endpoint.go). So netpipe also looks at the container's default routes, which Docker
 //! has set by then.
 //!
-//! Two containers normally cannot publish the same host port. The exception are the *backends* of
+//! Two containers normally cannot publish the same host port. The exceptions are the *backends* of
 //! one *service*, the containers behind one of netpipe's load-balanced names.
 
 use std::net::IpAddr;
@@ -60,7 +60,7 @@ pub(super) fn program_external_connectivity(
         deserialize_request(&options.remove(PORTMAP_OPTION).unwrap_or_default())?;
     let bindings = bindings.unwrap_or_default();
 
-    // netpipe can forward ports only in a managed network, where it provides the gateway.
+    // netpipe can forward ports only in a network whose gateway it provides.
     let Some((record, network_spec)) = records::find_attachment_and_managed_network(ctx, endpoint)?
     else {
         if bindings.is_empty() {
@@ -152,8 +152,9 @@ fn has_container_exited(ctx: &Context, record: &AttachmentRecord) -> bool {
 /// Publishes an endpoint's ports and records its gateways. On a port conflict, warns and publishes
 /// no ports instead of failing.
 ///
-/// This suits an endpoint that cannot be a service's backend. Docker may still move the ports to a
-/// later endpoint, which can share them with the other backends.
+/// Used when the container is a service's backend, but this endpoint's network cannot have
+/// backends. Docker may still move the ports to a later endpoint, which can share them with the
+/// service's other containers.
 fn publish_or_warn_on_conflict(
     ctx: &Context,
     endpoint: &str,
@@ -226,8 +227,8 @@ fn find_unrecorded_default_routes(
     };
     let possible_gateways = records::gateways_for_attachment(&spec, record);
     let has_all_gateways = record.gateways.len() >= possible_gateways.len();
-    // Skip an endpoint whose record is complete, whose routes Docker does not set, or whose network
-    // has no outbound access.
+    // Skip an endpoint whose record has all its gateways, whose routes Docker does not set, or
+    // whose network has no outbound access.
     if has_all_gateways || !record.is_routed_by_docker() || !spec.has_outbound_nat() {
         return Ok(None);
     }
@@ -309,7 +310,8 @@ impl EndpointDefaultRoutes {
     }
 }
 
-/// The ports that fall to one endpoint. Ports that are left to another network are in neither list.
+/// The ports that one endpoint is responsible for. Ports that are left to another network are in
+/// neither list.
 struct EndpointPorts {
     publishable: Vec<RequestedPort>,
     /// The ports on IPv6 host addresses, if the endpoint has no IPv6 address.
@@ -356,8 +358,8 @@ fn port_needs_ipv6_error(RequestedPort { first, .. }: &RequestedPort) -> Error {
     .with_hint("publish it at an IPv4 address, or use a network that was added with --ipv6")
 }
 
-/// Returns whether Docker may still connect the container in `sandbox` to an IPv6 network, which
-/// would then get the IPv6 ports.
+/// Returns whether Docker may still connect the container with the network namespace `sandbox` to
+/// an IPv6 network, which would then get the IPv6 ports.
 ///
 /// Docker connects a container's networks one by one. Returns `true` if Docker cannot be queried.
 fn may_later_join_ipv6_network(ctx: &Context, sandbox: Option<&Netns>) -> bool {

@@ -35,8 +35,8 @@ impl PostRebootIpRetentionFlags {
     /// Keeps the addresses from an earlier boot reserved for their containers' next start. Runs
     /// once per boot.
     ///
-    /// This must succeed before Docker gets any address, because reservations do not record in
-    /// which boot they were made.
+    /// Must succeed before Docker gets any address. Reservations do not record in which boot they
+    /// were made, so a new one would be mistaken for a leftover.
     pub fn retain_previous_boot_addresses(&self, ctx: &Context) -> Result<()> {
         let mut is_done = lock_ignoring_poison(&self.is_done);
         if *is_done {
@@ -45,8 +45,8 @@ impl PostRebootIpRetentionFlags {
 
         let file = ctx.state_dir.join(LAST_BOOT_ID_FILE);
         let boot_id = ctx.boot_id()?;
-        // If the file is missing, an earlier release may have served Docker during this boot, so
-        // leave the addresses unchanged.
+        // If the file is missing, an earlier release of netpipe may have served Docker during this
+        // boot. Its addresses may be in use, so leave the addresses unchanged.
         let last_boot_id = fs::read_link(&file).ok();
         if last_boot_id.as_deref() != Some(Path::new(boot_id)) {
             if last_boot_id.is_some() {

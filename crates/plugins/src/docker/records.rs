@@ -55,7 +55,7 @@ pub fn driver_call_for_unknown_container(endpoint: &str) -> Result<NetworkDriver
 }
 
 pub fn write_network_record(ctx: &Context, network: &DockerNetworkRecord) -> Result<()> {
-    // The short form is not needed here. The call only rejects a malformed ID.
+    // `to_short_id` is called only to reject a malformed ID.
     to_short_id(&network.id)?;
     let registry = ctx.registry()?;
     let key = keys::docker_network_key(&ctx.host, &network.id);
@@ -70,7 +70,7 @@ pub fn load_network_record(ctx: &Context, id: &str) -> Result<DockerNetworkRecor
     })
 }
 
-/// Returns the network that a `net:NAME` link argument names, if that network is managed.
+/// Returns the network that a `net:NAME` link argument names, if netpipe provides its gateway.
 pub fn managed_network_named_by_link_arg(
     ctx: &Context,
     link: &LinkArg,
@@ -82,7 +82,7 @@ pub fn managed_network_named_by_link_arg(
     Ok(spec.map(|spec| (name.clone(), spec)))
 }
 
-/// Returns the attachment's network, if that network is managed.
+/// Returns the attachment's network, if netpipe provides its gateway.
 pub fn managed_network_of_attachment(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -93,7 +93,7 @@ pub fn managed_network_of_attachment(
     Ok(find(ctx, name)?.filter(NetworkSpec::is_managed))
 }
 
-/// Returns the managed network's gateway for each of the attachment's addresses.
+/// Returns the network's gateway for each of the attachment's addresses.
 pub fn gateways_for_attachment(spec: &NetworkSpec, record: &AttachmentRecord) -> Vec<IpAddr> {
     record
         .addresses
@@ -102,8 +102,8 @@ pub fn gateways_for_attachment(spec: &NetworkSpec, record: &AttachmentRecord) ->
         .collect()
 }
 
-/// Returns an endpoint's attachment and its network, or `None` unless the endpoint is in a managed
-/// network.
+/// Returns an endpoint's attachment and its network, or `None` unless netpipe provides that
+/// network's gateway.
 pub fn find_attachment_and_managed_network(
     ctx: &Context,
     endpoint: &str,

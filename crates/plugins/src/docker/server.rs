@@ -39,8 +39,8 @@ use netpipe_sys::{fd_store, fd_store_connection::ConnectionKeptAcrossRestart, wa
 
 /// Creates the Docker driver, and starts its server thread if a plugin socket is available.
 ///
-/// That is the socket at `socket_path`, else one from systemd, else the default socket.
-/// `queue_cleanup` adds a cleanup to the agent's queue.
+/// The server listens at `socket_path` if given, else on a socket from systemd, else on the default
+/// socket. `queue_cleanup` adds a cleanup to the agent's queue.
 pub fn start_plugin_server_thread(
     options: &HostGlobalOptions,
     settings: &ResolvedHostOptions,
@@ -145,8 +145,8 @@ const DEFAULT_SOCKET: &str = "/run/docker/plugins/netpipe.sock";
 /// Returns whether this process runs in a Docker container. Such an agent must not be Docker's
 /// plugin: a starting Docker would wait for a plugin that only it can start.
 ///
-/// The sign is a file `/.dockerenv` that the Docker daemon does not see. A machine that was built
-/// from an image has that file everywhere.
+/// The test is that this process sees `/.dockerenv` and the Docker daemon does not. The file alone
+/// proves nothing, because a host built from a Docker image has it too.
 fn is_agent_in_docker_container() -> bool {
     let has_dockerenv = |root: &Path| root.join(".dockerenv").exists();
     let daemon_pid = fs::read_to_string("/run/docker.pid").ok();

@@ -162,7 +162,7 @@ pub(super) fn apply_at_join(
     Ok(())
 }
 
-/// Gives a joining link its share of `offer`, which holds all services and ports in the container's
+/// Gives a joining link its part of `offer`, which holds all services and ports in the container's
 /// labels.
 fn add_offer_to_joining_link(
     driver: &DockerDriver,
@@ -219,7 +219,8 @@ fn choose_share_of_joining_link(
     })
 }
 
-/// Notes which services of `share` do not exist yet, so that a failed start can delete them.
+/// Notes which services of `share` do not exist yet, so that they can be deleted if the container
+/// fails to start.
 fn remember_new_services(
     driver: &DockerDriver,
     ctx: &Context,
@@ -469,8 +470,9 @@ pub(super) fn restore_service_routes(
 /// Moves the services and ports from a container's labels to the link that is about to get its `-p`
 /// ports.
 ///
-/// This is needed because only a service backend can share `-p` ports, and the `-p` ports may
-/// duplicate the labelled ports. `cookie` is the kernel's ID of the container's network namespace.
+/// Several containers can publish the same host port only on links that are backends of one
+/// service. Also, a `-p` port may repeat a port from the label, and the two would conflict on
+/// different links. `cookie` is the kernel's ID of the container's network namespace.
 pub(super) fn move_services_and_ports_to(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -509,7 +511,7 @@ pub(super) fn move_services_and_ports_to(
 }
 
 /// Finds the Docker endpoint whose services or labelled ports can move to `record`. A link that has
-/// `-p` ports keeps its share.
+/// `-p` ports keeps its services and labelled ports.
 fn find_link_to_take_share_from<'a>(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -522,7 +524,7 @@ fn find_link_to_take_share_from<'a>(
 
     for link in other_links {
         // Services can move only to a network of the same tenant whose traffic passes netpipe's
-        // router. Labelled ports can move without that.
+        // router. A link with only labelled ports has no such restriction.
         let has_movable_share = if link.backend.is_some() {
             can_have_backends(&network) && link.tenant == record.tenant
         } else {

@@ -50,7 +50,8 @@ const UNCLAIMED_GRACE_PERIOD: Duration = Duration::from_secs(20);
 pub struct UnsyncedContainersAndEndpoints {
     /// The containers that need [`DockerDriver::sync_container`].
     pub containers: BTreeSet<String>,
-    /// The IDs of the endpoints whose link still awaits its move, and that no listed container has.
+    /// The IDs of the endpoints that no listed container has, and whose link was never seen in a
+    /// container.
     pub unclaimed: Vec<String>,
 }
 
@@ -61,7 +62,7 @@ struct Unclaimed {
     addresses: Vec<ContainerIpReservation>,
 }
 
-/// What one check found unclaimed, and when.
+/// The endpoints and addresses that one check found to belong to no container, and when it ran.
 pub(super) struct UnclaimedCheck {
     time: Instant,
     found: Unclaimed,
@@ -102,8 +103,8 @@ fn has_container_details_filled_in(record: &AttachmentRecord) -> bool {
 ///   details. The container needs a sync.
 /// - Disconnected: no container has its endpoint, but one has the recorded name. That container
 ///   needs a sync.
-/// - Never taken: no container has its endpoint, and the link awaits its move. The endpoint is
-///   unclaimed.
+/// - Never taken: no container has its endpoint, and the link was never seen in one. The endpoint
+///   is listed in `unclaimed`.
 /// - Removed: neither the endpoint nor the name is known. The record is left alone here.
 fn diff_records_and_containers(
     records: &[AttachmentRecord],
@@ -146,10 +147,10 @@ impl DockerDriver {
     /// Frees the links and addresses that the engine at `socket` has requested but not given to any
     /// container.
     ///
-    /// That happens once two comparisons at least 20 seconds apart have found them unclaimed.
-    /// `endpoints` are the currently unclaimed endpoints. If `keeps_addresses` returns true, no
-    /// address is freed this time. Returns the time until the next comparison, or `None` if nothing
-    /// is unclaimed.
+    /// They are freed once two comparisons at least 20 seconds apart have found no container with
+    /// them. `endpoints` are the endpoints that no container has now. If `keeps_addresses` returns
+    /// true, no address is freed this time. Returns the time until the next comparison, or `None`
+    /// if nothing is left to check.
     pub fn free_unclaimed(
         &self,
         ctx: &Context,
@@ -163,8 +164,8 @@ impl DockerDriver {
             previous_check.take_if(|check| check.time.elapsed() >= UNCLAIMED_GRACE_PERIOD);
         let mut overdue = expired_check.map(|check| check.found).unwrap_or_default();
 
-        // Delete the endpoints that were unclaimed then and still are. The others stay in
-        // `endpoints`.
+        // Delete the endpoints that had no container at the previous check, and still have none.
+        // The others stay in `endpoints`.
         for id in endpoints.extract_if(.., |id| overdue.endpoints.contains(id)) {
             self.delete_orphaned_endpoint(ctx, &id)?;
         }
@@ -504,8 +505,8 @@ fn rename_or_remove_conflicting_record(ctx: &Context, owner: &AttachmentId) -> R
         TargetState::Here(resolved_target) if is_docker_endpoint => {
             rename_record_to_placeholder(ctx, &conflicting_record, &resolved_target)
         }
-        // A link that another engine's plugin created gives up the name too, if its container still
-        // runs.
+        // A link that netpipe created for another engine gives up the name too, if its container
+        // still runs.
         TargetState::Here(resolved_target) if conflicting_record.engine_network.is_some() => {
             engine_network::rename_record_to_id_with_alias(
                 ctx,
@@ -513,7 +514,7 @@ fn rename_or_remove_conflicting_record(ctx: &Context, owner: &AttachmentId) -> R
                 &resolved_target,
             )
         }
-        // Any other record of a container that still exists keeps the name.
+        // Any other record that is not a Docker endpoint keeps the name while its container exists.
         TargetState::Here(_) | TargetState::Stopped if !is_docker_endpoint => {
             Err(name_taken_by_container_error(owner))
         }
