@@ -152,7 +152,7 @@ fn find_or_create_service(
     created: &mut CreatedServiceIds,
 ) -> Result<Vec<IpAddr>> {
     let name = &service.name;
-    // A backend that has just joined the service has no record of its addresses yet.
+    // The record of a backend that is just joining does not have the service's addresses yet.
     let is_new_backend = service.addresses.is_empty();
     let registry = ctx.registry()?;
     // During an outage, trust the addresses in the record: the local copy of the store may be
@@ -223,7 +223,8 @@ fn choose_addresses_near_backend(
 }
 
 /// Returns the services among `names` that do not exist yet, and that a backend in `network` would
-/// therefore create. A change with several steps calls this before its first step.
+/// therefore create. A change with several steps calls this first, so that a rollback knows which
+/// services to remove.
 pub fn find_missing_services(
     ctx: &Context,
     network: Option<&NetworkName>,

@@ -47,8 +47,9 @@ pub(crate) fn sync_services_of_local_attachments(
             .iter()
             .any(|record| attachment_has_non_fabric_ports(record));
         let has_backend = tenant_records.iter().any(|record| record.backend.is_some());
-        // A container that is no backend can still matter: its published ports may shift the
-        // backends' ports to other numbers on the router's link to the host.
+        // A container that is no backend can still matter. Each published port has a port number on
+        // the router's uplink, and this container's ports may change the numbers that the backends'
+        // ports get.
         let affects_table =
             has_backend || (has_ports && SERVICES_TABLE.open_for_tenant(ctx, tenant)?.is_some());
         if affects_table {
@@ -98,7 +99,8 @@ pub fn has_attachment_drift(ctx: &Context, record: &AttachmentRecord) -> Result<
     }
 }
 
-/// Applies changes to services, and to other hosts' backends, to a tenant's router, in order.
+/// Updates a tenant's router for new services, and for backends on other hosts that have joined or
+/// left. The `changes` are applied in order.
 pub(crate) fn apply_mesh_changes_to_frontends(
     ctx: &Context,
     tenant: &TenantName,
@@ -115,8 +117,8 @@ pub(crate) fn apply_mesh_changes_to_frontends(
         return Ok(false);
     }
 
-    // Taking the lock waits for any full comparison, or router creation, that read the store before
-    // these changes.
+    // A full comparison, or a router's creation, may have read the store before these changes. The
+    // lock waits for it to finish, so that it cannot overwrite them with older state.
     let _lock = ctx.lock_services()?;
     let plan = PartialTableReader::plan_frontend_changes(ctx, tenant, |reader| {
         let mut frontends = reader
@@ -138,7 +140,8 @@ struct PartialTableReader {
 /// The result of comparing some of a router's frontends.
 enum IncrementalPlan {
     Changes(Vec<PlannedChange>),
-    /// The service table is missing or dormant, so a full comparison is needed.
+    /// The service table is missing, or switched off with `flags dormant`, so a full comparison is
+    /// needed.
     NeedsFullSync,
 }
 
@@ -479,7 +482,8 @@ fn is_backend_in_table(
 /// Applies `changes` to `frontends`. Adds no backend of a host that is drained or unreachable.
 fn edit_frontends(ctx: &Context, frontends: &mut BackendsByFrontend, changes: &[MeshChange]) {
     let unreachable = unreachable_hosts::read_from_state_file(&ctx.state_dir);
-    // Check the drain again: a host may have been drained while this thread waited for the lock.
+    // Check again whether each host is drained, because that may have changed while this thread
+    // waited for the lock.
     let is_excluded = |host: &str| unreachable.contains(host) || is_drained_in_cache(ctx, host);
 
     for change in changes {

@@ -161,8 +161,9 @@ fn build_balancer_jump_rule(maps: FrontendNftMaps) -> NftRule {
     }
 }
 
-/// Builds the rule that gives a hairpin another source address. The backend would drop a packet
-/// from its own address.
+/// Builds the rule for a backend that connects to its own service and is itself picked (a hairpin).
+/// The source becomes the service's address, because the backend would drop a packet from its own
+/// address.
 fn build_hairpin_snat_rule(family: IpFamily) -> NftRule {
     let key = [Source, Destination].map(|side| SetKeyField::Address(family, side));
     let is_hairpin = NftExpr::In(hairpin_set(family).name, key.into());
@@ -172,7 +173,7 @@ fn build_hairpin_snat_rule(family: IpFamily) -> NftRule {
 /// Returns the balancer chain for frontends with `count` backends, and the verdict map with the
 /// element that jumps to the chain.
 pub fn build_balancer_chain(count: u32) -> ((String, Vec<NftRule>), (NftSet, SetElement)) {
-    // The mark has only carried the number of backends to this chain.
+    // Clear the packet's mark, which served only to select this chain by the number of backends.
     let mut rules = vec![rule!("the mark was the number" => NftExpr::ClearMark)];
     if count == 0 {
         let tcp = NftExpr::Protocol(L4Protocol::Tcp as u8);
