@@ -31,8 +31,7 @@ use netpipe_sys::{bridge_vlan, fdb, route, sysctl, tunnel};
 /// The state of a tunnel in the kernel.
 #[derive(Debug, Clone, Default)]
 pub struct TunnelKernelState {
-    /// The tunnel link, if it exists and has this tunnel's owner mark, or has no alias yet and is
-    /// still in the link group in which it was created.
+    /// The tunnel link, or `None` if it does not exist.
     pub tunnel: Option<KernelTunnel>,
     /// The interface index of the underlay device, if the record names one and it exists.
     pub dev: Option<u32>,
@@ -193,8 +192,8 @@ fn check_geneve_source(spec: &TunnelSpec, source: Option<IpAddr>) -> Result<()> 
 
 /// Returns whether `link` was created for this tunnel record.
 ///
-/// The owner mark in the link's alias is set after the link is created. Until then, the link is
-/// recognised by the link group in which it was created.
+/// The alias that identifies the link as this tunnel's is set after the link is created. Until
+/// then, the link is recognised by the link group in which it was created.
 fn was_link_created_for_tunnel(record: &TunnelRecord, link: &Link) -> bool {
     match link.alias.as_deref() {
         Some(alias) => alias == record.owner_mark(),
@@ -208,7 +207,8 @@ pub fn read_kernel_state_per_tunnel_link(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
 ) -> Result<Vec<TunnelKernelState>> {
-    // Each per-link record describes a tunnel with a single link, which is then its first.
+    // Each per-link record describes a tunnel with a single link, so reading its first link reads
+    // all of it.
     record
         .per_link_records()
         .iter()

@@ -62,8 +62,8 @@ impl VlanBridgeNotrackSnapshot {
     }
 }
 
-/// Returns the bridges that carry netpipe's VLANs, each with its exempt ports and the IP families
-/// that have to stay tracked.
+/// Returns the bridges that carry netpipe's VLANs, each with the ports that are exempt from
+/// connection tracking and the IP families that have to stay tracked.
 fn read_bridges_and_notrack_ports(
     host: &mut NetlinkSocket,
     links: &[Link],
@@ -81,8 +81,8 @@ fn read_bridges_and_notrack_ports(
             VlanFilteringBridge::from_vlan_memberships(link, links, &memberships)
         }));
 
-    // An exemption would break a firewall that relies on connection states for this bridge's
-    // traffic.
+    // Exempting ports from tracking would break a firewall that relies on connection states for
+    // this bridge's traffic.
     let mut firewall = FirewallSimulator::open()?;
     for bridge in bridges.iter_mut().filter(|bridge| !bridge.ports.is_empty()) {
         for family in IpFamily::ALL {
@@ -121,8 +121,8 @@ pub struct VlanFilteringBridge {
     /// the host, [`NftExpr::ToOwnMac`], wrongly matches every frame on them (`__ip6_tnl_rcv` in
     /// net/ipv6/ip6_tunnel.c).
     pub gre6_ports: BTreeSet<String>,
-    /// The host's MACs on the bridge that need their own test, because [`NftExpr::ToOwnMac`] does
-    /// not cover them.
+    /// The host's MACs on the bridge that the rules must match explicitly, because
+    /// [`NftExpr::ToOwnMac`] does not recognise frames to them as addressed to the host.
     pub host_macs: BTreeSet<Mac>,
 }
 
@@ -259,7 +259,8 @@ fn is_nft_safe_name(name: &str) -> bool {
 /// Returns the MACs of all links that are stacked on `lower`, directly or not.
 fn list_upper_macs(lower: &Link, links: &[Link]) -> BTreeSet<Mac> {
     // For a stacked link, such as a VLAN link or a macvlan, `peer` is the index of the link
-    // underneath. An index in another namespace would match by chance.
+    // underneath. A `peer` in another namespace is skipped, because its index could equal that of
+    // `lower` by chance.
     let uppers = links
         .iter()
         .filter(|link| link.peer == Some(lower.index) && !link.peer_in_other_netns);

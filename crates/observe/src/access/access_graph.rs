@@ -60,7 +60,7 @@ pub struct AccessNode {
     pub name: String,
     /// The number of the service's containers; 0 for a client or a destination.
     pub containers: usize,
-    /// The hosts on which those containers run.
+    /// The hosts on which the service's containers run.
     pub hosts: BTreeSet<String>,
     /// The names of the load-balanced services that have this node's containers as backends.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
@@ -292,7 +292,8 @@ impl AccessGraphBuilder {
         }
     }
 
-    /// Adds an edge between the owner and the peer of each flow, and counts the flow's packets.
+    /// Adds an edge for each logged flow, between the service whose list logged it and the other
+    /// end, and counts the flow's packets.
     fn add_denied_edges(&mut self, flows: &[&DeniedFlowWithContainers<'_>]) {
         // First count each service's distinct destinations, because too many of them are merged to
         // keep the graph readable.

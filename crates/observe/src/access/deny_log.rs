@@ -57,8 +57,8 @@ pub(super) struct HostDenyLog {
     pub limit_hits: BTreeSet<(TenantName, Option<IpAddr>)>,
     /// The number of flows that did not fit into the response.
     pub left_out: usize,
-    /// The records of exited containers that were the last owners of addresses that are now free,
-    /// so that their flows can still be given a name.
+    /// The records of exited containers whose addresses are now free, so that logged traffic with
+    /// those addresses can still be shown with the container's name.
     ///
     /// Outside a fabric (a group of hosts that share their tenants), only tenants with access lists
     /// are included.
@@ -145,8 +145,9 @@ impl HostDenyLog {
         log.add_refused_lookups(&lookups);
 
         for record in lookup_report::query_last_owners_of_freed_ips(&ctx.state_dir) {
-            // In a fabric, the container may have been logged by a list on another host. Otherwise
-            // it matters only if this host has access lists for its tenant.
+            // In a fabric, a list on another host may have logged the exited container's traffic.
+            // Outside a fabric, the container matters only if this host has access lists for its
+            // tenant.
             if let Some(tenant) = &record.tenant
                 && (ctx.fabric_overlay().is_some() || access::router_has_access_table(ctx, tenant)?)
             {

@@ -71,7 +71,8 @@ impl CollectedDenyLogs {
     pub fn collect_from_all_hosts(ctx: &Context) -> Result<Self> {
         let mut collected = Self::from_local_log(ctx, HostDenyLog::read(ctx)?)?;
 
-        // Queries travel through the store, so while it is unreachable, every other host is a gap.
+        // Queries travel through the store, so while it is unreachable, the log of every other host
+        // is reported as missing.
         if ctx.records.is_offline() {
             let FabricHosts(fabric_hosts) = mesh::read_fabric_hosts(ctx)?;
             for host in fabric_hosts.keys().filter(|host| **host != ctx.host) {
@@ -109,7 +110,8 @@ impl CollectedDenyLogs {
         let agents = host::list_running_agents(ctx.records.kv()?)?;
         queried_hosts.retain(|host| agents.contains_key(host));
 
-        // A failed query only leaves gaps, unless the command was interrupted.
+        // A failed query is not fatal: its logs are reported as missing below. Only an interrupt
+        // makes the command fail.
         let query_error = self.query_and_store_logs(ctx, &queried_hosts).err();
         ctx.interrupt.fail_if_interrupted()?;
 
@@ -160,8 +162,8 @@ impl CollectedDenyLogs {
         Ok(())
     }
 
-    /// Adds ended containers to the attachment index, if a logged flow has the container's address,
-    /// or if `denied --suggest` must repeat the container's Compose labels.
+    /// Adds an exited container to the attachment index if a logged flow has the container's
+    /// address, or if `denied --suggest` must repeat the container's Compose labels.
     fn add_ended_containers(&mut self) {
         let flows = self.logs.values().flat_map(|log| &log.flows);
         let mut logged_addresses = BTreeSet::new();

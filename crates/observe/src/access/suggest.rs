@@ -119,8 +119,8 @@ impl CollectedDenyLogs {
 }
 
 /// Suggests access lists for one service, whose tenant and name are taken from `first_attachment`.
-/// Returns `None` if no list has `watch`, no flow was logged, and the service's Compose labels set
-/// no access list.
+/// Returns a suggestion only if a list has `watch`, a flow was logged, or the service's Compose
+/// labels set an access list.
 fn suggest_access_lists_for_service(
     first_attachment: &AttachmentWithAccessLists,
     attachments: &[&AttachmentWithAccessLists],
@@ -201,8 +201,8 @@ impl ServiceLists {
             || self.outbound.as_ref().is_some_and(|list| list.watch)
     }
 
-    /// Extends the lists so that they allow the flows that are not left out. Returns a note for each
-    /// list that does not match those flows exactly.
+    /// Extends the lists so that they allow the logged flows, except those with a `LeftOutReason`.
+    /// Returns a note for each list that does not match those flows exactly.
     fn extend_to_allow(&mut self, flows: &[DeniedFlowWithContainers<'_>]) -> Vec<String> {
         // A flow from a client extends the inbound list, and a flow to a destination the outbound
         // list.
@@ -269,7 +269,7 @@ fn merge_current_lists_of_replicas<'l, E: Clone + PartialEq + 'l>(
 /// Why the suggested lists do not allow a logged flow.
 #[derive(Clone, Copy)]
 enum LeftOutReason {
-    /// Only `netpipe trace` has sent the traffic.
+    /// The test packets of `netpipe trace` could account for all of the traffic.
     TraceProbes,
     /// The flow is a DNS lookup that may result from a search domain.
     SearchDomain,
@@ -375,7 +375,8 @@ fn review_headings_for_flow(denied: &DeniedFlowWithContainers<'_>) -> Vec<String
     let traffic = denied.flow.traffic;
     let mut headings = Vec::new();
     if is_inbound_ping(denied) {
-        // An entry without ports would open all ports, so the entry has an arbitrary port.
+        // An entry without ports would open all ports, so the entry for a ping has a placeholder
+        // port.
         headings.push(format!(
             "port {PING_PLACEHOLDER_PORT} stands for the pings of"
         ));
