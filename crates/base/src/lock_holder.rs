@@ -6,7 +6,7 @@
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 
-/// How often `/proc/locks` is read before giving up.
+/// How many times `/proc/locks` is searched before giving up.
 const MAX_READS: usize = 3;
 
 /// Returns the PID that holds a flock(2) lock on a file with the number `inode`, if `/proc/locks`

@@ -91,7 +91,6 @@ impl From<Error> for EngineApiError {
                 Self::Refused { status, message }
             }
             Error::RequestTimeoutError => Self::NoResponse,
-            // Use the I/O error itself as the cause.
             Error::IOError { err } => Self::from_cause(err),
             other => Self::from_cause(other),
         }
@@ -120,7 +119,7 @@ impl ContainerListEntry {
         }
     }
 
-    /// Parses an entry that bollard's model has rejected.
+    /// Parses one entry of a list that bollard's model has rejected, dropping any invalid fields.
     fn from_json(entry: Value) -> EngineApiResult<Self> {
         let state = entry["State"].as_str().unwrap_or_default().to_owned();
         let summary = parse_skipping_invalid_fields(entry)?;
@@ -356,8 +355,8 @@ impl EngineApiClient {
         // The API version is not known yet, so the ping's URL has none.
         let transport = HttpTransport::new(&self.socket, None, MAX_RESPONSE_BYTES);
         let ping = async { Ok(transport.bollard_client()?.ping().await?) };
-        // Ignore any other failure, such as a proxy that refuses the ping. The headers are then
-        // read if there are any, and the caller has a fallback for a missing version.
+        // Ignore every failure but `NoResponse`, such as a proxy that refuses the ping. Even a
+        // refusal may have the headers, and without them the caller falls back on `/version`.
         if let Err(EngineApiError::NoResponse) = with_timeout(REQUEST_TIMEOUT, ping).await {
             return Err(EngineApiError::NoResponse);
         }
@@ -440,8 +439,8 @@ fn reparse_rejected_json<T: DeserializeOwned>(error: Error) -> EngineApiResult<T
 pub(super) fn parse_skipping_invalid_fields<T: DeserializeOwned>(
     mut response: Value,
 ) -> EngineApiResult<T> {
-    // Parse from bytes, as bollard does: `from_value` would instantiate each model's deserialiser a
-    // second time.
+    // Parse from bytes, as bollard does: `from_value` would compile a second copy of each model's
+    // deserialiser.
     let parse = |value: &Value| serde_json::from_slice::<T>(value.to_string().as_bytes());
     parse(&response).or_else(|_| {
         if let Value::Object(fields) = &mut response {
@@ -451,8 +450,8 @@ pub(super) fn parse_skipping_invalid_fields<T: DeserializeOwned>(
     })
 }
 
-/// Removes the innermost fields that make the object `fields` invalid. `is_valid` judges such an
-/// object, and is given one with only a single field at a time.
+/// Removes the innermost fields that make the object `fields` invalid. `is_valid` is called with
+/// objects that have only one of the fields each, and returns whether the model accepts them.
 fn remove_invalid_fields(fields: &mut Map<String, Value>, is_valid: &dyn Fn(&Value) -> bool) {
     fields.retain(|name, value| {
         // Test the field in an object of its own. In a recursive call, `is_valid` adds the

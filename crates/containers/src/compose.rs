@@ -82,7 +82,7 @@ pub enum SidecarHooksOutcome {
     /// All Compose hooks succeeded.
     Succeeded {
         /// An upper bound on the number of hooks. It counts every exec in the sidecar, even health
-        /// checks, because a hook can look like one.
+        /// checks, because a hook can have the same command as the health check.
         commands: usize,
     },
     /// The hook with this command failed.
@@ -111,7 +111,8 @@ impl EngineClient {
                 continue;
             };
 
-            // A replacement that has not started yet may still have its temporary name.
+            // When Compose recreates a container, the new one has a temporary name until shortly
+            // before it starts.
             if listed.state == "created" {
                 listed.name = strip_old_id_name_prefix(&listed.name).to_owned();
             }

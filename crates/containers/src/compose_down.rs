@@ -117,8 +117,9 @@ fn events_indicate_compose_down(
         match event {
             ProjectEvent::Created(id) => created.push(id.as_str()),
             ProjectEvent::Removed(id) => {
-                // Replacing an old container is an update rather than a `down`: Compose creates a
-                // replacement before it removes the old container.
+                // If a container from before the sidecar's removal is removed after a new one was
+                // created, this is an update rather than a `down`: Compose creates a replacement
+                // before it removes the old container.
                 let is_old = !created.contains(&id.as_str());
                 let is_replaced = is_old && !created.is_empty();
                 if is_replaced {
@@ -128,7 +129,8 @@ fn events_indicate_compose_down(
             ProjectEvent::Pruned => return false,
         }
     }
-    // The project was empty only if all of its current containers were created after the removal.
+    // The project was empty only if all of its current containers were created after the sidecar's
+    // removal.
     current_ids.iter().all(|id| created.contains(id))
 }
 

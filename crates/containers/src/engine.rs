@@ -158,7 +158,7 @@ impl EngineClient {
             return Ok(container);
         }
 
-        // Otherwise use the full client, which can also explain why the lookup failed.
+        // The minimal request gave no container. Use the full client, which can also explain why.
         let client = self.get_or_init_client()?;
         let response =
             client.block_on_request(interrupt, async |api| api.inspect_container(name).await);
