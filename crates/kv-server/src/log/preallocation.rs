@@ -36,7 +36,7 @@ pub(super) fn parse_preallocated_file_name(name: &str) -> Option<u64> {
 impl RaftLogInner {
     /// Allocates a spare segment of `size` bytes on a blocking thread, for a waiting write. If the
     /// disk is full or too many files are open, retries until the member shuts down. Both
-    /// conditions are temporary, and failing the log would stop the whole member, including reads.
+    /// conditions may pass, and failing the log would stop the whole member, including reads.
     pub(super) async fn preallocate_with_retries(self: &Arc<Self>, size: u64) -> io::Result<()> {
         if self.settings.run_inline {
             return self.preallocate_segment(size);
@@ -85,8 +85,8 @@ impl RaftLogInner {
         }
     }
 
-    /// Starts recycling retired segments and allocating a spare in the background, if either is
-    /// due.
+    /// Starts a background task that deletes or recycles purged segments and allocates the next
+    /// file, if either is due.
     pub(super) fn schedule_segment_maintenance(self: &Arc<Self>) {
         {
             let mut state = self.lock_state();
@@ -149,7 +149,8 @@ impl RaftLogInner {
         }
     }
 
-    /// Removes and returns the oldest retired segment, if the record of its purge is durable.
+    /// Removes and returns the oldest segment that has only purged entries, if the record of that
+    /// purge is durable.
     fn pop_retired_segment(&self) -> Option<Arc<LogSegment>> {
         let mut state = self.lock_state();
         if !state.has_removable_segment() {

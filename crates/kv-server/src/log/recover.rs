@@ -93,8 +93,9 @@ fn highest_spare_number(file_names: &[String]) -> u64 {
         .unwrap_or(0)
 }
 
-/// Queues a metadata record with a new salt. Stale records beyond the log's end may have valid
-/// checksums, and the new salt keeps them from chaining onto new records.
+/// Queues a metadata record with a new random salt. Stale records beyond the log's end may have
+/// valid checksums. The salt makes the new records' checksums differ from the old ones, so that no
+/// stale record passes as the successor of a new one.
 fn queue_newly_salted_metadata(
     files: &dyn LogFileSystem,
     state: &mut RaftLogState,
@@ -296,8 +297,9 @@ impl<'f> ReplayState<'f> {
     /// chain.
     fn replay_records(&mut self, segment: &LogSegment, bytes: &[u8]) -> netpipe_base::Result<()> {
         self.tail = FIRST_RECORD_OFFSET as usize;
-        // A record counts if its own checksum is right and it names the record before it. The
-        // second test stops at an intact leftover from a write that an earlier recovery discarded.
+        // A record counts if its own checksum is right and it holds the checksum of the record
+        // before it. The second test stops at an intact leftover from a write that an earlier
+        // recovery discarded.
         while let Some(record) = parse_record_at(bytes, segment, self.tail)
             && self.last_checksum == Some(record.previous_checksum)
         {

@@ -129,8 +129,8 @@ pub(super) struct FlushBatchWithWaiters {
 }
 
 impl FlushBatchWithWaiters {
-    /// Returns whether the batch has entries, or somebody waits for it. A lone commit hint needs no
-    /// sync.
+    /// Returns whether the batch has entries, or a callback waits for it. Other batches, such as
+    /// one that only saves the committed index, need no sync.
     pub(super) fn needs_sync(&self) -> bool {
         self.entry_count > 0 || !self.waiters.is_empty()
     }
@@ -273,8 +273,8 @@ impl RaftLogState {
         );
     }
 
-    /// Queues a record with the committed index, if it fits. Otherwise the hint is skipped, because
-    /// the next segment's metadata record includes the committed index.
+    /// Queues a record with the committed index, if it fits without allocating a segment. Skipping
+    /// it is harmless, because the next segment's metadata record includes the committed index.
     fn queue_commit_hint(&mut self) {
         let kind = LogRecordKind::Committed;
         let Ok(bytes) = record::encode_without_checksum(kind, &self.metadata.committed) else {
@@ -287,8 +287,8 @@ impl RaftLogState {
         }
     }
 
-    /// Takes the queued records and their waiters for a flush, and adds the commit hint if it is
-    /// pending.
+    /// Takes the queued records and their waiters for a flush. Adds a record with the committed
+    /// index if one is pending.
     pub(super) fn take_pending_flush(&mut self) -> FlushBatchWithWaiters {
         if self.commit_hint_pending {
             self.commit_hint_pending = false;
@@ -351,7 +351,8 @@ impl RaftLogState {
             self.entries
                 .set_last_log_id(self.entries.last_cached_log_id());
         }
-        // The purge that retired these segments may not be on disk, so their files stay.
+        // Do not delete the files of purged segments, because the record of the purge may not be on
+        // disk.
         self.retired.clear();
         pending.waiters
     }

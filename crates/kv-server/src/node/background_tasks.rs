@@ -71,7 +71,7 @@ impl RaftNode {
         tokio::spawn(self.clone().run_auto_compaction());
         tokio::spawn(self.clone().run_corruption_checks());
 
-        // The last loop revokes leases, which give keys a time to live, as their timers run out.
+        // Revoke leases, which give keys a time to live, as their timers run out.
         let node = self.clone();
         tokio::spawn(async move {
             let revoke = |id| {
