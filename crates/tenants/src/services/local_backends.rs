@@ -19,8 +19,9 @@ use netpipe_sys::firewall::IpFamily;
 /// Returns the name of a backend's link in the router, or `None` if the backend is unhealthy or
 /// detaching.
 ///
-/// The backend gets new connections if that link exists and the host is not drained. Pending
-/// records count too, so that a backend is already active when its attach completes.
+/// The backend gets new connections if that link exists, unless the host is drained for
+/// maintenance. An attach that is still in progress counts too, so that the backend is already
+/// active when the attach completes.
 pub(super) fn router_port_if_healthy(record: &AttachmentRecord) -> Option<&IfName> {
     if record.backend.as_ref()?.health != BackendHealth::Healthy || record.detaching {
         return None;
@@ -54,8 +55,8 @@ pub(super) fn add_to_frontends(
 
 /// Adds the local backends to the frontends of the host ports that they share.
 ///
-/// `published` must list all of the host's attachments with published ports, because they determine
-/// each port's number on the uplink.
+/// `published` must list all of the host's attachments with published ports, because together they
+/// determine the port numbers that the host forwards to on the router.
 pub(super) fn add_to_shared_port_frontends(
     frontends: &mut BackendsByFrontend,
     tenant: TenantNameAndManagedNetworks<'_>,

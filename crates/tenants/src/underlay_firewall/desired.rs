@@ -51,8 +51,8 @@ use netpipe_sys::firewall::{
 };
 
 /// The skb priority that the host's table sets on VXLAN packets from a verified sender. A router
-/// cannot see the outer sender, and the priority is the only packet metadata that survives entering
-/// another namespace (`skb_scrub_packet`).
+/// cannot see the outer sender. Unlike the fwmark, the priority survives entering another namespace
+/// (`skb_scrub_packet`).
 const VERIFIED_SENDER_SKB_PRIORITY: u32 = 0x6e70_6661;
 
 /// The TTL with which a tenant's packets leave for other hosts. Operating systems start at 64, 128
@@ -60,7 +60,8 @@ const VERIFIED_SENDER_SKB_PRIORITY: u32 = 0x6e70_6661;
 /// value, the TTL survives NAT and providers' routers.
 const TENANT_MARKER_TTL: u8 = 191;
 
-/// The lowest TTL with which a tenant's marked packet can arrive.
+/// The lowest TTL at which an arriving packet still counts as a tenant's. Each router on the way
+/// lowers `TENANT_MARKER_TTL` by one.
 const MIN_TENANT_MARKER_TTL: u8 = 160;
 
 /// The offset of the VNI in a UDP packet that carries VXLAN (RFC 7348 section 5).
@@ -80,7 +81,8 @@ const MAX_PEER_CONNECTIONS_PER_IP: u32 = 64;
 /// The nftables set of the links in `ControlPlanePortsAndLanLinks::lans`.
 const LAN_LINKS_SET: &str = "lans";
 
-/// The inputs of the host's fabric table, other than the list of hosts.
+/// The inputs of the host's nftables table for the fabric, other than the hosts and the tunnel's
+/// settings.
 #[derive(Debug, Default)]
 pub struct ControlPlanePortsAndLanLinks {
     pub control_port: u16,
@@ -486,7 +488,8 @@ fn build_sender_check_rules(overlay: &LocalOverlayConfig, senders_set: &NftSet) 
     rules.into_iter().flatten().collect()
 }
 
-/// Builds the `input` rules that drop new connections which another host has marked as a tenant's.
+/// Builds the `input` rules that drop new connections from other hosts' tenants, which are
+/// recognised by their TTL.
 fn build_host_service_rules() -> Vec<NftRule> {
     let mut rules = vec![rule!("answers" => Established, Accept)];
     for family in IpFamily::ALL {

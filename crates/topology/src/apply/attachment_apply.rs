@@ -96,8 +96,8 @@ fn pending_signal(ctx: &Context) -> Option<i32> {
     error_to_signal(&ctx.interrupt.fail_if_interrupted().err()?)
 }
 
-/// Returns whether the plan's target was found, and the plan has only plain new attachments, which
-/// fit into one transaction.
+/// Returns whether the plan can join a batch. Its target must have been found, and its tasks must
+/// all be new attachments that `is_request_batchable` accepts and that fit into one transaction.
 fn is_target_plan_batchable(plan: &TargetChangePlan) -> bool {
     let is_plain_and_new = |task: &AttachmentTask| {
         matches!(task.action, AttachmentAction::New) && group::is_request_batchable(&task.request)
@@ -423,13 +423,13 @@ fn apply_access_lists(
     Ok(Some(updated))
 }
 
-/// Sets an attachment's access lists, and leaves its names as they are.
+/// Sets an attachment's access lists, and leaves its DNS names as they are.
 fn set_access_lists(
     ctx: &Context,
     record: &AttachmentRecord,
     lists: AccessLists,
 ) -> Result<AttachmentRecord> {
-    // The closure could edit the attachment's names, and does nothing here.
+    // The empty closure makes no further change to the record.
     access::set_access_lists_and_names(ctx, record, lists, |_| {})
 }
 
@@ -453,8 +453,8 @@ fn run_task_action(
         _ if task.services.is_some() => rerun_attach_and_update_services(ctx, task, options, undos),
         AttachmentAction::Replace => replace_attachment(ctx, task, options),
         AttachmentAction::Repair => repair_attachment(ctx, &require_record()?),
-        // In the last three cases the link itself needs no work. The caller sets access lists
-        // before this function, and traffic shaping after it.
+        // For `Reshape`, `Update` and `Unchanged`, the link itself needs no work. The caller sets
+        // access lists before this function, and traffic shaping after it.
         AttachmentAction::Reshape => Ok(AttachOutcome::new(
             AttachChangeKind::Reshaped,
             require_record()?,
@@ -786,8 +786,8 @@ pub(super) fn unpublish_reassigned_ports(ctx: &Context, plans: &mut [TargetChang
         }
     }
 
-    // Take those ports from the attachments that have them now. Only an attachment that is about to
-    // be replaced gives any up.
+    // Unpublish the requested ports on the attachments that have them now. Only an attachment that
+    // is about to be replaced gives any up.
     let runnable_plans = plans.iter_mut().filter(|plan| can_run(plan));
     for task in runnable_plans.flat_map(|plan| &mut plan.tasks) {
         let (AttachmentAction::Replace, Some(record)) = (&task.action, &task.record) else {

@@ -46,11 +46,12 @@ pub(super) struct BridgeTask {
     settings: Option<DesiredBridgeConfig>,
     /// The addresses that are added only after the file's attachments have released them.
     pub deferred_addresses: Option<DesiredBridgeConfig>,
-    /// The NIC ports to add, because they have no record, or no record that can be repaired.
+    /// The NIC ports to add, because they are new, changed, or not set up since the last boot.
     ports: Vec<port::NicPortAddRequest>,
     /// The planned reconfiguration, if pruning removes settings from the existing bridge.
     exact_change: Option<PlannedBridgeChange>,
-    /// The recorded plain ports that are no longer in the file and no longer exist on the host.
+    /// The ports in the bridge's record that are no longer in the file and no longer exist on the
+    /// host.
     vanished_ports: Vec<IfName>,
     /// The ports that pruning removes, each as the request that would restore it.
     pruned_ports: Vec<port::NicPortAddRequest>,
@@ -130,8 +131,8 @@ fn build_bridge_task(
         commands: Vec::new(),
     };
 
-    // If pruning calls for an exact change, reconfigure the bridge with all of the file's settings.
-    // Otherwise add only what its record lacks.
+    // If pruning applies to this bridge and changes it, reconfigure the bridge with all of the
+    // file's settings. Otherwise add only what its record lacks.
     let is_owned =
         record.is_some_and(|record| host_records.is_owned_by_topology(record.topology.as_ref()));
     let exact_config = build_exact_config(item, record);
@@ -228,12 +229,13 @@ fn plan_additions_to_record(
         return Ok(());
     }
 
-    // The record is not always a base to add to. The bridge may have been deleted, or may have been
-    // created automatically by an attach. If the file changes such a bridge, it is created from the
-    // file's settings and its record is replaced.
+    // Settings cannot always be added to the existing record. The bridge may have been deleted, or
+    // may have been created automatically by an attach. If the file changes such a bridge, the
+    // bridge is created from the file's settings and its record is replaced.
     let additions = options_missing_from_record(recorded, DesiredBridgeConfig::from(item));
     let exists = !host_records.is_bridge_to_be_created(&item.name);
-    // With additions, the bridge is created anew unless it exists as a permanent bridge.
+    // If the file adds settings, the bridge is created anew unless it exists and is permanent, as
+    // opposed to created automatically by an attach.
     let is_created_anew = if let Some(additions) = &additions {
         !exists || !bridge::is_existing_permanent_bridge(ctx, additions)?
     } else {
@@ -335,7 +337,8 @@ fn may_keep_ip(request: &AttachRequest, ip: IpAddr) -> bool {
             .any(|address| address.ip.ip() == ip)
 }
 
-/// Returns the recorded plain ports that the file no longer lists, and that no longer exist.
+/// Returns the ports in the bridge's record that the file no longer lists, and that no longer
+/// exist.
 fn list_vanished_ports(
     ctx: &Context,
     item: &BridgeItem,
@@ -399,8 +402,8 @@ fn plan_nic_port_adds_and_repairs(
             }
         }
 
-        // A plain port is added along with the bridge's other settings, so just a port with options
-        // needs a request of its own.
+        // A port without options is added along with the bridge's other settings, so only a port
+        // with options needs a request of its own.
         if let Some(take_address) = port.take_address {
             task.ports.push(port::NicPortAddRequest {
                 bridge: item.name.clone(),
@@ -438,8 +441,8 @@ fn only_restates_current_settings(
 
 /// Builds the full configuration for a bridge whose settings are pruned.
 ///
-/// A recorded plain port that the file now lists with options stays among the plain ports, so that
-/// pruning does not take it out of the bridge.
+/// If a port in the bridge's record is now listed in the file with options, it stays in `ports`, so
+/// that pruning does not take it out of the bridge.
 fn build_exact_config(item: &BridgeItem, record: Option<&BridgeRecord>) -> DesiredBridgeConfig {
     let mut config = DesiredBridgeConfig::from(item);
     if let Some(recorded) = record.and_then(|record| record.config.as_ref()) {
@@ -518,7 +521,7 @@ fn deferred_address_commands(deferred: &DesiredBridgeConfig) -> Vec<String> {
     let is_bridge_up = true;
     let steps = bridge::plan_addresses_and_link_up(deferred, &existing_addresses, is_bridge_up);
 
-    // No command runs inside a target.
+    // All of these commands run on the host, so there is no container or namespace to name.
     let no_target = "";
     steps_to_shell_commands(&steps, no_target)
 }
@@ -560,8 +563,8 @@ fn restore_pruned_ports_on_error(
 /// would otherwise restore settings that are being removed.
 fn create_or_update_bridge(ctx: &Context, task: &BridgeTask) -> Result<()> {
     if let Some(settings) = &task.settings {
-        // An exact change gives the bridge all of its settings, so no separate repair of the bridge
-        // follows.
+        // A reconfiguration gives the bridge all of its settings, so no separate repair of the
+        // bridge follows.
         if task.exact_change.is_some() {
             return change::create_or_reconfigure_bridge_then(ctx, settings, || {
                 add_and_repair_nic_ports(ctx, task)
