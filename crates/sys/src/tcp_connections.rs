@@ -236,6 +236,7 @@ impl TcpActivity {
         }
 
         // A quick answer starts ping-pong mode, and a delayed acknowledgement of a request ends it.
+        // So a server outside that mode has not answered quickly, and the request is still open.
         if !is_in_pingpong_mode() {
             return RequestState::Open;
         }
@@ -247,7 +248,8 @@ impl TcpActivity {
             return RequestState::NoneOpen;
         }
 
-        // A request of several segments may be open, because it is acknowledged at once.
+        // TCP acknowledges a request of several segments at once, even in ping-pong mode. So the
+        // bare acknowledgements do not show whether the last request has been answered.
         RequestState::Ambiguous
     }
 }

@@ -99,7 +99,7 @@ pub fn get_device(name: &IfName) -> KernelResult<WireguardDevice> {
 }
 
 /// Sets the key and port of a WireGuard link in the calling thread's namespace, and removes or
-/// updates the given peers. Other peers keep their sessions.
+/// updates the given peers. Other peers keep their sessions, unless the key changes.
 pub fn configure_device(
     name: &IfName,
     private_key: HexBytes32,

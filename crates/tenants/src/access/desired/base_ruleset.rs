@@ -135,7 +135,8 @@ pub fn build_base_ruleset(
             .map(|&(direction, subnet)| DefaultList { direction, subnet }),
     );
 
-    // The reverse check also has to know which subnets have a default inbound list.
+    // The chains that check a simultaneous open, with client and server swapped, also have to know
+    // which subnets have a default inbound list.
     let subnets_with_inbound_list = subnets_with_list(&default_lists, AccessDirection::In);
     ruleset
         .chains
@@ -231,8 +232,8 @@ fn default_list_dispatch_rules(
 }
 
 /// Builds the rules that run before the inbound access lists. Only connections to a server behind
-/// this router continue to those lists. Every other packet is accepted or dropped individually,
-/// either by these rules or in the outbound chain.
+/// this router continue to those lists. Every other packet gets its verdict from these rules or the
+/// chains that they lead to, without its connection being marked as allowed.
 fn build_rules_before_inbound_lists() -> Vec<NftRule> {
     let link_to_other_hosts = names::routed_vxlan_ifname();
 
@@ -285,7 +286,7 @@ fn drop_simultaneous_tcp_open(overlay_link: &str) -> NftRule {
 }
 
 /// Builds the rules that mark a connection whose client is behind the uplink, and so has come
-/// through a published port. Entries such as `lan` test that mark.
+/// through a published port. Access list entries such as `lan` test that conntrack mark.
 ///
 /// Replies set the mark too, because the connection may be older than the table.
 fn mark_published_port_connections() -> [NftRule; 2] {

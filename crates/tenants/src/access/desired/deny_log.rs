@@ -42,8 +42,8 @@ const DENY_LOG_TIMEOUT_SECS: u32 = 24 * 60 * 60;
 /// and for flows without.
 pub const MAX_DENY_LOG_ENTRIES: u32 = 16_384;
 
-/// How many new flows one access list may log in a burst. After the burst, the list logs one new
-/// flow a minute.
+/// How many new flows may be logged in a burst for one container and direction. After the burst,
+/// one new flow a minute is logged.
 pub const DENY_LOG_BURST: u32 = 512;
 
 const IPPROTO_TCP: u8 = L4Protocol::Tcp as u8;
@@ -244,9 +244,9 @@ impl UnmatchedPacketAction {
 
         match self.direction {
             AccessDirection::In => {
-                // Drop a SYN without a reset: the client's name may still be on its way from
-                // another host, and then the retransmitted SYN passes. Any other TCP segment gets
-                // the reset.
+                // Drop a SYN without a reset: a list may allow the client by name, and this router
+                // may not have learned the name from the client's host yet. The retransmitted SYN
+                // then passes. Any other TCP segment gets the reset.
                 let [is_tcp, is_syn] = match_initial_syn();
                 rules.extend([
                     rule!("new connections" => is_tcp, is_syn, drop_verdict()),
