@@ -62,15 +62,17 @@ pub fn get_port_vlans(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<P
     Ok(port.map(|port| port.vlans).unwrap_or_default())
 }
 
-/// Turns a bridge's VLAN filtering on or off. Reads the option back, because a kernel without VLAN
-/// filtering accepts the request and ignores it (`br_changelink` in net/bridge/br_netlink.c).
+/// Turns a bridge's VLAN filtering on or off. Fails with `EOPNOTSUPP` if the kernel lacks VLAN
+/// filtering (`br_vlan_filter_toggle` in net/bridge/br_private.h), or if reading the option back
+/// shows that the request was ignored.
 pub fn set_filtering(netlink: &mut NetlinkSocket, bridge: &IfName, on: bool) -> KernelResult<()> {
     let message = LinkBridge::new(bridge.as_str()).vlan_filtering(on).build();
     set_bridge_option_and_verify(netlink, bridge, message, |link| link.vlan_filtering == on)
 }
 
 /// Chooses whether the bridge filters by 802.1Q or by 802.1ad tags. Fails with `EOPNOTSUPP` if the
-/// kernel ignores the request.
+/// kernel ignores the request, as one without VLAN filtering does (`br_changelink` in
+/// net/bridge/br_netlink.c).
 pub fn set_protocol(
     netlink: &mut NetlinkSocket,
     bridge: &IfName,

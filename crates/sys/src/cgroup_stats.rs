@@ -219,7 +219,7 @@ impl CgroupControllerMounts {
 
     /// Returns when the cgroup's container last started, in seconds since boot.
     pub fn read_container_start_secs(&self, files: &OpenFileCache, group: &Path) -> Option<f64> {
-        // In v1, the cgroup's directory in the `memory` hierarchy is the one that is examined.
+        // In v1, use the cgroup's directory in the `memory` hierarchy.
         let (Self::V1 { memory: root, .. } | Self::V2(root)) = self;
         crate::cgroup::read_container_start_ticks(files, &root.join(group))
             .map(|ticks| ticks as f64 / TICKS_PER_SECOND)

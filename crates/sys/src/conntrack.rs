@@ -301,9 +301,9 @@ pub fn delete_matching_udp_flows(
 }
 
 /// Deletes stale TCP connections to unresponsive servers, and returns their number. A connection is
-/// a candidate if it is unreplied and `is_stale` accepts it. A server is unresponsive if one of
-/// its candidates has waited at least `SYN_REPLY_TIMEOUT_SECS`. Connections to other servers are
-/// kept, because their replies may still arrive. Since Linux 5.15 the kernel dumps only the
+/// a candidate if it has seen no reply and `is_stale` is true for it. A server is unresponsive if
+/// one of its candidates has waited at least `SYN_REPLY_TIMEOUT_SECS`. Connections to other servers
+/// are kept, because their replies may still arrive. Since Linux 5.15 the kernel dumps only the
 /// unreplied connections.
 pub fn delete_unreplied_tcp_flows(
     family: IpFamily,
