@@ -46,7 +46,8 @@ use netpipe_store::{KvError, KvResult};
 struct CacheAndSyncLimits {
     /// The size of redb's cache, in bytes.
     cache_bytes: usize,
-    /// The number of bytes written between syncs. The log's next sync has to wait for these bytes.
+    /// The maximum number of bytes written between syncs. The Raft log's next sync may have to wait
+    /// until these bytes are on the disk too.
     max_unsynced_bytes: usize,
 }
 

@@ -71,8 +71,8 @@ pub(super) struct ChecksummedFile {
     disk: Arc<dyn StorageFile>,
     checksums: Mutex<BlockChecksums>,
     disk_full_flags: Arc<DiskFullRetryFlags>,
-    /// The number of bytes written between syncs; limited, because the log's next sync has to wait
-    /// for them.
+    /// The maximum number of bytes written between syncs. The Raft log's next sync may have to wait
+    /// until these bytes are on the disk too.
     max_unsynced_bytes: usize,
 }
 

@@ -64,8 +64,8 @@ struct LeaseProto {
 /// Writes a checkpoint as a bbolt database into an empty file, and returns the file's length.
 pub(super) fn export_checkpoint_to_bolt_file(view: &CheckpointView, file: &File) -> KvResult<u64> {
     let mut state = LoadedCheckpoint::new(view)?;
-    // The reader treats leases as expired by the time that it is given, and the export must include
-    // them all.
+    // `MvccReader::begin` takes the current time, against which it checks the leases' deadlines.
+    // Pass 0, so that no lease counts as expired in the export.
     let before_any_expiry = 0;
     let reader = MvccReader::begin(&state.tables, before_any_expiry)?;
     let mut out = BoltWriter::new(file);

@@ -78,7 +78,8 @@ pub fn import_embedded_store(
     dir: &Path,
     position: &AppliedLogIdAndMembership,
 ) -> netpipe_base::Result<()> {
-    // A cluster ignores the deadlines in its tables, so the leases' start time is arbitrary.
+    // In a cluster, the leader keeps the leases' deadlines in memory and ignores those in the
+    // database. So the start time of the exported leases is arbitrary.
     let lease_start = 0;
     let mut rows = store.export_rows(lease_start)?.into_iter().map(Ok);
     create_state_file(dir, position, |txn| {

@@ -45,8 +45,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             if let Some(responder) = responder {
                 responder.send(outcome);
             }
-            // Commands arrive faster than the disk can take them, so hold them back before they
-            // fill the memory.
+            // If commands arrive faster than checkpoints can write them to disk, hold them back
+            // before they fill the memory.
             if must_wait {
                 self.wait_for_running_checkpoint().await?;
             }
