@@ -197,8 +197,9 @@ impl<'a> Executor<'a> {
     /// The plugin would redirect frames through an ifb device, where they bypass the port security
     /// table (`skb_skip_tc_classify`).
     fn block_bandwidth_plugin(&mut self, port: &IfName) -> Result<()> {
-        // A link that is up drops frames while its qdiscs change (`dev_deactivate` in `qdisc_graft`,
-        // net/sched/sch_api.c), so only a new port gets the qdisc, and it is never removed.
+        // A link that is up drops frames while its qdiscs change (`dev_deactivate` in
+        // `qdisc_graft`, net/sched/sch_api.c), so the qdisc is added only to a port that is still
+        // down, and is never removed.
         if let Ok(Some(link)) = link::find(self.host, port.as_str())
             && link.up
         {
@@ -354,8 +355,8 @@ where
 {
     let new_rules = firewall::accept_rules_not_yet_installed(rules)?;
     firewall::ensure_forward_accept_rules(rules).inspect_err(|_| {
-        // Ignore errors: rules that cannot be removed carry netpipe's owner mark, so `gc` finds
-        // them later.
+        // Ignore errors: rules that cannot be removed carry netpipe's comment, so `gc` finds them
+        // later.
         let _ = firewall::remove_forward_accept_rules(&new_rules);
     })
 }
@@ -366,8 +367,8 @@ impl Drop for Executor<'_> {
     }
 }
 
-/// Returns whether a step handles a dry run itself, because it must check whether there is anything
-/// to delete.
+/// Returns whether a step is run even in a dry run. Such a step checks whether there is anything to
+/// delete, and itself skips the deletion.
 fn step_checks_dry_run_itself(step: &Step) -> bool {
     matches!(
         step,

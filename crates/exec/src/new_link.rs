@@ -46,8 +46,8 @@ impl Executor<'_> {
         let result = parent_index.and_then(|parent_index| match &spec.spec {
             DummyOrSubinterfaceSpec::Dummy => new_link::add_dummy(self.host, &link),
             DummyOrSubinterfaceSpec::OnNic { mode, sources, .. } => {
-                // The parent may still be held by a link of a container that has just ended, until
-                // the kernel gets round to deleting that link.
+                // The macvlan or ipvlan of a container that has just exited can keep the parent
+                // busy, until the kernel gets round to deleting that link.
                 retry_on_errno(self.interrupt, libc::EBUSY, || {
                     new_link::add_macvlan_or_ipvlan(self.host, &link, parent_index, *mode, sources)
                 })
@@ -91,8 +91,8 @@ impl Executor<'_> {
         let child_link = link::find(self.netlink_for_side(NetnsSide::Target)?, name.as_str())
             .or_fail_with(error_message)?;
 
-        // A child without an alias has not been marked yet, so identify it by its kind and its
-        // parent.
+        // netpipe sets the alias only after creating the child, so identify a child without one by
+        // its kind and its parent.
         let is_owned = child_link.is_some_and(|link| match &link.alias {
             Some(alias) => *alias == child.mark,
             None => {

@@ -14,8 +14,8 @@ use netpipe_sys::dhcp6::Dhcp6Lease;
 
 /// Rebuilds the reply that granted a lease, or returns `None` for a SLAAC address.
 ///
-/// The reply's renew and rebind times are zero, so that the process that renews the lease at once
-/// starts asking any server.
+/// The reply's renew and rebind times are zero, so that renewal starts immediately, and asks any
+/// server.
 pub(super) fn lease_to_server_reply(lease: &AddressLease) -> Option<DhcpOrSlaacResult> {
     lease_to_dhcp4_reply(lease)
         .map(DhcpOrSlaacResult::V4)
@@ -57,8 +57,9 @@ fn lease_to_dhcp4_reply(lease: &AddressLease) -> Option<Dhcp4Lease> {
 /// A classless static route (RFC 3442): destination, prefix length and router.
 type ClasslessRoute = (Ipv4Addr, u8, Ipv4Addr);
 
-/// Returns the lease's routes as a server would send them, or `None` if it has none. They override the
-/// router option, so they include the default route through `default_router`.
+/// Returns the lease's routes as a server would send them, or `None` if it has none. Classless
+/// routes override DHCP's router option (RFC 3442), so the result includes the default route
+/// through `default_router`.
 fn rebuild_classless_routes(
     lease: &AddressLease,
     default_router: Option<Ipv4Addr>,

@@ -143,7 +143,8 @@ struct RedirectRules {
     /// Keep the queries for netpipe from being translated. The DNAT rule of `docker run -p 53:53`
     /// would otherwise capture them.
     nat_exemptions: Vec<RuleExprs>,
-    /// Send the queries of netpipe's containers, and the probe, to netpipe's port.
+    /// Send the queries of netpipe's containers, and the query by which commands detect the server,
+    /// to netpipe's port.
     queries: Vec<RuleExprs>,
     /// Send all other queries to netpipe's port, unless another server listens on port 53.
     fallback: Vec<RuleExprs>,

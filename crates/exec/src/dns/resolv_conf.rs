@@ -49,8 +49,8 @@ pub struct ResolvConf {
     /// Whether the engine's servers are commented out because the container's outbound access list
     /// must not be bypassed.
     pub is_only_server: bool,
-    /// Whether the engine's servers are commented out so that netpipe's names stay private. This is
-    /// needed because musl queries all servers at once.
+    /// Whether the engine's servers are commented out so that they never see queries for netpipe's
+    /// names. Listing netpipe first is not enough, because musl queries all servers at once.
     pub hides_fallback: bool,
     /// The file's text without netpipe's lines.
     pub engine_lines: String,
