@@ -277,9 +277,9 @@ impl<'a> FirewallBlockerCollector<'a> {
         self.check_flow(&build_dns_flow(bridge, client, server))
     }
 
-    /// Checks the ports that the host's inbound list (the option `in`, which says who may connect)
-    /// allows, if `record` attaches the host itself to a network. Checks only the first port of
-    /// each range, and at most `MAX_CHECKED_PORTS` ranges.
+    /// If `record` attaches the host itself to a network, checks the ports that its inbound access
+    /// list (the option `in`) allows. Checks only the first port of each range, and at most
+    /// `MAX_CHECKED_PORTS` ranges.
     pub fn check_host_inbound_ports(&mut self, record: &AttachmentRecord) -> Result<()> {
         let Some(inbound_list) = &record.inbound else {
             return Ok(());

@@ -183,7 +183,7 @@ pub fn dry_run_add(ctx: &Context, request: &DirectRouteRequest) -> Result<Vec<St
 /// Plans creating the missing parts of a direct route. Sysctls and firewall rules come before the
 /// route, so that no packet is dropped.
 fn plan_add(record: &DirectRouteRecord, snapshot: &HostRoutingSnapshot) -> Result<Vec<Step>> {
-    // Use the uplink as it is now, which may differ from the recorded one.
+    // Use the route's current outgoing interface, which may differ from the recorded one.
     let dev = snapshot.egress_dev(record)?;
     let mut steps = snapshot
         .forwarding_planner(record.subnet)
@@ -203,8 +203,9 @@ fn plan_add(record: &DirectRouteRecord, snapshot: &HostRoutingSnapshot) -> Resul
     Ok(steps)
 }
 
-/// Enables forwarding for the direct routes on a link that netpipe has just created. A failure is
-/// only a warning, since the link works, and repairing the route enables forwarding too.
+/// Enables forwarding on a link that netpipe has just created, if the direct routes need it there.
+/// A failure is only a warning, since the link works, and repairing the route enables forwarding
+/// too.
 pub fn enable_forwarding_on_new_link(ctx: &Context, link: &IfName) {
     if let Err(error) = try_enable_forwarding_on_link(ctx, link) {
         ctx.warn(format!(
@@ -275,7 +276,7 @@ fn plan_delete(
     snapshot: &HostRoutingSnapshot,
 ) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
-    // An adopted route was in the kernel before netpipe recorded it, so it stays.
+    // `adopted` means that the kernel had the route before netpipe recorded it, so the route stays.
     if !record.adopted {
         for dev in snapshot.installed_route_devs(record) {
             let route = record.to_raw_route();

@@ -66,7 +66,8 @@ pub fn build_route_record(
         firewall: request.firewall,
         rules,
     };
-    // These two checks compare the kernel's routes with the record, so they come after it is built.
+    // The next two checks compare the kernel's routes with the record, so they come after it is
+    // built.
     snapshot.reject_overlapping_route(&record)?;
     record.adopted = snapshot.has_identical_route(&record);
     Ok(record)
@@ -155,7 +156,7 @@ impl HostRoutingSnapshot {
     ///
     /// The recorded interface may have become a bridge port since the record was written, so:
     /// - If the kernel has the route, its interface there is used.
-    /// - Otherwise a pinned route uses the recorded interface.
+    /// - Otherwise a route added with `--dev` uses the recorded interface.
     /// - Otherwise the interface is looked up again from the next hop.
     pub fn egress_dev(&self, record: &DirectRouteRecord) -> Result<IfName> {
         match self.installed_route_devs(record).into_iter().next() {
@@ -169,7 +170,8 @@ impl HostRoutingSnapshot {
     }
 
     /// Returns the outgoing interfaces of the kernel routes that equal the recorded route. Empty if
-    /// the kernel lacks the route, or has a pinned route only on another interface.
+    /// the kernel lacks the route, or has it only on an interface other than the one given with
+    /// `--dev`.
     pub fn installed_route_devs(&self, record: &DirectRouteRecord) -> Vec<IfName> {
         let recorded_route = record.to_raw_route();
         self.routes
@@ -301,7 +303,7 @@ impl HostRoutingSnapshot {
         link_index: u32,
         route: &RawRoute,
     ) -> bool {
-        // A route that is not pinned may leave through any link.
+        // A route added without `--dev` may leave through any link.
         let has_allowed_link = !record.pinned || self.link_name(link_index) == record.dev.as_str();
         route.is_same(&record.to_raw_route()) && has_allowed_link
     }

@@ -47,8 +47,8 @@ fn must_block_docker_dns(record: &AttachmentRecord, network: Option<&NetworkSpec
         || network.is_some_and(NetworkSpec::uses_exit)
 }
 
-/// Returns the network of an attachment that has a port on a tenant's router. Returns `None` for
-/// other attachments, which are never blocked.
+/// Returns the network of an attachment that is in a tenant. Returns `None` for other attachments,
+/// for which Docker's DNS server is never blocked.
 fn find_tenant_network(ctx: &Context, record: &AttachmentRecord) -> Result<Option<NetworkSpec>> {
     match (record.tenant_port_name(), &record.network) {
         (Some(_), Some(name)) => ctx.registry()?.network(name),
@@ -96,7 +96,8 @@ pub fn sync_docker_dns_block(
     set_block_of_port(netns, port, is_needed)
 }
 
-/// Releases the block on Docker's DNS server that a removed link held.
+/// Unblocks Docker's DNS server after a link's removal, unless another link of the container still
+/// needs the block.
 pub fn release_docker_dns_block_of_link(record: &AttachmentRecord, netns: &Netns) -> Result<()> {
     if let Some(port) = record.tenant_port_name() {
         let is_needed = false;
@@ -105,8 +106,8 @@ pub fn release_docker_dns_block_of_link(record: &AttachmentRecord, netns: &Netns
     Ok(())
 }
 
-/// Makes `port` hold the block on Docker's DNS server, or release it. The block lasts while any port
-/// holds it. Returns whether anything changed.
+/// Records whether the link whose outer end is `port` needs Docker's DNS server blocked. The block
+/// lasts while any of the container's links needs it. Returns whether anything changed.
 fn set_block_of_port(netns: &Netns, port: &IfName, is_needed: bool) -> Result<bool> {
     // The port is first taken out of the table, and then put back if it needs the block.
     let ports_to_release = &[port];
@@ -259,8 +260,8 @@ fn sync_docker_dns_block_and_resolv_conf(
         }
     }
 
-    // Make the DNS server reload. The request names one container, by the kernel's ID of its
-    // namespace.
+    // One request is enough: it names a single container, but the DNS server first catches up with
+    // all records in the store.
     if let Some(record) = records.last() {
         agent::make_dns_server_reload_container(&ctx.state_dir, record.netns_cookie);
     }
@@ -268,7 +269,8 @@ fn sync_docker_dns_block_and_resolv_conf(
 }
 
 /// Hides or restores the other nameservers in a resolv.conf that lists netpipe's server. They are
-/// hidden if an outbound list or exit of the container needs netpipe's DNS.
+/// hidden if the container's outbound access list, or its tenant's fixed outbound address or
+/// interface (`exit`), needs netpipe's DNS.
 ///
 /// Listing netpipe's server first is not enough, because musl queries all servers at once. If
 /// another server answered, netpipe would not learn which addresses to allow.

@@ -32,9 +32,9 @@ const RESOLV_CONF_EXTENSION: &str = "conf";
 /// The nftables table of an agent of version 0.4.0 or earlier. The trailing space is part of the name.
 const OLD_AGENT_TABLE: &str = "netpipe-resolver ";
 
-/// Blocks and unblocks the fallback servers, and tracks the blocks in a directory of symbolic links.
-/// Each link is named after a network namespace's cookie: `COOKIE.net` points to the namespace, and
-/// `COOKIE.conf` to its resolv.conf.
+/// Blocks and unblocks the DNS servers that a container could use instead of netpipe's, and tracks
+/// the blocks in a directory of symbolic links. Each link is named after a network namespace's
+/// cookie: `COOKIE.net` points to the namespace, and `COOKIE.conf` to its resolv.conf.
 #[derive(Clone)]
 pub struct FallbackDnsBlockSymlinkDir {
     dir: PathBuf,
@@ -80,8 +80,8 @@ impl FallbackDnsBlockSymlinkDir {
         fs::rename(temp_path, self.state_file_path(cookie, NETNS_EXTENSION)).is_ok()
     }
 
-    /// Runs `work` in a tracked namespace, and returns whether that namespace could still be
-    /// entered. An error of `work` is only logged.
+    /// Runs `work` in the namespace that `track_netns` recorded for `cookie`, and returns whether
+    /// that namespace could still be entered. An error of `work` is only logged.
     pub fn run_in_netns(&self, cookie: u64, work: fn() -> Result<()>) -> bool {
         let Ok(tracked_netns) = Netns::open(&self.state_file_path(cookie, NETNS_EXTENSION)) else {
             return false;
@@ -142,8 +142,8 @@ impl FallbackDnsBlockSymlinkDir {
             .is_symlink()
     }
 
-    /// Hides the other nameservers in the container's resolv.conf at `file`. With `None`, restores
-    /// them in the tracked file.
+    /// Hides the nameservers other than netpipe's in the container's resolv.conf at `file`. With
+    /// `None`, restores them in the file in which they were hidden.
     pub fn set_other_nameservers_hidden(&self, cookie: u64, file: Option<&Path>) {
         match file {
             Some(file) => self.hide_other_nameservers(cookie, file),
@@ -151,8 +151,8 @@ impl FallbackDnsBlockSymlinkDir {
         }
     }
 
-    /// Tracks `file`, and hides its other nameservers if it lists netpipe's server and not only
-    /// Docker's.
+    /// Records `file` for `cookie`, and hides the nameservers in it other than netpipe's. Hides
+    /// nothing if it lacks netpipe's server, or if Docker's is its only other one.
     fn hide_other_nameservers(&self, cookie: u64, file: &Path) {
         let symlink_path = self.state_file_path(cookie, RESOLV_CONF_EXTENSION);
         let _ = symlink(file, &symlink_path);

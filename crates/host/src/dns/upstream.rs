@@ -66,7 +66,7 @@ impl UpstreamDnsConfig {
         }
 
         // Drop servers at the host's own addresses, such as a container's published port: they
-        // would forward the query over the host's route.
+        // would forward the query over the host's route, not that of the namespace which sends it.
         let mut netlink = NetlinkSocket::open().ok();
         let mut is_remote = |ip| {
             let Some(netlink) = &mut netlink else {
