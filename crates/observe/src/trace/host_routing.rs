@@ -47,8 +47,8 @@ impl PathWalker<'_> {
         let has_nat = self.is_nat_gateway(egress, gateway);
         let topology = self.topology;
         let Some(ingress_link) = topology.host.link_by_address(gateway) else {
-            // netpipe should have put this gateway address on the bridge, so someone has removed
-            // it. Any other gateway is just another machine.
+            // For a `--nat` network, netpipe has put the gateway's address on the bridge, so
+            // someone must have removed it. Any other gateway is just another machine.
             if has_nat {
                 let reason = format!("the gateway {gateway} is missing on its bridge");
                 return Ok(Some(Blockage::with_repair_hint(&self.ctx.host, reason)));

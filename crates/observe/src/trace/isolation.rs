@@ -84,8 +84,9 @@ impl HostTopology<'_> {
                 .as_ref();
         }
 
-        // There is no route, so guess. The host reaches only a tenant's own networks through the
-        // tenant.
+        // There is no route, so guess: prefer a tenant that has a network with `ip`. A container
+        // falls back on its first tenant. The host does not, because it sends through a tenant only
+        // to that tenant's own networks.
         let tenant_with_ip = tenants
             .into_iter()
             .find(|tenant| self.managed_networks.find_by_address(tenant, ip).is_some());
@@ -339,9 +340,9 @@ impl PathWalker<'_> {
             })
     }
 
-    /// Returns a clause that names the local owner of the destination address. It starts with a
-    /// semicolon, so that it can be appended to a message. Only tenants for which
-    /// `is_searched_tenant` returns true are searched.
+    /// Returns a clause that names the container on this host that has the destination address. The
+    /// clause starts with a semicolon, so that it can be appended to a message. Only tenants for
+    /// which `is_searched_tenant` returns true are searched.
     pub(super) fn describe_address_owner(
         &self,
         is_searched_tenant: impl Fn(&TenantName) -> bool,

@@ -166,8 +166,9 @@ fn read_attachments_with_veth_peers(topology: &HostTopology<'_>) -> Result<Vec<A
     Ok(attachments)
 }
 
-/// Resolves a name that contains a dot. Uses the tenant's DNS server if the source's outbound list
-/// has the name and that server knows it, and otherwise the host's resolver.
+/// Resolves an outside name such as `example.com`. Asks the tenant's DNS server if the source's
+/// outbound access list has the name. Without an answer from there, asks the host's resolver, but
+/// only for a name with a dot.
 pub(super) fn resolve_external_name(
     topology: &HostTopology<'_>,
     name: &str,

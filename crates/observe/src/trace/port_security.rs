@@ -32,7 +32,8 @@ impl PathWalker<'_> {
     /// address by itself, while port security is enabled on its link. Port security drops that
     /// container's replies, because the address is not in its attachment's record.
     pub(super) fn check_unrecorded_address_owner(&self, egress: &EgressRoute) -> Option<Blockage> {
-        // This case concerns an address on the source's own link for which no owner is known.
+        // Search only if the address belongs to no known container, and the source reaches it
+        // without a gateway.
         if self.to.is_some() || self.remote_attachment.is_some() || egress.gateway.is_some() {
             return None;
         }

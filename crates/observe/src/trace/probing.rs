@@ -49,8 +49,9 @@ pub(super) fn probe_path_and_explain_loss(
     }
 
     // The pings failed, but try the TCP port too: a firewall rule may drop pings and still allow
-    // the connection. Skip this if the predicted blockage cannot be a firewall's: it has no final
-    // hint, and the path does not pass the host's firewall.
+    // the connection. A predicted blockage rules that attempt out, unless a firewall may be its
+    // cause. That is assumed if it has `keeps_own_hint` set, or if the path passes the host's
+    // firewall (`walker.flow`).
     let tcp_may_pass = predicted
         .as_ref()
         .is_none_or(|blockage| blockage.keeps_own_hint || walker.flow.is_some());
@@ -583,7 +584,7 @@ fn diagnose_unanswered_connection(
         return Ok(blockage);
     }
 
-    // If pings are allowed, they were answered, so something drops this port in particular.
+    // If the access lists on the path allow pings, something drops this port in particular.
     // Otherwise nothing is known about the rest of the path.
     Ok(if walker.may_ping {
         let reason = format!("a firewall there drops connections to port {port}");

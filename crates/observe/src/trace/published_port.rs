@@ -27,7 +27,7 @@ use netpipe_spec::{PortMapping, PortProtocol};
 use netpipe_sys::reachability::{self, TcpProbeResult};
 use netpipe_tenants::host_member::host_gateway;
 
-/// The proof that is given with a blockage of a published port.
+/// The probe result that is shown as evidence with a blockage of a published port.
 const NOT_ACCEPTED_PROOF: &str = "the connection was not accepted";
 
 /// A published port of the host, and the container's address and port behind it.
