@@ -7,8 +7,8 @@
 //! the flag.
 //!
 //! A few defaults depend on the *profile*, which says whether the server runs as netpipe or as a
-//! stand-in for etcd. Without `--name`, for example, the server is named after the host in the
-//! first case, and `default` in the second.
+//! stand-in for etcd. Without `--name`, for example, the server is named after the host as netpipe,
+//! and `default` as etcd.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

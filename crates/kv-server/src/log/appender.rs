@@ -108,7 +108,7 @@ impl Appender {
         }
     }
 
-    /// Checks whether records with the lengths `lens` fit in the current segment and the
+    /// Checks whether records with the lengths `record_lens` fit in the current segment and the
     /// preallocated spare segments. Returns `None` if they fit, and otherwise the size of the next
     /// segment to allocate.
     pub(super) fn needed_preallocation_size(
@@ -301,7 +301,8 @@ impl Appender {
 
 /// Returns how many bytes must stay free in a segment after a record of `kind`.
 ///
-/// Entries leave the reserve untouched, while other records, such as a vote, may use it up.
+/// An entry must leave `METADATA_RESERVE_BYTES`, so that other records, such as a vote, still fit
+/// on a full disk.
 fn segment_tail_reserve_bytes(kind: LogRecordKind) -> u64 {
     if kind == LogRecordKind::Entry {
         METADATA_RESERVE_BYTES

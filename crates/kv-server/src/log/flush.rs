@@ -54,7 +54,8 @@ const MAX_RECORDS_PER_CHANGE: usize = 2;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SyncPolicy {
     Always,
-    /// Syncs only if the batch has entries or waiters, or starts a new segment.
+    /// Syncs only if the batch has entries, starts a new segment file, or has a caller waiting for
+    /// it to be durable.
     IfNeeded,
 }
 
@@ -225,8 +226,9 @@ impl RaftLogInner {
         Ok(())
     }
 
-    /// Rolls back `flush` after the write error `cause`, and marks the log as failed. Moves all
-    /// later waiters to `flush`, and returns the error to report to them.
+    /// Rolls back `flush` after the write error `cause`, and marks the log as failed. Also moves
+    /// the callbacks that wait for later records to `flush`, and returns the error to report to all
+    /// of them.
     fn fail_log(&self, flush: &mut FlushBatchWithWaiters, cause: &io::Error) -> io::Error {
         // The waiters are about to be told that the write failed, so a restart should not find the
         // batch in the log.

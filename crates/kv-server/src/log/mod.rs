@@ -275,16 +275,16 @@ pub struct FsyncStats {
 /// The log's persistent state other than its entries.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct LogMetadata {
-    /// A random number that makes this write differ from any earlier one. Each checksum depends on
-    /// the previous record's, so records left over from a lost write cannot pass as successors of
-    /// this one.
+    /// A random number that makes each metadata record differ from any earlier one. Each checksum
+    /// depends on the previous record's, so records left over from a lost write cannot pass as
+    /// successors of the new metadata record.
     salt: u64,
     /// The member and cluster that the log belongs to; `None` until `persist_owner` is called.
     owner: Option<ClusterAndMemberId>,
     /// This member's latest vote; `None` if it has not voted.
     vote: Option<Vote>,
     /// The id of the last entry known to be committed. After a restart, this id may lag behind,
-    /// because commit hints are written late.
+    /// because it is written with a delay.
     committed: Option<LogId>,
     /// The id of the last entry that was purged from the start of the log.
     purged: Option<LogId>,
