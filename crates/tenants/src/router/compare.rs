@@ -53,8 +53,9 @@ use netpipe_sys::{addr, sysctl};
 ///
 /// - Is a missing router created although nothing on this host needs it yet? Only with `Create`.
 /// - Is a router without networks removed although it has containers? With `Force` and `Repair`.
-/// - Are the two large tables compared in full, or just their *skeleton*, the base rules? `None`
-///   and `Force` compare both in full, `Create` only the service table, and the others neither.
+/// - Are the access list table and the service table compared in full, or just their *skeleton*,
+///   the base rules? `None` and `Force` compare both in full, `Create` only the service table, and
+///   the others neither.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RouterCreateOrRemovePolicy {
     /// The default comparison: checks the router's whole kernel state against the records. A router
@@ -157,7 +158,7 @@ pub(crate) fn plan_router_changes(
         tenant,
         netns: handle.as_ref().map(|handle| &handle.netns),
         router_state: &router_state,
-        // The containers on the router's ports. The last argument says whether the router exists.
+        // The containers on the router's ports.
         routed_attachments: &router_snapshot::list_routed_attachments(
             ctx,
             managed_networks.for_tenant(tenant),
@@ -218,9 +219,9 @@ fn plan_extra_link_deletion(
     desired: Option<&DesiredRouter>,
     removed_networks: &[NamedNetworkSpec],
 ) -> Vec<PlannedChange> {
-    // Start with all such links in the router. Add the VLAN links of the removed networks, whose
-    // ports may remain in Open vSwitch after the links are gone. Then spare every link that should
-    // be up.
+    // Start with all of the router's links to the host, tunnels and bridges. Add the VLAN links of
+    // the removed networks, whose ports may remain in Open vSwitch after the links are gone. Then
+    // spare every link that should be up.
     let present =
         netns_diff::link_names_matching(router_state, names::is_uplink_vlan_tunnel_or_bridge);
     let mut surplus =
@@ -779,8 +780,8 @@ pub fn is_container_veth_or_lo_in_sync(
     drop(handle.netlink);
 
     let link = &router_state.links[&index];
-    // The loopback has the routes to the service addresses. With no attachments, the last call
-    // checks just those routes, and no backend's port.
+    // The loopback has the routes to the service addresses. Given no attachments,
+    // `vips_have_routes_and_backends_veths` checks just those routes, and no backend's port.
     if link.is_loopback() {
         let no_attachments = [];
         return Ok(link.up

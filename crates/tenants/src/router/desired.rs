@@ -116,7 +116,8 @@ pub struct DesiredRouter {
 impl DesiredRouter {
     /// Removes the rules that drop VXLAN packets which the host's table has not marked as verified.
     pub fn omit_vxlan_sender_checks(&mut self) {
-        // The host's table marks a verified packet with a priority, which only these rules test.
+        // The host's nftables table marks a verified packet by setting its priority, which only the
+        // rules to be removed test.
         let is_check = |term: &NftExpr| matches!(term, NftExpr::NotPriority(_));
         for table in self.rules_only_tables.iter_mut().chain([&mut self.table]) {
             for chain in &mut table.chains {
@@ -284,8 +285,8 @@ impl ManagedNetworks {
 
         if self.exits.contains_key(tenant) {
             // The tenant has an exit, a fixed link or source address that its outbound traffic must
-            // not bypass. These neighbour entries give the host a multicast MAC. The host forwards
-            // such frames only while it has the exit's rules.
+            // not bypass. These neighbour entries make the router send its frames for the host to a
+            // multicast MAC. The host forwards such frames only while it has the exit's rules.
             for subnet in outbound_subnets {
                 objects
                     .inside

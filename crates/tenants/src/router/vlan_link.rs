@@ -405,8 +405,8 @@ pub(crate) fn plan_unused_bridge_deletion(
         return Ok(steps);
     }
 
-    // Both deletion steps look for the owner mark of an automatic bridge, and check when they run
-    // that the bridge is unused.
+    // When they run, `DelUnusedBridge` and `DelBridge` check that the bridge has the owner mark of
+    // an automatic bridge, and that it is unused.
     let name = name.clone();
     let mark = auto_bridge_owner_mark(Some(ctx.store_id()?));
     if link.is_bridge() {
