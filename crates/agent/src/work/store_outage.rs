@@ -55,8 +55,8 @@ impl AgentSharedResources {
         let ctx = self.open_context(StoreAccessMode::restore_with_timeout(timeout), None)?;
         back_up_cdi_file_or_warn(&ctx);
         self.probe_store(&ctx)?;
-        // The probe was served from the local copy of the records, so the outage goes on. A broken
-        // watch is no separate problem during an outage, so its timer is reset.
+        // The probe was served from the local copy of the records, so the outage goes on. The
+        // cache's watch on the store is bound to be broken then, so its failure timer is reset.
         if let Some(outage) = ctx.records.outage_error() {
             *lock_ignoring_poison(&self.memory.watch_failing_since) = None;
             return Err(outage);
@@ -67,7 +67,8 @@ impl AgentSharedResources {
         self.track_store_watch_failure()
     }
 
-    /// Uses the store, to see whether it responds. If a shared store does, also catches up with it.
+    /// Reads from the store, to see whether it responds. If a shared store does, also catches up
+    /// with other hosts' changes, such as new networks.
     fn probe_store(&self, ctx: &Context) -> Result<()> {
         // The list of bridges is not used: any read serves as the test.
         let read_result = migration::backfill_host_addresses(ctx)
@@ -158,7 +159,7 @@ impl AgentSharedResources {
             was_known_unresponsive = self.cache.set_store_unresponsive(true);
         }
 
-        // The outage is news to the agent, so a probe of the store is queued.
+        // The agent did not know of an outage yet, so queue a probe of the store.
         if !was_known_unresponsive {
             self.inbox.add(WorkKey::Store, Duration::ZERO);
         }

@@ -48,7 +48,7 @@ pub fn set_access_lists_and_names(
     lists: AccessLists,
     edit_names: impl FnOnce(&mut AttachmentRecord),
 ) -> Result<AttachmentRecord> {
-    // Describe the edit of the record. The call below stores the result, and then applies it with
+    // `update_attachment_and_host` stores the edited record, and then applies it with
     // `update_router_and_dns`.
     let change = |before: &AttachmentRecord, after: &mut AttachmentRecord| {
         let lists = prepare_lists_for_record(ctx, lists, before)?;
@@ -139,8 +139,8 @@ fn update_router_and_dns(
     let update_router =
         || netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[before, after])).map(drop);
     // An outbound list can also block Docker's DNS, with a rule inside the container's namespace.
-    // That rule needs no update if the list is unchanged, and cannot get one before the engine has
-    // moved the link there, because the namespace is not known yet.
+    // That rule needs no update if the list is unchanged. It cannot be updated before the engine
+    // has moved the link into the container, because the namespace is not known yet.
     if before.outbound == after.outbound || after.awaits_engine_move() {
         update_router()
     } else {
@@ -393,7 +393,7 @@ fn find_unknown_clients(
                 _ => None,
             };
         unknown.push(UnknownClient {
-            // Containers come and go, so an unknown one counts as a mistake if a similar name
+            // Containers come and go, so an unknown one counts as a mistake only if a similar name
             // exists. A missing network counts in any case.
             is_likely_mistake: suggestion.is_some() || matches!(client, InboundSource::Network(_)),
             description: format!(

@@ -63,7 +63,7 @@ fn run_batch(
     outcomes: &mut OutcomesByIndex,
     progress: &impl Fn(usize),
 ) {
-    // This stays empty if the jobs did not run in a shared transaction.
+    // `job_results` stays empty if the jobs did not run in a shared transaction.
     let mut job_results = VecDeque::new();
     if can_share_transaction(&batch.jobs)
         && let Some(results) = group::try_attach_targets(ctx, &batch.jobs)

@@ -172,8 +172,7 @@ fn check_list_and_service_changes(
     difference: &AttachRequestDiff,
 ) -> Result<()> {
     if let Some(lists) = &difference.lists {
-        // An engine may manage the link, as in a Docker network. A command must not change such a
-        // link.
+        // A command must not change a link that a container engine manages, as in a Docker network.
         ctx.origin.reject_engine_managed_link(record)?;
         access::validate_access_lists(ctx, lists, record.network.as_ref())?;
     }
@@ -262,8 +261,9 @@ fn plan_replacement(
     let mut other_records = target_records.to_vec();
     other_records.retain(|other| other != replaced);
 
-    // The teardown would free the name of the old host end, but the kernel still has that name. If
-    // the request reuses it, draft without the name, which skips the check that it is free.
+    // The teardown would free the name of the old veth's end on the host, but the kernel still has
+    // that name. If the request reuses it, plan without the name, which skips the check that it is
+    // free.
     let mut request = request.clone();
     let reused_host_ifname = request
         .host_ifname

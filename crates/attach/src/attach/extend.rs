@@ -47,8 +47,7 @@ pub fn plan_address_additions(
         Some(name) => ctx.registry()?.network(name)?,
         None => None,
     };
-    // Skip the lookup for a physical NIC: it has been moved into the target, so the host no longer
-    // has it.
+    // Do not look up a physical NIC on the host: it has been moved into the target.
     let attach_point = if difference.adds_addresses() && record.kind != LinkKind::Phys {
         let cached_link = None;
         nic::resolve_request_attach_point(ctx, &mut open_target.host_netlink, request, cached_link)?

@@ -23,8 +23,8 @@ use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_tenants::ipam::network;
 
-/// The host state that attachment drafts share: the registered networks, and a cache of attach
-/// points.
+/// The host state that is shared while several attachments are planned: the registered networks,
+/// and a cache of the bridges, NICs and routers that requests name.
 #[derive(Default)]
 pub struct HostLinksAndNetworks {
     pub networks: Rc<NamedNetworkSpecs>,
@@ -173,8 +173,8 @@ fn with_primary_bridge_name(ctx: &Context, spec: NetworkSpec) -> Result<NetworkS
 /// Returns whether a firewall is likely to block the bridge, so that the full check is worth its
 /// time.
 ///
-/// That is so if the bridge has no carrier, if netpipe's accept rules are missing (as after an
-/// iptables reload), with DHCP, or if the host has another firewall.
+/// Any one of these makes it likely: the bridge has no carrier, netpipe's accept rules are missing
+/// (as after an iptables reload), the request uses DHCP, or the host has another firewall.
 fn is_blocking_likely(
     request: &AttachRequest,
     bridge: &ExistingOrMissingBridge,
@@ -237,7 +237,8 @@ impl AttachPointAndMissingRules {
     }
 }
 
-/// The parts of a request that affect how its link is resolved.
+/// The parts of a request by which its resolved link is cached. The VLAN ID, the NIC mode and the
+/// network are not among them.
 #[derive(PartialEq)]
 struct AttachPointKey {
     link: LinkSpec,

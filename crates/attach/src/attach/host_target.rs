@@ -70,7 +70,8 @@ pub fn validate_and_adapt_request(request: &mut AttachRequest) -> Result<()> {
     reject_gateway_or_dhcp(request)?;
 
     request.ifname = Some(name);
-    // No engine is involved, but this flag keeps the network's default route off the host.
+    // No container engine is involved, but `engine_sets_routes` keeps the network's default route
+    // off the host.
     request.engine_sets_routes = true;
     Ok(())
 }

@@ -19,9 +19,9 @@
 //!
 //! A container behind a load-balanced service, a *backend*, also gets routes for its replies.
 //!
-//! A draft calls `fill_tenant_and_router_port`, chooses its addresses, and then calls
-//! `fill_routes_and_check_ports`. `copy_without_network_defaults` goes the other way, to show what
-//! the user has asked for.
+//! Planning a new attachment calls `fill_tenant_and_router_port`, chooses the addresses, and then
+//! calls `fill_routes_and_check_ports`. `copy_without_network_defaults` goes the other way, to show
+//! what the user has asked for.
 
 use std::net::IpAddr;
 
@@ -105,7 +105,8 @@ fn network_provides_routes(record: &AttachmentRecord, spec: &NetworkSpec) -> boo
     spec.is_managed() || (spec.default_route && !record.is_routed_by_docker())
 }
 
-/// Adds the network's default route, its IPv6 subnet routes and a backend's reply routes.
+/// Adds the network's default route and its IPv6 subnet routes. The backend of a load-balanced
+/// service also gets routes for its replies.
 fn add_network_routes(
     record: &mut AttachmentRecord,
     spec: &NetworkSpec,
