@@ -155,7 +155,8 @@ impl SetupCommand {
         out: &ConsolePrinter,
     ) -> Result<()> {
         // netpipe mirrors its networks as Docker networks, which Docker can remove only while the
-        // agent runs. Remove the unused ones first. The guard stops the agent from recreating them.
+        // agent runs. Remove the unused ones first. Until `_mirroring_suspension` is dropped, the
+        // agent does not recreate them.
         let _mirroring_suspension = if self.manages_units(paths) && systemd::is_init_system() {
             // This preliminary plan is built only to get its `Context`.
             let preliminary_plan = SetupPlan::plan_undo(global, paths.clone(), interrupt.clone())?;

@@ -170,8 +170,8 @@ fn check_local_records_for_drift(
     Ok(attachments)
 }
 
-/// Returns the stored record of the other end, if `record` is one end of a veth pair. Only one end
-/// of a pair has a stored record, and that record serves to compare both ends.
+/// Returns the stored record of the other end, if `record` describes the end of a veth pair that
+/// has none of its own. A pair has one stored record, which serves to compare both ends.
 fn read_record_of_other_end(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -190,8 +190,8 @@ fn read_record_of_other_end(
 fn find_alias_matches(ctx: &Context, target: &Target) -> Result<Vec<AttachmentRecord>> {
     let mut matches = ctx.find_attachments_by_alias(target)?;
     let no_wait = None;
-    // The name is both an alias and a container here, so drop the alias matches, except for this
-    // host's links that still await their move.
+    // If the name is also a local container's, drop the alias matches, except for this host's links
+    // that the engine has yet to move into their container.
     if !matches.is_empty() && ctx.resolve_target(target, no_wait).is_ok() {
         matches.retain(|record| record.owner.host == ctx.host && record.awaits_engine_move());
     }
@@ -309,8 +309,8 @@ fn print_attachment(
     }
 }
 
-/// Prints the kinds of lease that the attachment requests (`asks`), and then each lease. `given` are
-/// the routes that the lease provides.
+/// Prints the kinds of lease that the attachment requests (`asks`), and then each lease. The field
+/// `given` lists the routes that the lease provides.
 fn print_lease_fields(record: &AttachmentRecord, print_field: &dyn Fn(&str, String)) {
     print_field("asks", comma_list_or_dash(&record.leasing.requested_kinds));
 

@@ -263,7 +263,8 @@ fn run_and_record_hook(
 }
 
 /// Runs a command in the Compose sidecar without recording it as a hook. If the command may have
-/// removed objects that earlier hooks created, also deletes the records of the undone hooks.
+/// removed objects that earlier hooks created, also deletes the records of the hooks whose objects
+/// are gone.
 fn run_unrecorded_command(
     command: Command,
     sidecar: &OwnComposeSidecarContext,
