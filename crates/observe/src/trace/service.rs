@@ -143,8 +143,8 @@ fn backend_address_in_family_of(backend: &BackendView, ip: IpAddr) -> Option<IpA
         .find(|address| address.is_ipv4() == ip.is_ipv4())
 }
 
-/// Traces to a port that a service's backends publish. Returns an empty list if no service
-/// publishes `outer`.
+/// Traces to `outer`, a host's address and port, if a service's backends publish that port. Returns
+/// an empty list if no service does.
 pub(super) fn trace_published_service_port(
     topology: &HostTopology<'_>,
     from: &TraceEndpointNetns,
@@ -478,7 +478,7 @@ impl TracedFrontend<'_> {
     }
 
     fn new_walker<'w>(&'w self, destination: &'w TraceDestination) -> PathWalker<'w> {
-        // A frontend is an address that no single container has.
+        // The destination is a service's address or published port, which no single container has.
         let is_address_only = true;
         PathWalker::new(self.topology, self.from, destination, is_address_only)
     }
@@ -491,7 +491,8 @@ impl TracedFrontend<'_> {
             let router = self
                 .backend_attachment(backend)
                 .and_then(|record| TraceEndpointNetns::open_tenant_router(ctx, record).ok()?);
-            // A backend is skipped if its router or its inner address cannot be found.
+            // Skip a backend if its router, or the address and port that NAT forwards to, cannot be
+            // found.
             let Some((router, inner)) = router.zip(backend_dnat_address(backend, outer)) else {
                 continue;
             };

@@ -17,8 +17,8 @@
 //!
 //! A `Blockage` says where and why packets stop, with a hint for the user. `with_repair_hint`
 //! suggests a repair, and `with_final_hint` keeps a hint from being replaced by such a suggestion
-//! later. Steps that cannot fail otherwise return the blockage as the error of `OkOrBlockage`, so
-//! that `?` works. Steps that can fail return `Result<Option<Blockage>>`. Start reading at
+//! later. A step that can also fail with an ordinary error returns `Result<Option<Blockage>>`. Most
+//! others return the blockage as the error of `OkOrBlockage`, so that `?` works. Start reading at
 //! `walk_through_router`.
 
 use std::net::{IpAddr, SocketAddr};
@@ -317,8 +317,8 @@ impl<'a> PathWalker<'a> {
         }
 
         if !network.spec.is_routed() || network.spec.layer2 {
-            // Machines behind the VLAN trunk have no records, so an address without a record may
-            // still exist.
+            // Other machines on the network's layer 2 segment have no records, so an address
+            // without a record may still exist.
             let link = self.router_bridge_or_link(network, names::vlan_link_ifname(name));
             self.add_hop(&attachment.router_label(), link.as_str(), detail);
             return Ok(());
@@ -404,8 +404,8 @@ impl<'a> PathWalker<'a> {
         }
     }
 
-    /// Like `walk_out_of_router`, but also blocks the destinations that tenants may not reach: link-local
-    /// addresses, and the host's own addresses.
+    /// Like `walk_out_of_router`, but also returns a blockage for the destinations that tenants may
+    /// not reach: link-local addresses, and the host's own addresses.
     fn walk_from_router_to_host(
         &mut self,
         attachment: TenantAttachment<'a>,

@@ -39,7 +39,7 @@ use netpipe_host::firewall_check::FirewallBlockerCollector;
 use netpipe_host::tunnel;
 use netpipe_spec::{BridgeOrPortFlag, IfName, LinkKind, VlanId};
 
-/// Keeps only the preferred probers, unless there are none.
+/// Keeps only the `probers` that satisfy `is_preferred`, or all of them if none does.
 fn retain_if_any(
     probers: &mut Vec<TunnelProber<'_>>,
     is_preferred: impl Fn(&TunnelProber<'_>) -> bool,
@@ -71,7 +71,8 @@ impl<'a> PathWalker<'a> {
             return Ok(Some(blockage));
         }
 
-        // A bridge needs no uplink if the destination may be on the bridge itself.
+        // A missing uplink is no fault if the destination has no record on another host and the
+        // bridge has no tunnel: the destination may then be on the bridge itself.
         let uplink_blockage = self.check_bridge_uplinks(source_port, probers.first());
         let leaves_host = self.remote_attachment.is_some() || !probers.is_empty();
         if leaves_host && uplink_blockage.is_some() {
@@ -122,8 +123,9 @@ impl<'a> PathWalker<'a> {
         };
         probers.retain(|prober| prober.local_end.record.bridge.as_ref() == Some(&bridge));
 
-        // Prefer the tunnels that carry the VLAN, and among those the direct ones. If there is no
-        // direct tunnel, any other tunnel may lead there through an intermediate host.
+        // Prefer the tunnels that carry the VLAN, and among those the ones that end on the
+        // destination's host. If none ends there, any other tunnel may lead there through an
+        // intermediate host.
         retain_if_any(&mut probers, |prober| prober.local_end.carries_vlan(vlan));
         retain_if_any(&mut probers, |prober| {
             self.leads_to_destination_host(prober)
@@ -311,7 +313,8 @@ impl<'a> PathWalker<'a> {
             .filter(|record| !self.is_address_only && record.tenant.is_none())?;
         let ip = self.address;
         let from = &self.from.name;
-        // The source must take the destination for a neighbour, which it reaches without a gateway.
+        // The check applies only if the source sees the destination as on-link, and so uses no
+        // gateway.
         let egress = self.from.look_up_route(ip, None, self.topology).ok();
         let egress = egress.filter(|egress| egress.gateway.is_none())?;
         let source = self.topology.attachment_of_link(self.from, &egress.link)?;

@@ -28,7 +28,8 @@ use netpipe_spec::{IfName, LinkKind, NetworkName, TunnelEncapParams, TunnelKind,
 /// The length of an IEEE 802.1Q VLAN tag, in bytes.
 const VLAN_TAG_LEN: u32 = 4;
 
-/// The maximum number of VLANs that are checked only because just one end carries them.
+/// The maximum number of VLANs to check, beyond those with containers, that only one end of a
+/// tunnel carries.
 const MAX_ONE_SIDED_VLANS: usize = 8;
 
 /// How strongly the records suggest that a tunnel joins two different networks.
@@ -366,8 +367,8 @@ impl TunnelTopology {
         local_end: &TunnelEnd,
         remote_end: &TunnelEnd,
     ) -> Option<TunnelFault> {
-        // Among the peers of the remote end, look for one on a third host to which the local end
-        // does not send, and which a VLAN in use reaches in no other way.
+        // Look for a peer of the remote end, on a third host, that the local end does not send to.
+        // That peer counts only if a VLAN in use has no other way to reach it.
         let is_unlisted = |end: &&TunnelEnd| {
             end.record.host != local_end.record.host && !local_end.has_as_remote(end)
         };
@@ -474,8 +475,8 @@ fn attachment_non_default_network_name(record: &AttachmentRecord) -> Option<&Net
 
 /// Returns whether two attachments on different hosts appear to be in the same network.
 pub fn attachments_likely_share_network(a: &AttachmentRecord, b: &AttachmentRecord) -> bool {
-    // Attachments in different VLANs share no network. If both have a network name, the names must
-    // be equal. Otherwise a common VLAN or bridge name is enough.
+    // Attachments in different VLANs count as being in different networks. Within one VLAN, the
+    // network names decide if both have one. Otherwise a common VLAN ID or bridge name is enough.
     if a.vlan != b.vlan {
         return false;
     }
