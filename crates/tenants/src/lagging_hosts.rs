@@ -48,9 +48,9 @@ fn do_names_or_backends_differ(ctx: &Context, router: &RouterSnapshot<'_>) -> Re
     Ok(!service_changes.is_empty())
 }
 
-/// Returns whether this host's existing routers for `tenants` match the network records, and, if
-/// there is such a router, whether NAT does too. Ignores changes that cannot be planned, because
-/// they indicate a fault and not a delay.
+/// Returns whether this host's existing routers for `tenants` match the network records. If there
+/// is at least one such router, the host's NAT must match too. Ignores changes that cannot be
+/// planned, because they indicate a fault and not a delay.
 pub fn has_this_host_applied_networks(
     ctx: &Context,
     tenants: &BTreeSet<TenantName>,
@@ -117,7 +117,7 @@ fn wait_for_hosts_of_tenant(ctx: &Context, tenant: &TenantName) -> Result<BTreeS
         }
     }
 
-    // The mesh says which host runs the container behind each address.
+    // `locations` says which other host runs the container behind each address.
     let mesh = mesh::read_hosts_and_container_locations(ctx, &names)?.mesh;
     let mut hosts = BTreeSet::new();
     for hosts_by_ip in mesh.locations.into_values() {

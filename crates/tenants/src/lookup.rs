@@ -30,7 +30,8 @@ use netpipe_sys::netns::named_netns;
 use netpipe_sys::route::route_get;
 use netpipe_sys::{conntrack, link};
 
-// These prefixes rule out a router or a hub without reading the store's ID.
+// A namespace whose name lacks these prefixes is no router or hub, which can be told without
+// reading the store's ID.
 /// How the name of each router's namespace starts.
 const ROUTER_NETNS_PREFIX: &str = "netpipe-";
 /// How the name of the hub's namespace starts.

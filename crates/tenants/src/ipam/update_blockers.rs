@@ -75,8 +75,8 @@ pub(super) fn why_member_blocks_update(
     port_security_check.err().map(|error| error.to_string())
 }
 
-/// Returns the reason if the network moves to another bridge or VLAN, or gets its first bridge, and
-/// the member would not be there.
+/// Returns why the attachment `member` blocks the change, if the network moves to another bridge or
+/// VLAN, or gets its first bridge, and `member` would not be there.
 fn why_link_blocks_update(
     member: &AttachmentRecord,
     old: &NetworkSpec,
@@ -151,8 +151,8 @@ fn find_lost_next_hop(
 /// Returns the reason to reject an update if its addresses would newly overlap the subnet of
 /// another interface of the same container.
 ///
-/// The container could then not be attached again at its next start. The reason is phrased as the
-/// end of a sentence.
+/// With overlapping subnets, the container could not be attached again at its next start. The
+/// reason is phrased as the end of a sentence.
 pub(super) fn find_overlap_with_other_interface(
     ctx: &Context,
     member: &AttachmentRecord,
@@ -207,8 +207,8 @@ fn why_address_blocks_update(
     if !is_assignable_address(new, ip) {
         return Some(format!("{ip} would not be a host address of {subnet}"));
     }
-    // The address still fits. The only remaining obstacle is a container that its engine has
-    // connected, because the engine cannot adopt the new subnet or gateway.
+    // The address still fits. The only remaining obstacle is an interface that a container engine
+    // has connected, because the engine cannot change a running container's subnet or gateway.
     let engine = &member.engine_network.as_ref()?.name;
     Some(format!(
         "its {engine} cannot change the subnet or gateway of a running container"

@@ -131,8 +131,9 @@ fn read_from_store_or_cache(ctx: &Context, part: MeshPart<'_>) -> Result<MeshSna
         ),
         ..Mesh::default()
     };
-    // Find the awaited hosts before reading the rest. A host with a running agent has republished
-    // its records, so whatever is read afterwards is complete for that host.
+    // After a restore of the store, find the hosts that have yet to rewrite their records, and do
+    // so before reading the rest. A host with a running agent has republished its records, so
+    // whatever is read afterwards is complete for that host.
     let awaited = find_awaited_hosts(ctx, kv, &fabric_entries, &mesh.hosts)?;
     read_part_from_store(&mut mesh, part, kv, &ctx.host)?;
 
@@ -143,8 +144,8 @@ fn read_from_store_or_cache(ctx: &Context, part: MeshPart<'_>) -> Result<MeshSna
     Ok(MeshSnapshot { mesh, is_current })
 }
 
-/// Returns the hosts that have not republished their records, or `None` if `fabric_entries` show
-/// that the store was never restored.
+/// Returns the hosts that have not rewritten their records since the store was restored from a
+/// backup, or `None` if `fabric_entries` show that the store was never restored.
 fn find_awaited_hosts(
     ctx: &Context,
     kv: &dyn Kv,
@@ -212,8 +213,9 @@ fn read_mesh_during_outage(ctx: &Context, with_members: bool) -> Mesh {
     }
 }
 
-/// Completes a mesh that was just decoded. Adds the `awaited` hosts, and then drops the removed
-/// hosts and this host's own containers.
+/// Completes a mesh that was just decoded. Adds what this host has saved about the `awaited` hosts,
+/// whose records a restored store still lacks. Then drops the removed hosts and this host's own
+/// containers.
 fn finish_mesh(
     mut mesh: Mesh,
     awaited: Option<&HostsPendingRepublish>,
@@ -322,7 +324,8 @@ fn iter_key_values(pairs: &[(Vec<u8>, Vec<u8>)]) -> impl Iterator<Item = (&[u8],
 /// The mesh of all tenants, copied from the agent's cache. Addresses and attachments are copied
 /// undecoded, so that the cache is not locked while they are decoded.
 pub struct UndecodedMesh {
-    /// The hosts, and the state of the store. The rest of the mesh is filled in by `decode`.
+    /// The hosts, and the store's revision and last restore time. The rest of the mesh is filled in
+    /// by `decode`.
     saved: MeshStateFileContents,
     addresses: BTreeMap<NetworkName, KeyValuePairs>,
     attachments: KeyValuePairs,
@@ -440,8 +443,8 @@ impl UndecodedMesh {
         let mut catalog = ServiceCatalog::from_key_values(
             iter_key_values(&self.services).chain(iter_key_values(&self.attachments)),
         );
-        // Ignore this host's drain if a shutdown began it. Such a drain must end at the next boot,
-        // even if the store is unreachable then.
+        // Ignore this host's drain, which takes its containers out of load balancing, if a shutdown
+        // began it. Such a drain must end at the next boot, even if the store is unreachable then.
         catalog
             .drained
             .retain(|host, drain| host != own_host || drain.boot.is_none());

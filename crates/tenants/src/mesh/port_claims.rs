@@ -98,8 +98,9 @@ fn may_store_be_incomplete(ctx: &Context) -> Result<bool> {
     Ok(!awaited.is_empty())
 }
 
-/// Claims the fabric-wide ports of an attachment whose record has been written. During a store
-/// outage this does nothing, and the agent claims them later.
+/// Reserves the fabric-wide ports of an attachment for its service, in the store. The attachment's
+/// record must have been written. During a store outage this does nothing, and the agent reserves
+/// the ports later.
 pub fn claim_fabric_ports(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     let requested = FabricPortClaims::from_backends([record]);
     if requested.is_empty() {
@@ -117,7 +118,8 @@ pub fn claim_fabric_ports(ctx: &Context, record: &AttachmentRecord) -> Result<()
     Ok(())
 }
 
-/// Adds `requested` to the stored claims. Returns `false` if they have changed in the meantime.
+/// Adds `requested` to the stored port claims. Returns `false` if another process changed those
+/// between the read and the write.
 fn try_to_claim(registry: &Registry<'_>, requested: &FabricPortClaims) -> Result<bool> {
     let (mut stored, revision) = registry.read_port_claims()?;
     // The `missing` ports are either free, or claimed for another service.
@@ -132,7 +134,8 @@ fn try_to_claim(registry: &Registry<'_>, requested: &FabricPortClaims) -> Result
         reject_ports_of_other_service(&missing, &stored, &publishers)?;
     }
 
-    // Any remaining claim of another service is stale, and is overwritten.
+    // If another service still has one of the ports, none of its backends publishes that port any
+    // more, so its entry is overwritten.
     stored.0.extend(missing.0);
     check_fabric_port_limit(&stored)?;
     registry.replace_port_claims(revision, &stored)
