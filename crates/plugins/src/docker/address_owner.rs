@@ -83,14 +83,14 @@ impl ContainerIpReservation {
         containers.iter().any(has_address)
     }
 
-    /// Returns whether the container with the ID `id` is the holder. The note has only the start of
-    /// that ID.
+    /// Returns whether the address is reserved for the container `id`. The reservation has only the
+    /// start of the container's ID.
     fn belongs_to_container(&self, id: &str) -> bool {
         !self.holder.id.is_empty() && id.starts_with(&self.holder.id)
     }
 
-    /// Returns the short ID of the container that inherits this address: a new container with the
-    /// holder's name and no address yet.
+    /// Returns the short ID of the container that inherits this address: a new container that has
+    /// the old container's name, and no address yet.
     ///
     /// Returns `None` if there is no such container, or if the address is in use or was fixed with
     /// `--ip`.
@@ -123,11 +123,12 @@ impl ContainerIpReservation {
             .any(|container| self.belongs_to_container(&container.id))
         {
             // The container exists, but does not have the address. That is normal if the address is
-            // retained, or if the container is just starting.
+            // being kept for the container's next start, or if the container is just starting.
             let has_stopped = holder.in_use && !starting_ids.contains(&holder.id);
             return has_stopped.then_some(Staleness::ContainerStopped);
         }
-        // The holder was removed. A new container with its name may still claim the address.
+        // The container was removed. A new container with the same name may still inherit the
+        // address.
         let has_namesake = docker_containers
             .iter()
             .any(|container| container.name == holder.name);
@@ -137,7 +138,7 @@ impl ContainerIpReservation {
 
 /// Why a reservation that no container uses is out of date.
 enum Staleness {
-    /// No container has the holder's ID or name.
+    /// No container has the ID or the name that the reservation records.
     ContainerDeleted,
     /// The container has stopped, but its address is still marked as in use.
     ContainerStopped,
@@ -209,7 +210,7 @@ pub(super) fn list_pool_reservations(
     Ok(reservations)
 }
 
-/// Returns the reservations, in all networks, whose holder is the container `id`.
+/// Returns the addresses, in all networks, that are reserved for the container `id`.
 pub fn list_reservations_of_container(
     ctx: &Context,
     id: &str,
@@ -265,10 +266,11 @@ pub(super) fn record_container_as_owner(
     free_previous_address_of_holder(ctx, network, ip)
 }
 
-/// Frees the address of the same family that is still retained for the holder of `ip`.
+/// Frees any other address of the same IP family that is still kept for the container that now has
+/// `ip`.
 ///
-/// Before Docker 28, a container is not identified at its start. It then gets a new address, and
-/// would otherwise hold two.
+/// Before Docker 28, netpipe cannot identify a container at its start. The container then gets a
+/// new address, and would otherwise have two.
 fn free_previous_address_of_holder(ctx: &Context, network: &NetworkName, ip: IpAddr) -> Result<()> {
     let record = ctx.registry()?.address_record(network, ip)?;
     let Some(current_holder) =
@@ -434,7 +436,7 @@ pub fn free_or_retain_unused_addresses(
     // address.
     let reservations = list_container_ip_reservations(ctx)?;
     let mut unused_for_next_call = Vec::new();
-    // Without a reliable list, every holder would seem to be deleted.
+    // Without a reliable list, every container would seem to be deleted.
     if reservations.is_empty() || !is_container_list_reliable(ctx)? {
         return Ok(unused_for_next_call);
     }

@@ -80,8 +80,8 @@ pub fn set_up_after_join(
     let Some(container_using_netpipe_dns) =
         container_using_netpipe_dns.filter(|_| is_dns_enabled_on_host(ctx))
     else {
-        // There is nothing to take over here, so only tell the server about the endpoint, without
-        // waiting for a reply.
+        // The container does not use netpipe's DNS server, or could not be identified. So only tell
+        // the server about the endpoint, without waiting for a reply.
         agent::connect_and_write_dns_request(&ctx.state_dir, &request);
         return Ok(());
     };
@@ -169,7 +169,8 @@ pub fn block_embedded_dns_if_needed(
     bypass_guard::block_docker_dns_for_new_link(current.as_ref().unwrap_or(record), network, &netns)
 }
 
-/// Returns `false` if a label disables netpipe's DNS, and the container's link can work without it.
+/// Returns whether the container gets netpipe's DNS server. A label can opt out, unless the
+/// container's link needs that server.
 fn uses_netpipe_dns(ctx: &Context, record: &AttachmentRecord, container: &Container) -> bool {
     !is_disabled_by_label(&container.labels) || needs_netpipe_dns(ctx, record)
 }
@@ -227,8 +228,8 @@ enum DnsTakeover {
     Impossible,
 }
 
-/// Requests that netpipe's DNS server answer inside a container. `netns_cookie` and `sandbox`
-/// identify the container's network namespace.
+/// Asks netpipe's DNS server to answer inside a container, and blocks Docker's server if netpipe's
+/// cannot be reached. `netns_cookie` and `sandbox` identify the container's network namespace.
 fn start_dns_or_block_docker_dns(
     ctx: &Context,
     request: &DnsControlRequest,
@@ -296,7 +297,8 @@ pub fn refresh_container_nameserver(
     let records = ctx
         .registry()?
         .attachments_of_target(&Target::Container(container.name))?;
-    // The links share one namespace, so a takeover through any of them is enough.
+    // The links share one namespace, so it is enough if netpipe's server takes over Docker's DNS
+    // address through any of them.
     let takes_over_docker_dns = records
         .iter()
         .any(|record| take_over_docker_dns(ctx, record) != DnsTakeover::Impossible);
@@ -329,7 +331,8 @@ fn take_over_docker_dns(ctx: &Context, record: &AttachmentRecord) -> DnsTakeover
         .as_ref()
         .and_then(Target::netns_path)
         .unwrap_or_default();
-    // `Follow` asks for the takeover in the namespace with this cookie.
+    // `Follow` asks netpipe's server to answer at Docker's DNS address in the namespace with this
+    // cookie (its kernel ID).
     start_dns_or_block_docker_dns(ctx, &DnsControlRequest::Follow(cookie), cookie, &sandbox)
 }
 

@@ -38,7 +38,8 @@ const COMPOSE_NETWORK_KEY_LABEL: &str = "com.docker.compose.network";
 /// A name under which Docker neither lists nor creates a network.
 const RESERVED_NETWORK_NAME: &str = "default";
 
-/// The lock that a sync shares, and that [`lock_to_suspend_mirroring`] takes exclusively.
+/// The lock that each sync of a Docker network takes in shared mode, and that
+/// [`lock_to_suspend_mirroring`] takes exclusively.
 const SUSPEND_LOCK_CLASS: &str = "keeping";
 const SUSPEND_LOCK_NAME: &str = "all";
 /// The class of the locks that are held while one mirror is synced, each named after its network.
