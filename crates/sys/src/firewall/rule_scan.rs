@@ -5,7 +5,7 @@
 //! chooses addresses of its own.
 //!
 //! `list_dnat_ports` finds the ports that the rules forward. After `docker run -p 8080:80`, a DNAT
-//! rule claims port 8080, and a port that netpipe publishes would collide with it.
+//! rule matches port 8080, and a port that netpipe publishes would collide with it.
 //!
 //! Neither scan interprets a rule fully. They pick out compared values by their position and
 //! length, in both nf_tables and legacy iptables, so the results are hints and not proof.
@@ -89,8 +89,8 @@ fn addresses_in_nft_rule(
     Some(addresses)
 }
 
-/// Returns whether a rule has netpipe's owner mark, a comment. Searches all its bytes, because the
-/// comment may be in the user data or in a `comment` match.
+/// Returns whether a rule has the comment prefix by which netpipe recognises its own rules.
+/// Searches all its bytes, because the comment may be in the user data or in a `comment` match.
 fn contains_owner_mark(AttributeReader(bytes): AttributeReader<'_>) -> bool {
     let mark = OWNER_MARK_PREFIX.as_bytes();
     bytes.windows(mark.len()).any(|window| window == mark)

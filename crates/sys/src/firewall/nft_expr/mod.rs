@@ -243,8 +243,8 @@ impl NftExpr {
         )
     }
 
-    /// Returns whether this expression rewrites a packet header, which recent kernels refuse in a
-    /// user namespace.
+    /// Returns whether this expression is an optional header rewrite, which may be left out because
+    /// recent kernels refuse rewrites in a user namespace. Port rewrites do not count.
     pub(super) fn is_header_rewrite(&self) -> bool {
         matches!(
             self,
@@ -313,7 +313,9 @@ impl L4Protocol {
 /// `Protocol` followed by `Port(Destination)`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SetKeyField {
-    /// The source or destination address. Restricts the rule to packets of this family.
+    /// The source or destination address. In `In`, `VerdictMap` and `MarkMap`, it also restricts
+    /// the rule to packets of this family. The other expressions do not derive that check from the
+    /// key.
     Address(IpFamily, PacketSide),
     Protocol,
     Port(PacketSide),

@@ -10,7 +10,7 @@
 //! - The key of a map includes a random number, for which `nft` has no type name. A *typeof* entry
 //!   describes the types by sample expressions, as in `typeof ip daddr . numgen random mod 1`.
 //!
-//! The data is built from three nested shapes:
+//! The data is built from three nested structures:
 //!
 //! - A *TLV* entry is a type byte, a length byte and the value.
 //! - A *list* is a sequence of TLV entries whose types are their positions: 0, 1 and so on.
