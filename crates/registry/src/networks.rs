@@ -119,8 +119,8 @@ impl Registry<'_> {
         Ok(addresses)
     }
 
-    /// Returns whether `ip` has a record under `network`. The segment's other address spaces are
-    /// not checked.
+    /// Returns whether `ip` has a record under `network`. Records under other names for the same
+    /// layer 2 segment are not checked.
     pub fn is_address_used(&self, network: &NetworkName, ip: IpAddr) -> Result<bool> {
         Ok(self.kv.get(&keys::address_key(network, ip))?.is_some())
     }
@@ -154,8 +154,8 @@ impl Registry<'_> {
         self.commit_txn(&txn, disk_sync_for_reservation_note(note))
     }
 
-    /// Replaces the note of an unused reservation with `new_note`, if the note is `old_note`.
-    /// Returns whether the note was replaced.
+    /// Replaces a reservation's note with `new_note`, if the note is `old_note` and no attachment
+    /// is using the address. Returns whether the note was replaced.
     pub fn replace_reservation_note(
         &self,
         network: &NetworkName,
@@ -197,8 +197,8 @@ impl Registry<'_> {
         Ok(())
     }
 
-    /// Frees an unused reservation if its note equals `note`. Returns whether the address was
-    /// freed.
+    /// Frees a reserved address if its note equals `note` and no attachment is using it. Returns
+    /// whether the address was freed.
     pub fn free_reservation_with_note(
         &self,
         network: &NetworkName,

@@ -64,7 +64,8 @@ impl AttachmentRecord {
         self.announce && !self.nic_mode().is_some_and(NicSubinterfaceMode::is_routed)
     }
 
-    /// Returns the shim that the attachment needs, or `None` if it needs no shim.
+    /// Returns the host's subinterface through which the host reaches the attachment, or `None` if
+    /// the attachment did not ask for one.
     pub fn host_shim(&self) -> Result<Option<HostShim>> {
         match &self.nic {
             Some(nic) if nic.host_shim => {
@@ -113,7 +114,7 @@ impl HostShim {
     }
 }
 
-/// Returns the owner mark that all shims of `host` carry.
+/// Returns the link alias by which netpipe recognises the shims that it has created on `host`.
 pub fn host_shim_owner_mark(store: Option<StoreId>, host: &str) -> String {
     let store = store.map(|id| id.to_string()).unwrap_or_default();
     truncate_with_digest(
@@ -122,8 +123,8 @@ pub fn host_shim_owner_mark(store: Option<StoreId>, host: &str) -> String {
     )
 }
 
-/// Returns the owner mark of a NIC's VLAN link that was created for an attachment. Such a link is
-/// deleted with its last attachment.
+/// Returns the link alias by which netpipe recognises a NIC's VLAN link that it created for an
+/// attachment. Such a link is deleted with its last attachment.
 pub fn auto_vlan_owner_mark(store: Option<StoreId>) -> String {
     let store = store.map(|id| id.to_string()).unwrap_or_default();
     format!("{OWNER_MARK_PREFIX}vlan:auto:{store}")

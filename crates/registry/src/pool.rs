@@ -30,8 +30,8 @@ use netpipe_base::{Error, Result};
 use netpipe_spec::{AddressRange, NetworkName, NetworkSpec, check_assignable_address};
 use netpipe_store::{KeyValue, RangeRequest};
 
-/// The maximum number of addresses, counted from the start of an IPv6 range, that are candidates
-/// for allocation. This equals the size of an IPv4 /16.
+/// How far past the start of an IPv6 range an address may be allocated. This equals the size of an
+/// IPv4 /16.
 const MAX_IPV6_CANDIDATES: u128 = 1 << 16;
 
 /// Limits the random choice of a free address to 2^10 = 1,024 candidates. The number of candidates
@@ -99,7 +99,8 @@ impl KnownUsedAddresses<'_> {
 }
 
 impl<'a> AddressPool<'a> {
-    /// Creates the pool of a single address space, for a new owner.
+    /// Creates a pool that checks only the addresses recorded under `name`, and lets no attachment
+    /// reuse its own.
     pub fn new(name: &'a NetworkName, network: &'a NetworkSpec, used: &'a [IpAddr]) -> Self {
         Self {
             name,
@@ -177,8 +178,8 @@ impl<'a> AddressPool<'a> {
         let mut used_in_subnet =
             self.read_large_spaces_in_subnet(registry, subnet, used_in_network)?;
 
-        // Sampling searches from the bottom of the subnet, so it is of no use if the highest free
-        // address is wanted.
+        // `find_free_by_sampling` searches from the bottom of the subnet, so it is of no use if the
+        // highest free address is wanted.
         let should_sample = !used_in_subnet.unread_spaces.is_empty() && !self.from_top;
         if should_sample
             && let Some(free) =
@@ -201,7 +202,8 @@ impl<'a> AddressPool<'a> {
     }
 
     /// Tries again to read each address space that was too large, this time only within `subnet`,
-    /// where it may have few addresses. Returns all that is then known.
+    /// where it may have few addresses. Returns `used_in_network` with the addresses that could now
+    /// be read.
     fn read_large_spaces_in_subnet(
         &self,
         registry: &Registry<'_>,
@@ -219,7 +221,8 @@ impl<'a> AddressPool<'a> {
         Ok(used_in_subnet)
     }
 
-    /// Picks the first free address, or after lost races a random one among the first few.
+    /// Picks the first free address. If other hosts have taken earlier picks first (`lost_races`),
+    /// picks a random one among the first few.
     fn pick_among_first_free(
         &self,
         subnet: IpNetwork,

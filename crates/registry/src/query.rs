@@ -264,8 +264,8 @@ impl Registry<'_> {
         Ok(list)
     }
 
-    /// Returns the attachments of all hosts that have an address in `network`. No other attachment
-    /// record is read.
+    /// Returns the attachments of all hosts that have an address in `network`. Reads only the
+    /// attachments that the network's address records name.
     ///
     /// # Errors
     /// Fails if one of these attachments is unreadable.
@@ -328,8 +328,8 @@ impl Registry<'_> {
         link: &IfName,
         predicate: impl Fn(&AttachmentRecord) -> bool,
     ) -> Result<Vec<AttachmentRecord>> {
-        // Without a local copy there is nothing to search in advance, so the link's users are found
-        // through their index.
+        // Without a local copy there is nothing to search in advance, so the link's attachments are
+        // found through the store's index by link.
         if self.local_copy.is_none() {
             return Ok(self
                 .attachments_on_link(link)?
@@ -338,8 +338,9 @@ impl Registry<'_> {
                 .collect());
         }
 
-        // A link may have many users. Apply the whole test to the raw records, so that it already
-        // filters the local copy, and the shared store need not send all users.
+        // A link may have many attachments. Apply the whole test to the raw records, so that it
+        // already filters the local copy, and the shared store need not send all of the link's
+        // attachments.
         let is_wanted_user = |pair: &KeyValue| {
             let user = AttachmentFilter::Uplink(link).decode_if_matches(&pair.key, &pair.value);
             user.is_some_and(|user| predicate(&user))
@@ -377,7 +378,8 @@ impl Registry<'_> {
             request.clone(),
             copy_revision,
         ))?;
-        // A store that is older than the local copy was restored from a backup.
+        // A store that is older than the local copy was restored from a backup, so the copy cannot
+        // be trusted.
         if newer_in_store.revision < copy_revision {
             return Ok(None);
         }

@@ -112,8 +112,8 @@ impl Registry<'_> {
     /// Deletes an attachment's record and frees the addresses that it still owns. Succeeds if the
     /// record is already gone.
     ///
-    /// Both happen in one transaction if they fit, because a record without its addresses would
-    /// claim addresses that others may have taken.
+    /// Both happen in one transaction if they fit, because a leftover record would list addresses
+    /// that others may have taken since.
     pub fn delete_attachment(&self, record: &AttachmentRecord) -> Result<()> {
         let address_keys = attachment_address_keys(record);
         // Each round reads which addresses are left. So a round continues after a committed batch, and
@@ -148,7 +148,7 @@ impl Registry<'_> {
     ) -> Result<Txn> {
         let mut txn = Txn::when(owned.iter().map(VersionedAddressRecord::unchanged_guard));
         // For a tenant's addresses, the transaction may also note who had them last, because other
-        // hosts may still associate them with that owner.
+        // hosts may still associate them with that attachment.
         txn.success =
             self.freed_address_put_ops(last_user, owned.iter().map(|entry| &entry.key))?;
         for entry in owned {
@@ -171,8 +171,8 @@ impl Registry<'_> {
 
     /// Returns those keys from `attachment_address_keys` that the record still needs.
     ///
-    /// Usually those are just the keys in its own network. It needs all keys while it replaces
-    /// another record, or if its network is on another segment than its link.
+    /// Usually those are just the keys under its network's name. The record needs all keys while it
+    /// replaces another record, or if its network is on another layer 2 segment than its link.
     fn needed_address_keys(&self, record: &AttachmentRecord) -> Result<BTreeSet<Vec<u8>>> {
         let mut address_keys = attachment_address_keys(record);
         if record.replaces.is_some() || self.is_network_on_other_segment(record)? {

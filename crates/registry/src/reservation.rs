@@ -44,7 +44,7 @@ impl AddressRecord {
         }
     }
 
-    /// Returns whether the address is reserved, whether or not an attachment has borrowed it.
+    /// Returns whether the address is reserved, whether or not an attachment is using it.
     pub fn is_reservation(&self) -> bool {
         self.is_unused() || self.reserved
     }
@@ -86,16 +86,16 @@ impl AddressRecord {
         self
     }
 
-    /// Returns whether the attachment `record` may borrow this reservation.
+    /// Returns whether the attachment `record` may use this reserved address.
     fn can_be_borrowed_by(&self, record: &AttachmentRecord) -> bool {
-        // Refuse a reservation that is already borrowed. Also refuse the address of a load-balanced
-        // service, which no container may have.
+        // Refuse an address that an attachment is already using. Also refuse the address of a
+        // load-balanced service, which no container may have.
         if self.owner.is_some() || self.service_name().is_some() {
             return false;
         }
 
         // An engine's reservation belongs to one of its containers, so only a link that an engine
-        // requested may borrow it.
+        // requested may use it.
         !self.is_engine_reservation() || record.engine_network.is_some()
     }
 
@@ -186,7 +186,7 @@ impl Registry<'_> {
     }
 
     /// Returns the reservation of `ip`, whose store key is `key`, if the attachment requested the
-    /// address with `--reserved` and may borrow the reservation.
+    /// address with `--reserved` and may use it.
     pub(super) fn find_usable_reservation(
         &self,
         record: &AttachmentRecord,

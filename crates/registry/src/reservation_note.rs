@@ -6,7 +6,7 @@
 //! `netpipe:compose h1/shop/db` was reserved by the service `db` of the Compose project `shop` on
 //! the host `h1`.
 //!
-//! A Docker container's note holds the most. `netpipe:h1/docker/web/4f/7f` names the host, the
+//! A Docker container's note has several fields. `netpipe:h1/docker/web/4f/7f` names the host, the
 //! container's name and ID, and a token for the Docker network. When the container stops, `docker`
 //! becomes `docker-stopped`, and the address is kept for its next start.
 
@@ -19,7 +19,7 @@ pub enum ReservationNote<'a> {
     /// The address is reserved for a Compose service, named as `HOST/PROJECT/SERVICE`.
     Compose(&'a str),
     /// The address belongs to the named service of the network's tenant. The note has no slash, so
-    /// no release mistakes it for a note that names a host.
+    /// no version of netpipe mistakes it for a note that starts with `HOST/`.
     Service(&'a str),
     /// A user's own text, the note of a CNI container, or a note that this release cannot parse.
     Other,
