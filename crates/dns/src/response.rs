@@ -32,15 +32,15 @@ use netpipe_host::dns::server::{PROBE_QUERY_NAME, build_probe_query};
 /// The TTL of an answer. It is short, because a replaced container may get another address.
 const DEFAULT_TTL_SECS: u32 = 5;
 
-/// The TTL of answers for `tasks.SERVICE`. It is even shorter, because a stopping backend accepts
-/// connections only for a moment longer.
+/// The TTL of answers for `tasks.SERVICE`, and of `build_short_lived_nxdomain_response`. It is very
+/// short, because a stopping backend accepts connections only for a moment longer.
 const SHORT_TTL_SECS: u32 = 1;
 
 /// The maximum number of records in an answer, chosen so that the answer fits in one TCP message.
 const MAX_ANSWER_RECORDS: usize = 2000;
 
 /// The record type A. This constant and those below it are the record types, query types and
-/// classes of RFC 1035 section 3.2.
+/// classes of RFC 1035 section 3.2, plus AAAA (RFC 3596) and IXFR (RFC 1995).
 const TYPE_A: u16 = 1;
 const TYPE_SOA: u16 = 6;
 const TYPE_PTR: u16 = 12;
@@ -60,7 +60,7 @@ const EXTENDED_ERROR_PROHIBITED: u16 = 18;
 const QNAME_POINTER: &[u8] = &[0xc0, message::HEADER_BYTES as u8];
 const ROOT_NAME: &[u8] = &[0];
 
-/// Adds no flag to those that every response has.
+/// The header flags of a response that needs none beyond the usual ones.
 const NO_EXTRA_FLAGS: u16 = 0;
 /// An empty section of a response.
 const NO_RECORDS: &[Vec<u8>] = &[];
@@ -78,7 +78,7 @@ pub enum AnswerOrForwardDecision {
     UnlessDocker(Vec<u8>, Vec<IpNetwork>),
     /// Forward the query, because netpipe does not know the name.
     Forward,
-    /// Send nothing, because the message is not a query.
+    /// Send nothing, because the message is not a query, or no response to it could be built.
     Nothing,
 }
 

@@ -160,8 +160,8 @@ impl DnsServer {
         self.decision_to_action(decision, &lookup, policy)
     }
 
-    /// Answers from netpipe's own names, and remembers each answered name as reserved, so that it
-    /// is never forwarded later.
+    /// Answers from netpipe's own names. Also remembers an answered name, so that it is not
+    /// forwarded to a public server after its container has stopped.
     fn decide_from_local_names(&self, lookup: &LocalLookup<'_>) -> AnswerOrForwardDecision {
         // A tenant's looped-back query seems to come from the host. Answering it from the host's
         // view would show the tenant names from outside the tenant, so forward it again.
@@ -211,8 +211,8 @@ impl DnsServer {
         AnswerOrForwardDecision::Forward
     }
 
-    /// Answers a reserved name that has no record. Only the host's /etc/hosts and the client's
-    /// engine may still resolve it.
+    /// Answers for a name that has no record but must not be forwarded, such as a stopped
+    /// container's. Only the host's /etc/hosts and the client's engine may still resolve it.
     fn answer_reserved_name(
         &self,
         lookup: &LocalLookup<'_>,
@@ -571,8 +571,8 @@ fn limit_docker_to_client_subnets(
     }
 }
 
-/// Returns whether an outbound list applies to the client. The policy lists just the attachments
-/// that have one.
+/// Returns whether an outbound access list applies to the client. `policy.attachments` has just the
+/// attachments with such a list.
 fn has_outbound_list(policy: &OutboundDnsPolicy) -> bool {
     !policy.attachments.is_empty()
 }

@@ -138,8 +138,8 @@ enum ListenOutcome {
     NeedsRetry,
 }
 
-/// Runs the DNS server until a control request or a signal stops it. `identity` is the response to
-/// [`DnsControlRequest::Identity`].
+/// Runs the DNS server until a control request or a signal stops it, or it is no longer needed.
+/// `identity` is the response to [`DnsControlRequest::Identity`].
 pub fn run_dns_server(
     mut settings: ResolvedHostOptions,
     identity: Vec<u8>,
@@ -193,7 +193,7 @@ fn failure_message() -> String {
     "cannot serve DNS".to_owned()
 }
 
-/// Takes the lock that allows only one DNS server on this host.
+/// Takes the lock that allows only one DNS server per state directory.
 fn acquire_server_lock(state_dir: &Path) -> Result<lock::PidFileLock> {
     // The lock is identified by its class alone, so the name is empty.
     let pid_lock = lock::try_acquire_pid_lock(state_dir, agent::DNS_LOCK, "")?;
@@ -394,7 +394,7 @@ impl DnsServer {
             }
             ShutdownReason::Retire => self.retire(listeners).await,
             ShutdownReason::Signal => {
-                // The next DNS server may be from an older release that needs these rules.
+                // The next DNS server may be from an older release that needs Docker's NAT rules.
                 self.restore_docker_nat_rules().await;
                 self.prepare_handover().await;
             }
@@ -428,8 +428,8 @@ impl DnsServer {
     /// Restores Docker's NAT rules for DNS in the containers. Docker's DNS server stays blocked.
     async fn restore_docker_nat_rules(&self) {
         for cookie in self.fallbacks.tracked_netns_cookies() {
-            // Docker's server was blocked only by the absence of its NAT rules. So add a blocking
-            // rule before restoring them.
+            // Where Docker's NAT rules were removed, their absence is what blocks Docker's server.
+            // So add a blocking rule before restoring them.
             self.fallbacks.run_in_netns(cookie, || {
                 docker::make_embedded_dns_fail_fast()
                     .and_then(|()| docker::restore_docker_nat_rules())
