@@ -257,7 +257,8 @@ impl<'a> HostRemoval<'a> {
         })
     }
 
-    /// Removes and revokes the host, deals with the credentials that it keeps, and prints the report.
+    /// Removes the host's records, revokes its key, and prints the report. With `--force`, also
+    /// replaces the CA if the host may have the CA's key.
     #[cfg(feature = "cluster")]
     fn remove_from_fabric(&self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let HostDelRequest { host, force, .. } = self.request;

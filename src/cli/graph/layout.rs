@@ -27,11 +27,11 @@ const HOST_ROW_GAP_PX: i32 = 24;
 const MIN_DIAGRAM_WIDTH_PX: i32 = 460;
 
 const TUNNEL_LANE_WIDTH_PX: i32 = 150;
-/// The width of a lane without tunnels, which only separates the columns.
+/// The width of the gap between the two columns of hosts if no tunnel runs there.
 const EMPTY_LANE_WIDTH_PX: i32 = 40;
 /// How far a tunnel's line runs outwards from a host before it turns.
 const HOST_CURVE_PX: i32 = 60;
-/// How far a tunnel's line runs outwards from a peer's box before it turns.
+/// How far a tunnel's line runs outwards from the box of a remote address before it turns.
 const PEER_CURVE_PX: i32 = 30;
 
 const PEER_HEIGHT_PX: i32 = 38;
@@ -152,7 +152,8 @@ struct TunnelAnchor {
 }
 
 impl TunnelAnchor {
-    /// Returns the curve with which a line leaves the host towards the lane. Positive is to the right.
+    /// Returns how far, in pixels, a tunnel's line runs out from the host before it turns. Positive
+    /// is to the right.
     fn curve(&self) -> i32 {
         match self.side {
             Side::Left => HOST_CURVE_PX,
@@ -471,7 +472,7 @@ fn legend_entries(
     palette: &NetworkPalette<'_>,
     width: i32,
 ) -> Vec<LegendEntry> {
-    /// The part of a line that is left for the swatch, if a name fills the line.
+    /// The width reserved for the colour swatch when a long network name is truncated to one line.
     const SWATCH_ROOM_PX: i32 = 30;
 
     let mut entries = Vec::new();
