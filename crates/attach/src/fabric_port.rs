@@ -61,8 +61,8 @@ pub fn validate_fabric_ports(ports: &[PortMapping], service: Option<&ServiceId>)
 /// Rejects ports that conflict with ports published on other hosts, and fabric ports that netpipe
 /// itself uses.
 ///
-/// Returns `ports` without the fabric ports that the service has already claimed. Other hosts'
-/// attachments are read only for a new fabric port, or for a port that overlaps a claim.
+/// Returns `ports` without the fabric ports that the store already reserves for the service. Reads
+/// other hosts' attachments only for a new fabric port, or for a port that overlaps a reserved one.
 pub fn check_ports_against_other_hosts(
     ctx: &Context,
     ports: &[PortMapping],
@@ -116,8 +116,8 @@ fn check_new_ports_in_fabric(
     service: Option<&ServiceId>,
     claims: FabricPortClaims,
 ) -> Result<()> {
-    // An ordinary port can clash with another host only through a fabric port, and each of those
-    // has a claim.
+    // An ordinary port can clash with another host only through a fabric port, and `claims` lists
+    // all of those.
     let possible_conflicts: Vec<_> = new_ports
         .iter()
         .filter(|mapping| mapping.fabric || claims.overlaps(mapping))
@@ -151,7 +151,8 @@ fn reject_ports_published_elsewhere(
     Ok(())
 }
 
-/// Does the check of `reject_ports_published_elsewhere` for one attachment on another host.
+/// Fails if `record`, an attachment on another host, publishes a port that conflicts with one of
+/// `ports`.
 fn reject_ports_published_by(
     record: &AttachmentRecord,
     ports: &[&PortMapping],
@@ -288,7 +289,7 @@ pub(super) fn roll_back_port_claims(ctx: &Context, records: &[&AttachmentRecord]
         return Ok(());
     }
     delete_unused_claims_and_converge_services(ctx)?;
-    // Then claim again the ports of any backend on this host that lacks its claims.
+    // Then reserve again any fabric port that a backend on this host uses but the store lacks.
     port_claims::restore_missing_claims(ctx)
 }
 

@@ -116,7 +116,7 @@ pub fn link_has_route_with_any_metric(
 }
 
 /// Returns whether the link has the default route, with any metric, or another attachment of the
-/// target has displaced that route.
+/// target has replaced that route with its own.
 pub fn is_default_route_satisfied(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],

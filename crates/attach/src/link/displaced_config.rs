@@ -28,8 +28,8 @@ use netpipe_registry::record::{
 };
 use netpipe_spec::Sysctl;
 
-/// Returns what the steps displace, for a later detach to restore: deleted routes, and the old
-/// values of namespace-wide sysctls.
+/// Returns what the steps overwrite in the target, for a later detach to restore: deleted routes,
+/// and the old values of namespace-wide sysctls.
 pub fn collect_from_steps(record: &AttachmentRecord, steps: &[Step]) -> SavedRoutesAndSysctls {
     let mut saved = SavedRoutesAndSysctls::default();
     for step in steps {
@@ -194,8 +194,8 @@ fn run_restore_steps(
         return Ok(FailedSteps::new());
     }
 
-    // Sysctls that a sibling also needs are passed separately, so that they keep their current
-    // value.
+    // Sysctls that another attachment of the target also needs are passed separately, so that they
+    // keep their current value.
     let steps = teardown::restore_routes_and_sysctls_steps(
         record,
         &load_shared_sysctl_keys(ctx, record)?,

@@ -8,7 +8,8 @@ use netpipe_registry::record::{AttachmentId, EngineNetworkMembership};
 use netpipe_spec::{IfName, Mac};
 
 /// Returns the host end's name: `np` and 12 hex digits. The hash includes the namespace's cookie,
-/// because the kernel deletes a dead namespace's links only after a delay.
+/// because the kernel deletes a dead namespace's links only after a delay, so a restarted container
+/// needs a new name.
 pub fn derive_host_ifname(owner: &AttachmentId, cookie: u64) -> Result<IfName> {
     IfName::with_hash_suffix("np", 6, &format!("{owner} {cookie}"))
 }

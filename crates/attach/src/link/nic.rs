@@ -156,8 +156,8 @@ fn reject_unsupported_vlan(
     }
 }
 
-/// Rejects an auto VLAN link as the parent if its name was shortened, because that name does not
-/// show its NIC. A name of the form `NIC.ID`, such as `eth0.10`, is accepted.
+/// Rejects one of netpipe's own VLAN links as the parent if its name was shortened, because
+/// that name does not show its NIC. A name of the form `NIC.ID`, such as `eth0.10`, is accepted.
 fn reject_abbreviated_auto_vlan_as_parent(netlink: &mut NetlinkSocket, link: &Link) -> Result<()> {
     // Check only VLAN links that netpipe has created. `auto_vlan_owner_mark(None)` is the prefix
     // that the aliases of all such links have.
@@ -242,7 +242,8 @@ pub fn choose_requested_or_parent_mac(
         .ok_or_else(|| Error::usage(format!("`{name}` has no MAC to share")))
 }
 
-/// Checks that the NIC can carry the new link, and reads the state of its host shim.
+/// Checks that the NIC can carry the new link, and reads the state of the host shim, the host's own
+/// macvlan or ipvlan on that NIC.
 pub fn validate_parent_and_load_shim(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -311,7 +312,8 @@ fn check_usable_as_parent(ctx: &Context, netlink: &mut NetlinkSocket, parent: &L
         return Ok(());
     };
     let master = find_link_by_index(netlink, master_index)?;
-    // A VRF member is allowed, because a VRF handles only the host's own packets.
+    // A VRF member is allowed, because a VRF, unlike a bridge or bond, does not intercept the
+    // frames that its members receive.
     let is_vrf = |master: &Link| master.kind.as_deref() == Some("vrf");
     if master.as_ref().is_some_and(is_vrf) {
         return Ok(());

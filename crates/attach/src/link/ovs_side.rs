@@ -170,7 +170,7 @@ pub fn find_bridge_and_port_drift(record: &AttachmentRecord, side: &OvsSideState
     let error = port
         .first_interface()
         .and_then(|interface| interface.error.as_ref());
-    // A port whose link is missing has an error too, but the missing link is reported by itself.
+    // A port whose link is missing has an error too, but the missing link is reported separately.
     if side.link.is_some()
         && let Some(error) = error
     {
