@@ -38,7 +38,7 @@ pub struct NameOwnerHistory(Arc<Mutex<NameOwnerState>>);
 #[derive(Default)]
 struct NameOwnerState {
     lines: PersistentLineSet,
-    /// The current attachments of each owner.
+    /// The current attachments of each Compose project or single container.
     attached: MultiMap<String, AttachmentId>,
     /// When the agent last reported a container of each Compose project.
     claimed: BTreeMap<String, Instant>,
@@ -75,7 +75,8 @@ fn names_to_record(edit: MapEditKind, record: &AttachmentRecord) -> Vec<String> 
     names
 }
 
-/// Returns the owner of an attachment's names.
+/// Returns who an attachment's names belong to in the history: its Compose project, or else
+/// `<HOST>/<CONTAINER>`.
 pub(super) fn project_or_container_name(record: &AttachmentRecord) -> String {
     match record.compose_project_and_service() {
         Some((project, _)) => project.to_owned(),
@@ -97,7 +98,7 @@ impl NameOwnerHistory {
         lock_ignoring_poison(&self.0).attached = MultiMap::default();
     }
 
-    /// Records the owner of an attachment's names.
+    /// Records which Compose project or container an attachment's names belong to.
     ///
     /// A container's own name is only recorded when the attachment is removed, because there are
     /// many such names, and they are only needed after the container stops.
@@ -143,7 +144,8 @@ impl NameOwnerHistory {
         state.claimed.insert(project.to_owned(), Instant::now());
     }
 
-    /// Returns the owners that `name` has had in a client's network or Compose project.
+    /// Returns the Compose projects and single containers that have had `name` in the client's
+    /// `network`. The client's own `project` is included if it has had the name in any network.
     pub(super) fn find_owners_of_name(
         &self,
         name: &str,

@@ -278,8 +278,8 @@ impl NameTable {
             }
         }
 
-        // Note the interfaces that have lost their default route to this attachment. The saved
-        // routes are the default routes that it has replaced.
+        // Note the interfaces that have lost their default route to this attachment. `saved.routes`
+        // are the default routes that the attachment has replaced.
         if self.tenant.is_some() {
             for route in &attachment.saved.routes {
                 self.displaced

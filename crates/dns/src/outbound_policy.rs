@@ -133,7 +133,7 @@ impl OutboundDnsPolicy {
     /// Returns whether Docker's DNS server is blocked in the container, even for netpipe's
     /// forwarded queries.
     ///
-    /// That server would bypass the tenant's exit, and resolve names that a list refuses.
+    /// Docker's server would bypass the tenant's exit, and resolve names that a list refuses.
     pub fn blocks_docker_dns(&self) -> bool {
         self.exit_tenant.is_some()
             || self
@@ -223,8 +223,8 @@ pub fn domain_matches_query(domain: &DomainPattern, name: &str) -> bool {
     domain.matches_name(name) || domain.matches_name(strip_srv_prefix(name))
 }
 
-/// Builds the entries that let an attachment use the DNS `answers` that it has received. `clients`
-/// are the attachment's own addresses.
+/// Builds the entries that make an attachment's outbound list allow the addresses and names in the
+/// DNS `answers` that it has received. `clients` are the attachment's own addresses.
 ///
 /// An answered address gets one entry per domain and client address of the same IP family. An
 /// answered name gets one entry per domain, for the first client address.

@@ -46,7 +46,8 @@ pub struct DnsQueryHistory {
     /// The targets of CNAME, SRV and MX records, each with the name that the client originally
     /// queried.
     origins: BoundedMap<String, DnsAlias>,
-    /// The latest queries, newest first, for recognising expansions.
+    /// The latest queries, newest first, for recognising a name that is another with a search
+    /// domain appended.
     recent: VecDeque<RecentQuery>,
 }
 
@@ -113,8 +114,9 @@ impl DnsQueryHistory {
             is_refused_bare_name: is_refused && !name.contains('.'),
         };
         let is_needless_expansion = self.match_with_recent_queries(&query, host_search_domains);
-        // Count a refusal unless the name is a needless expansion. A name without a dot is not
-        // counted either, because its expansion is what a list needs.
+        // Count a refusal unless the name is just a recent name with a search domain appended. A
+        // name without a dot, such as `nas`, is not counted either, because a list needs the full
+        // name, such as `nas.corp.lan`.
         if is_refused && !is_needless_expansion && !query.is_refused_bare_name {
             self.count_refusal(name);
         }
@@ -126,7 +128,8 @@ impl DnsQueryHistory {
         });
     }
 
-    /// Finds the recent queries that are expansions of `query`, or of which it is one.
+    /// Compares `query` with the recent queries, to find pairs in which one name is the other's
+    /// *expansion*: the same name with a search domain appended.
     ///
     /// Normally only the short name stays recorded. But if a refused name has no dot, such as
     /// `nas`, the expansion is kept and noted in `searched`.
