@@ -18,7 +18,8 @@ use netpipe_spec::{IfName, LinkKind, LinkSpec, Mac, OvsdbRemote};
 use netpipe_sys::link::{self, BridgeNfCallFlags, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// Returns whether an owner mark is one that netpipe puts on a bridge.
+/// Returns whether `mark` is one of the labels by which netpipe recognises the bridges that it
+/// created.
 pub fn is_bridge_owner_mark(mark: &str) -> bool {
     mark == PERMANENT_BRIDGE_OWNER_MARK || is_auto_bridge_mark(mark)
 }

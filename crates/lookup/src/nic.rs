@@ -229,8 +229,8 @@ impl HostShimKernelState {
         })
     }
 
-    /// Returns whether the shim exists on its NIC and is fully set up. The owner mark proves that
-    /// the setup has finished, because the mark is set last.
+    /// Returns whether the shim exists on its NIC and is fully set up. netpipe's alias on the link
+    /// proves that the setup has finished, because the alias is set last.
     pub fn is_fully_configured(&self) -> bool {
         self.is_fully_configured
     }

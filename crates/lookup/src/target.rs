@@ -4,8 +4,9 @@
 //! A *target* can be a container (`web`), a process (`pid:4242`), a cgroup (`cgroup:web`), a named
 //! namespace (`netns:blue`), the path of a namespace file, or the host itself. For a container,
 //! netpipe asks the engine for its PID, and opens that process's namespace. The container may exit
-//! at any moment and its PID be reused, so the process is pinned and checked. From then on, the
-//! open descriptor makes sure that changes go to that namespace and no other.
+//! at any moment and its PID be reused, so netpipe keeps `/proc/<PID>` open, and checks that the
+//! process is the container's. From then on, the open descriptor makes sure that changes go to that
+//! namespace and no other.
 //!
 //! There are several ways in, depending on what the caller has:
 //! - `ResolvedTarget::resolve` takes any target as the user wrote it. Start here.
@@ -214,8 +215,8 @@ impl ResolvedTarget {
         let netns = process.open_netns()?;
         if is_one_off(&container.labels) {
             // A one-off container (`docker compose run`) gets the permissions of its Compose
-            // service only after its image's labels have been removed. Ignore errors: the container
-            // then merely lacks those permissions.
+            // service only after the labels that it inherits from its image have been filtered out
+            // of `labels`. Ignore errors: the container then merely lacks those permissions.
             let _ = engine.remove_image_labels(&mut container.labels, interrupt);
         }
 
@@ -288,8 +289,8 @@ impl ResolvedTarget {
         let path = match (&self.process, self.netns_path()) {
             (Some(process), _) => format!("/proc/{}/ns/net", process.pid()),
             (None, Some(path)) => path.display().to_string(),
-            // Use the shell's PID instead of `self`, because the command may run inside a router's
-            // namespace.
+            // Use the shell's PID instead of `/proc/self`, because the command may run inside a
+            // router's namespace.
             (None, None) if self.target == Target::Host => "/proc/$$/ns/net".into(),
             (None, None) => self.target.to_string(),
         };

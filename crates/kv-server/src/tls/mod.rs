@@ -148,8 +148,8 @@ impl ReloadingTls {
         self.generation.load(Ordering::Acquire)
     }
 
-    /// Claims the check for changed TLS files in the time interval numbered `period`. Returns true
-    /// only for the first caller in that interval.
+    /// Returns whether the caller should check the TLS files for changes. True only for the first
+    /// caller in the time interval numbered `period`.
     fn claim_check_period(&self, period: u64) -> bool {
         // Try a plain load first, which is cheaper than an atomic write.
         if self.last_checked_period.load(Ordering::Relaxed) >= period {
