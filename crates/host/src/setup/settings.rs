@@ -21,8 +21,8 @@ const HEADER_COMMENT: &str = "\
 const RETENTION_KEY: &str = "auto-compaction-retention";
 const DEFAULT_RETENTION: &str = "1h";
 
-/// Returns the settings file's text with `options` applied, and with its member table replaced by
-/// `member` if that is given.
+/// Returns the settings file's text with `options` applied. If `member` is given, it replaces the
+/// table `[member]`, which has the options of `netpipe kv serve`.
 pub(super) fn render_settings_file(
     file: &SettingsFile,
     options: &HostGlobalOptions,
@@ -51,7 +51,8 @@ pub(super) fn render_settings_file(
     Ok(with_line_endings_of(old_text, format!("{head}{document}")))
 }
 
-/// Returns the member table to write, or `None` if none is requested or the file already has it.
+/// Returns the `kv serve` options to write, or `None` if none are requested or the file already has
+/// them.
 fn find_changed_member(
     file: &SettingsFile,
     requested: Option<&KvServeSettings>,

@@ -119,8 +119,9 @@ impl SetupRollbackSnapshot {
         let _ = ManPagesAndCompletions::default().install(&self.paths, dry_run);
     }
 
-    /// Gives the units their saved states. Restarts those that are outdated or stopped, or whose file
-    /// is among `restored_paths`.
+    /// Enables and starts the units that were enabled or active before the setup. Those that were
+    /// active, except the agent's socket, are restarted if they are outdated or stopped, or if
+    /// their file is among `restored_paths`.
     fn restore_units(&self, restored_paths: &[&Path]) -> Result<()> {
         if self.units.is_empty() {
             return Ok(());

@@ -350,8 +350,9 @@ pub(super) fn open_former_store(
     options: &HostGlobalOptions,
     file: &SettingsFile,
 ) -> Option<Context> {
-    // Move no records if the state directory changes, because that means another registry. A host
-    // in a fabric (a cluster of hosts) moves its records when it joins or leaves.
+    // Move no records if the state directory changes, because another state directory counts as a
+    // separate installation. A host in a fabric (a cluster of hosts) moves its records when it
+    // joins or leaves.
     let changes_state_dir = file.text.is_some()
         && options.state_dir_or_default() != file.options.state_dir_or_default();
     if ctx.membership.is_some() || changes_state_dir {
@@ -435,8 +436,9 @@ impl<'a> NewStore<'a> {
         Ok(Self { kv, last_write })
     }
 
-    /// Returns whether `host` has used this store. A failed move also leaves a last-write key, but
-    /// does not register the machine ID, so that is checked too if the machine has one.
+    /// Returns whether `host` has used this store. The key that marks its last write is no proof,
+    /// because a failed move leaves that key too. So if the machine has a machine ID, the ID must
+    /// be registered as well.
     fn knows_host(&self, host: &str) -> Result<bool> {
         if self.last_write.is_none() {
             return Ok(false);
@@ -463,7 +465,8 @@ fn reject_host_name_of_other_machine(ctx: &Context, kv: &dyn Kv) -> Result<()> {
     let Some(remote) = ctx.records.shared_store_config() else {
         return Ok(());
     };
-    // An unclaimed name is as good as a name that this machine has claimed, so only the error matters.
+    // `is_claimed_by` fails if another machine has registered the name. Its boolean result is
+    // ignored, because a name that nobody has registered is acceptable too.
     StoredHostRegistration::read(kv, &ctx.host)?.is_claimed_by(&HostNameClaimant {
         host: &ctx.host,
         machine: boot::hashed_machine_id(),
@@ -498,7 +501,7 @@ fn discard_journal_and_local_copy(ctx: &Context) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether the host's records will reach this host's member (its `kv serve` server) without
+/// Returns whether the host's records will reach its own `kv serve` server, the *member*, without
 /// being copied.
 ///
 /// If the former store is shared, the host must already have a member. If the former store is

@@ -173,7 +173,7 @@ fn start_failed_error(unit: &str) -> Error {
         .with_hint(format!("for the cause, see: journalctl -e -u {unit}"))
 }
 
-/// Disables and stops units.
+/// Stops the loaded units, disables the enabled ones, and resets the failed ones.
 pub(super) fn stop_and_disable_units(units: &[UnitStatus]) -> Result<()> {
     let loaded = filter_unit_names(units, |unit| unit.load_state == "loaded");
     let enabled = filter_unit_names(units, UnitStatus::is_enabled);
@@ -198,8 +198,8 @@ pub(super) fn daemon_reload() -> Result<()> {
     run_systemctl(&["daemon-reload"], &[]).map(drop)
 }
 
-/// Stops and disables the units that were not active or enabled in `before`. Call this while their
-/// files still exist.
+/// Stops the units that were not active in `before`, and disables those that were not enabled. Call
+/// this while their files still exist.
 pub(super) fn undo_start_and_enable(before: &[UnitStatus]) {
     let started_units = filter_unit_names(before, |unit| !unit.is_active());
     let _ = run_systemctl(&["stop"], &started_units);
@@ -210,8 +210,8 @@ pub(super) fn undo_start_and_enable(before: &[UnitStatus]) {
     );
 }
 
-/// Enables and starts the units that were enabled or active in `before`. Call this after their
-/// files have been restored.
+/// Enables the units that were enabled in `before`, and starts those that were active. Call this
+/// after their files have been restored.
 pub(super) fn restore_unit_states(
     before: &[UnitStatus],
     needs_restart: impl Fn(&str) -> bool,

@@ -67,8 +67,8 @@ pub fn lock_and_change_peers_or_vlans(
         plan_change(&record)?.apply(ctx, write_guards)?
     };
 
-    // `asked_mtu` is set if netpipe has had to lower the tunnel's MTU, as for a VLAN tag. The
-    // containers on the bridge then have to follow.
+    // `asked_mtu` is set if netpipe has had to lower the tunnel's MTU, as for a VLAN tag. The MTUs
+    // of the containers on the bridge then have to be lowered too.
     if outcome.record.asked_mtu.is_some() {
         port_mtu::lower_attachment_mtus(ctx, &outcome.record);
     }
@@ -265,7 +265,8 @@ impl PeerAndVlanChange {
         })
     }
 
-    /// Writes the firewall guards, runs `steps`, and checks that they have created no loop.
+    /// Writes the firewall rules that must exist before a new link carries packets, runs `steps`,
+    /// and checks that they have created no loop.
     fn run_second_phase(
         &self,
         ctx: &Context,
@@ -338,8 +339,8 @@ pub(crate) fn apply_lower_link_mtu_for_vlan_tag(
         &before,
         &mut as_bridge_port,
     )?;
-    // If the tags need room, store just the lower MTU in the real record, and let the bridge's
-    // containers follow.
+    // If the tags need room, store just the lower MTU in the real record, and lower the MTUs of the
+    // bridge's containers too.
     if as_bridge_port.mtu != before.mtu {
         lock_and_change_peers_or_vlans(ctx, port, NO_FIREWALL_GUARD_UPDATE, |record| {
             let mut after = record.clone();

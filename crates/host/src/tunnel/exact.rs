@@ -206,7 +206,8 @@ pub fn build_new_record_if_options_differ(
     }
     check_bridge_mtu_allows_ipv6(ctx, before, &after)?;
 
-    // If a topology redefines a tunnel with contradicting options, that topology becomes the owner.
+    // If a file of `netpipe apply` redefines the tunnel with contradicting options, the tunnel
+    // belongs to that file from now on.
     if contradicts_record && let Some(topology) = ctx.origin.topology_name() {
         after.topology = Some(topology.clone());
     }
@@ -222,8 +223,8 @@ pub fn build_new_record_if_options_differ(
 fn keep_separately_added_vlans(before: &TunnelRecord, spec: &mut TunnelSpec) {
     let has_vlan_options = !spec.vlans.is_empty() || spec.vlan.is_some();
     let is_trunk = before.vlans.no_default;
-    // A trunk's VLANs are the request's to define. A tunnel that moves to another bridge does not
-    // take its VLANs along.
+    // Nothing is copied from a trunk, because its VLANs come from `--trunk`, which the request now
+    // omits. A tunnel that moves to another bridge does not take its VLANs along either.
     if !has_vlan_options && !is_trunk && spec.bridge == before.bridge {
         spec.vlans = before.vlans.clone();
     }
@@ -279,7 +280,8 @@ fn merge_old_record_into_requested(before: &TunnelRecord, requested: TunnelRecor
     after
 }
 
-/// Keeps the local address that netpipe chose earlier, if a remaining peer still sends to it.
+/// Keeps the local address that netpipe chose earlier, if a remaining peer still sends to it and
+/// `--dev` is unchanged.
 fn keep_chosen_local_address(before: &TunnelRecord, after: &mut TunnelRecord) {
     let keeps_a_peer = before.remotes().any(|host| after.has_remote(host));
     // `chosen_local` is set if the user gave no `--local`, so this means that neither command had
