@@ -138,9 +138,9 @@ pub fn unused_bridge_cleanup_steps(
     steps
 }
 
-/// Returns whether a bridge was created by an attachment and now has no ports or addresses.
-/// Ownership is shown by the owner mark, or by the MAC if a crash or error came before the mark was
-/// set. `links` and `addresses` are those of the bridge's namespace.
+/// Returns whether a bridge was created by an attachment and now has no ports, upper links or
+/// addresses. The alias `mark` shows who created it; if that was never set, the MAC or interface
+/// group does. `links` and `addresses` are those of the bridge's namespace.
 pub fn is_unused_auto_bridge(
     bridge: &Link,
     mac: Option<Mac>,
@@ -173,8 +173,8 @@ fn has_dependents_or_addresses(
 }
 
 /// Returns whether a VLAN link was created by an attachment and now has no master, dependent links
-/// or addresses. Ownership is shown by the owner mark or the link's creation group. `links` and
-/// `addresses` are those of the link's namespace.
+/// or addresses. The alias `mark` shows who created it; if that was never set, the interface group
+/// does. `links` and `addresses` are those of the link's namespace.
 pub fn is_unused_auto_vlan(
     vlan: &Link,
     mark: &str,
@@ -188,8 +188,8 @@ pub fn is_unused_auto_vlan(
         && !has_dependents_or_addresses(vlan, links, addresses)
 }
 
-/// Plans removing the addresses that a crashed command was adding to an existing link. The record
-/// lists them in `adding`.
+/// Plans removing the addresses and leases that a crashed command was adding to an existing link.
+/// The record lists them in `adding` and `leasing.adding`.
 pub fn roll_back_added_address_steps(record: &AttachmentRecord) -> Vec<Step> {
     let dev = &record.owner.ifname;
     let mut steps = lease::undo_interrupted_request_steps(record);

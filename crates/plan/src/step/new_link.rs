@@ -16,11 +16,11 @@ use netpipe_spec::{IfName, Mac, NicSubinterfaceMode};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewTargetLink {
     pub ifname: IfName,
-    /// The link's MAC, which identifies its owner until the alias is set. `None` if the link shares
-    /// its parent's MAC.
+    /// The link's MAC, by which netpipe recognises the link until its alias is set. `None` if the
+    /// link shares its parent's MAC.
     pub mac: Option<Mac>,
-    /// The owner mark that the link will get, if it has no MAC of its own. The link is created in
-    /// this mark's interface group.
+    /// The alias that the link will get, if it has no MAC of its own. The link is created in an
+    /// interface group derived from this alias, which identifies it until the alias is set.
     pub creation_mark: Option<String>,
     pub mtu: u32,
     pub spec: DummyOrSubinterfaceSpec,
@@ -64,7 +64,8 @@ pub fn format_type_and_mode_args(mode: NicSubinterfaceMode, sources: &[Mac]) -> 
 }
 
 impl NewTargetLink {
-    /// Returns the step that deletes the link, provided that its MAC or mark still matches.
+    /// Returns the step that deletes the link, provided that its MAC, alias or interface group
+    /// still identifies it.
     pub fn inverse(self) -> Step {
         Step::DelLink {
             side: NetnsSide::Target,

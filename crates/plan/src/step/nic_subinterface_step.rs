@@ -69,8 +69,8 @@ pub enum NicSubinterfaceStep {
     AddShim {
         shim: HostShim,
     },
-    /// Sets the owner mark on a link that was created in the mark's interface group, and takes it
-    /// out of that group, in one message.
+    /// Sets the alias `mark` on a link that was created in the interface group derived from `mark`,
+    /// and takes the link out of that group, in one message.
     Mark {
         side: NetnsSide,
         name: IfName,
@@ -102,8 +102,9 @@ pub enum NicSubinterfaceStep {
 }
 
 impl NicSubinterfaceStep {
-    /// Returns the step that undoes this one. A rollback removes a created link's owner mark before
-    /// deleting it, so the link is identified by its creation group.
+    /// Returns the step that undoes this one. A rollback clears a created link's alias before
+    /// deleting the link, so the deletion identifies it by the interface group that it was created
+    /// in.
     pub fn inverse(&self) -> Option<crate::Step> {
         use crate::Step;
         Some(match self.clone() {

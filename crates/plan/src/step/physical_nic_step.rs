@@ -30,7 +30,7 @@ pub enum PhysicalNicStep {
     /// Then restores its name, MTU, MAC, sysctls, addresses, up state and routes, skipping what is
     /// already correct. Takes several messages.
     ReturnToHost(NicMovedIntoTarget),
-    /// Replaces netpipe's owner mark on the returned NIC with its original alias.
+    /// Gives the returned NIC its original alias back, in place of the one that netpipe set.
     Unmark(NicMovedIntoTarget),
 }
 

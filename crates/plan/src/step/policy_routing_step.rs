@@ -156,8 +156,8 @@ pub fn plan_route_and_rule_removals(
     steps
 }
 
-/// Plans deleting the source rules for these addresses. The routes are deleted together with the
-/// link.
+/// Plans deleting the attachment's source rules for `addresses`. Plans nothing for the routes,
+/// which the kernel deletes with the link.
 pub fn delete_rule_steps(record: &AttachmentRecord, addresses: &[IpNetwork]) -> Vec<Step> {
     let sources = addresses.iter().map(|address| address.ip());
     desired_source_ip_rules(record, sources)

@@ -83,7 +83,8 @@ pub enum RouterStep {
         /// Whether the change generates no nftables event for the agent, netpipe's daemon.
         is_quiet: bool,
     },
-    /// Changes both chains and set elements of a table in one batch, and purges what becomes stale.
+    /// Changes both chains and set elements of a table in one batch, and deletes the conntrack
+    /// entries and set elements that become stale.
     PatchTable(NftTablePatch, StaleFlowsAndSetElements),
     /// Adds rules that let NAT's packets pass the policy of iptables' FORWARD chain.
     AddRules(Vec<ForwardAcceptRule>),
@@ -225,7 +226,8 @@ fn format_netns_config_command(item: &NetnsConfigObject, change: ObjectChange) -
             ObjectChange::Delete => format!("ip link set {link} nomaster"),
         },
         NetnsConfigObject::Fdb(link, mac, to) => {
-            // The flood MAC has one entry for each remote host, so a new entry must replace none.
+            // The all-zero MAC, for flooding, has one entry per remote host, so a new entry must
+            // not replace the others.
             let appends = change == ObjectChange::Add && *mac == NetnsConfigObject::FLOOD_MAC;
             let fdb_verb = if appends { "append" } else { verb };
             format!("bridge fdb {fdb_verb} {mac} dev {link} dst {to} self permanent")

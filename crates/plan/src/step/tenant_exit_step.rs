@@ -16,8 +16,9 @@ pub enum TenantExitRoutingStep {
     /// Adds a route. The string is the name of the route's link.
     AddRoute(NonMainTableRoute, String),
     DelRoute(NonMainTableRoute),
-    /// Deletes the conntrack entries of outbound connections. Each map key is a source address to
-    /// clean up. Connections that are already translated to the key's value are kept.
+    /// Deletes the conntrack entries of outbound connections whose source NAT is outdated. The map
+    /// leads from an original source address to the address that it should be translated to. With
+    /// `None`, all outbound connections from that source are deleted.
     DeleteConnections(BTreeMap<IpAddr, Option<IpAddr>>),
 }
 

@@ -26,8 +26,8 @@ pub struct NewTunnelLink {
     pub mtu: u32,
     /// Whether a GRE tunnel fragments large packets (`nopmtudisc ignore-df`).
     pub fragments: bool,
-    /// The interface group in which the link is created. It identifies the owner until the link is
-    /// marked.
+    /// The interface group in which the link is created. netpipe recognises the link by it until
+    /// the link's alias is set.
     pub group: u32,
 }
 
@@ -44,7 +44,8 @@ pub struct MeshLinkNameAliasMac {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TunnelStep {
     Add(NewTunnelLink),
-    /// Sets netpipe's owner mark on the link, and takes it out of its creation group.
+    /// Sets the alias by which netpipe recognises the link, and takes the link out of the interface
+    /// group that it was created in.
     Mark {
         name: IfName,
         alias: String,
@@ -78,15 +79,16 @@ pub enum TunnelStep {
         desired: MeshLinkNameAliasMac,
         before: MeshLinkNameAliasMac,
     },
-    /// Changes the MTU of a netpipe bridge, raising it no higher than the lowest MTU of its other
-    /// ports. Does nothing if the MTU is no longer `before`.
+    /// Changes the MTU of `bridge`, if netpipe created it, for its port, the tunnel `name`. Raises
+    /// it no higher than the lowest MTU of the other ports. Does nothing if the MTU is no longer
+    /// `before`.
     BridgeMtu {
         name: IfName,
         bridge: IfName,
         mtu: u32,
         before: u32,
     },
-    /// Adds a host route through a tunnel.
+    /// Adds a route on the host to the subnet `to`, through the tunnel.
     AddRoute {
         name: IfName,
         to: IpNetwork,
@@ -107,12 +109,12 @@ pub enum TunnelStep {
 }
 
 impl TunnelStep {
-    /// Returns the step that undoes this one, or `None` for a deletion or peer takeover, which
-    /// cannot be undone.
+    /// Returns the step that undoes this one, or `None` for `Del` and `TakeOverPeer`, which cannot
+    /// be undone.
     pub fn inverse(&self) -> Option<Self> {
         Some(match self.clone() {
-            // Delete the link only if it is still in its creation group. A marked link has left
-            // that group, and the inverse of `Mark` deletes it instead.
+            // Delete the link only if it is still in the interface group that it was created in.
+            // After `Mark` it has left that group, and the inverse of `Mark` deletes it instead.
             Self::Add(tunnel) => Self::Del {
                 name: tunnel.name,
                 mark: None,

@@ -13,7 +13,7 @@ use netpipe_spec::{IfName, Mac};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TargetToTargetVeth {
     pub ifname: IfName,
-    /// The MAC of the end in the first target. It identifies the link's owner until the alias is
+    /// The MAC of the end in the first target. netpipe recognises the link by it until the alias is
     /// set.
     pub mac: Mac,
     pub peer_ifname: IfName,
