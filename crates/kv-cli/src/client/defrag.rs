@@ -62,7 +62,6 @@ impl DefragArgs {
     }
 }
 
-/// Defragments one endpoint.
 pub async fn defragment_endpoint(remote: Result<KvServerConnection>) -> Result<()> {
     let remote = remote?;
     let call = || async {

@@ -125,7 +125,6 @@ where
     }
 }
 
-/// The health of one endpoint.
 struct EndpointHealth {
     endpoint: String,
     took: Duration,

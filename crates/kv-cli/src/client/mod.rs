@@ -179,7 +179,8 @@ impl KvClientCommand {
             value_only: false,
         };
 
-        // Note whether the user named a server before the local member's endpoint is filled in.
+        // Note now whether the user named a server, because the next line may fill in the endpoints
+        // of a server on this host.
         let has_explicit_server = names_server(connect);
         let connect =
             &args_with_local_member_endpoint(connect, global, self.is_maintenance_command())?;
@@ -287,8 +288,9 @@ struct LocalMember {
     is_running: bool,
 }
 
-/// Returns the member that has taken over the embedded store, even if it is down. Otherwise, for a
-/// maintenance command, returns a running member that has its own data directory.
+/// Returns the `netpipe kv serve` process that has taken over this host's records from the embedded
+/// store, even if it is down. Without one, a maintenance command gets a running server that has its
+/// own data directory.
 fn find_local_member(state_dir: &Path, is_maintenance: bool) -> Option<LocalMember> {
     // A member counts as running if its socket accepts a connection.
     let probe = |socket: PathBuf| LocalMember {
