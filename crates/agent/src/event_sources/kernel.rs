@@ -289,7 +289,8 @@ impl KernelEventSource {
         match event {
             RtnetlinkEvent::Link(link) => self.handle_link_update(*link),
             RtnetlinkEvent::LinkDeleted(link) => {
-                // Mark the last known names as well as those in the event, in case they differ.
+                // Report a change under the link's last known names as well as those in the event,
+                // in case they differ.
                 if let Some(before) = self.links.remove(&link.index) {
                     self.mark_link_changed(before);
                 }
@@ -346,8 +347,8 @@ impl KernelEventSource {
         }
     }
 
-    /// Stores a link's new state. If it has changed, marks both its old and its new names as
-    /// changed.
+    /// Stores a link's new state. If it has changed, reports the change under both the link's old
+    /// and its new names.
     fn handle_link_update(&mut self, link: Link) {
         let link = without_volatile_bridge_fields(link);
         if let Some(before) = self.links.insert(link.index, link.clone()) {

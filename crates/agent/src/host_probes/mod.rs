@@ -242,7 +242,8 @@ impl HostProber {
                 std::thread::sleep(round_end.saturating_duration_since(Instant::now()));
                 continue;
             }
-            // With nothing to probe, sleep until another host gets a backend.
+            // With nothing to probe, sleep until another host gets a backend, or lists a container
+            // for discovery.
             if wake_rx.recv().is_err() {
                 return;
             }
@@ -251,8 +252,9 @@ impl HostProber {
 
     /// Updates the set of probed hosts from the cached records.
     fn update_probe_targets(&mut self) {
-        // Read this flag before `backends`. It becomes true only after the cache's subscriber has
-        // filled `backends`, so a host is never dropped because `backends` was still empty.
+        // Read `is_cache_loaded` before `backends`. It becomes true only after the cache's
+        // subscriber has filled `backends`, so a host is never dropped because `backends` was still
+        // empty.
         let is_cache_loaded = self.cache.has_initial_list();
         let hosts_with_backends = lock_ignoring_poison(&self.backends).hosts();
 

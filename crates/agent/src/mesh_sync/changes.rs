@@ -19,7 +19,7 @@
 //!   names that *access lists* (firewall rules) refer to, and the *backends*, the containers behind
 //!   a load-balanced service.
 //! - A service, a host's drain mark or the fabric's ports. These lead to a comparison of all
-//!   services, except that a new service just has its addresses opened.
+//!   services, except that a new service just has its addresses added to the router.
 //! - The marker of a restore, and the keys of running agents. They show which hosts have yet to
 //!   republish.
 
@@ -124,8 +124,8 @@ impl MeshChangePlanner {
             || awaits_hosts.store(contents.get(&keys::last_restore_key()).is_some(), SeqCst);
 
         match event {
-            // The marker of a restore was written or deleted. While it exists, some hosts have yet
-            // to republish.
+            // The key that marks the store as restored from a backup was written or deleted. While
+            // it exists, some hosts have yet to write their records again.
             RecordCacheEvent::Changed(key, RecordChange::Fabric)
                 if *key == keys::last_restore_key() =>
             {
@@ -184,8 +184,8 @@ impl MeshChangePlanner {
             RecordChange::OtherAttachment(record) if self.overlay.is_some() => {
                 self.actions_for_remote_attachment(key, record, contents)
             }
-            // A new service merely needs its addresses opened. Any other change of a service leads
-            // to a comparison of all services, below.
+            // For a new service, it is enough to add its addresses to the router's service table.
+            // Any other change of a service leads to a comparison of all services, below.
             RecordChange::Service((tenant, _), record) if !record.before.exists() => {
                 let addresses = record
                     .now

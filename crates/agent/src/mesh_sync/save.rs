@@ -84,7 +84,8 @@ impl MeshSaver {
             return Ok(());
         }
 
-        // `None` leaves the saved list of awaited hosts as it is.
+        // Write the list of hosts that have yet to republish only if it has changed. `None` leaves
+        // the saved list as it is.
         let awaited_to_write = awaited.as_ref().filter(|_| awaited != last.awaited);
         let result = mesh::write_mesh_and_attachment_caches(
             state_dir,
@@ -103,7 +104,8 @@ impl MeshSaver {
         Ok(())
     }
 
-    /// Copies the mesh out of the cache. Also notes whether any host is still awaited.
+    /// Copies the other hosts' records out of the cache. Also notes whether any host has yet to
+    /// republish its records to a restored store.
     fn take_snapshot(&self) -> UndecodedMesh {
         self.cache.read_contents(|contents| {
             let with_attachments = true;
