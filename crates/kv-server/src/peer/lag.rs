@@ -1,4 +1,5 @@
-//! Coordinates log purging with members that are catching up.
+//! Coordinates the purging of old Raft log entries with followers that lag behind and may still
+//! need them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

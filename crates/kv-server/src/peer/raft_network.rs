@@ -119,7 +119,8 @@ impl RaftPeerClient {
         self.purpose == PeerConnectionPurpose::Control
     }
 
-    /// Sends an urgent request, always on the control connection.
+    /// Sends one request and waits for its response. Always uses the control connection, where no
+    /// log entries or snapshot chunks can delay it.
     async fn call<T: DeserializeOwned>(
         &self,
         kind: PeerFrameKind,

@@ -153,7 +153,7 @@ async fn serve_connection(
     result
 }
 
-/// Returns whether the sender is not a member yet, which it marks with the cluster id 0.
+/// Returns whether the sender is not a member yet, in which case it sends the cluster id 0.
 fn is_from_joining_peer(hello: &PeerHello) -> bool {
     hello.cluster == 0
 }
@@ -184,7 +184,8 @@ fn find_handshake_rejection(
         return Some(HandshakeRejectionReason::Version(PROTOCOL_VERSION));
     }
     if is_from_joining_peer(hello) {
-        // A joining peer has no ids to check. Its session is limited to listing the members.
+        // A peer that is not a member yet has no ids to check. Its session is limited to listing
+        // the members.
         return None;
     }
     if hello.cluster != cluster {
@@ -263,8 +264,8 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
     /// Handles frames until the connection closes, or the peer sends a frame that it must not.
     async fn handle_frames(mut self, reader: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
         while let Some(frame) = frame::receive(reader, self.max_body_bytes()).await? {
-            // A joining peer has no part in Raft. Hang up on anything but a `PeerRequest`, which
-            // `handle_request` narrows down to the member list.
+            // A peer that is not a member yet has no part in Raft. Hang up on anything but a
+            // `PeerRequest`, which `handle_request` narrows down to the member list.
             if self.is_joining && frame.kind != PeerFrameKind::Request {
                 return Ok(());
             }
@@ -285,8 +286,8 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
         Ok(())
     }
 
-    /// Returns the size limit for this peer's frames. A joining peer has not been checked, and
-    /// keeps the handshake's limit.
+    /// Returns the size limit for this peer's frames. A peer that is not a member yet has had no
+    /// ids checked, and keeps the handshake's limit.
     fn max_body_bytes(&self) -> usize {
         if self.is_joining {
             frame::MAX_HANDSHAKE_BODY_BYTES

@@ -82,8 +82,8 @@ impl Cluster for ProxyClusterService {
         &self,
         request: Request<pb::MemberListRequest>,
     ) -> GrpcResult<pb::MemberListResponse> {
-        // Ask a real member anyway. That checks the client's credentials, and provides the
-        // response's header.
+        // Forward the request although its member list is discarded. A real member checks the
+        // client's credentials, and provides the response's header.
         let mut response = self.upstream_client().member_list(request).await?;
 
         let mut proxies = self.list_registered_proxies().await;

@@ -155,8 +155,8 @@ impl RequestForwarder {
             let Some(failure) = failure_status(&last_result) else {
                 break;
             };
-            // Two separate questions follow: whether later requests should avoid this member, and
-            // whether this request may go to another.
+            // Whether later requests should avoid this member is decided separately from whether
+            // this request may go to another.
             if should_avoid_member(&failure) {
                 self.members.mark_unreachable(&member);
             }

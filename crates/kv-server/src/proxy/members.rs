@@ -51,7 +51,7 @@ const UNKNOWN_ID: u64 = 0;
 /// How the proxy learned of a member.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum MemberOrigin {
-    /// From its own endpoints. Such a member is never dropped.
+    /// From the proxy's `--endpoints`. Such a member is never dropped.
     Configured,
     /// From the cluster's member list.
     Discovered,
@@ -71,7 +71,8 @@ pub struct UpstreamMember {
     /// Whether requests should avoid the member. Set by a failed request or probe, and cleared when
     /// the member answers a probe.
     unreachable: AtomicBool,
-    /// Cloned by each request in flight, so that the reference count tracks them.
+    /// Cloned by each forwarded request in flight, except streaming and blocking calls, so that the
+    /// reference count tracks them.
     in_flight: Arc<()>,
     origin: MemberOrigin,
 }
@@ -372,7 +373,7 @@ impl UpstreamMemberPool {
     }
 
     /// Connects to the first client URL at which the member `listed` responds. Each URL is probed,
-    /// because it may be valid only on another host.
+    /// because one such as `http://localhost:2379` is valid only on the member's own host.
     async fn connect_to_listed_member(
         &self,
         listed: &pb::Member,
