@@ -355,8 +355,8 @@ impl ClusterHealthReport {
         (reachable, voters.count())
     }
 
-    /// Reports the most serious problem of the cluster as a whole: no majority, no leader, or only
-    /// two voters.
+    /// Reports the most serious finding about the cluster as a whole: no majority or no leader,
+    /// which are problems, or only two voters, which is advice.
     fn add_quorum_findings(&mut self, has_majority: bool) {
         let (reachable, voters) = self.reachable_and_total_voters();
         let needed = quorum_size(voters);
@@ -368,8 +368,8 @@ impl ClusterHealthReport {
                 "only {reachable} of {voters} voting members answer: nothing can be changed \
                  until {needed} do"
             ));
-        // Enough voters respond, but the cluster could not serve a linearizable request, and none
-        // of them knows a leader.
+        // Enough voters respond, but the first member asked could not confirm a majority and a
+        // leader, and no member knows a leader.
         } else if !has_majority && !self.rows.iter().any(knows_leader) {
             self.problems
                 .push("there is no leader: see the members' logs".into());

@@ -194,8 +194,9 @@ impl LocalOrRemoteStore {
     }
 }
 
-/// Recovers the host's records before a write, which would hide that the store was restored from a
-/// backup. Does nothing if the host's context cannot be built.
+/// Recovers the host's records if the embedded store was restored from a backup. This must come
+/// before a write, which would hide the restore. Does nothing if the host's context cannot be
+/// built.
 fn recover_host_records(global: &GlobalOptions) -> Result<()> {
     let interrupt = netpipe_sys::signal::Interrupt::default();
     if let Ok(ctx) = global.build_context(StoreAccessMode::Claim, interrupt) {
