@@ -490,7 +490,6 @@ impl<'g> HostDrawingBuilder<'g> {
         self.diagram.boxes.insert(0, diagram_box);
     }
 
-    /// Draws a segment's box.
     fn draw_segment_box(
         &mut self,
         parent: &ParentDeviceBox<'g>,
@@ -524,8 +523,8 @@ impl<'g> HostDrawingBuilder<'g> {
     /// Returns the box of a parent device, and remembers its position. The caller inserts the box
     /// into the diagram.
     fn lay_out_parent_box(&mut self, node: &'g GraphNode, area: Rect) -> DiagramBox {
-        // The segment for untagged traffic has the device's own ID, and keeps its entry so that
-        // lines lead to that segment.
+        // The inner box for the device's untagged traffic has the same ID as the device. Do not
+        // overwrite its entry, so that lines lead to that inner box.
         self.node_areas.entry(&node.id).or_insert(area);
         let addresses: String = node.addresses.iter().map(|ip| ip.clone() + "\n").collect();
         DiagramBox {

@@ -170,8 +170,8 @@ fn draw_tenant_frame(out: &mut String, graph: &AccessGraph, top: i32) -> Rect {
 
 /// Returns the edges between different nodes, in the order of a layout's `arrows`.
 ///
-/// An edge's `state` is its verdict, of which `Allowed` sorts first. The layout prefers to direct
-/// earlier edges from left to right.
+/// Allowed connections come first, because the layout breaks a cycle by drawing its last edge from
+/// right to left.
 fn sorted_edges_without_self_loops(graph: &AccessGraph) -> Vec<&AllowedOrDeniedEdge> {
     let mut edges = Vec::from_iter(graph.edges.iter().filter(|edge| edge.from != edge.to));
     edges.sort_by_key(|edge| edge.state);
