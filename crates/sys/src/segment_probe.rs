@@ -70,7 +70,7 @@ const EVERY_LINK: u32 = 0;
 
 type Outlet<'a> = ProbeLinkAndVlanTag<'a>;
 
-/// A position in the list of outlets.
+/// A position in the list of links and VLAN tags on which probes are sent.
 type OutletIndex = usize;
 
 /// A link's interface index, as a packet socket reports it.
@@ -101,7 +101,8 @@ impl ProbeLinkAndVlanTag<'_> {
     }
 }
 
-/// Checks for a layer 2 loop by sending a broadcast from each of `outlets`.
+/// Checks for a layer 2 loop by sending a broadcast from each of `outlets`, a link with an optional
+/// VLAN tag.
 ///
 /// Returns the position of an outlet whose frame comes back twice, or whose link is in a broadcast
 /// storm. One return is not a loop, because two VLANs may be bridged somewhere. `expects_storm`
@@ -112,7 +113,8 @@ pub fn probe_for_broadcast_loop(
     expects_storm: bool,
     interrupt: &Interrupt,
 ) -> Option<OutletIndex> {
-    // Open the taps first, so that they collect other traffic while the probe runs.
+    // Open the sockets that capture other hosts' broadcasts first, so that they collect traffic
+    // while the probe runs.
     let mut taps = open_storm_taps(outlets)?;
     let probe = LoopProbe {
         outlets,
@@ -121,7 +123,7 @@ pub fn probe_for_broadcast_loop(
             EXPERIMENTAL_ETHERTYPE,
             FrameFilter::Ethertype,
         )?,
-        // Any random number will do as the token, so borrow the generator of DHCP transaction ids.
+        // Any random number will do as the token, so use the generator of DHCP transaction ids.
         token: crate::dhcp::random_xid().to_be_bytes(),
         returned_frames: RefCell::default(),
         interrupt,
@@ -137,8 +139,9 @@ pub fn probe_for_broadcast_loop(
     looping_outlet
 }
 
-/// Opens taps on the links with the highest indexes: the newest links are the most likely to have
-/// closed a loop. Returns `None` if there are no outlets, or a socket cannot be opened.
+/// Opens sockets that capture other hosts' broadcasts, on the links with the highest indexes: the
+/// newest links are the most likely to have closed a loop. Returns `None` if `outlets` is empty, or
+/// a socket cannot be opened.
 fn open_storm_taps(outlets: &[Outlet<'_>]) -> Option<Vec<OwnedFd>> {
     const MAX_TAPS: usize = 4;
 
@@ -292,8 +295,8 @@ fn try_read_storm_threshold(tap: &OwnedFd) -> bool {
     (0..STORM_THRESHOLD_FRAMES).all(|_| nix::unistd::read(tap, &mut [0]).is_ok())
 }
 
-/// Returns the tap's link if the same broadcast has passed it in both directions. This reveals a
-/// storm even if its full queues drop the probes.
+/// Returns the link of the capture socket `tap` if the same broadcast has passed that link in both
+/// directions. This reveals a broadcast storm even if its full queues drop the probes.
 fn sniff_for_link_with_broadcast_storm(tap: &OwnedFd) -> Option<LinkIndex> {
     const MAX_SNIFFED_FRAMES: usize = 1000;
 

@@ -127,8 +127,8 @@ enum Solicit {
     From(Ipv6Addr),
 }
 
-/// Waits until the link has addresses that `is_wanted` accepts, and all of them are usable. Returns
-/// the usable ones, possibly none, when `deadline` passes.
+/// Waits until the link has addresses that `is_wanted` accepts, and none of them is still
+/// tentative. When `deadline` passes, returns those that are not tentative, possibly none.
 fn wait_for_usable_addresses(
     link: u32,
     deadline: Instant,

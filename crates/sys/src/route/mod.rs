@@ -76,8 +76,8 @@ pub struct Route {
     /// The length of the source prefix of a source-specific IPv6 route; otherwise 0.
     #[serde(skip_serializing_if = "is_zero", default)]
     pub source_prefix: u8,
-    /// The route's *preserved* attributes: those of `PRESERVED_ATTRIBUTES`, each as its type and
-    /// its value in hexadecimal.
+    /// The attributes that netpipe restores without interpreting them (`PRESERVED_ATTRIBUTES`),
+    /// each as its type and its value in hexadecimal.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub kept: Vec<PreservedAttribute>,
 }
@@ -288,8 +288,8 @@ pub fn list_destinations_in_all_tables(
     Ok(routes.map(|(_, route)| route.destination).collect())
 }
 
-/// Lists the main table's routes of one family. The kernel is asked to omit the other tables, which
-/// have a route for each of the host's addresses.
+/// Lists the main table's routes of one family. The kernel is asked to omit the other tables, such
+/// as `local`, which has a route for each of the host's addresses.
 pub fn list_by_family(netlink: &mut NetlinkSocket, family: IpFamily) -> KernelResult<Vec<Route>> {
     let mut message = RouteMessage::default();
     message.header.table = RouteHeader::RT_TABLE_MAIN;

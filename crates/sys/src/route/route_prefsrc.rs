@@ -105,7 +105,7 @@ fn build_restore_request(mut route: RouteMessage) -> RouteMessage {
     for attribute in &mut route.attributes {
         match attribute {
             RouteAttribute::CacheInfo(info) => {
-                // The field is really signed: an expired route stays listed, with a negative time,
+                // `expires` is really signed: an expired route stays listed, with a negative time,
                 // until it is garbage-collected. Let such a route expire after one second.
                 let ticks = match i32::try_from(info.expires) {
                     Ok(_) => info.expires,
