@@ -44,9 +44,11 @@ use netpipe_tenants::{ConvergeComponentId, ConvergeScope, lookup, mesh};
 
 /// How long to wait for a store that was just started.
 const STORE_START_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a host without a store member waits: only for an election or a busy manager.
+/// How long a host without a voting store member waits for the store. It only has to outlast an
+/// election or a busy manager.
 const NON_VOTER_STORE_TIMEOUT: Duration = Duration::from_millis(7500);
-/// The timeout of one attempt. It can be short, because a starting member refuses at once.
+/// The timeout of one attempt to connect to the store. It can be short, because a starting member
+/// refuses at once.
 const STORE_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The options `--advertise`, `--mtu` and `--port`, as they apply to this host's underlay. Each is
@@ -138,8 +140,8 @@ impl UnderlayOptions {
                 stored.local = local;
                 stored.address = address;
                 stored.behind_nat = false;
-                // `fixed` is what the host keeps when its network changes: with `is_given` it uses
-                // no other source address, and `link` would tie it to one interface.
+                // `is_given` keeps the host on this source address even when its network changes.
+                // `link` is cleared, because it would tie the host to one interface.
                 stored.fixed.is_given = local == address;
                 stored.fixed.link = None;
             }

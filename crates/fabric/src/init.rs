@@ -45,7 +45,7 @@ const DEFAULT_CONTROL_PORT: u16 = 7471;
 
 /// How long to wait for a newly started store member to respond.
 const MEMBER_START_TIMEOUT: Duration = Duration::from_secs(30);
-/// The timeout of one attempt to connect to that member.
+/// The timeout of one attempt to connect to a newly started store member.
 const MEMBER_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Creates a fabric. On a host that is already in one, applies the options to it instead.

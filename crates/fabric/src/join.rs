@@ -201,8 +201,8 @@ fn update_managers_from_token(
         .chain(known_managers)
         .collect();
 
-    // A renewal request serves both purposes: its response has a new certificate and the current
-    // fabric record.
+    // Send a certificate renewal request, because its response has both a new certificate and the
+    // current fabric record.
     let renew = || {
         protocol::call_managers_as_host::<CertRenewalResponse>(
             state_dir,

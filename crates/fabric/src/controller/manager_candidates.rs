@@ -2,8 +2,8 @@
 //!
 //! The hosts of a fabric share a store, and a *manager* is one that keeps a copy of it and admits
 //! new hosts. So the others must be able to connect to it. A host's router may forward just the
-//! transport's port, though, or a firewall on the path may block the other ports, and the host
-//! cannot detect that itself.
+//! tunnel's port, though, or a firewall on the path may block the other ports, and the host cannot
+//! detect that itself.
 //!
 //! A candidate is therefore probed from outside, with a TCP connection to its control port. If that
 //! fails, `UnreachableCandidates` remembers the host for a short while, so that it is passed over.

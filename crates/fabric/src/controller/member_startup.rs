@@ -25,7 +25,8 @@ const START_TIMEOUT: Duration = Duration::from_mins(1);
 /// counts from when that member was first seen.
 const COOLDOWN: Duration = Duration::from_mins(10);
 
-/// How often a host's overdue timeout may double. See `MemberStartupTimers::overdue_timeout`.
+/// How many times the wait for a host's store member may double. See
+/// `MemberStartupTimers::overdue_timeout`.
 const MAX_TIMEOUT_DOUBLINGS: u32 = 6;
 
 /// How late a new store member is in starting, from least to most.
