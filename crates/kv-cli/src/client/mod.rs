@@ -8,8 +8,9 @@
 //! - The host runs a *member*, one `netpipe kv serve` process of a cluster, which has *taken over*
 //!   the host's records. The subcommand goes to that member, or to the rest of its cluster while
 //!   the member is down.
-//! - Otherwise the records are in the *embedded store*, a database file that needs no server. That
-//!   is enough for subcommands that only read and write keys, but not for one like `watch`.
+//! - The host has an *embedded store*, a database file that needs no server. That is enough for
+//!   subcommands that only read and write keys, but not for one like `watch`.
+//! - Otherwise the subcommand goes to etcdctl's default endpoint, `127.0.0.1:2379`.
 
 mod alarm;
 mod auth;
