@@ -113,8 +113,8 @@ impl Registry<'_> {
         Ok(false)
     }
 
-    /// Replaces a record with a version that differs only in its users. Returns `false` if the
-    /// stored record no longer matches `before`.
+    /// Replaces a record with a version that differs only in who uses the object. Returns `false`
+    /// if the stored record no longer matches `before`.
     pub fn update_record_users<T: KeyedRecord>(&self, before: &T, after: &T) -> Result<bool> {
         let txn = Txn::unconditional([Op::put(before.key(), encode(after)?)]);
         self.commit_if_unchanged(
@@ -124,8 +124,8 @@ impl Registry<'_> {
         )
     }
 
-    /// Does the same as `update_record_users` for a network's record, which does not know its own
-    /// key.
+    /// Does the same as `update_record_users` for a network's record, which does not contain the
+    /// name that its key needs.
     pub fn update_network_users(
         &self,
         name: &NetworkName,

@@ -133,7 +133,7 @@ impl Registry<'_> {
         owners: Option<FreedIpPreviousOwners>,
     ) -> Result<Op> {
         // A record may remain from the last time that the address was freed. Some host may then
-        // still know that earlier owner too, so its names are kept.
+        // still associate the address with that earlier owner, so its names are kept too.
         let earlier = self
             .freed_address_record(tenant, ip)?
             .map(|(earlier, _)| earlier);

@@ -142,15 +142,16 @@ pub struct HostAddress {
 }
 
 impl HostAddress {
-    /// Returns the store key of the address's entry.
+    /// Returns the store key of the address record that keeps containers from getting this address.
     pub fn key(&self) -> Vec<u8> {
         let HostLinkId { host, name, .. } = &self.owner;
         let address_space = NetworkName::for_host_addresses(&self.owner.link);
         keys::host_own_interface_ip_key(&address_space, self.ip, host, name)
     }
 
-    /// Builds the address's entry. Its `actual_network` is the network in which the address counts
-    /// as allocated: the default one of the link's segment.
+    /// Builds the address record that keeps containers from getting this address. Its
+    /// `actual_network` is the network in which the address counts as allocated: the default one of
+    /// the link's segment.
     pub fn to_address_record(&self) -> AddressRecord {
         AddressRecord {
             host_link: Some(self.owner.clone()),
@@ -241,7 +242,8 @@ impl Registry<'_> {
         self.read_ranges(prefixes.map(RangeRequest::for_prefix))
     }
 
-    /// Writes the entry of each address of `link_record` whose key is not in `existing_keys`.
+    /// Writes an address record for each address that `link_record` lists, unless the key is in
+    /// `existing_keys`.
     fn write_missing_entries(
         &self,
         link_record: &KeyValue,
@@ -281,8 +283,8 @@ impl Registry<'_> {
         Ok(self.kv.txn(&txn)?.succeeded)
     }
 
-    /// Returns `None` if `entry` is not stale. Otherwise returns the condition that the link's record
-    /// stays as it is now.
+    /// Returns `None` if the link's record still lists the address of `entry`, or cannot be
+    /// decoded. Otherwise returns the condition that the link's record stays as it is now.
     fn staleness_condition(&self, entry: &HostAddress) -> Result<Option<Compare>> {
         let key = entry.owner.record_key();
         let Some(link_record) = self.kv.get(&key)? else {

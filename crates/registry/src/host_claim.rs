@@ -106,7 +106,7 @@ impl StoredHostRegistration {
         self.restored.map_or(0, |restored| restored.at)
     }
 
-    /// Returns whether the host name needs no further claiming.
+    /// Returns whether the claimant can use the host name without writing to the store.
     ///
     /// That is so if the claimant's machine owns the name (or has no machine ID), and no agent from
     /// another boot is registered under the name. After `false`, `claim_host_name` has work to do.
@@ -227,7 +227,7 @@ fn decode_other_boot_agent<'p>(
         .then_some((pair, agent))
 }
 
-/// What became of the agent of another boot.
+/// Whether the agent that is registered under the host name, with another boot ID, still runs.
 #[derive(PartialEq, Eq)]
 enum AgentStatus {
     Alive,

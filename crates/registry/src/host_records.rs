@@ -260,8 +260,8 @@ impl LocalCopyDelta {
     /// Returns the ranges in which, after this update, the copy will still have a different number
     /// of keys than the shared store.
     ///
-    /// That happens when another process has deleted keys. `growth` has 1 for each key that the
-    /// update adds, and -1 for each key that it deletes.
+    /// The counts differ when another process has deleted keys. `growth` has 1 for each key that
+    /// the update adds, and -1 for each key that it deletes.
     pub fn find_key_count_mismatches(
         &self,
         copy: &dyn Kv,
@@ -295,7 +295,8 @@ impl LocalCopyDelta {
 /// What one transaction on the shared store reveals about the changes since a revision.
 struct SharedChanges {
     revision: Revision,
-    /// The current pairs of the keys that were written, and of the touched keys that still exist.
+    /// The current pairs of the keys that were written, and of the individually requested keys that
+    /// still exist.
     pairs: Vec<KeyValue>,
     range_counts: Vec<RangeKeyCount>,
 }
