@@ -69,8 +69,8 @@ impl<'a> TableBatch<'a> {
         }
     }
 
-    /// Commits the batch whatever the ruleset's generation is: other programs' changes do not
-    /// affect netpipe's tables.
+    /// Commits the batch even if the ruleset has changed since it was read, because other programs
+    /// normally change only their own tables.
     pub(super) fn commit(self, nf: &mut NfnetlinkSocket) -> KernelResult<()> {
         nf.commit_batch(nfnetlink::ANY_GENERATION, self.requests.into_iter())
     }

@@ -33,8 +33,8 @@ pub enum NftTableDiff {
 
 impl NftTableSnapshot {
     /// Compares this snapshot of a kernel table with `desired`, and returns `None` if they are
-    /// equal. Ignores the owner mark, and any parts that were not read. Meant for tables that are
-    /// replaced as a whole rather than patched.
+    /// equal. Ignores the table's comment, which names its owner, and any parts that were not read.
+    /// Meant for tables that are replaced as a whole rather than patched.
     pub fn diff_against_desired(&self, desired: &NftTable) -> Option<NftTableDiff> {
         // The kernel keeps a dormant table's rules but does not run them, so matching rules are not
         // enough.
@@ -119,9 +119,9 @@ pub struct NftTablePatch {
     /// ranges even for a moment.
     pub(super) refilled: BTreeSet<String>,
     pub element_changes: SetElementChanges,
-    /// The *generation*: the mark that the table gives to allowed connections after this patch, so
-    /// that they can [skip the filter rules](super::build_skip_if_allowed_nft_rules). It is 0 until
-    /// `with_next_generation` sets it.
+    /// The *generation*: the conntrack mark that the table gives to allowed connections after this
+    /// patch, so that they can [skip the filter rules](super::build_skip_if_allowed_nft_rules). It
+    /// is 0 until `with_next_generation` sets it.
     pub(super) generation: u32,
 }
 
@@ -132,13 +132,14 @@ impl NftTablePatch {
     /// Builds a patch that creates or replaces a small table. `table` must contain all of its rules
     /// and set elements.
     pub(super) fn from_whole_table(mut table: NftTable) -> Self {
-        // Move the rules and elements out, so that only the layout remains in `table`.
+        // Move the rules and elements out, so that only the empty sets and chains remain in
+        // `table`.
         let chains = table.chains.iter_mut();
         let written =
             Vec::from_iter(chains.map(|chain| (chain.name.into(), take(&mut chain.rules))));
         let elements = take(&mut table.elements);
 
-        // Start with a patch that recreates the bare layout, and then put the rules and elements
+        // Start with a patch that recreates the empty table, and then put the rules and elements
         // back.
         let mut patch = Self::new_replacement(table, DesiredChainsAndElements::default());
         patch.written = written;

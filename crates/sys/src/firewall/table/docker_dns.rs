@@ -14,7 +14,8 @@
 //! - `Removed`: the marker is there, and no other program has a table.
 //! - `RemovedButNeeded`: the marker is there, but someone has since added a table, as by running
 //!   `iptables` in the container.
-//! - `Unknown`: there is no marker, and the rules are missing or have company. They are left alone.
+//! - `Unknown`: there is no marker, and Docker's rules are missing or are not the only ones. They
+//!   are left alone.
 //!
 //! When netpipe's DNS server stops, or the container gets rules of its own, `restore_nat_rules`
 //! writes Docker's rules again, in a form that `iptables` can list.
@@ -81,7 +82,7 @@ pub fn read_nat_removal_state() -> KernelResult<DockerDnsNatRemovalState> {
     state
 }
 
-/// Does the work of `read_nat_removal_state`, on a socket that the caller may go on to use.
+/// Reads the state of Docker's DNS rules through a socket that the caller may go on to use.
 fn read_nat_removal_state_on_socket(
     nf: &mut NfnetlinkSocket,
 ) -> KernelResult<DockerDnsNatRemovalState> {

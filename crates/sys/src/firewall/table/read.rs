@@ -163,9 +163,9 @@ impl OpenNftTable {
         self.nf.table_reader(self.family as u8, self.name)
     }
 
-    /// Reads all chains of a patched table, and the elements of the sets that have no timeouts.
-    /// Returns `None` if the table is dormant, a set of `layout` is missing or differs, or a
-    /// chain's hook differs from `layout`.
+    /// Reads all chains of a table that is updated chain by chain, and the elements of the sets
+    /// that have no timeouts. Returns `None` if the table is dormant, a set of `layout` is missing
+    /// or differs, or a chain's hook differs from `layout`.
     pub fn read_snapshot(&mut self, layout: &NftTable) -> KernelResult<Option<NftTableSnapshot>> {
         // A kernel set that `layout` does not define in the same way is skipped, so a missing or
         // altered set makes the list too short.
@@ -196,7 +196,8 @@ impl OpenNftTable {
             snapshot.chains.insert(chain.name, comments);
         }
 
-        // Sets with timeouts hold passing state, so their elements are left out.
+        // Sets with timeouts hold temporary state, not configuration, so their elements are left
+        // out.
         for set in matching_sets.into_iter().filter(|set| !set.expires) {
             snapshot.elements.extend(self.read_set_elements(set)?);
         }

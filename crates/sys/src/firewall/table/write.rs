@@ -33,16 +33,17 @@ use crate::netlink::KernelResult;
 impl NftTablePatch {
     /// Applies the patch. The agent is notified only if the patch recreates the table.
     ///
-    /// Some kernels cannot count connections, rewrite headers, assign helpers or reject packets. A
-    /// rule that needs a missing feature is replaced by a counter with the same comment, so that it
-    /// still compares as equal. A table must therefore not rely on such a rule to block packets.
+    /// Some kernels cannot limit rates, count connections, rewrite headers, assign helpers or
+    /// reject packets. A rule that needs a missing feature is replaced by a counter with the same
+    /// comment, so that it still compares as equal. A table must therefore not rely on such a rule
+    /// to block packets.
     pub fn apply(&self) -> KernelResult<()> {
         let Err(error) = self.apply_without_features(OMIT_NOTHING) else {
             return Ok(());
         };
 
-        // `EPERM` suggests a missing feature only if some rule rewrites a header. For a large,
-        // patched table, check the rules. Assume that any other table has such a rule.
+        // `EPERM` suggests a missing feature only if some rule rewrites a header. For a table that
+        // is updated chain by chain, check the rules. Assume that any other table has such a rule.
         let may_have_rewrites =
             !self.table.is_patched || self.uses_feature(OptionalFeature::HeaderRewrite);
         if !errno_may_mean_missing_feature(error.errno, may_have_rewrites) {
@@ -180,7 +181,7 @@ impl NftTablePatch {
         for (name, _) in &self.written {
             // A chain that is being flushed exists already.
             if !self.flushed.contains(name) {
-                // A chain that the layout defines gets its hook from there. `None` binds it to no
+                // A chain that `self.table` defines gets its hook from there. `None` binds it to no
                 // device.
                 batch.add_chain(name, self.table.find_chain(name), None);
             }
