@@ -16,8 +16,9 @@ use serde::{Deserialize, Serialize};
 use crate::{invalid_value_error, keyword_enum, parse_digits_only_number, serde_as_text};
 use netpipe_base::{Error, Result};
 
-/// The partition key bit that indicates full membership. The kernel's IPoIB sets this bit when it
-/// joins multicast groups (`ipoib_intf_alloc` and `create_child` in drivers/infiniband/ulp/ipoib).
+/// The partition key bit that indicates full membership. The kernel's IPoIB sets this bit in an
+/// interface's key, so that the interface joins the right broadcast group
+/// (drivers/infiniband/ulp/ipoib/ipoib_main.c).
 const PKEY_FULL_MEMBER_BIT: u16 = 0x8000;
 
 /// An InfiniBand partition key, always with the full-membership bit set, as the kernel expects.

@@ -26,8 +26,8 @@ pub struct ComposeIdentity {
     /// these names to the container. Empty for other containers.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub job_of: Vec<DnsAlias>,
-    /// Whether the container can write to a volume, in which case a copy on another host would have
-    /// different data.
+    /// Whether the container can write to a volume, in which case a replica on another host would
+    /// have different data.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub has_volume: bool,
 }

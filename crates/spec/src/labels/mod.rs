@@ -243,8 +243,8 @@ pub fn is_netpipe_label(name: &str) -> bool {
 
 /// Returns whether a label is ignored or restricted when the container's image has the same label.
 pub fn is_distrusted_from_image(name: &str) -> bool {
-    // A known label has a policy for images. An unknown one is distrusted if it looks like one of
-    // netpipe's.
+    // A label with a `LabelDefinition` follows its `image_policy`. Any other label is distrusted if
+    // its name looks like one of netpipe's.
     LabelDefinition::find(name).map_or_else(
         || is_netpipe_label(name),
         |definition| definition.image_policy != ImageLabelPolicy::Applies,
@@ -387,8 +387,8 @@ pub fn is_label_shown_in_discovery(name: &str) -> bool {
     ) && !is_access_list_label(name)
 }
 
-/// Removes the distrusted labels that may come from the container's image, because an image's
-/// author must not control networking on this host.
+/// Removes the labels that may come from the container's image and that `is_distrusted_from_image`
+/// selects, because an image's author must not control networking on this host.
 ///
 /// A valid access list is renamed with the prefix `image:` instead of being removed, because the
 /// user may have set the same list. Such a list can only restrict the network's default list.
@@ -396,8 +396,8 @@ pub fn strip_image_labels(
     labels: &mut BTreeMap<String, String>,
     is_from_image: impl Fn(&str, &str) -> bool,
 ) {
-    // Take all distrusted labels out of the map (`..` is the whole key range). The loop below puts
-    // the valid access lists back under their new names.
+    // Take the labels that may come from the image and are distrusted out of the map (`..` is the
+    // whole key range). The loop below puts the valid access lists back under their new names.
     let image_labels = labels.extract_if(.., |name, value| {
         is_from_image(name, value) && is_distrusted_from_image(name)
     });
@@ -429,8 +429,8 @@ pub fn is_access_list_label(name: &str) -> bool {
 }
 
 /// Adds a label's ports to the ports that the engine publishes, skipping any that conflict with a
-/// port already in `published`. A `fabric:` port is added despite a conflict, so that later
-/// validation reports the conflict.
+/// port already in `published`. A `fabric:` port is skipped only if it is an exact duplicate, so
+/// that later validation reports any other conflict.
 pub fn merge_published_ports(published: &mut Vec<PortMapping>, label_ports: &[PortMapping]) {
     for port in label_ports {
         // A port is free if it shares no host port with those published so far.
