@@ -97,8 +97,8 @@ impl TrafficShape {
         *self == Self::default()
     }
 
-    /// Returns whether the shape needs the netem qdisc, because it delays, drops, duplicates or
-    /// corrupts packets.
+    /// Returns whether the options need the netem qdisc, because they delay, drop, duplicate or
+    /// corrupt packets.
     pub fn needs_netem(&self) -> bool {
         let lossy = self.loss.is_some() || self.duplicate.is_some() || self.corrupt.is_some();
         self.delay.is_some() || lossy

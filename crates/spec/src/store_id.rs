@@ -66,13 +66,13 @@ impl FromStr for StoreId {
 
 serde_as_text!(StoreId);
 
-/// Returns the interface group by which netpipe recognises a new link until the link has its owner
-/// mark. The group's number is derived from that `mark`.
+/// Returns the interface group by which netpipe recognises a new link until the link has the alias
+/// `mark`. The group's number is derived from `mark`.
 ///
 /// The kernel accepts a group in the message that creates a link, but an alias only in a later
 /// message (`rtnl_create_link` in net/core/rtnetlink.c). In between, only the group shows who
-/// created a link that has no telltale MAC. When netpipe sets the alias, it also resets the group
-/// to the default, 0.
+/// created the link, unless netpipe can recognise it by its MAC. When netpipe sets the alias, it
+/// also resets the group to the default, 0.
 pub fn link_creation_group_for_owner_mark(mark: &str) -> u32 {
     let digest = Md5::digest(mark.as_bytes());
     // Set the top bit to stay above the group numbers that people define in /etc/iproute2/group.

@@ -1,8 +1,8 @@
 //! Parses the command line of `pipework`, the older shell script that netpipe can stand in for.
 //!
-//! Existing scripts contain lines such as `pipework br1 -i eth2 web
-//! 192.168.4.25/20@192.168.4.1`. They keep working if `pipework` is a symbolic link to netpipe, or with `netpipe
-//! pipework`. Here `br1` is the host's link, and the container `web` is what pipework calls the `GUEST`. `USAGE`
+//! Existing scripts contain lines such as `pipework br1 -i eth2 web 192.168.4.25/20@192.168.4.1`.
+//! They keep working if `pipework` is a symbolic link to netpipe, or with `netpipe pipework`. Here
+//! `br1` is the host's link, and the container `web` is what pipework calls the `GUEST`. `USAGE`
 //! lists all the forms.
 //!
 //! The arguments are read by position, and the quirks of the original ("the script" in these
@@ -68,8 +68,8 @@ struct ArgReader {
     warnings: Vec<String>,
 }
 
-/// The options between the first argument and GUEST. The script requires the order `-i`, `-l`,
-/// `-a`, but netpipe accepts any order.
+/// The options between the first argument and GUEST. The original pipework script requires the
+/// order `-i`, `-l`, `-a`, but netpipe accepts any order.
 #[derive(Debug, Clone, Default)]
 struct InterfaceOptions {
     /// The name of the interface inside the container (`-i`).
