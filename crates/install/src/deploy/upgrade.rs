@@ -209,7 +209,8 @@ impl FabricUpgradeCommand<'_> {
         Err(Error::not_found(message).with_hint("see `netpipe fabric status`"))
     }
 
-    /// Starts the installer on the host `name`. Without a `destination`, that is this host.
+    /// Starts a copy of the new netpipe as the installer on the host `name`. `destination` is
+    /// `None` for this host.
     fn open_session(
         &self,
         name: &str,
@@ -291,8 +292,8 @@ impl FabricUpgradeCommand<'_> {
             action,
         };
 
-        // The host has the new programs already, for example from an earlier run of this command.
-        // If it runs them too, there is nothing to do.
+        // `Keep` means that the host has the new programs already, for example from an earlier run
+        // of this command. If it runs them too, there is nothing to do.
         let keeps_programs = matches!(method, InstallMethod::Keep(_));
         if keeps_programs
             && (session.facts.installed.as_ref()).is_some_and(|installed| installed.is_running)

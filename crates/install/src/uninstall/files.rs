@@ -31,8 +31,8 @@ pub(super) fn describe_state_dir_removal(state_dir: &Path) -> Option<String> {
     (is_default_state_dir(state_dir) && state_dir.exists()).then_some(text)
 }
 
-/// Removes the `journals`, and the contents of the state directory if it is the default one. Warns
-/// about everything that is kept.
+/// Removes the `journals`, the files that record this host's writes to the store, and the contents
+/// of the state directory if it is the default one. Warns about everything that is kept.
 pub(super) fn remove_state_and_journals(
     state_dir: &Path,
     journals: &[PathBuf],

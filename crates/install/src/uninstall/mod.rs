@@ -95,7 +95,8 @@ impl Uninstaller {
         let ctx = self.open_context(StoreAccessMode::Report, &interrupt)?;
 
         let mut removals = Vec::new();
-        // List the removals in the order in which `run` makes them, starting with the fabric.
+        // List the removals roughly in the order in which `run` makes them, starting with the
+        // fabric.
         if ctx.membership.is_some() {
             let FabricHosts(hosts) = mesh::read_fabric_hosts(&ctx)?;
             if hosts.len() > 1 {
@@ -152,7 +153,7 @@ impl Uninstaller {
         }
 
         // Remove the networks first, because Docker needs the agent for that, and Podman needs its
-        // plugin. The lock keeps the agent from creating them again.
+        // plugin. The lock keeps the agent from creating Docker's networks again.
         let ctx = self.open_context(StoreAccessMode::Claim, interrupt)?;
         let suspend_lock = mirrored_network::lock_to_suspend_mirroring(&ctx)?;
         remove_networks(&ctx, warn)?;

@@ -110,7 +110,7 @@ pub(super) fn list_in_removal_order(ctx: &Context) -> Result<Vec<ObjectToRemove>
     Ok(objects)
 }
 
-/// Lists the bridges that have a record or netpipe's owner mark.
+/// Lists the bridges that have a record, or that netpipe has labelled as its own.
 fn list_netpipe_bridges(ctx: &Context) -> Result<BTreeSet<IfName>> {
     let bridge_records = ctx
         .registry()?
@@ -122,7 +122,7 @@ fn list_netpipe_bridges(ctx: &Context) -> Result<BTreeSet<IfName>> {
         .filter(BridgeRecord::records_bridge_itself);
     let mut names = BTreeSet::from_iter(bridge_records.map(|record| record.name));
 
-    // Add the permanent Linux bridges, whose owner mark is their alias.
+    // Add the Linux bridges whose link alias says that netpipe created them as permanent.
     let mut marked_links = links::list(&mut ctx.open_host_netlink()?)?;
     marked_links.retain(|link| {
         link.is_bridge() && link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK)
@@ -133,7 +133,7 @@ fn list_netpipe_bridges(ctx: &Context) -> Result<BTreeSet<IfName>> {
             .filter_map(|link| link.name.parse().ok()),
     );
 
-    // Add the Open vSwitch bridges, whose owner mark is in that switch's database.
+    // Add the Open vSwitch bridges that are labelled as netpipe's in that switch's database.
     if ctx.has_ovs() {
         let mut ovs_bridges = ovs_bridge::list(ctx)?;
         ovs_bridges.retain(|state| ovs_port_owner::is_netpipe_bridge(&state.bridge));
@@ -236,11 +236,10 @@ fn disconnect_from_podman_network(
     }
 }
 
-/// Prunes this host's objects, and removes orphans: objects that have netpipe's owner mark but no
-/// record.
+/// Prunes this host's objects, and removes orphans: kernel objects that are labelled as netpipe's
+/// but have no record.
 pub(super) fn remove_orphans(ctx: &Context) -> Result<()> {
-    // With `force` set, orphans that containers still use are removed too. The two callbacks are
-    // left empty.
+    // With `force` set, orphans that containers still use are removed too.
     let force = true;
     let pruned =
         netpipe_reconcile::prune_objects_and_remove_orphans(ctx, force, |_, _| Ok(()), |_, _| {})?;

@@ -192,19 +192,19 @@ struct RendezvousBarrier {
 
 type KeyValueSlice = [netpipe_store::proto::mvccpb::KeyValue];
 
-/// What the release key says. Both revisions are 0 if no group has been released.
+/// What the key `<NAME>/gone` says. Both revisions are 0 if no group has been released.
 #[derive(Default)]
 struct LastRelease {
     /// The waiters that were created up to this revision have been released.
     released_up_to: i64,
-    /// The revision at which the release key was written.
+    /// The revision at which `<NAME>/gone` was last written.
     written_at: i64,
 }
 
 impl RendezvousBarrier {
     /// Watches the barrier until the waiter `own_key` is released, and releases each complete group.
     async fn wait_until_released(&self, remote: &KvServerConnection, own_key: &[u8]) -> Result<()> {
-        // One range covers the release key and all waiters, because `gone` sorts before `here`.
+        // One range covers `<NAME>/gone` and all waiters, because `gone` sorts before `here`.
         let range = (
             self.released_key.clone(),
             prefix_range_end(&self.waiters_prefix),

@@ -125,7 +125,7 @@ impl CheckPerfArgs {
     }
 
     /// Runs the clients and the progress bar until the time is up. Returns `true` if the user
-    /// interrupted that.
+    /// pressed Ctrl-C first.
     async fn run_load(
         &self,
         clients: &[KvServerConnection],
