@@ -42,8 +42,8 @@ pub(super) const STATEFUL_MATCHES: [&str; 7] = [
 /// fragment has.
 pub(super) const TRANSPORT_HEADER_MATCHES: [&str; 5] = ["tcp", "udp", "multiport", "icmp", "icmp6"];
 
-/// The placeholder jump target for a stateful rule without a verdict. Such a rule matters because
-/// it may mark a packet for a later rule.
+/// The placeholder jump target for a rule that reads conntrack state but has no verdict. Such a
+/// rule matters because it may set a firewall mark that a later rule tests.
 pub(super) const NO_VERDICT_JUMP_TARGET: &str = "";
 
 /// The 1-based number of a rule in its chain, or `NO_RULE`.
@@ -201,7 +201,8 @@ enum Continuation {
 /// but does not count `goto`.
 const MAX_JUMP_DEPTH: usize = 64;
 
-/// Walks the chains of one table, for one packet and one question.
+/// Walks the chains of one table for one packet. Use a walker for only one of its two searches,
+/// because they fill `seen` differently.
 pub(super) struct ChainWalker<F> {
     /// A function that returns the rules of the named chain that the packet may match.
     read_rules: F,
@@ -254,7 +255,7 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
             if self.seen.contains_key(&chain) {
                 continue;
             }
-            // This search only marks chains as visited, and needs no outcomes.
+            // The search uses `seen` only to note visited chains, so the outcome is a dummy.
             self.seen.insert(chain.clone(), ChainOutcome::default());
 
             for rule in (self.read_rules)(&chain)? {

@@ -68,7 +68,7 @@ pub enum FlowProtocol {
     Pong,
     Tcp(u16),
     Udp(u16),
-    /// Port 53, over both UDP and TCP.
+    /// Port 53, over both UDP and TCP. Only a UDP packet is simulated.
     Dns,
     Gre,
 }

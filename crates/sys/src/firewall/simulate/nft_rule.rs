@@ -99,8 +99,8 @@ pub(super) fn evaluate_rule(
         }
     }
 
-    // The rule has no verdict. When simulating all packets, still report it if it is stateful: it
-    // may mark packets for a later rule.
+    // The rule has no verdict. When simulating all packets, still report it if it reads conntrack
+    // state: it may set a firewall mark that a later rule tests.
     let rule_so_far = evaluation.matched;
     let verdict = NftVerdict::Jump(NO_VERDICT_JUMP_TARGET.into());
     (flow.is_any_packet && rule_so_far.is_stateful).then_some(RuleVerdictWithCertainty {
@@ -348,9 +348,9 @@ impl NftRegisters {
         &self.0[Self::byte_offset(register)..]
     }
 
-    /// Stores `value` in a register, padded with zeros to whole registers as the kernel does. An
-    /// unknown value has no known length, so it marks all later registers unknown too. That is safe
-    /// because a rule loads its registers in ascending order.
+    /// Stores `value` in a register, padded with zeros to a multiple of four bytes as the kernel
+    /// does. An unknown value has no known length, so it makes all later registers unknown too.
+    /// That loses nothing as long as a rule loads its registers in ascending order.
     fn set_register(&mut self, register: Option<u32>, value: Option<PartlyKnownBytes>) {
         let destination = &mut self.0[Self::byte_offset(register)..];
         let Some(mut value) = value else {
