@@ -66,7 +66,8 @@ impl MovedStoreAddressPoller {
             spawn_query(state_dir, membership, ip, done_tx.clone());
         }
 
-        // A restored store may not know this host, so also ask to be readmitted.
+        // A store that was recovered or restored (`epoch() > 0`) may not know this host, so also
+        // ask to be readmitted.
         if is_refused
             && membership.fabric.epoch() > 0
             && !removed_hosts::is_this_host_removed(state_dir)
@@ -188,8 +189,8 @@ fn sync_ca_and_ask_peer_for_fabric_record(
             .is_ok()
             && key.is_some_and(|key| !removed.0.contains_key(&key.digest()));
 
-    // If the manager's CA differs from this host's, fetch it. Otherwise, if this host missed a CA
-    // rotation and later recovers the store, the other hosts would not trust it.
+    // If the manager's CA differs from this host's, fetch it. A host that has missed a CA rotation
+    // and later recovers the store would not be trusted by the other hosts.
     let trusted = ca::read_trusted_digest(state_dir)?;
     // The manager's own certificate comes first in the chain, and its CA second.
     let has_other_ca = chain

@@ -112,8 +112,8 @@ pub(super) fn sync_ca_and_removal_from_managers(state_dir: &Path, managers: &[So
     });
 }
 
-/// Warns about a general failure. Other errors, such as an unreachable manager, are logged only at
-/// debug level.
+/// Logs a failed query: as a warning if its kind is `Failed`, and at debug level for other kinds,
+/// such as an unreachable manager.
 fn log_query_error(manager: SocketAddr, error: &Error) {
     if error.kind() == ErrorKind::Failed {
         tracing::warn!("cannot get the membership from manager {manager}: {error}");

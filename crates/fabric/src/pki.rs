@@ -103,8 +103,8 @@ impl PublicKeyData for PublicKey {
     }
 }
 
-/// Returns the store user name of the host with this key digest. The name is never reused, so a
-/// deleted user stays revoked.
+/// Returns the store user name of the host with this key digest. A host with another key gets
+/// another name, even if it has the same host name, so a deleted user stays revoked.
 pub fn store_user_name(key: HexBytes32) -> String {
     format!("host-{:.32}", key.to_string())
 }

@@ -525,8 +525,8 @@ fn choose_new_address_and_mtu(
     if belongs_to_peer {
         return Ok(None);
     }
-    // A pinned host does not move to an address on another interface, such as from its VPN to the
-    // open network.
+    // If the fabric's packets are restricted to one interface, do not move to an address on
+    // another, such as from a VPN to the open network.
     if let Some(pinned) = &membership.fixed.link
         && find_link_by_address(local)?.is_none_or(|link| link.name != pinned.as_str())
     {
@@ -544,7 +544,7 @@ fn choose_new_address_and_mtu(
 pub struct VtepPublisher {
     /// The address that was published last.
     last_address: Option<IpAddr>,
-    /// How often publishing `last_address` overwrote a different address.
+    /// How many times publishing `last_address` overwrote a different address.
     overwrites: usize,
 }
 
