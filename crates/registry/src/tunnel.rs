@@ -165,9 +165,9 @@ impl TunnelRecord {
         let mut link = self.clone();
         link.name = peer_link_name(self.name.as_str(), peer).parse().ok()?;
         link.encap.remote = Some(peer);
-        // Derive a MAC for this link from the tunnel's MAC and the peer's address. If the tunnel's
-        // MAC has the high prefix `fe:ff`, which keeps a bridge from adopting a port's MAC, the new
-        // one has it too.
+        // Derive a MAC for this link from the tunnel's MAC and the peer's address. Keep the high
+        // prefix `fe:ff` if the tunnel's MAC has it: a bridge without a MAC of its own takes the
+        // lowest of its ports' MACs.
         link.mac = self.mac.map(|mac| {
             let seed = format!("{mac} {peer}");
             if mac.has_bridge_port_prefix() {
@@ -370,8 +370,8 @@ impl Registry<'_> {
             return Ok(None);
         }
 
-        // A tunnel qualifies if it lowered the bridge's MTU further from this tunnel's MTU, or did not
-        // lower it at all. The first kind is preferred, as `Some` is greater than `None`.
+        // Another tunnel qualifies if it lowered the bridge's MTU further from `record`'s MTU, or
+        // did not lower it at all. The first kind is preferred, as `Some` is greater than `None`.
         Ok(self
             .tunnels()?
             .into_iter()

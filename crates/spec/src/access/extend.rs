@@ -6,11 +6,11 @@
 //! for each direction. The other side of a connection, whether a client or a destination, is called
 //! the *peer*.
 //!
-//! The entries should be as narrow as possible, but a list has room for just 64. If 100 containers
-//! have connected to port 80, they cannot all be named, and `80 from net:shop` has to do. So each
-//! peer has several *names*, from narrow (a container or an address) to wide (its network,
-//! `internet`, `any`), and ports can be merged into ranges. `build_narrowest_extended_list` tries
-//! ever wider combinations, and takes the first that fits.
+//! The entries should be as narrow as possible, but a list has room for just 64 pairs of a peer and
+//! a port. If 100 containers have connected to port 80, they cannot all be named, and `80 from
+//! net:shop` has to do. So each peer has several *names*, from narrow (a container or an address)
+//! to wide (its network, `internet`, `any`), and ports can be merged into ranges.
+//! `build_narrowest_extended_list` tries ever wider combinations, and takes the first that fits.
 
 use std::collections::{BTreeMap, BTreeSet};
 

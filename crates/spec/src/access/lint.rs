@@ -23,7 +23,7 @@ const NEGATION_WORDS: &str = "not except but without excluding unless";
 
 /// Words that may be either an attempt to exclude a client or a container's name. In an inbound
 /// list, such a word causes a warning if another client follows it. The list is rejected if that
-/// following client may be outside the tenant.
+/// client is `lan`, `internet`, `any` or an address.
 const AMBIGUOUS_NEGATION_WORDS: &str = "no never minus exclude block drop reject disallow forbid";
 
 /// Keywords of other rule languages, and YAML literals. An inbound list reads these words as
@@ -49,7 +49,8 @@ pub(super) fn reject_english_negation_words(entry: &InboundEntry) -> Result<()> 
     }
 }
 
-/// Returns the first ambiguous negation word that directly precedes a client outside the tenant.
+/// Returns the first of the `AMBIGUOUS_NEGATION_WORDS` that directly precedes `lan`, `internet`,
+/// `any` or an address.
 fn find_ambiguous_negation_of_outsider(clients: &[InboundSource]) -> Option<&InboundSource> {
     for [word, next] in clients.array_windows() {
         let is_inside_tenant = matches!(
