@@ -7,8 +7,8 @@
 //! - Its own networks, in the order that Docker would use. The first that has a `db` wins.
 //! - The networks to which it can be routed, such as the other networks of its *tenant*, an
 //!   isolated group of networks. If the client's own network or Compose project has had a `db`
-//!   before, only containers of the same owner count. A stopped `db` is thus not replaced by a
-//!   stranger's.
+//!   before, only containers of the same *owner* count: the same Compose project, or else the same
+//!   container. A stopped `db` is thus not replaced by a stranger's.
 //!
 //! Other tenants' names stay invisible. A *view* has one *scope* for each of the client's networks.
 //!
@@ -41,7 +41,8 @@ pub struct NamesVisibleToClient<'v> {
     /// The hosts whose containers are left out of `tasks.SERVICE`. With `None`, such names are not
     /// resolved.
     excluded_hosts: Option<&'v ExcludedBackendHosts>,
-    /// Who has owned each name before. With `None`, former owners play no part.
+    /// Which Compose projects or containers have had each name before. With `None`, any container
+    /// may answer to a name.
     owners: Option<&'v NameOwnerHistory>,
 }
 
@@ -143,8 +144,9 @@ impl<'v> NamesVisibleToClient<'v> {
         self
     }
 
-    /// Makes the view consult the history of who has owned each name in the client's networks or
-    /// Compose project, so that such a name is not resolved to another owner's container.
+    /// Makes lookups consult the history of which Compose project or container has had each name.
+    /// While the client's `db` is stopped, `db` then does not resolve to another project's
+    /// container.
     #[must_use]
     pub fn with_name_owners(mut self, owners: &'v NameOwnerHistory) -> Self {
         self.owners = Some(owners);
@@ -173,8 +175,9 @@ impl<'v> NamesVisibleToClient<'v> {
         self.choose_best_live_match(in_other_networks)
     }
 
-    /// Looks up the lower-case `name` in all networks that are visible through `scope`. If the name
-    /// has had owners in the client's networks, only their containers count.
+    /// Looks up the lower-case `name` in all networks that are visible through `scope`. If a
+    /// Compose project or container has had the name in the client's networks before, only its
+    /// records count.
     fn find_in_any_network(
         &self,
         scope: &NetworkScope<'v>,
@@ -196,7 +199,7 @@ impl<'v> NamesVisibleToClient<'v> {
     /// Returns whether the engine's DNS server may know a closer container called `name`.
     ///
     /// A tenant's networks all reach each other, so in a tenant that is only possible if the client
-    /// is also in a foreign network.
+    /// is also in a Docker network that is not netpipe's.
     fn engine_may_know_closer_container(&self, scope: &NetworkScope<'v>, name: &str) -> bool {
         // Only a container's bare name can be shadowed. A name with a network suffix, for example,
         // cannot.
@@ -233,8 +236,8 @@ impl<'v> NamesVisibleToClient<'v> {
         Some(best)
     }
 
-    /// Returns the hashes of the owners that a name has had in the client's networks or Compose
-    /// project.
+    /// Returns a hash for each Compose project or container that has had `name` in the client's
+    /// networks or Compose project.
     fn owner_hashes_for_name(&self, name: &str) -> Vec<u64> {
         let Some(history) = self.owners else {
             return Vec::new();
@@ -332,8 +335,8 @@ impl<'v> NamesVisibleToClient<'v> {
                 .any(|scope| scope.names.has_container_name(&name))
     }
 
-    /// Returns the subnets of the client's foreign networks, where a container with the same name
-    /// may take precedence over `matches`.
+    /// Returns the subnets of the client's Docker networks that are not netpipe's, where a
+    /// container with the same name may take precedence over `matches`.
     pub(super) fn competing_docker_subnets(
         &self,
         matches: &MatchingNameRecords<'_>,
@@ -415,7 +418,8 @@ impl<'v> NetworkScope<'v> {
         }
     }
 
-    /// Returns the owners that `name` has had in this network, or in the client's Compose project.
+    /// Returns the Compose projects and containers that have had `name` in this network, or in the
+    /// client's Compose project.
     fn find_owners_of_name(&self, history: &NameOwnerHistory, name: &str) -> Vec<String> {
         // Find the client's network: that of its attachment, or else the one whose subnet contains
         // its address.

@@ -44,8 +44,8 @@ pub(super) fn patch_nft_table_and_purge_old_ips(
         stale.pair_timeout,
     );
 
-    // Delete the set elements that hold the DNS results of containers that have ended. A recreated
-    // table starts empty, so it needs no cleanup.
+    // Delete the set elements that hold the DNS results of addresses that this host's containers
+    // have stopped using. A recreated table starts empty, so it needs no cleanup.
     if !patch.recreates_table {
         delete_set_elements_for_ips(
             patch.table_name(),

@@ -6,7 +6,8 @@
 //! can send, and a bridge port under spanning tree needs up to a minute. So most of this file is
 //! about waiting.
 //!
-//! Like all methods that run a step of a plan, these return whether the step changed something.
+//! `wait_for_port_forwarding` and `announce_addresses` each run a step of a plan, and return
+//! whether the step changed something.
 
 use std::time::{Duration, Instant};
 

@@ -168,8 +168,8 @@ impl Executor<'_> {
             Err(error) => return Err(error),
         };
 
-        // Silence is reported only if there is a fallback. A reused lease returns `false`, because
-        // a rollback must not release what the container had before.
+        // `Reply::Silence` occurs only if the recorded lease may be reused. A reused lease returns
+        // `false`, because a rollback must not release what the container had before.
         if let Reply::Answered(answer) = reply {
             self.acquired_leases.push(answer);
         } else if let Some(Fallback { lease, answer }) = fallback {
@@ -549,8 +549,8 @@ impl Executor<'_> {
         let netlink = self.netlink_for_side(NetnsSide::Target)?;
 
         let addresses = addr::list(netlink).or_fail_with(error_message)?;
-        // `temporary` marks an address that expires unless it is renewed, as one from an
-        // advertisement does.
+        // `temporary` marks an address that expires unless it is renewed. That selects the
+        // addresses from advertisements, and also any with a finite DHCPv6 lease.
         let slaac_addresses = addresses.iter().filter(|address| {
             address.link == link_index && address.temporary && address.ip.is_ipv6()
         });

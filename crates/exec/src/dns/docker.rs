@@ -26,8 +26,8 @@ const NO_FALLBACK_TABLE: &str = "netpipe-no-fallback";
 
 /// Blocks Docker's DNS server for the queries that [`divert`]'s table does not redirect to netpipe.
 ///
-/// The drop rule is in a NAT chain. Redirected packets skip that chain, because they are untracked.
-/// And a drop there makes a query fail immediately.
+/// The drop rule is in a NAT chain. Redirected packets skip that chain, because they are untracked
+/// or already translated. A drop there makes a query fail immediately.
 pub fn make_embedded_dns_fail_fast() -> Result<()> {
     write_dns_blocking_nft_table(divert::build_query_nat_chain(
         PRIORITY_BEFORE_ENGINE_NAT,

@@ -79,8 +79,9 @@ fn build_docker_dns_reject_table(elements: BTreeSet<SetElement>) -> NftTable {
                 &to_port(DISCOVERY_API_ADDR.port()),
             ));
         }
-        // The second rule is for user namespaces, where a DNAT has already changed the port. The
-        // last rule takes effect if the kernel cannot send a rejection.
+        // The second rule is for user namespaces, where netpipe's DNAT rule has already changed
+        // port 53 to `NETPIPE_DNS_PORT`. The last rule takes effect if the kernel cannot send a
+        // rejection.
         rules.extend([
             rule("queries for the agent", &to_port(DNS_PORT)),
             rule("the same in a user namespace", &to_port(NETPIPE_DNS_PORT)),
@@ -132,7 +133,7 @@ impl DockerDnsRejectTableState {
         })
     }
 
-    /// Returns whether the table is in the state that the link with `port` needs: intact and
+    /// Returns whether the table is in the state that the link `port_name` needs: intact and
     /// listing the link if `is_needed`, and otherwise not listing it.
     pub fn is_correct_for_link(&self, port_name: &IfName, is_needed: bool) -> bool {
         let is_listed = self.links.contains(&link_to_set_element(port_name));
