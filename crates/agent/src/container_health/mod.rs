@@ -271,8 +271,8 @@ impl HealthTracker {
         self.update_tracked_health(socket, event);
     }
 
-    /// Updates the lists of discovery clients, sidecars and possible services when a container
-    /// starts or is removed.
+    /// Forgets a removed container as a discovery client and as a sidecar. Has a started container
+    /// checked for service labels, and for being a sidecar.
     fn update_clients_and_sidecars(&self, socket: &Path, event: &EngineEvent) {
         match event {
             EngineEvent::Removed { id, .. } => {
@@ -399,8 +399,8 @@ impl HealthTracker {
             return Some(updated);
         }
 
-        // Treat a link that is recorded as awaiting Docker's move as already in the namespace:
-        // Docker has moved it by the time it answers a query.
+        // The record may say that Docker has yet to move the link into the container. Treat such a
+        // link as moved: Docker has done so by the time it answers a query.
         let is_in_netns = |cookie| {
             record.boot_id == boot_id
                 && (record.awaits_engine_move() || record.netns_cookie == cookie)
@@ -727,7 +727,8 @@ impl HealthTracker {
     /// Schedules the next resync.
     fn queue_periodic_resync(&self) -> Result<WorkOutcome> {
         let reader = self.shared.open_read_context(None)?;
-        // Run again when some listings may expire, or else after the usual interval.
+        // Run again when some containers' discovery entries may have to be removed, or else after
+        // the usual interval.
         let next_resync = self
             .shared
             .discovery

@@ -133,7 +133,8 @@ impl DiscoveryClientHandler {
         }
     }
 
-    /// Accepts a connection, and stores it so that it survives a restart of the agent.
+    /// Accepts a connection, and puts it in the file descriptor store so that it survives a restart
+    /// of the agent.
     async fn accept(&self, listener: &TcpListener) -> std::io::Result<ConnectionKeptAcrossRestart> {
         let (stream, _) = listener.accept().await?;
         let stream = stream.into_std()?;
@@ -260,7 +261,7 @@ impl DiscoveryClientHandler {
             .await?;
 
         // The view knows each network through the client's link in it, and a network's ID is a hash
-        // of its name.
+        // of its tenant and name.
         let has_id_prefix =
             |link: &&Arc<DiscoveredLink>| hash_network_name_to_id(link).starts_with(name);
         let link = networks
@@ -271,7 +272,8 @@ impl DiscoveryClientHandler {
         Ok(json_body(&responses::network_json(link, &containers)))
     }
 
-    /// Waits for the client's view to be complete, and passes the view to `read`.
+    /// Waits until the client's view, the set of containers that it may see, is complete. Then
+    /// passes the view to `read`.
     ///
     /// After `VIEW_READY_TIMEOUT` the request fails, rather than being answered from a partial
     /// view. Traefik and Prometheus keep their last container list after an error, but they would
@@ -296,8 +298,8 @@ impl DiscoveryClientHandler {
             let remaining = VIEW_READY_TIMEOUT.checked_sub(started.elapsed());
             let remaining =
                 remaining.ok_or(DiscoveryApiError(StatusCode::SERVICE_UNAVAILABLE, reason))?;
-            // Check again after `MISSING_LISTING_TIMEOUT`: the view may then be complete without
-            // any change.
+            // Check again after `MISSING_LISTING_TIMEOUT` even if nothing changes, because the view
+            // then stops waiting for containers that no host has described.
             let _ = timeout(remaining.min(MISSING_LISTING_TIMEOUT), changed.changed()).await;
         }
     }
