@@ -36,8 +36,8 @@ pub enum StoreLocation {
     },
 }
 
-/// A store that is opened on first use. A host's store is reopened when a member takes it over or
-/// gives it back, or that member's list of other members changes.
+/// A store that is opened on first use. A host's store is reopened when a `netpipe kv serve` server
+/// takes it over or gives it back, or when that server's list of cluster members changes.
 pub(crate) struct LazyStoreHandle {
     location: StoreLocation,
     cached: Mutex<Option<CachedStore>>,
@@ -45,7 +45,8 @@ pub(crate) struct LazyStoreHandle {
 
 struct CachedStore {
     store: Arc<dyn WatchableKv>,
-    /// The endpoints through which the store was opened after a takeover; `None` without one.
+    /// The endpoints of the server that had taken over the embedded store when `store` was opened;
+    /// `None` if no server had.
     takeover_endpoints: Option<Vec<MemberEndpointUrl>>,
 }
 

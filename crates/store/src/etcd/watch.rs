@@ -227,7 +227,7 @@ fn batch_revision(events: &[KvEvent], header: Option<&pb::ResponseHeader>) -> Re
     }
 }
 
-/// Converts a member's event, and strips the client's prefix from its key.
+/// Converts an event from the server, and strips the client's key prefix from its key.
 fn convert_event(kv: &EtcdKv, event: crate::proto::mvccpb::Event) -> KvEvent {
     let is_put = event.r#type() == EventType::Put;
     let mut pair = KeyValue::from(event.kv.unwrap_or_default());

@@ -157,8 +157,8 @@ impl<D: StorageFile> StorageEngine<D> {
             return Ok(false);
         }
 
-        // Another process has made a checkpoint, or the journal no longer has the entry that this
-        // engine read last.
+        // Give up if another process has made a checkpoint, or if the journal no longer has the
+        // entry that this engine read last.
         if !self.has_latest_checkpoint()? || !self.journal.matches_disk(&*self.disk)? {
             return Ok(false);
         }
@@ -273,8 +273,9 @@ impl<D: StorageFile> StorageEngine<D> {
 
     /// Writes the uncommitted changes to the journal, or checkpoints everything if they do not fit.
     fn persist_changes(&mut self, mode: WriteMode) -> KvResult<()> {
-        // The process that wrote the first checkpoint may have died before it synced the header.
-        // Later checkpoints do not change the header, and end with redb's sync.
+        // The process that wrote the first checkpoint may have died before it synced the file's
+        // header, which announces the database. So write and sync the header again. Later
+        // checkpoints do not change the header, and end with redb's sync.
         let follows_first_checkpoint =
             self.generation == FIRST_GENERATION && self.journal.is_empty();
         if follows_first_checkpoint {

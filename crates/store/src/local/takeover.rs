@@ -1,4 +1,5 @@
-//! Detects that a cluster member has imported the embedded store.
+//! Detects that a `netpipe kv serve` server (a cluster *member*) has imported the host's embedded
+//! store, the file in which a single host keeps its records.
 
 use std::fs;
 use std::path::Path;

@@ -92,8 +92,8 @@ impl LocalWatch {
         self.refresh_file_watch()
     }
 
-    /// Moves the directory watch to the nearest existing ancestor of the file. Repeats until that
-    /// stays the same, because a deeper directory may be created meanwhile.
+    /// Moves the directory watch to the nearest existing ancestor of the file. Repeats until the
+    /// ancestor stays the same, because a deeper directory may be created meanwhile.
     fn refresh_directory_watch(&mut self) -> KvResult<()> {
         loop {
             let nearest = self.watch_nearest_directory()?;
