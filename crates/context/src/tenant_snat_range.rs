@@ -1,7 +1,8 @@
 //! Saves the address range that tenants' traffic is source-NATed to on its way to the host.
 //!
-//! The saved range survives a reboot. The firewall rules and routes that determined the choice may
-//! come up after netpipe, and the administrator's rules may refer to the range.
+//! The range is saved so that a reboot does not change it. It was chosen to suit the host's
+//! firewall rules and routes, which at boot may come up after netpipe. The administrator's rules
+//! may also refer to it.
 
 use std::path::PathBuf;
 

@@ -431,8 +431,8 @@ impl ContainerDnsAttachments {
     /// Returns the locator of the container's `resolv.conf`, if netpipe lists its own DNS server in
     /// that file.
     ///
-    /// The file is written after the attachment's record, so the result of
-    /// `docker_upstream_to_replace` may still change then.
+    /// The file is written after the attachment's record. Until it is, the result of
+    /// `docker_upstream_to_replace` is not final.
     pub fn managed_resolv_conf(&self) -> Option<&EngineDnsServerLocator> {
         self.links.iter().find_map(|link| match &link.forward {
             Some(ForwardingTarget::ResolvConf(locator)) => Some(locator),

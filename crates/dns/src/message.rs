@@ -396,8 +396,8 @@ impl<'m> DnsMessage<'m> {
     /// are those of the CNAME chain and the targets. The data is that of the records of type `kind`
     /// for the final name and for the targets.
     ///
-    /// Records of other names are ignored: a server may send them too, and they must not unblock
-    /// any address.
+    /// Records of other names are ignored. A server may send them too, but their addresses must not
+    /// be opened in the firewall for a container with an outbound access list.
     pub(super) fn answer_targets_and_rdata(&self, kind: u16) -> (Vec<String>, Vec<&'m [u8]>) {
         let answers = self.decode_records_in(Section::Answer);
         let additional = self.decode_records_in(Section::Additional);

@@ -146,7 +146,7 @@ impl OpenVethPeerTarget {
     }
 
     /// Opens the peer target of a recorded veth pair. Returns `None` if the record is not for a
-    /// veth pair.
+    /// veth pair between two targets.
     pub fn open_for_record(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Self>> {
         let Some(peer) = record.peer_view() else {
             return Ok(None);
