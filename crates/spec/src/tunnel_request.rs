@@ -127,8 +127,8 @@ impl TunnelSpec {
         })
     }
 
-    /// Checks that the local and remote addresses are usable and distinct, that the tunnel has a
-    /// destination, and that a Geneve tunnel has no `--dev`.
+    /// Checks that the local and remote addresses are usable, that no remote address is the local
+    /// one, that the tunnel has a destination, and that a Geneve tunnel has no `--dev`.
     fn check_endpoints(&self) -> Result<()> {
         let Self { kind, dev, .. } = self;
         if let Some(local) = self.local {

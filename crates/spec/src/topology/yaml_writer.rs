@@ -187,8 +187,9 @@ fn append_block_mapping(
     }
 }
 
-/// Formats a string as a YAML scalar: unquoted if netpipe's parser reads it back as the same text,
-/// and otherwise as a JSON string. Words such as `true` and numbers stay unquoted.
+/// Formats a string as a YAML scalar: unquoted if it is simple enough that netpipe's parser is sure
+/// to read it back unchanged, and otherwise as a JSON string. Words such as `true` and numbers stay
+/// unquoted.
 fn quote_if_needed(text: &str) -> String {
     let has_only_safe_chars = text
         .chars()

@@ -3,8 +3,8 @@
 //! The layout follows bbolt's `internal/common/{page,bucket,meta,inode}.go`. The file consists of
 //! equal-sized pages, and starts with two meta pages, of which the newer valid page counts. The
 //! elements of branch and leaf pages point to keys and values later in the page. A bucket is a leaf
-//! value that holds its root page's id, or an inline leaf if it is small. A SHA-256 of the database
-//! may follow it.
+//! value that holds its root page's id, or an inline leaf if the bucket is small. A SHA-256 of the
+//! database may follow the last page.
 
 mod checksum;
 mod read;

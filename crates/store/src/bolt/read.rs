@@ -152,7 +152,7 @@ impl BoltReader {
 /// One pass over the database's trees.
 struct TreeWalk<'r> {
     reader: &'r BoltReader,
-    /// How many more pages may be read. This stops cycles.
+    /// How many more pages may be read. The limit ends a walk through pages that form a cycle.
     page_budget: Cell<u64>,
 }
 
