@@ -20,8 +20,9 @@ use crate::{Registry, keys};
 use netpipe_base::{Result, unix_now_secs};
 use netpipe_store::{KeyValue, Kv, Op, Revision, Txn};
 
-/// The minimum number of tenant numbers that a restore skips, so that tenants added after the
-/// backup do not clash with new tenants.
+/// How many tenant numbers a restore skips at least, so that tenants added after the backup do not
+/// clash with new tenants. A restore skips fewer if that would be more than half of the free
+/// numbers.
 const MIN_SKIPPED_TENANT_NUMBERS: u64 = 1024;
 
 /// When the store was last restored, and from which backup.

@@ -425,8 +425,8 @@ impl<'a> Registry<'a> {
                 if !seen_addresses.insert((segment.default_address_space(), ip)) {
                     return Ok(UniquenessPlan::AddressRequestedTwice);
                 }
-                // The attachment's own network is left out, because the claim of the address
-                // already checks it.
+                // The attachment's own network is left out, because the transaction that reserves
+                // the address there already requires it to be free.
                 for space in spaces.iter().filter(|space| *space != network) {
                     checks.push(AddressUniquenessCheck {
                         space: space.clone(),
@@ -567,8 +567,9 @@ impl<'a> Registry<'a> {
     }
 }
 
-/// Returns the per-host space in which the attachment's addresses need extra entries. They need them
-/// only if its `network` is not among the `segment_spaces` of its link.
+/// Returns the per-host space, such as `br0@h1`, in which the attachment's addresses must be
+/// recorded a second time. That is needed only if its `network` is not among the `segment_spaces`
+/// of its link.
 fn find_space_for_extra_entries<'s>(
     record: &AttachmentRecord,
     network: &NetworkName,
@@ -604,8 +605,8 @@ pub(super) fn attachment_address_spaces(record: &AttachmentRecord) -> BTreeSet<N
     };
 
     let mut spaces = BTreeSet::from([network.clone()]);
-    // An attachment whose network is its segment's default space never gets extra entries. With any
-    // other network, it may have them.
+    // The addresses may also be recorded in the link's per-host space, unless the attachment's
+    // network is its segment's default space.
     if let Some(default_space) =
         default_space_of_attachment(record).filter(|default_space| default_space != network)
     {

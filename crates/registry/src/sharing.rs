@@ -9,14 +9,15 @@ use netpipe_spec::TopologyName;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SharedObjectOwnership {
-    /// Whether a user has also added the object with a command, so that only a command removes it.
+    /// Whether a command such as `bridge add` has also requested the object, so that only a command
+    /// removes it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub permanent: bool,
     /// Whether the object's creator no longer needs the object, but other users still do. The last
     /// of those users removes the object.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub inherited: bool,
-    /// The topologies that need the object but do not own it.
+    /// The topologies that need the object, apart from the one that its record names as the owner.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub topologies: Vec<TopologyName>,
 }

@@ -130,8 +130,8 @@ impl UsedOrRetiredTenantNumbers {
         Ok(())
     }
 
-    /// Frees the numbers in `cooling`, if their waiting period is over and all hosts follow the
-    /// store.
+    /// Frees the numbers in `cooling`, if their waiting period is over and `all_hosts_follow`
+    /// confirms that every host receives the store's changes.
     fn free_cooled_numbers(
         &mut self,
         now: u64,

@@ -448,7 +448,8 @@ impl SnapshotServices {
     }
 }
 
-/// Returns whether the snapshot can be trusted to have changes that the store has lost.
+/// Returns whether the snapshot, this host's saved copy of its records, can be trusted to have
+/// changes that the store has lost.
 ///
 /// After a restore from a backup, that is so if the snapshot is newer than the backup. After any
 /// other loss, it is so if the snapshot is complete.
