@@ -127,8 +127,8 @@ impl SettingsFile {
             .map(|(_, hook_args)| hook_args)
             .unwrap_or_default();
 
-        // The arguments come in pairs, such as `--state-dir /srv/netpipe`. An engine at a default
-        // socket is no real choice, so that option stays unset.
+        // The arguments come in pairs, such as `--state-dir /srv/netpipe`. `--engine` stays unset
+        // if it merely names a default socket.
         for pair in hook_args.chunks_exact(2) {
             let key = pair[0].trim_start_matches('-');
             let value = pair[1].as_str();
@@ -374,8 +374,8 @@ pub fn parse_kv_serve_option(key: &str, value: &Value) -> Result<(&'static str, 
     Ok((flag.display_name(), text))
 }
 
-/// Reads the settings file. Returns `None` if it is missing, or if a user other than root may not
-/// read it.
+/// Reads the settings file. Returns `None` if it is missing, or if this process is not root and
+/// lacks permission to read it.
 fn read_settings_text(path: &Path) -> Result<Option<String>> {
     let shown_path = path.display();
     let error_context = || format!("cannot read `{shown_path}`");

@@ -156,8 +156,8 @@ impl RepublishPlan {
         Ok(ops)
     }
 
-    /// Records how this host's networks differ from the store's: renumbered tenants, foreign
-    /// networks and conflicts.
+    /// Records how this host's networks differ from the store's: renumbered tenants, network names
+    /// that belong to another tenant in the store, and conflicts.
     fn collect_network_differences(
         &mut self,
         local: &LocalRecordSnapshot<'_>,
@@ -193,7 +193,7 @@ impl RepublishPlan {
     }
 
     /// Returns the host's records adjusted to the store's networks: with the tenants' new numbers,
-    /// and without addresses in foreign networks.
+    /// and without addresses in networks whose name belongs to another tenant in the store.
     fn renumbered_host_records(&self, pairs: &KeyValueMap) -> Result<KeyValueMap> {
         let is_foreign = |key: &[u8]| {
             keys::parse_network_and_ip(key)
@@ -393,7 +393,8 @@ fn should_restore_unused_network(
     record: &NetworkRecord,
     stored: &[KeyValue],
 ) -> bool {
-    // A backup that is newer than this host's knowledge lacks the network for a reason.
+    // Restore the network only if the backup is older than what this host has seen. If a newer
+    // backup lacks the network, it was deleted.
     if let Some(backup) = local.restored {
         return backup.is_outdated;
     }

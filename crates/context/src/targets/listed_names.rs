@@ -17,7 +17,8 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{AttachmentSearchTerm, Target};
 
 impl Context {
-    /// Returns this host's attachments and peer views that match `term` in any field.
+    /// Returns this host's attachments that match `term` in any field. Each end of a veth pair
+    /// between two targets is searched as a record of its own.
     pub fn find_local_attachments(
         &self,
         term: &AttachmentSearchTerm,
@@ -29,8 +30,9 @@ impl Context {
         Ok(interfaces)
     }
 
-    /// Returns the other hosts' attachments and peer views whose address, network or tenant is
-    /// `term`. Reads the records of all hosts.
+    /// Returns the other hosts' attachments whose address, network or tenant is `term`. Each end of
+    /// a veth pair between two targets is searched as a record of its own. Reads the records of all
+    /// hosts.
     pub fn find_remote_attachments(
         &self,
         term: &AttachmentSearchTerm,
@@ -47,9 +49,8 @@ impl Context {
         Ok(interfaces)
     }
 
-    /// Reinterprets a target as a search term, such as a network or an alias. Returns `None`
-    /// unless the target is a bare name without attachments, and no container of that name is
-    /// found.
+    /// Reinterprets a target as a search term, such as a network or an alias. Returns `None` if the
+    /// target is not a bare name, has attachments, or is the name of a container.
     pub fn unknown_target_as_listed_name(
         &self,
         target: &Target,
@@ -100,8 +101,8 @@ impl Context {
         None
     }
 
-    /// Returns the interfaces of a target: its attachments, and the peer views of other targets'
-    /// veth pairs that lead to it.
+    /// Returns the interfaces of a target: its attachments, and its ends of the veth pairs that are
+    /// recorded under other targets.
     pub fn list_target_interfaces(&self, target: &Target) -> Result<Vec<AttachmentRecord>> {
         let registry = self.registry()?;
         let target = self.recorded_target_name(target)?;
@@ -191,7 +192,8 @@ fn matches_alias(record: &AttachmentRecord, text: &str) -> bool {
     record.owner.target != name && matches_name_or_alias(record, &name)
 }
 
-/// Returns `records` with each peer view inserted after its record.
+/// Returns `records`, with a record for the second end inserted after each veth pair between two
+/// targets.
 fn add_peer_views(records: Vec<AttachmentRecord>) -> Vec<AttachmentRecord> {
     let mut interfaces = Vec::new();
     for record in records {

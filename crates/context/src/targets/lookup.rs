@@ -30,7 +30,7 @@ const MIN_ID_PREFIX_LEN: usize = 4;
 
 impl Context {
     /// Finds a target's namespace. Waits at most `timeout` for a container to start. If no engine
-    /// knows the container, falls back on the sandbox in its records.
+    /// knows the container, falls back on the namespace path or PID in its records.
     pub fn resolve_target(
         &self,
         target: &Target,
@@ -64,8 +64,8 @@ impl Context {
         }
     }
 
-    /// Returns the sandbox from a container's records. Returns `None` also if the records cannot
-    /// be read.
+    /// Returns the namespace path or PID that an engine passed for a container, from the
+    /// container's records. Returns `None` also if the records cannot be read.
     fn find_recorded_sandbox(&self, target: &Target) -> Option<Target> {
         if !self.records.store_exists() || !matches!(target, Target::Container(_)) {
             return None;
