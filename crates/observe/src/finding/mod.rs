@@ -61,7 +61,7 @@ pub struct Finding {
     pub detail: String,
     #[serde(alias = "hint")]
     pub fix: Option<String>,
-    /// Whether the finding is relevant to how this host is used. `doctor` shows other findings only
+    /// Whether the finding is relevant to how this host is used. If not, `doctor` shows it only
     /// with `--all`.
     pub matters: bool,
     /// Whether the problem is already known to be persistent, so that it is reported without

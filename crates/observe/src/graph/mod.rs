@@ -107,7 +107,7 @@ fn host_node_id(host: &str) -> String {
     format!("host:{host}")
 }
 
-/// Returns the ID of any other node: `KIND:HOST/NAME`.
+/// Returns the ID of a node that lies on a host: `KIND:HOST/NAME`.
 fn node_id(kind: NodeKind, host: &str, name: &str) -> String {
     format!("{}:{host}/{name}", kind.as_str())
 }
@@ -313,8 +313,8 @@ impl<'a> GraphBuilder<'a> {
         node.id.clone()
     }
 
-    /// Adds the node of an attachment's target, and returns its ID. A local one counts as up until
-    /// `mark_missing_containers` has looked at its edges.
+    /// Adds the node of an attachment's target, and returns its ID. A target on this host counts as
+    /// up until `mark_missing_containers` has looked at its edges.
     fn ensure_container_node(&mut self, record: &AttachmentRecord) -> String {
         let host = &record.owner.host;
         let target = record.owner.target.to_string();
@@ -362,8 +362,8 @@ impl<'a> GraphBuilder<'a> {
         let link = record.link.as_str();
 
         match record.kind {
-            // A dummy link is connected to nothing, and the other end of a veth pair is handled by
-            // the caller.
+            // A dummy link is connected to nothing, and `add_attachment_edge` handles the other end
+            // of a veth pair.
             LinkKind::Dummy | LinkKind::Veth => None,
             LinkKind::Bridge | LinkKind::Ovs => {
                 Some(self.ensure_bridge_node(host, link, record.kind))
@@ -427,7 +427,8 @@ impl<'a> GraphBuilder<'a> {
         self.edges.push(edge);
     }
 
-    /// Returns the ID of the node of an attachment's access VLAN or, without one, of its parent node.
+    /// Returns the node ID of an attachment's access VLAN or, without one, of the bridge, NIC or
+    /// network that it leads to.
     fn ensure_vlan_or_parent_node(
         &mut self,
         record: &AttachmentRecord,
@@ -465,7 +466,8 @@ impl<'a> GraphBuilder<'a> {
         }
     }
 
-    /// Fills in what follows from the edges, and returns the graph in a stable order.
+    /// Derives the nodes' networks and the containers' states from the edges, and returns the graph
+    /// in a stable order.
     fn into_graph(mut self) -> NetworkGraph {
         self.infer_node_networks();
         self.mark_missing_containers();

@@ -9,7 +9,7 @@
 
 use serde::{Serialize, Serializer};
 
-/// The description (`about`) of an uplink node in drawings.
+/// The description (`about`) of a `NodeKind::Uplink` node in drawings.
 pub(super) const OUTBOUND_NAT_LABEL: &str = "outbound NAT";
 
 /// Serialises a node's `about` field. An uplink's description keeps the wording of earlier

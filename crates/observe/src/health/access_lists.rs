@@ -13,12 +13,13 @@ use netpipe_attach::access::{
 use netpipe_base::Result;
 use netpipe_context::Context;
 
-/// How many seconds denied traffic is reported after its last packet.
+/// For how many seconds after its last packet denied traffic is still reported.
 const RECENT_DENIAL_SECS: u64 = 300;
 
 const MAX_REPORTED_DENIALS: usize = 8;
 
-/// Finds names and networks in inbound lists that the list's tenant does not have.
+/// Finds the entries of inbound access lists that name a container or network which the list's
+/// tenant does not have.
 pub fn find_unknown_clients(ctx: &Context) -> Result<Vec<Finding>> {
     let fix = "correct the list (for a label, recreate the container), or start the container that it \
          names";

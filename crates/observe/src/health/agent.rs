@@ -64,7 +64,8 @@ pub fn check_agent_and_dns(ctx: &Context, paths: &SetupPaths, has_store: bool) -
         findings.push(finding.with_fix("netpipe agent resume"));
     }
 
-    // Ignore the agent's store problem during an outage, which has its own finding.
+    // While the store is unreachable, skip the agent's report of that, because the outage has its
+    // own finding.
     let is_online = has_store && !ctx.records.is_offline();
     for problem in status.problems {
         if is_online || problem.kind != "store" {

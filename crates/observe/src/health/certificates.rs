@@ -285,8 +285,8 @@ fn parse_yaml_option_line(line: &str) -> Option<(&str, &str)> {
 }
 
 /// Returns the earliest expiry among the CAs in use. A bundle may contain unrelated CAs, or a CA
-/// and its renewal, so only the newest issuer of each used certificate counts. If no issuer
-/// matches, the newest CA of the bundle counts.
+/// and its renewal, so for each presented certificate only its issuer with the latest expiry
+/// counts. If no issuer matches, the bundle's CA with the latest expiry counts.
 fn earliest_expiry_of_used_cas(
     bundle: &[CertNamesAndExpiry],
     presented_certs: &[CertNamesAndExpiry],
