@@ -215,7 +215,8 @@ fn update_one_member(
     update_member_with_retries(ctx, member, former_addresses)
 }
 
-/// Updates a member, and tries again after a lost race for an address or after sending probes.
+/// Updates an attachment to match its network. Tries again if another attachment has just taken the
+/// chosen address, or if the address first had to be probed on the link.
 fn update_member_with_retries(
     ctx: &Context,
     member: &AttachmentRecord,

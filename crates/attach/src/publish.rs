@@ -311,7 +311,8 @@ fn check_new_ports_free(
         .filter(|record| record.owner != *owner && !record.detaching);
     reject_ports_of_other_attachments(ctx, &new_ports, service, other_publishers)?;
 
-    // Fabric ports that the service has already claimed need no check on this host.
+    // A fabric-wide port that the store already assigns to this service needs no check on this
+    // host.
     let unclaimed_ports = fabric_port::check_ports_against_other_hosts(ctx, &new_ports, service)?;
     check_host_ip_and_port_available(ctx, &unclaimed_ports)
 }
@@ -587,8 +588,8 @@ impl HostPortAllocator {
 
 /// Returns a random position in `AUTO_PORT_RANGE`.
 fn choose_random_port_position() -> usize {
-    // A random store id provides random text, and the function for link groups hashes that text
-    // into a number.
+    // The store id serves only as random text, and `link_creation_group_for_owner_mark` only as a
+    // hash function.
     let random_text = netpipe_spec::StoreId::random().to_string();
     let hash = netpipe_spec::link_creation_group_for_owner_mark(&random_text);
     hash as usize % AUTO_PORT_RANGE.len()
@@ -634,7 +635,7 @@ fn lock_and_check_edited_ports(
     lock_and_check_ports(ctx, after, Some(before))
 }
 
-/// Updates the store's claims on fabric ports, the firewall rules and the bridge port's hairpin
+/// Updates the store's list of fabric-wide ports, the firewall rules and the bridge port's hairpin
 /// flag. Also runs for a rollback.
 fn apply_port_change_to_host(
     ctx: &Context,
@@ -675,8 +676,8 @@ pub(super) fn withdraw_ports_and_access_lists(
     Ok(())
 }
 
-/// Rolls back port claims and calls [`withdraw_ports_and_access_lists`] after a failure. Returns
-/// the original `error`, with a hint if the rollback fails too.
+/// Rolls back the store's list of fabric-wide ports and calls [`withdraw_ports_and_access_lists`]
+/// after a failure. Returns the original `error`, with a hint if the rollback fails too.
 pub(super) fn roll_back_published_ports(
     ctx: &Context,
     records: &[&AttachmentRecord],

@@ -349,7 +349,7 @@ fn read_non_default_sysctls(name: &IfName) -> Vec<Sysctl> {
     sysctls
 }
 
-/// Finds a NIC on the host, by its owner mark or by its original name and MAC.
+/// Finds a NIC on the host, by the alias that netpipe gave it or by its original name and MAC.
 fn find_nic_on_host(
     netlink: &mut NetlinkSocket,
     record: &AttachmentRecord,
@@ -361,8 +361,8 @@ fn find_nic_on_host(
         .as_ref()
         .map(|original_nic| original_nic.mac);
 
-    // A NIC that the kernel has returned still has the owner mark. A NIC that netpipe has already
-    // restored has its old name and MAC, and no owner mark.
+    // A NIC that the kernel has returned still has netpipe's alias. A NIC that netpipe has already
+    // restored has its old name and MAC, and no such alias.
     let is_marked = |link: &&Link| link.alias.as_ref() == Some(&mark);
     let has_original_identity = |link: &&Link| {
         link.name == record.link.as_str() && link.mac == mac && !links::has_owner_mark(link)
@@ -461,7 +461,7 @@ pub fn restore_nic_on_host(
 /// Returns the failed steps of a NIC's return that must be retried.
 ///
 /// Once the NIC is back on the host, a setting that cannot be restored, such as a route whose
-/// gateway has moved, only causes a warning and does not keep the record alive.
+/// gateway has moved, only causes a warning and is not retried.
 pub fn filter_failures_to_retry(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -507,7 +507,7 @@ fn is_return_to_host_step(step: &Step) -> bool {
 }
 
 /// Restores a stopped container's NIC on the host. Returns whether there was a NIC to restore,
-/// which is one on the host that still has the attachment's owner mark.
+/// which is one on the host that still has the alias that netpipe gave it for this attachment.
 pub fn restore_nic_after_stop(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     if record.kind != LinkKind::Phys {
         return Ok(false);

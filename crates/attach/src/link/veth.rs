@@ -240,7 +240,8 @@ pub fn delete_peer_end(
     Ok(Executor::new(host, target, &ctx.interrupt).run_steps_best_effort(&steps))
 }
 
-/// Restores the sysctls that a veth pair displaced in its peer target, if that target still exists.
+/// Restores the sysctls that were changed for a veth pair's other end, if that end's namespace
+/// still exists.
 pub fn restore_peer_sysctls(ctx: &Context, record: &AttachmentRecord) -> Result<FailedSteps> {
     let Some(peer_record) = record
         .peer_view()
