@@ -239,8 +239,8 @@ fn build_incoming_verifier(
         None => WebPkiClientVerifier::no_client_auth(),
         Some(roots) => {
             let roots = Arc::clone(roots);
-            // As for servers, just the client's own certificate is checked for revocation, and one
-            // that no list covers is accepted.
+            // Revocation is checked for the client's own certificate, not for its issuers. A
+            // certificate that no list covers is accepted.
             let standard_verifier =
                 WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(provider))
                     .with_crls(certs.crls.clone())

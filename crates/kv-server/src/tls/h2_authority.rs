@@ -183,8 +183,8 @@ impl FrameScanState {
         if bytes.starts_with(HTTP2_PREFACE) {
             // The preface is skipped like the rest of a frame.
             Self::Frames(HTTP2_PREFACE.len())
-        // What has arrived so far could still turn out to be the preface.
         } else if HTTP2_PREFACE.starts_with(bytes) {
+            // What has arrived so far could still turn out to be the preface.
             Self::Unknown
         } else {
             Self::PassThrough
@@ -208,7 +208,7 @@ fn rewrite_frames(bytes: &mut [u8], unseen_frame_bytes: &mut usize) -> usize {
         frame_start += frame_len;
     }
 
-    // The last frame is not a `HEADERS` frame that needs rewriting, and continues in the next read.
+    // The last frame continues in the next read. It needs no rewriting, so it is not held back.
     *unseen_frame_bytes = frame_start - bytes.len();
     bytes.len()
 }

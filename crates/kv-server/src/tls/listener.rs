@@ -165,8 +165,8 @@ impl ConnectionListener {
                 is_client: queue.is_for_clients,
             };
             let sender = queue.sender.clone();
-            // This call just builds the future. It runs on the chosen runtime, so that the socket
-            // is registered there.
+            // This call just builds the future. The future runs on the chosen runtime, so that the
+            // socket is registered there.
             let handshake =
                 establish_connection(socket, self.tls.clone(), self.client_filter.clone(), permit);
             queue.runtime.spawn(async move {
