@@ -237,7 +237,8 @@ impl<D: StorageFile> StorageEngine<D> {
     }
 
     /// Runs `work` as one transaction, for `write` and `write_unsynced`. The changes are made in
-    /// memory first, and then persisted or rolled back.
+    /// memory first, and then persisted or rolled back. If persisting fails, they may stay in
+    /// memory, so the caller must drop the engine.
     fn run_write_txn<T>(
         &mut self,
         now: UnixMillis,
