@@ -75,17 +75,17 @@ impl pb::lock_server::Lock for EtcdServices {
     }
 }
 
-/// Where a candidate stands among those that want a lock.
+/// Where a client stands in the queue of those that want a lock.
 struct QueuePlace {
-    /// The create revision of the candidate's key, by which the queue is ordered.
+    /// The create revision of the client's key, by which the queue is ordered.
     create_revision: Revision,
-    /// Whether no key is older, so that the candidate has the lock.
+    /// Whether no key is older, so that the client has the lock.
     is_first: bool,
     store_revision: Revision,
 }
 
 impl EtcdServices {
-    /// Creates the candidate's `key` unless it exists, and compares it with the lock's oldest key.
+    /// Creates the client's `key` unless it exists, and compares it with the lock's oldest key.
     async fn join_lock_queue(
         &self,
         credentials: &RequestCredentials,

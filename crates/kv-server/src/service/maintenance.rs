@@ -118,7 +118,7 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
             header: self.response_header(state_machine.revision()),
             hash: hash.hash,
             compact_revision: hash.compacted,
-            // This field was added after the etcd version that this server reports.
+            // etcd added `hash_revision` after the version that this server reports.
             hash_revision: 0,
         }))
     }

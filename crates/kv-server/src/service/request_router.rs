@@ -188,7 +188,8 @@ impl EtcdServices {
     }
 }
 
-/// The calls that a learner serves. `Range` is further limited to serializable reads.
+/// The calls that a learner, a member without a vote, serves. `Range` is further limited to
+/// serializable reads.
 const LEARNER_ALLOWED_METHODS: [&str; 3] = [
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.Maintenance/Status",

@@ -1,9 +1,9 @@
 //! Counts the gRPC calls to `netpipe kv serve` by method and status code, for `/metrics`.
 //!
-//! A call is counted once when it starts, in `grpc_server_started_total`, and once when it ends, in
-//! `grpc_server_handled_total`. The counters of all methods are created at startup, so counting
-//! needs no lock. A streaming call such as a watch gets its status long after its response has
-//! begun, so its body is wrapped in a `MeteredStreamBody` that notices the end.
+//! A call is counted in `grpc_server_started_total` when it starts, and in
+//! `grpc_server_handled_total` when it gets its status. The counters of all methods are created at
+//! startup, so counting needs no lock. A streaming call such as a watch gets its status long after
+//! its response has begun, so its body is wrapped in a `MeteredStreamBody` that notices the end.
 
 use std::collections::HashMap;
 use std::pin::Pin;

@@ -1,4 +1,4 @@
-//! The metrics of a member, with etcd's names.
+//! The Prometheus metrics of a `netpipe kv serve` server, with etcd's names.
 
 mod grpc_calls;
 mod process;
