@@ -201,8 +201,8 @@ fn apply_step_in_current_netns(
             edit.apply(name, *is_quiet)
                 .map_err(|error| nft_table_error(name, error))?;
         }
-        // A patch's second field says what it makes stale. Stale flows are deleted by the caller,
-        // whereas the entries of addresses' former owners are purged here.
+        // A patch's second field says what it makes stale. Stale conntrack flows are deleted by the
+        // caller. What is left of the containers that used to have an address is purged here.
         RouterStep::PatchTable(patch, StaleFlowsAndSetElements::Flows(_)) => {
             patch
                 .apply()

@@ -33,8 +33,8 @@ use netpipe_store::{Compare, Kv as _, Op, Txn, prefix_range_end};
 /// The store role with the permissions that every host has.
 const HOSTS_ROLE: &str = "hosts";
 
-/// The request timeout for one store member. A rejected membership change is retried for three
-/// times as long.
+/// The maximum request timeout for one store member. A request that the store is unavailable for is
+/// retried for three times the timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The maximum number of attempts at a compare-and-swap.
@@ -123,8 +123,8 @@ impl FabricAdminClient {
         if ctx.records.is_host_removed() {
             return Err(removed_hosts::host_removed_error().into_generic_failure());
         }
-        // Without a manager's certificate, this host is an ordinary member. It can still read the
-        // store, so the error can name the hosts on which the command would work.
+        // Without a manager's certificate, this host is no manager. It can still read the store, so
+        // the error can name the hosts on which the command would work.
         if !FabricFileName::ManagerCertificate
             .path(&ctx.state_dir)
             .exists()

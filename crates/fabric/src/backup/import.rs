@@ -117,7 +117,8 @@ impl FabricAdminClient {
     fn record_restored_ca(&self, digest: HexBytes32, key_holders: &[HexBytes32]) -> Result<()> {
         self.update_ca_record(|record| {
             record.digest = digest;
-            // Name no creator, so that no manager waits for that host to send the CA.
+            // Name no manager as the CA's creator, because the other managers would wait for that
+            // one to send them the CA.
             record.maker = None;
             record.holders.extend(key_holders.iter().copied());
         })?;
