@@ -60,8 +60,8 @@ pub fn find(ctx: &Context, attachments: &[&AttachmentRecord]) -> Result<Vec<Dupl
             .keys()
             .flat_map(|ip| address_spaces.iter().map(move |space| (space, *ip)));
         let mut recorded_owners_by_ip: BTreeMap<IpAddr, Vec<AddressRecord>> = BTreeMap::new();
-        // Despite its type's name, each result is just an address with the record of its owner
-        // (`existing`).
+        // Although its type is `AddressConflict`, each result is just an address with the record of
+        // its owner (`existing`).
         for conflict in registry.find_address_owners(address_keys)? {
             recorded_owners_by_ip
                 .entry(conflict.ip)
@@ -261,7 +261,7 @@ fn are_conflicting_owners(
         (None, Some(_)) => true,
         // A local host link and a container. Other reservations do not use the address.
         (Some(_), None) => other.owner.is_some() || other.is_engine_reservation(),
-        // Conflicts without a host link are found elsewhere.
+        // For conflicts between two containers, see `registry::address_conflict`.
         (None, None) => false,
     };
     if !can_collide {

@@ -54,8 +54,8 @@ pub fn reclaim_and_check_addresses(
         ..AddressConflictQuery::new(AddressRequesterKind::Link(link_id, stage), ips, &spaces)
     };
 
-    // Commands check twice, before and after writing the link's record. The slow probes are left to
-    // the later check.
+    // A command checks twice: before writing the link's record (`Planned`), and after. The slow ARP
+    // and neighbour discovery probes are left to the later check.
     let probe_links = match stage {
         HostLinkIpAssignmentStage::Planned => Vec::new(),
         _ => find_links_to_probe_for_duplicates(ctx, &mut netlink, &query, existing_link, ports)?,

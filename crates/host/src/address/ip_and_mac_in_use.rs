@@ -45,7 +45,7 @@ pub(super) fn reject_host_or_gateway_ip(
     // to choose a free address. An address outside that list needs no route lookup.
     let cached_ips = ctx.probes.host_ips.get();
     for ip in query.ips {
-        // If no such list was made in this command, every address needs the lookup.
+        // If this command has not listed the host's addresses, every address needs the lookup.
         let may_be_in_use = cached_ips.is_none_or(|host_ips| host_ips.contains(ip));
         if may_be_in_use
             && let Some(owner_description) =

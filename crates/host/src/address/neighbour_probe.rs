@@ -143,9 +143,11 @@ fn address_in_use_error(ip: IpAddr, owner_mac: Mac, link: &Link) -> Error {
     ))
 }
 
-/// Sends the probes in `scheduled`, in one batch per link. Returns whether there were any.
+/// Sends the ARP and neighbour discovery probes in `ctx.probes.scheduled`, in one batch per link.
+/// Returns whether there were any.
 pub fn send_queued_address_probes(ctx: &Context) -> Result<bool> {
-    // Discard requests that were not scheduled. The next planning pass repeats those that it needs.
+    // Discard the probes that were requested but not scheduled. The next planning pass requests
+    // again those that it needs.
     ctx.probes.requested.take();
     let mut scheduled = ctx.probes.scheduled.take();
     let had_probes = !scheduled.is_empty();

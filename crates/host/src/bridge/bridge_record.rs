@@ -63,8 +63,8 @@ pub fn unrecord_then_remove_addresses(
     write_record_then_apply(ctx, before.as_ref(), &record, remove)
 }
 
-/// Returns a copy of `before`, or an empty record. If `claim_for_topology`, the current topology,
-/// if any, becomes the bridge's owner.
+/// Returns a copy of `before`, or an empty record. If `claim_for_topology`, the record names the
+/// file that `netpipe apply` is applying, if any, as the bridge's owner.
 pub(super) fn clone_or_build_bridge_record(
     ctx: &Context,
     name: &IfName,
@@ -185,8 +185,9 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
     delete_record_then_bridge(ctx, name, || Ok(()))
 }
 
-/// Deletes the record of an automatic bridge that no longer exists, so that a later bridge of that
-/// name does not inherit the recorded port VLANs.
+/// Deletes the record of a bridge that no longer exists, if the record has only port VLANs, as for
+/// a bridge that `netpipe attach` created. That is done so that a later bridge of that name does
+/// not inherit the recorded port VLANs.
 pub fn delete_if_auto_bridge_gone(ctx: &Context, name: &IfName) -> Result<()> {
     let record = find(ctx, name)?.filter(|record| !record.records_bridge_itself());
     if record.is_some() && links::find(&mut ctx.open_host_netlink()?, name)?.is_none() {

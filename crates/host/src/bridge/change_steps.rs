@@ -220,8 +220,8 @@ fn plan_linux_bridge_change(ctx: &Context, change: &BridgeChange<'_>) -> Result<
         }));
     }
 
-    // Set the bridge's MTU before the attachments' MTU. If the bridge had already inherited the new
-    // value from its ports, the kernel would not treat it as explicitly set.
+    // The bridge's MTU is set here, before that of the containers' ports. If the bridge had already
+    // inherited the new value from its ports, the kernel would not treat it as explicitly set.
     if config.mtu.is_some()
         && !port::bridge_has_nic_addresses(ctx, name)?
         && let Some(mut bridge_mtus) = BridgeAndPortMtus::read(ctx, name)?
