@@ -24,8 +24,8 @@ pub fn list_attachment_host_ends(ctx: &Context, bridge: &IfName) -> Result<Vec<I
 }
 
 /// Lowers and records the MTU of the attachments whose traffic may cross the tunnel. The caller
-/// must hold no bridge or tunnel lock, because the attachments' targets must be locked first. A
-/// failure is only a warning, since the tunnel works anyway.
+/// must hold no bridge or tunnel lock, because this takes the containers' locks, which come first
+/// in the lock order. A failure is only a warning, since the tunnel works anyway.
 pub fn lower_attachment_mtus(ctx: &Context, tunnel: &TunnelRecord) {
     let Some(bridge) = &tunnel.bridge else {
         return;

@@ -106,7 +106,8 @@ fn describe_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
     let mut netlink = ctx.open_host_netlink()?;
     let name = &record.name;
     let mut problems = describe_broken_links(ctx, &mut netlink, record)?;
-    // If a link is missing altogether, there is no point in listing each setting that it lacks.
+    // If a link is missing or has other endpoints, there is no point in listing each setting that
+    // it lacks.
     if problems.is_empty() {
         problems = describe_missing_settings(ctx, &mut netlink, record)?;
     }
@@ -294,7 +295,8 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
         ctx: &Context,
         _netlink: &mut NetlinkSocket,
     ) -> Result<Option<&'static str>> {
-        // `gc` never removes an active tunnel, but it reports a record of another namespace.
+        // `gc` never removes an active tunnel. It only reports an error if the record was written
+        // in another network namespace.
         lifecycle::reject_record_of_other_netns(ctx, self)?;
         Ok(None)
     }
@@ -376,7 +378,7 @@ pub(super) fn plan_teardown(ctx: &Context, record: &TunnelRecord) -> Result<Vec<
     }
 
     // Keep a bridge that has recorded attachments: it is removed with the last attachment. A bridge
-    // with foreign ports is kept in any case.
+    // with ports that netpipe did not add is kept in any case.
     let is_bridge_used = match &record.bridge {
         Some(name) => ctx.registry()?.link_is_used_on_machine(name)?,
         None => false,
@@ -384,8 +386,8 @@ pub(super) fn plan_teardown(ctx: &Context, record: &TunnelRecord) -> Result<Vec<
     Ok(plan::delete_links_and_bridge_steps(record, is_bridge_used))
 }
 
-/// Lists the names of the kernel tunnel links that have this host's owner mark but no record, not
-/// even an unreadable record.
+/// Lists the names of the kernel tunnel links whose alias shows that this host's netpipe created
+/// them, but that have no record, not even an unreadable one.
 pub fn list_unrecorded(ctx: &Context) -> Result<Vec<String>> {
     let records = ctx.registry()?.tunnel_record_results()?.into_iter();
     let unreadable_names: Vec<_> = records
@@ -422,8 +424,8 @@ fn format_lookup_error(name: &IfName) -> String {
     format!("cannot look up the link `{name}`")
 }
 
-/// Deletes the tunnel link if it has netpipe's owner mark and still no record. Returns whether the
-/// link was deleted.
+/// Deletes the tunnel link `name` if its alias shows that this host's netpipe created it, and it
+/// still has no record. Returns whether the link was deleted.
 pub fn delete_own_unrecorded_tunnel(ctx: &Context, name: &IfName) -> Result<bool> {
     let _lock = ctx.lock_tunnel(name)?;
     let mut netlink = ctx.open_host_netlink()?;
@@ -434,7 +436,8 @@ pub fn delete_own_unrecorded_tunnel(ctx: &Context, name: &IfName) -> Result<bool
     let step = Step::Tunnel(TunnelStep::Del {
         name: name.clone(),
         mark: kernel_tunnel.link.alias,
-        // Group 0 matches no link, so only the mark identifies the link.
+        // Pass no link group (0), so that only the alias in `mark` identifies the link as
+        // netpipe's.
         group: 0,
     });
     let target_netns = None;
@@ -444,7 +447,8 @@ pub fn delete_own_unrecorded_tunnel(ctx: &Context, name: &IfName) -> Result<bool
     Ok(true)
 }
 
-/// Returns the tunnel link `name` if it has netpipe's owner mark but no record.
+/// Returns the tunnel link `name` if its alias shows that this host's netpipe created it, but it
+/// has no record.
 fn find_own_unrecorded_tunnel(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -460,7 +464,8 @@ fn find_own_unrecorded_tunnel(
     Ok(is_unrecorded.then_some(kernel_tunnel))
 }
 
-/// Stores a record for a tunnel that has this host's owner mark but no record.
+/// Stores a record for a tunnel that has none, if the link's alias shows that this host's netpipe
+/// created it.
 ///
 /// - If the host's *journal*, the records as this host last wrote them during this boot, has a
 ///   copy, that copy is stored.

@@ -309,8 +309,8 @@ impl FabricAddCommand<'_> {
         ctx: &Context,
         hosts: &[CheckedHost],
     ) -> Result<(FabricPreflightConfig, TcpListener)> {
-        // Plan the fabric towards the first new host: its advertised address, or else that of its
-        // SSH server.
+        // This host's address in the new fabric is the source address of its route to the first new
+        // host. That host is located by `--advertise`, or else by the address of its SSH server.
         let first_ssh_server = hosts.first().and_then(|host| host.session.server);
         let peer = self.advertise.or(first_ssh_server);
         let planned = FabricPreflightConfig::plan_fabric_and_listen(ctx, peer, self.transport);

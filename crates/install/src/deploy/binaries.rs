@@ -79,7 +79,8 @@ pub struct BinaryInstallUndoLog {
 
 impl BinaryInstallUndoLog {
     pub fn install(&mut self, method: &InstallMethod) -> Result<()> {
-        // This process runs the staged executable.
+        // This process was started from the uploaded copy of `netpipe`, which is the one to
+        // install.
         let staged = runc_wrapper::current_exe_path()?;
         match method {
             InstallMethod::Keep(_) => Ok(()),
