@@ -101,7 +101,8 @@ fn build_desired_hub(
     let hosts = &mesh_snapshot.mesh.hosts;
     let mut hub = super::desired::build_desired_hub_netns_config(overlay, hosts, ctx.store_id()?);
 
-    // A ready host stays ready until its next boot, so most plans need not read any attachments.
+    // Once a host's health records can be trusted (it is "ready"), that holds until its next boot.
+    // So most plans need not read any attachments.
     let is_new_or_not_ready = match netns {
         Some(netns) => is_advertising_not_ready(netns)?,
         None => true,
@@ -160,9 +161,9 @@ fn plan_extra_tunnel_deletion(
     surplus.into_iter().map(plan_deletion).collect()
 }
 
-/// Plans the removal of the hub. The tunnels of the hub and of all routers are deleted first,
-/// because only the host's nftables table protects them, and deleting a namespace takes a while.
-/// The routers themselves stay, because containers may still use them.
+/// Plans the removal of the hub. The tunnels of the hub and of all routers are deleted before the
+/// host's nftables table, which protects them. Deleting the hub's namespace would remove its
+/// tunnels only after a delay. The routers themselves stay, because containers may still use them.
 fn plan_hub_netns_and_tunnel_removal(
     ctx: &Context,
     name: String,

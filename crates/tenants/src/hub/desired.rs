@@ -205,9 +205,9 @@ fn add_routes_to_wireguard_peers(
 
 /// Returns the route to `host` through the GRE or WireGuard link.
 ///
-/// If a host on `path` has a smaller MTU than this host, the route's MTU is lowered to match.
-/// WireGuard pads a packet to a multiple of 16 bytes, but not beyond the MTU of its route
-/// (`calculate_skb_padding` in `drivers/net/wireguard/send.c`).
+/// If a host on `path` has a smaller MTU than this host, the route's MTU is lowered to match. That
+/// also limits the padding: WireGuard pads a packet to a multiple of 16 bytes, but not beyond the
+/// MTU of its route (`calculate_skb_padding` in `drivers/net/wireguard/send.c`).
 fn route_to_host_via_outer_tunnel<'v>(
     overlay: &LocalOverlayConfig,
     host: u16,

@@ -259,8 +259,8 @@ fn find_roaming_peers(
 /// Returns the host's fabric membership if the fabric uses WireGuard and the context's copy still
 /// matches the state directory.
 ///
-/// The copy of the agent, netpipe's daemon, may be stale, because the agent notices late that the
-/// host has left.
+/// In the agent, netpipe's daemon, that copy may be stale, because the agent notices late that the
+/// host has left the fabric.
 fn read_membership_if_wireguard(ctx: &Context) -> Result<Option<FabricMembership>> {
     let membership = ctx.membership.as_deref();
     let Some(membership) =

@@ -61,7 +61,8 @@ pub fn build_updated_attachment_record(
     updated
 }
 
-/// Follows a network that has turned port security on or off, unless the user has decided.
+/// Updates the record's port security if its network has turned that on or off. A setting that the
+/// user gave for the attachment stays.
 fn update_port_security(
     record: &mut AttachmentRecord,
     inherited: &InheritedAndOwnSettings,
@@ -130,12 +131,13 @@ pub(super) fn settings_inherited_by_old_attachments(
     }
 
     let mut current = InheritedNetworkSettings::from(&network.spec);
-    // If no earlier settings are on record, the old attachments have the present ones.
+    // If the network has no earlier settings on record, its attachments have inherited the present
+    // ones.
     let Some(original) = network.original.as_deref() else {
         return Some(current);
     };
-    // The network has been changed before. If an old attachment has not followed that change yet,
-    // the settings from before it still have to be remembered.
+    // The network has been changed before. If an attachment from an old release has not followed
+    // that change yet, the settings from before it still have to be remembered.
     let is_outdated =
         |member: &AttachmentRecord| still_has_settings(member, original, &network.spec);
     if old_members.into_iter().any(is_outdated) {
