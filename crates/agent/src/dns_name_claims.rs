@@ -9,7 +9,7 @@ use netpipe_spec::labels::{COMPOSE_SERVICE_LABEL, compose_dns_alias, compose_pro
 use netpipe_sys::signal::Interrupt;
 
 /// Sends the DNS server the names of Compose containers before they start. Compose creates all of a
-/// project's containers before starting any. With the names claimed, an application that starts
+/// project's containers before starting any. With the names reserved, an application that starts
 /// before its database cannot resolve another project's database by mistake.
 pub fn claim_compose_names(state_dir: &Path, socket: &Path, event: &EngineEvent) {
     match event {

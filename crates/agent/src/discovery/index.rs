@@ -93,7 +93,8 @@ enum ClientPresence {
 }
 
 impl ClientPresence {
-    /// Returns when the network stops counting as having a client, or `None` while it has one.
+    /// Returns when the grace period after the network's last discovery client ends, or `None`
+    /// while the network has a client.
     fn grace_end(self) -> Option<Instant> {
         match self {
             Self::Present => None,
@@ -246,8 +247,8 @@ impl ContainerDiscoveryIndex {
         self.needs_load = false;
     }
 
-    /// For each view that is not complete yet, finds the attachments in its networks that still lack
-    /// a listing. The client's requests wait for those listings.
+    /// For each new discovery client, finds the attachments in its networks whose hosts have not
+    /// described the container yet. The client's requests wait for those descriptions.
     fn find_awaited_listings<'k, V: AsRef<[u8]>, I: Iterator<Item = (&'k [u8], V)>>(
         &mut self,
         stored_pairs: impl Fn() -> I,
@@ -421,8 +422,8 @@ impl ContainerDiscoveryIndex {
             let view = self.views.entry(id.clone()).or_default();
             let links = entries.iter().map(|entry| Arc::clone(&entry.link));
             let networks = BTreeMap::from_iter(links.map(|link| (link.network.clone(), link)));
-            // The client has joined another network before its view was complete, so it has other
-            // listings to wait for.
+            // The client is new, or its networks have changed while it was still waiting for
+            // container descriptions. Reload, to find out which descriptions it must wait for.
             if !view.is_settled && networks != view.networks {
                 self.needs_load = true;
             }
@@ -447,8 +448,8 @@ impl ContainerDiscoveryIndex {
         self.client_networks
             .retain(|_, presence| presence.counts_at(now));
 
-        // Mark the current networks. In one that is new, this host's containers may now need
-        // listings.
+        // Record the current networks. In a network that has just gained a client, this host may
+        // now have to describe its containers.
         for network in current {
             let is_new = self
                 .client_networks

@@ -130,8 +130,8 @@ impl DiscoveryState {
             )
         };
         let mut drained = hosts_under(keys::drained_hosts_prefix(), keys::parse_drained_host);
-        // A host whose records were kept also keeps its drain mark, which the store may have lost
-        // too.
+        // A drained host whose records were kept stays drained, because the store may have lost its
+        // drain key too.
         drained.extend(self.drained.intersection(&kept_hosts).cloned());
         self.drained = drained;
         let running_agents = hosts_under(keys::running_agents_prefix(), keys::parse_agent_key_host);
@@ -156,7 +156,8 @@ impl DiscoveryState {
         self.index.set_excluded_hosts(excluded);
     }
 
-    /// Marks `host` as drained or not. Keeps the mark if a wiped or restored store may have lost it.
+    /// Records whether `host` is drained. The host stays drained if its drain key may be missing
+    /// only because the store was wiped or restored.
     fn apply_drain_change(&mut self, host: &str, is_drained: bool, contents: &CacheContents) {
         if is_drained {
             self.drained.insert(host.to_owned());
@@ -256,7 +257,8 @@ impl DiscoveryServer {
                 .ok()
         });
         self.load_from_local_copy(&ctx.host, &own_records.unwrap_or_default());
-        // The store is not in an outage, so its records may replace those from the local copy.
+        // The preload does not mean that there is an outage, so let the store's records replace
+        // those from the local copy.
         lock_ignoring_poison(&self.state).uses_local_copy = false;
     }
 

@@ -36,8 +36,8 @@ pub trait WorkRunner<K> {
     /// Runs a key. The future must not block.
     fn run(&self, key: K) -> impl Future<Output = (Self::Subject, WorkOutcome)>;
 
-    /// Reports that a key has begun to fail or to be contested, fails for a new reason, or is
-    /// healthy again.
+    /// Reports a change in how a key's work goes: it has begun to fail, fails for a new reason,
+    /// keeps being undone by another program, or is healthy again.
     fn report_health_change(&self, key: K, subject: Self::Subject, change: WorkHealthChange);
 }
 

@@ -144,7 +144,8 @@ fn queue_work_for_event(
             queue_endpoint_sync(id, ContainerStateHint::Started);
         }
         EngineEvent::Changed { id } => queue_endpoint_sync(id, ContainerStateHint::Changed),
-        // The container may be the owner of an address that was just reserved without a name.
+        // Docker requests an address without naming the container. This container may be the one
+        // that got such an address.
         EngineEvent::Joined { id } if docker.has_addresses_without_owner() => {
             queue_endpoint_sync(id, ContainerStateHint::Changed);
         }
