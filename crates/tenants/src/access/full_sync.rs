@@ -31,7 +31,8 @@ use netpipe_spec::TenantName;
 use netpipe_sys::firewall::{NftTablePatch, NftTableSnapshot, OpenNftTable};
 
 /// Returns the change that a router's access list table needs, if any. Unless `full_comparison` is
-/// set, a table whose base ruleset is intact is assumed to need no change.
+/// set, a table is assumed to need no change if the chains and sets that all containers share are
+/// intact.
 pub(crate) fn plan_access_table_change(
     ctx: &Context,
     router: &RouterSnapshot<'_>,

@@ -305,7 +305,8 @@ fn has_passed_to_other_owner(
         return Ok(false);
     }
     match current_record {
-        // Both the table's owner and a current record claim the address, so let the store decide.
+        // The table names another attachment, but a current record lists the address too. Let the
+        // store decide.
         Some(record) => store_confirms_ip_has_other_owner(ctx, record, ip, table_owner),
         // No current record lists the address, and the table names somebody else: a new container
         // has it already.

@@ -81,7 +81,8 @@ pub struct AccessTableInputs<'f> {
     pub is_current: bool,
 }
 
-/// How strongly an attachment claims an address. Earlier fields weigh more.
+/// Decides which attachment gets an address that several records list. The highest rank wins, and
+/// earlier fields weigh more.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct ClaimRank {
     /// Whether the record is unfinished and not detaching, so its link may not exist yet.
@@ -93,7 +94,8 @@ struct ClaimRank {
     has_link: bool,
 }
 
-/// The addresses that local attachments own, or that the router leads to local containers.
+/// The addresses that this host's attachments have, or for which the router has a route to a local
+/// container.
 struct LocalAddresses<'r> {
     /// The attachment that owns each address.
     attachments: BTreeMap<IpAddr, &'r AttachmentRecord>,
@@ -103,8 +105,9 @@ struct LocalAddresses<'r> {
 }
 
 impl AccessTableInputs<'_> {
-    /// Returns the desired table, or `None` if nothing needs a table. Hides from `snapshot` the
-    /// chains and elements that must stay unchanged.
+    /// Returns the desired table, or `None` if nothing needs a table. Also removes from `snapshot`
+    /// the chains and elements that must stay in the kernel, because a patch deletes only what the
+    /// snapshot shows.
     pub fn build_desired_ruleset(
         &self,
         snapshot: &mut NftTableSnapshot,
@@ -173,7 +176,8 @@ impl AccessTableInputs<'_> {
             .collect()
     }
 
-    /// Returns how strongly `record` claims its address `ip`, or `None` if it has no claim.
+    /// Returns the rank of `record` among the records that list `ip`, or `None` if `record` cannot
+    /// be the address's owner.
     fn rank_claim(&self, record: &AttachmentRecord, ip: IpAddr) -> Option<ClaimRank> {
         let port = record.router_port.as_ref().map(|port| port.as_str());
         let rank = ClaimRank {
@@ -193,8 +197,8 @@ impl AccessTableInputs<'_> {
         (!is_in_use && !record.detaching).then_some(rank)
     }
 
-    /// Hides the chains of addresses whose attachment record or network record is lost. Returns
-    /// whether there were any.
+    /// Removes from `snapshot` the chains of addresses whose attachment record or network record is
+    /// lost, so that the patch does not delete them. Returns whether there were any.
     fn hide_chains_without_records(
         &self,
         snapshot: &mut NftTableSnapshot,
@@ -217,8 +221,9 @@ impl AccessTableInputs<'_> {
         snapshot.chains.len() < chains_before
     }
 
-    /// Hides the default lists of lost or unreadable networks, as long as containers have routes in
-    /// their subnets. Returns the direction and subnet of each hidden list.
+    /// Removes from `snapshot` the default lists of lost or unreadable networks, so that the patch
+    /// does not delete them while containers have routes in their subnets. Returns the direction
+    /// and subnet of each such list.
     fn hide_lost_network_defaults(
         &self,
         snapshot: &mut NftTableSnapshot,
@@ -258,8 +263,8 @@ impl AccessTableInputs<'_> {
         local_addresses: &LocalAddresses<'_>,
     ) -> BTreeMap<IpAddr, AddressOwnerAndNames> {
         let mut ownerships = self.remote_ownerships(snapshot);
-        // The router leads the `unrecorded` addresses to local containers, so those addresses must
-        // not get the names of a container on another host.
+        // The router has routes to local containers for the `unrecorded` addresses, so those
+        // addresses must not get the names of a container on another host.
         ownerships.retain(|ip, _| !local_addresses.unrecorded.contains(ip));
 
         let is_local = true;
@@ -303,7 +308,8 @@ fn parse_default_list_chain(chain: &str) -> Option<(AccessDirection, IpNetwork)>
     Some((direction, address_or_subnet.parse().ok()?))
 }
 
-/// Hides the set elements that belong to any of `ips`.
+/// Removes from `snapshot` the set elements that belong to any of `ips`, so that the patch does not
+/// delete them.
 fn hide_elements_of_addresses(snapshot: &mut NftTableSnapshot, ips: &BTreeSet<IpAddr>) {
     snapshot.elements.retain(|element| {
         let container_ip = address_in_list_element(element).or_else(|| address_in_element(element));

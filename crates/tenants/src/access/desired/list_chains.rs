@@ -332,8 +332,8 @@ fn client_conditions(
     let side = check.client_side();
     match source {
         InboundSource::Any => vec![ALWAYS],
-        // Clients from `lan` or `internet` come through a published port, so they cannot be part of
-        // a simultaneous open.
+        // Clients from `lan` or `internet` come through a published port. The reverse check is only
+        // for two containers that both send first, so it never matches them.
         InboundSource::Lan | InboundSource::Internet if check == Check::Reverse => Vec::new(),
         InboundSource::Lan => vec![lan_client_condition(family)],
         InboundSource::Internet => internet_client_conditions(family),
