@@ -111,8 +111,8 @@ fn parse_as_attach_args(network: &NetavarkNetwork) -> Result<AttachLinkArgs> {
     Ok(args)
 }
 
-/// Returns the registered network that the options name, either as the link or as the source of
-/// addresses.
+/// Returns the network in netpipe's database that the options name, either as the link or as the
+/// source of addresses.
 fn named_registered_network(args: &AttachLinkArgs) -> Option<&NetworkName> {
     match &args.link {
         LinkArg::Network(name) => Some(name),
@@ -146,8 +146,8 @@ fn fill_subnets_and_gateways(
     );
 
     // Guess the missing gateways as Podman's built-in drivers do, unless a registered network or
-    // netpipe's `gateway` option supplies them. That option shows as a gateway that no subnet
-    // lists.
+    // netpipe's `gateway` option supplies them. A gateway in `args` that no subnet lists must come
+    // from that option.
     let has_gateway_option = args
         .options
         .gateways
@@ -339,8 +339,9 @@ impl HostLinks {
         self.named_link.as_ref().filter(|link| link.is_bridge())
     }
 
-    /// Returns whether the network is in the uplink's subnet. It must then be meant for the LAN,
-    /// because Podman refuses a bridge in one of the host's subnets.
+    /// Returns whether the network overlaps a subnet on the interface of the host's default route.
+    /// It must then be meant for the LAN, because Podman refuses a bridge in one of the host's
+    /// subnets.
     fn overlaps_uplink(&self) -> bool {
         let Some((_, link)) = &self.overlap else {
             return false;

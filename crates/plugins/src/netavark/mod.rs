@@ -557,8 +557,9 @@ fn add_ports_and_route_to_request(
     }
 
     // Replies from published ports must leave through this link, even if the default route leads
-    // elsewhere. With IPv6, that can still happen later: a built-in Podman network would take over
-    // the IPv6 default route with its metric of 100.
+    // elsewhere. With IPv6, add the reply routes even to the first network: a built-in Podman
+    // network that is connected later would take over the IPv6 default route with its metric of
+    // 100.
     if fallback_metric.is_some()
         || netpipe_network
             .subnets

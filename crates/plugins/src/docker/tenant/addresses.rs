@@ -33,8 +33,8 @@ use netpipe_tenants::services::allocate::retry_after_reclaiming_addresses;
 /// Chooses a container's addresses, preferring those that Docker `offered`.
 ///
 /// An offered address of a family that the network lacks is skipped. If the network is full, the
-/// addresses of unused services are freed first, which is the "gc" in the name. `conflicts` counts
-/// the earlier attempts that lost their address to another container.
+/// addresses of unused services are freed (`with_gc`). `conflicts` counts the earlier attempts that
+/// lost their address to another container.
 pub fn pick_offered_or_free_ips_with_gc(
     driver: &DockerDriver,
     ctx: &Context,
@@ -94,7 +94,8 @@ pub fn pick_offered_or_free_ips_with_gc(
     Ok(chosen)
 }
 
-/// Fails if the user is known to have requested the taken address `ip`.
+/// Fails if a container has requested `ip`, which is in use, as its static address. netpipe must
+/// not silently replace such an address.
 fn reject_replacing_static_ip(
     driver: &DockerDriver,
     ctx: &Context,
@@ -222,8 +223,8 @@ pub fn replace_docker_ips_with_recorded(
     rewrite_hosts_file(sandbox, &replacements)
 }
 
-/// Rewrites the `/etc/hosts` of the container in `sandbox`. Each pair in `replacements` is an old
-/// address and its new address.
+/// Rewrites the `/etc/hosts` of the container whose network namespace is at `sandbox`. Each pair in
+/// `replacements` is an old address and its new address.
 fn rewrite_hosts_file(sandbox: &Path, replacements: &[(IpAddr, IpAddr)]) -> Result<()> {
     let Some(starting) = StartingContainer::find_by_netns_or_none(&Netns::open(sandbox)?) else {
         return Ok(());

@@ -29,8 +29,8 @@ const BUILTIN_IPV4_POOLS: [(&str, u8); 5] = [
     ("192.168.0.0/16", 20),
 ];
 
-/// The base-2 logarithm of the number of subnets that are examined per pool. A host is assumed to
-/// have fewer than 4,096 networks.
+/// The base-2 logarithm of the maximum number of subnets that are examined per pool. A host is
+/// assumed to have fewer than 4,096 networks.
 const MAX_SUBNET_BITS: u8 = 12;
 
 /// Guesses whether Docker, not the user, chose `subnet`: true if Docker would have picked that

@@ -30,7 +30,7 @@ use netpipe_spec::{
 use netpipe_tenants::exit;
 use netpipe_tenants::ipam::{self, docker_declared};
 
-/// Handles `CreateNetwork` for a tenant's network, by recording what the network declares.
+/// Handles `CreateNetwork` for a tenant's network, by recording its options and subnets.
 pub(super) fn handle_create_network(
     driver: &DockerDriver,
     request: &network::CreateNetworkRequest,
@@ -90,7 +90,8 @@ fn record_declaration(
     records::write_network_record(ctx, &network)
 }
 
-/// Builds the declaration of a tenant's network from the subnets in `CreateNetwork`.
+/// Builds the stored description of a tenant's network (its declaration) from the subnets in
+/// `CreateNetwork`.
 ///
 /// The declaration takes over the tokens (IDs) of the pools that netpipe's IPAM driver issued for
 /// those subnets. `other_pending_count` is the number of other networks that Docker is creating
@@ -305,8 +306,7 @@ fn report_failed_join(docker_name: &str, error: Error) -> UnrepairedProblemRepor
     UnrepairedProblemReport::new("engine", name, detail, &hint)
 }
 
-/// Returns the subnets of all networks of the tenant, which no address assigned by Docker may
-/// shadow.
+/// Returns the subnets of all networks in the tenant of `spec`.
 fn list_tenant_subnets(ctx: &Context, spec: &NetworkSpec) -> Result<Vec<IpNetwork>> {
     Ok(ipam::network::list(ctx)?
         .into_iter()

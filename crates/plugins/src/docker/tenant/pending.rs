@@ -76,7 +76,8 @@ impl PendingTenantNetworks {
         }
     }
 
-    /// Records that one creation has ended. Its entry cannot be identified, so the latest one goes.
+    /// Records that Docker has finished creating one tenant network. Which one is unknown, so the
+    /// latest start time is dropped.
     pub fn mark_creation_finished(&self) {
         lock_ignoring_poison(&self.start_times).pop();
     }
@@ -132,14 +133,16 @@ impl PendingTenantNetworks {
             .any(|pending| pending.gateway == gateway)
     }
 
-    /// Takes the token of the pool with this gateway.
+    /// Forgets the pending pool with this gateway, and returns its token, the random ID by which
+    /// the pool later finds its network.
     pub(super) fn take_pool_token(&self, gateway: Option<IpAddr>) -> Result<String> {
         let mut pools = lock_ignoring_poison(&self.pools);
         let Some(index) = pools
             .iter()
             .position(|pending| Some(pending.gateway) == gateway)
         else {
-            // A pool is not pending if `--ipam-opt network=NAME` gave it a network at once.
+            // No pool waits under this gateway if `--ipam-opt network=NAME` tied the pool to a
+            // network at once.
             return Err(
                 Error::usage("a network with the option `tenant` accepts no IPAM options")
                     .with_hint("leave --ipam-opt out"),
