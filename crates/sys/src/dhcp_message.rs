@@ -357,7 +357,8 @@ fn parse_domain_name(bytes: &[u8], name_start: usize) -> Option<LabelRun<'_>> {
     // Follow the pointers, and append each one's labels. `name.end` stays as it is, so that the
     // caller continues after the name as it was written.
     while let Some(target) = name.pointer {
-        // Each pointer must lead further back than the previous one, so the loop terminates.
+        // Each pointer must lead to an offset before the labels that it ends, so the loop
+        // terminates.
         if target >= run_start {
             return None;
         }

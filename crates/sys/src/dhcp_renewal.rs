@@ -84,8 +84,8 @@ pub struct DhcpRenewalClient {
 }
 
 impl DhcpRenewalClient {
-    /// Starts a client for each family that is `Some`. A client without a binding first requests a
-    /// new lease.
+    /// Starts a client for each family that is `Some`. A client without a binding, that is, without
+    /// a current lease, first requests a new lease.
     pub fn start(
         v4: Option<(Dhcp4ClientConfig, Option<Dhcp4Binding>)>,
         v6: Option<(Dhcp6ClientConfig<'_>, Option<Dhcp6Binding>)>,

@@ -262,7 +262,7 @@ fn build_bpf_filter() -> [libc::sock_filter; 12] {
     const FRAGMENT_BITS: u32 = 0x3fff;
 
     // The last two arguments of a BPF jump say how many instructions to skip: first if the test
-    // holds, then if it fails. Each skip lands on one of the two returns.
+    // holds, then if it fails. Each non-zero skip lands on one of the two returns.
     [
         // Drop the frame unless it is UDP in IPv4.
         bpf_instruction(BPF_LD | BPF_H | BPF_ABS, ETHER_TYPE, 0, 0),

@@ -65,8 +65,8 @@ const ROUTING_DAEMON_PROTOCOLS: [u8; 8] = [11, 12, 42, 186, 187, 188, 189, 192];
 /// The netlink port id of the *mesh sync*, the part of the agent that tells a tenant's router on
 /// which other hosts its containers run.
 ///
-/// The notifications that the mesh sync causes are ignored in any namespace but the host's. The
-/// value is above all process ids, which the kernel uses as default port ids.
+/// The rtnetlink notifications that the mesh sync causes are ignored in any namespace but the
+/// host's. The value is above all process ids, which the kernel uses as default port ids.
 pub const MESH_SYNC_NETLINK_PORT_ID: u32 = 0x6e70_6661;
 
 /// The netlink port ids that netpipe uses for nftables changes that must not trigger the agent's
@@ -220,8 +220,8 @@ impl RtnetlinkSubscription {
         match received.source_nsid {
             None => parse_host_netns_event(datagram),
             Some(nsid) if self.is_host_nsid(nsid) => parse_host_netns_event(datagram),
-            // The agent's own mesh sync has changed a tenant's router, so there is nothing to
-            // repair.
+            // The agent itself has updated a tenant's router with the containers of other hosts, so
+            // there is nothing to repair.
             Some(_) if sender_port_id(&self.datagram) == MESH_SYNC_NETLINK_PORT_ID => None,
             Some(nsid) => Some(RtnetlinkEvent::OtherNamespace(
                 nsid,
@@ -407,8 +407,8 @@ impl FirewallSubscription {
     pub fn subscribe() -> io::Result<Self> {
         let group = libc::NFNLGRP_NFTABLES.cast_unsigned();
         let nftables = open_subscribed_socket(NETLINK_NETFILTER, &[group]).ok();
-        // Ignore failure: the rtnetlink socket needs the same capability (CAP_NET_BROADCAST), so a
-        // missing capability is reported there.
+        // Ignore failure: the rtnetlink socket needs the same capability (CAP_NET_BROADCAST), and
+        // the agent warns if `listen_to_all_namespaces` fails for lack of it.
         if let Some(socket) = &nftables {
             let _ = enable_listen_all_nsid(socket);
         }

@@ -1,11 +1,11 @@
 //! Keeps file descriptors open across a restart of this process (sd_listen_fds(3), sd_notify(3)).
 //!
-//! The agent, netpipe's daemon, answers the DNS queries of containers. If its sockets closed during
-//! `systemctl restart`, those queries would be refused. So the agent gives a copy of each socket to
-//! systemd's *descriptor store*. The socket stays open, requests queue in it, and systemd passes it
-//! to the next process. A socket that systemd itself has opened for the service, the *activation
-//! socket*, arrives in the same way. When netpipe restarts itself to apply new settings,
-//! `reexec_with_stored_fds` plays systemd's part.
+//! netpipe's DNS server, for example, answers the queries of containers. If its sockets closed
+//! during `systemctl restart`, those queries would be refused. So the server gives a copy of each
+//! socket to systemd's *descriptor store*. The socket stays open, requests queue in it, and systemd
+//! passes it to the next process. A socket that systemd itself has opened for the service, the
+//! *activation socket*, arrives in the same way. When netpipe restarts itself to apply new
+//! settings, `reexec_with_stored_fds` plays systemd's part.
 //!
 //! `store_fd_for_next_process` stores a descriptor under a name. The next process inherits it as
 //! *unclaimed*, and *claims* it once with `claim_inherited_fd`. Both return a guard, whose drop
@@ -44,7 +44,8 @@ pub const RESERVED_PORT_FD_PREFIX: &str = "port.";
 
 struct StoredFd {
     fd: OwnedFd,
-    /// Whether this process has stored or claimed the descriptor; `false` if it was only inherited.
+    /// Whether this process has stored the descriptor, or taken it with `claim_inherited_fd`;
+    /// `false` if it was only inherited.
     is_claimed: bool,
 }
 
@@ -74,8 +75,8 @@ pub fn disable_fd_removal_on_drop() {
     IS_SHUTTING_DOWN.store(true, Ordering::SeqCst);
 }
 
-/// Claims the descriptor that the previous process stored under `name`. Returns `None` if it is
-/// missing or already claimed.
+/// Takes the descriptor that the previous process stored under `name`. Returns `None` if it is
+/// missing, or if this process has already taken or replaced it.
 pub fn claim_inherited_fd(name: &str) -> Option<(OwnedFd, StoredFdGuard)> {
     let mut stored_fds = lock_ignoring_poison(&STORED_FDS);
     let stored = stored_fds
@@ -86,7 +87,7 @@ pub fn claim_inherited_fd(name: &str) -> Option<(OwnedFd, StoredFdGuard)> {
     Some((fd, StoredFdGuard(name.into())))
 }
 
-/// Claims the inherited descriptor called `name`, or else creates a new descriptor and stores it.
+/// Takes the inherited descriptor called `name`, or else creates a new descriptor and stores it.
 pub fn claim_or_create_fd<E>(
     name: &str,
     create: impl FnOnce() -> Result<OwnedFd, E>,
@@ -100,7 +101,8 @@ pub fn claim_or_create_fd<E>(
     Ok((fd, guard))
 }
 
-/// Returns the names of the unclaimed stored descriptors that start with `prefix`.
+/// Returns the names that start with `prefix`, of the inherited descriptors that this process has
+/// not taken yet.
 pub fn list_unclaimed_names(prefix: &str) -> Vec<String> {
     let stored_fds = lock_ignoring_poison(&STORED_FDS);
     stored_fds
