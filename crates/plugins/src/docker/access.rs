@@ -59,8 +59,8 @@ fn network_if_lists_enforceable(
     Ok(network.filter(|spec| spec.is_routed() && !spec.layer2))
 }
 
-/// Records the access lists and DNS names of the container in `sandbox`, which is joining the
-/// Docker network with the ID `network_id`.
+/// Records the access lists and DNS names of the container whose network namespace is at the path
+/// `sandbox`, and which is joining the Docker network with the ID `network_id`.
 ///
 /// Returns the container if it has labels for services or ports, which the caller still has to
 /// apply. `None` means that it has none, or that it was not identified. An error fails the
@@ -169,7 +169,7 @@ impl JoinCall<'_> {
         {
             return self.apply_lists_of_all_starting_containers(starting_labels);
         }
-        // No container is starting, so there is no process to hold back.
+        // No container is starting, so the link belongs to none that could need blocking.
         if runc_init::list_starting_container_ids().is_empty() {
             return Ok(());
         }

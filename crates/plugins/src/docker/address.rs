@@ -94,7 +94,7 @@ struct ContainerIdentity {
 /// An existing reservation that the requesting container may take over.
 struct ReusableReservation<'a> {
     reservation: &'a ContainerIpReservation,
-    /// The holder to write into the reservation.
+    /// The container to record in the reservation.
     new_holder: DockerContainerReservation,
 }
 
@@ -148,8 +148,8 @@ fn allocate_gateway(
     if pool.has_placeholder_network() {
         return driver.pending.allocate_gateway(pool, ip);
     }
-    // Docker asks for a gateway even if the user has not chosen one. A placeholder answers such a
-    // request without recording a gateway for the network.
+    // Docker asks for a gateway even if the user has not chosen one. Answer such a request with a
+    // placeholder address, which is not recorded as the network's gateway.
     if ip.is_none()
         && let Some(placeholder) = driver
             .placeholder_gateways
@@ -168,8 +168,8 @@ fn handle_container_request(
     requester: &RequestingContainer<'_>,
     is_retry: bool,
 ) -> Result<IpNetwork> {
-    // After a reboot, addresses of the previous boot may still be marked as in use. Make them
-    // retained first.
+    // After a reboot, addresses of the previous boot may still be marked as in use. First mark them
+    // as merely kept for their containers' next start.
     driver.boot.retain_previous_boot_addresses(ctx)?;
     // A tenant's network may not exist yet when its first container starts, and is then created.
     let may_create_network = true;
@@ -214,7 +214,8 @@ fn allocate_container_address(
         let reservations = address_owner::list_pool_reservations(ctx, pool)?;
         let new_holder = build_holder_for_request(driver, ctx, pool, &reservations, requester);
 
-        // Prefer an address that an earlier attempt at this call reserved, then a retained address.
+        // Prefer an address that an earlier attempt at this call reserved, then the one that was
+        // kept for the container while it was stopped.
         let earlier_attempt = if is_retry {
             find_earlier_attempt(ctx, &reservations, requester)
         } else {
@@ -247,7 +248,8 @@ fn allocate_container_address(
     Err(Error::failed("the network's addresses keep changing").with_hint("try again"))
 }
 
-/// Identifies the requesting container as far as possible, and describes it as a holder.
+/// Identifies the requesting container as far as possible, and describes it in the form that a
+/// reservation stores.
 fn build_holder_for_request(
     driver: &DockerDriver,
     ctx: &Context,
@@ -295,7 +297,8 @@ fn allocate_other_address(
     }
 }
 
-/// Finds the reservation that an earlier attempt at the same request made. It keeps its holder.
+/// Finds the reservation that an earlier attempt at the same request made. The container that is
+/// recorded in it stays the same.
 fn find_earlier_attempt<'a>(
     ctx: &Context,
     reservations: &'a [ContainerIpReservation],
@@ -313,7 +316,7 @@ fn find_earlier_attempt<'a>(
 /// Returns whether an earlier attempt at the same request made `reservation`.
 ///
 /// The MAC and the name must match, and no link may have the address yet. Unless the request is for
-/// a fixed address, the holder must also be unknown or still be starting.
+/// a fixed address, the reservation's container must also be unknown or still be starting.
 fn is_from_earlier_attempt(
     ctx: &Context,
     reservation: &ContainerIpReservation,
@@ -476,7 +479,8 @@ fn identify_requesting_container(
     }
 }
 
-/// Returns the first candidate that holds a reservation, under the requested name if there is one.
+/// Returns the first of the starting containers `ids` that has a reservation. If the request has a
+/// name, the reservation must have that name too.
 fn find_candidate_among_holders(
     ids: &[String],
     reservations: &[ContainerIpReservation],
@@ -529,8 +533,8 @@ fn list_containers_or_mark_api_down(
     result.ok()
 }
 
-/// Returns the only one of `ids` that Docker has `listed`, or else the first whose name has a
-/// retained address.
+/// Returns the only one of `ids` that Docker has `listed`, or else the first for whose name an
+/// address was kept while it was stopped.
 ///
 /// Docker may not list all of `ids`, because Podman, Kubernetes and other daemons use runc too.
 /// `None` means that no candidate stands out.
@@ -606,8 +610,8 @@ fn is_retained_for(
 ) -> bool {
     let holder = &reservation.holder;
     if let Some(requested_ip) = requester.ip {
-        // Assume that a request for a retained address comes from its holder, unless Docker names
-        // another container.
+        // Assume that a request for a stopped container's address comes from that container, unless
+        // Docker names another container.
         let is_from_holder = requester.name.is_none() || holder.is_same_container(new_holder);
         return !holder.in_use && requested_ip == reservation.ip && is_from_holder;
     }
@@ -623,7 +627,7 @@ fn is_retained_for(
 /// Takes over an address that is retained for a stopped container on another host. Returns `None`
 /// if there is no such address.
 ///
-/// That is the requested address, or else the address of a container with the same name.
+/// The address taken is `requested_ip`, or else the address of a container with the same name.
 fn take_ip_of_remote_stopped_container(
     ctx: &Context,
     pool: &DockerPool,
@@ -733,8 +737,8 @@ fn restrict_network_to_pool(spec: &mut NetworkSpec, pool: &DockerPool) {
     }
 }
 
-/// Returns the subnet's first address, where most networks have their router. Returns `None` if
-/// the gateway is known, or the subnet is too small to spare an address.
+/// Returns the subnet's first usable address, where most networks have their router. Returns `None`
+/// if the gateway is known, or the subnet is too small to spare an address.
 fn guess_router_ip(spec: &NetworkSpec, subnet: IpNetwork) -> Option<IpAddr> {
     let has_gateway = spec.gateways.iter().any(|ip| subnet.contains(*ip));
     let is_small = subnet.iter().nth(SMALL_SUBNET_MAX_ADDRESSES).is_none();
