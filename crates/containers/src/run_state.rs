@@ -25,7 +25,8 @@ use netpipe_sys::signal::Interrupt;
 /// moby).
 const MIN_STABLE_UPTIME_SECS: i64 = 10;
 
-/// How many seconds a server without a health check is given to open its ports.
+/// The uptime in seconds below which a container counts as still starting, so that a server has
+/// time to open its ports.
 const STARTUP_GRACE_SECS: i64 = 20;
 
 /// The uptime in seconds below which repeated restarts are still reported.

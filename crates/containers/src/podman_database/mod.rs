@@ -348,8 +348,8 @@ impl ContainerSearch {
         Ok(())
     }
 
-    /// Returns the container's labels and annotations, without those inherited from its image.
-    /// Unlike `resolve_labels`, ignores pods and Compose hooks.
+    /// Returns the container's labels and annotations, after `strip_image_labels` has dealt with
+    /// those that its image must not set. Unlike `resolve_labels`, ignores pods and Compose hooks.
     ///
     /// If the image is needed but cannot be read, warns and returns no labels. Fails instead if a
     /// label is essential, such as an access list.
@@ -430,8 +430,8 @@ fn is_essential_label(name: &str) -> bool {
     is_access_list_label(name) || name == SERVICE_LABEL || name == DISCOVERY_LABEL
 }
 
-/// Strips the labels or annotations in `entries` that are inherited from the image. An entry is
-/// inherited if one of `image_files` has the same name and value in the object at `json_pointer`.
+/// Applies `strip_image_labels` to the labels or annotations in `entries`. An entry counts as the
+/// image's if one of `image_files` has the same name and value in the object at `json_pointer`.
 fn strip_entries_of_image(entries: &mut PodmanLabels, image_files: &[Value], json_pointer: &str) {
     strip_image_labels(entries, |name, label_value| {
         let mut image_values = image_files

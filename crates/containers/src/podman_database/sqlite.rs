@@ -51,7 +51,9 @@ impl<'d> SqliteReader<'d> {
         })
     }
 
-    /// Iterates over the rows in the table leaf pages, from the last page to the second.
+    /// Iterates over the rows in the table leaf pages, starting at the last page. The first page,
+    /// which has the schema, starts with the file's header instead of a type byte, and so is
+    /// skipped.
     pub fn rows(&self) -> impl Iterator<Item = Vec<u8>> {
         self.pages
             .iter()

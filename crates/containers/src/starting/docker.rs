@@ -145,9 +145,9 @@ fn read_container_from_config_v2(file: &Path) -> Result<Container> {
     })
 }
 
-/// Returns the container's labels without the labels inherited from its image. If the image cannot
-/// be read, fails for a container with a netpipe label, and otherwise drops every label that an
-/// image must not set.
+/// Returns the container's labels, after `strip_image_labels` has dealt with those that its image
+/// must not set. If the image cannot be read, fails for a container with a netpipe label, and
+/// otherwise drops every label that an image must not set.
 fn labels_without_image(
     config_file: &ConfigV2File,
     containers_dir: &Path,
@@ -182,8 +182,8 @@ fn labels_without_image(
     Ok(labels)
 }
 
-/// The fields of `config.v2.json` that are needed to start a container. Unlike `ConfigV2Summary`,
-/// it fails to parse if the labels are missing.
+/// The fields of `config.v2.json` that netpipe needs of a starting container. Unlike
+/// `ConfigV2Summary`, it fails to parse if the labels are missing.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct ConfigV2File {

@@ -340,8 +340,8 @@ fn list_pids_descending() -> Result<Vec<u32>> {
     Ok(pids)
 }
 
-/// Reads the PID of the container's first process. Any other process that was found in the
-/// container may be from `docker exec`, because such processes have the same parent.
+/// Reads the PID of the container's first process from its bundle. Having containerd's shim as the
+/// parent does not identify that process, because one from `docker exec` has the same parent.
 fn read_init_pid(bundle: &Path) -> Option<u32> {
     let text = std::fs::read_to_string(bundle.join("init.pid")).ok()?;
     text.trim().parse().ok()
