@@ -293,7 +293,8 @@ impl SharedUpstreamWatches {
         // etcd marks the answer to a progress request with a negative watch id.
         if response.watch_id < 0 {
             let update = UpstreamWatchUpdate::RequestedProgress(header);
-            // Do not advance: some etcd releases send that answer before they have sent all events.
+            // Do not advance: some etcd releases answer a progress request before they have sent
+            // all events.
             return self.broadcast(spec, watch_id, &update);
         }
 
@@ -423,7 +424,8 @@ pub struct UpstreamWatchSpec {
 #[derive(Debug, Clone)]
 pub enum UpstreamWatchUpdate {
     Events(Arc<pb::WatchResponse>),
-    /// The answer to a progress request: the watch has reached the header's revision.
+    /// The member's answer to a progress request. The header has the revision that the member
+    /// reports as reached.
     RequestedProgress(pb::ResponseHeader),
     /// A notice that the watch has reached the header's revision, which the member sends by itself
     /// from time to time.
@@ -507,7 +509,8 @@ pub struct WatchSubscription {
 }
 
 impl WatchSubscription {
-    /// Returns the next update, or `None` if the client fell behind and must subscribe again.
+    /// Returns the next update, or `None` if the upstream watch has dropped this subscriber, as
+    /// when the client fell behind. The client must then subscribe again.
     pub async fn next_update(&mut self) -> Option<UpstreamWatchUpdate> {
         self.updates.recv().await
     }
