@@ -58,7 +58,7 @@ impl PathWalker<'_> {
             return Ok(blockage);
         }
         // The firewall comes last, because it matters only if the bridge would deliver the packets.
-        // Without a known source address, the next hop's stands in.
+        // If the source address is unknown, the next hop's address is used in its place.
         self.check_bridge_packet_filters(&source_port, egress.source.unwrap_or(next_hop))
     }
 

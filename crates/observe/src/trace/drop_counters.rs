@@ -156,11 +156,12 @@ impl DropCause {
     }
 }
 
-/// Whose a drop rule is, and what it is for.
+/// Which program wrote a drop rule, and what the rule is for.
 enum RulePurpose {
     /// A tenant's limit on outbound connections.
     ConnectionLimit,
-    /// The block of an address that has moved to a new owner.
+    /// The rule that cuts a reused address off from a host that still associates the address with
+    /// its previous container.
     ReusedAddress,
     /// A container's inbound or outbound firewall rules, applied in its tenant's router.
     AccessList,

@@ -94,9 +94,8 @@ fn open_named_source(ctx: &Context, target: &Target) -> Result<TraceEndpointNetn
     }
 }
 
-/// Returns whether, after the `error` of a local lookup, the name may mean something other than a
-/// local target. That is the case if no local target has the name, or if there is no container
-/// engine to ask.
+/// Returns whether to keep searching for a name after its lookup on this host failed with `error`:
+/// either no local target has the name, or there is no container engine to ask.
 fn may_not_be_local_target(ctx: &Context, error: &Error) -> bool {
     error.kind() == ErrorKind::NotFound || ctx.connect_engine().is_err()
 }
@@ -127,7 +126,7 @@ pub(super) fn destination_for_address(
 ) -> Result<TraceDestination> {
     let ctx = topology.ctx;
     let mut candidates = find_attachments_with_address(ctx, ip)?;
-    // Another tenant may use the same address, and its owner there is of no concern to the source.
+    // Ignore containers that have the same address in another tenant.
     candidates.retain(|record| topology.is_in_same_address_space(from, record, ip));
     let owner_record = pick_attachment_nearest_source(topology, from, candidates);
     let source_tenant = topology.tenant_on_route_to(from, ip);
