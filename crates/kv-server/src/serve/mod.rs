@@ -170,8 +170,8 @@ struct Readiness {
     notified_systemd: bool,
 }
 
-/// Waits until the member is ready. If that takes long, reports readiness to systemd early, except
-/// when running as etcd.
+/// Waits until the member is ready. After `STARTUP_QUORUM_TIMEOUT`, reports readiness to systemd
+/// early, unless the member stands in for the etcd program.
 async fn wait_until_ready(node: &RaftNode) -> Readiness {
     // The future is pinned so that it outlives the timeout, and can be awaited further below.
     let mut ready = pin!(node.publish_and_wait_ready());
@@ -211,13 +211,15 @@ fn spawn_client_servers(
         servers.spawn(services.clone().serve_metrics(listener));
     }
     if let Some(listener) = host_socket {
-        // The host socket's connections run on the current runtime rather than on `threads`.
+        // Connections of local netpipe commands run on the current runtime rather than on
+        // `threads`.
         servers.spawn(services.serve_clients(listener, vec![Handle::current()]));
     }
     servers
 }
 
-/// Opens the host socket. Returns `None` if this member has none.
+/// Opens the Unix socket through which netpipe commands on this host reach the member. Returns
+/// `None` if this member has none.
 fn open_host_socket(node: &RaftNode) -> Result<Option<ConnectionListener>> {
     let config = node.config();
 
@@ -226,7 +228,7 @@ fn open_host_socket(node: &RaftNode) -> Result<Option<ConnectionListener>> {
         return bind_host_socket(node, host_store_socket_path(state_dir)).map(Some);
     }
 
-    // When running as etcd, there is no state directory.
+    // When the member stands in for the etcd program, it has no netpipe state directory.
     let Some(state_dir) = &config.state_dir else {
         return Ok(None);
     };
@@ -371,8 +373,8 @@ pub(super) async fn bind_listeners(
             .or_fail_with(error_message)
             .map_err(|error| error.with_hint(format!("set {flag} to another address or port")))?;
         let address = tcp_listener.local_addr().or_fail_with(error_message)?;
-        // The result is `None` for a URL without TLS. Such a URL has to be on a loopback address,
-        // unless `insecure` is set.
+        // `listener_tls` is `None` for a URL without TLS. Such a URL has to be on a loopback
+        // address, unless `insecure` is set.
         let listener_tls =
             tls::require_https_cert_or_loopback(flag, url.tls, address, tls.as_ref(), insecure)?;
         url.port = address.port();

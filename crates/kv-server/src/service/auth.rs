@@ -138,8 +138,8 @@ impl EtcdServices {
                 return Err(EtcdError::internal("no token was assigned").into());
             };
 
-            // No user or role has changed since the password was checked, so the check still holds.
-            // Otherwise the token is not handed out, and the loop starts over.
+            // Hand out the token only if no user or role has changed since the password was
+            // checked. Otherwise the loop checks the password again.
             if self.auth().state().revision() == auth_revision {
                 return Ok(Response::new(pb::AuthenticateResponse {
                     header: self.response_header(outcome.revision),

@@ -40,7 +40,8 @@ fn with_unknown_code(status: &Status) -> Status {
 pub struct CandidateKeyGuard {
     services: EtcdServices,
     pub key: Vec<u8>,
-    /// The key's create revision. A key that was recreated later is not deleted.
+    /// The key's create revision. The guard does not delete a key that has been recreated since,
+    /// and so has another create revision.
     pub revision: Revision,
     disarmed: bool,
 }
@@ -81,7 +82,7 @@ impl Drop for CandidateKeyGuard {
     }
 }
 
-/// Returns the key of the candidate whose session is `lease`.
+/// Returns the key with which the client that has `lease` queues for the lock or election `name`.
 pub fn candidate_key(name: &[u8], lease: LeaseId) -> Vec<u8> {
     [name, format!("/{lease:x}").as_bytes()].concat()
 }

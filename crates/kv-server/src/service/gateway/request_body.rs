@@ -27,8 +27,9 @@ pub struct JsonMessageReader {
     max_message_bytes: usize,
 }
 
-/// A cheap incremental check of whether the first JSON value may be complete. Only then does serde
-/// parse the buffer, so a value that arrives in many frames is not parsed again for each frame.
+/// A cheap incremental check of whether the first JSON value may be complete. serde parses the
+/// buffer only then or at the end of the body, so a value that arrives in many frames is not parsed
+/// again for each frame.
 #[derive(Default)]
 struct JsonValueScanner {
     /// The position of the next byte to scan.
