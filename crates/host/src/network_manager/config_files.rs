@@ -45,8 +45,8 @@ pub fn is_systemd_service_running(service: &str) -> bool {
 }
 
 /// Returns whether this thread is in PID 1's network namespace, where the network managers run. In
-/// any other namespace, their interface indices and names refer to different links. Assumes so if
-/// PID 1 cannot be inspected.
+/// any other namespace, their interface indices and names refer to different links. Returns `true`
+/// if PID 1 cannot be inspected.
 pub fn is_in_init_netns() -> bool {
     let netns_inode = |task| fs::metadata(format!("/proc/{task}/ns/net")).map(|file| file.ino());
     let Ok(init_inode) = netns_inode("1") else {

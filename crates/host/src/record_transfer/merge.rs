@@ -247,7 +247,8 @@ fn merge_conflicts_error(mut conflicts: Vec<String>, destination: &str) -> Error
     .with_hint("the address of a container is free some 10 seconds after `docker rm -f NAME`")
 }
 
-/// Merges the users and owners of `record` into `existing`, a network with the same definition.
+/// Merges into `existing` what `record` says about who needs the network. The two networks have the
+/// same definition.
 fn merge_users_and_owners(existing: &mut NetworkRecord, mut record: NetworkRecord) {
     // `users` lists the container engines' networks for which the network was added. The network is
     // removed along with the last of them, while an empty list means that someone added it
@@ -335,8 +336,8 @@ fn merge_network_into_list(
 }
 
 /// Describes the conflict if `key` names an IP address whose record differs in the destination
-/// store. There is no conflict if `host` owns the destination's record and no second owner claims
-/// it: that record may be overwritten.
+/// store. There is no conflict if the destination's record gives the address to `host` alone: that
+/// record may be overwritten.
 fn describe_address_conflict(
     host: &str,
     key: &[u8],
