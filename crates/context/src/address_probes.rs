@@ -39,7 +39,8 @@ pub struct ProbeResultsAndQueue {
     pub requested: RefCell<Vec<QueuedAddressProbe>>,
     /// The probes to send before planning again.
     pub scheduled: RefCell<Vec<QueuedAddressProbe>>,
-    /// For each bridge's interface index, whether the bridge leads to machines without a record.
+    /// For each bridge's interface index, whether the bridge leads to machines of which netpipe has
+    /// no record.
     pub has_unrecorded_hosts: RefCell<HashMap<u32, bool>>,
     /// The addresses of the host and of its gateways, once they have been read.
     pub host_ips: OnceCell<Vec<IpAddr>>,

@@ -227,8 +227,7 @@ pub fn socket_path(state_dir: &Path) -> PathBuf {
     state_dir.join("agent.sock")
 }
 
-/// How long to wait for the agent's status. An agent that is not suspended answers within this
-/// time.
+/// How long to wait for the agent's status, because the agent may be suspended.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Asks the running agent for its status, and waits up to `STATUS_TIMEOUT` for it.
@@ -278,7 +277,8 @@ fn connect_and_read_lines(
     Ok(BufReader::new(stream).lines())
 }
 
-/// The lock class of the agent's locks, and also the name of its main lock.
+/// The class of the agent's locks, which groups their lock files, and also the name of its main
+/// lock.
 ///
 /// An agent holds up to three locks. Each of two releases has added one, so the locks that are held
 /// show how old the running agent is:
@@ -302,7 +302,8 @@ pub fn try_acquire_agent_locks(state_dir: &Path) -> Result<Option<[PidFileLock; 
             return Ok(None);
         };
         // Each lock goes to the front, so that the locks are released in reverse order.
-        // Otherwise this agent could briefly look like an older version, which holds fewer locks.
+        // `NO_BUILTIN_DNS_LOCK` then outlasts `AGENT_LOCK`, and a stopping agent does not look like
+        // one of version 0.4.0, which serves DNS itself.
         locks.insert(0, lock);
     }
     Ok(locks.try_into().ok())

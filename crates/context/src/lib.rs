@@ -149,7 +149,8 @@ impl Context {
     /// call needs the origin to find its link.
     #[must_use]
     pub fn with_record_store(&self, records: RecordStore, interrupt: Interrupt) -> Self {
-        // These four fields are public, and may have been changed since the context was built.
+        // The four fields that are copied from `self` are public, and may have been changed since
+        // the context was built.
         let settings = ResolvedHostOptions {
             state_dir: self.state_dir.clone(),
             engine: self.engine.clone(),
@@ -305,8 +306,8 @@ impl Context {
         self.records.store_id()
     }
 
-    /// Fails on a kernel without namespace cookies. Without them, netpipe could not distinguish a
-    /// namespace from a later namespace, and every link would look lost.
+    /// Fails on a kernel without namespace cookies. Without them, netpipe could not tell a
+    /// container's namespace from a later one at the same path, and every link would look lost.
     pub fn require_supported_kernel(&self) -> Result<()> {
         if self.host_cookie == 0 {
             return Err(

@@ -68,8 +68,9 @@ pub fn find_host_ifindexes_in_tenants(
     netlink: &mut NetlinkSocket,
     addresses: &[InterfaceAddress],
 ) -> Result<BTreeSet<u32>> {
-    // Skip link-scope, loopback and uplink addresses: every container's link and every uplink has
-    // one, and each link lookup costs a request.
+    // Skip link-scope and loopback addresses, and those on the veth pairs to tenants' routers
+    // (uplinks). Every container's link and every uplink has such an address, and each link lookup
+    // costs a request.
     let may_be_in_tenant = |address: &&InterfaceAddress| {
         let ip = address.ip.ip();
         let is_uplink_address = names::uplink_supernet(IpFamily::from_ip(ip)).contains(ip);

@@ -134,7 +134,7 @@ impl Context {
         self.lock_base_links(netlink, names, &self.interrupt)
     }
 
-    /// Locks the base link of one name. A single name has a single base link, and so yields exactly
+    /// Locks the link `name` or, for a VLAN link, the NIC below it. A single name yields exactly
     /// one lock.
     fn lock_base_link(&self, name: &IfName, interrupt: &Interrupt) -> Result<FileLock> {
         let names = BTreeSet::from([name]);
@@ -144,7 +144,8 @@ impl Context {
         lock.ok_or_else(|| Error::failed(format!("`{name}` has no lock")))
     }
 
-    /// Locks the base link of each of `names`. Returns the links as read under the locks.
+    /// Locks the base link of each of `names`: the link itself or, for a VLAN link, the NIC below
+    /// it. Returns the links as read under the locks.
     fn lock_base_links(
         &self,
         netlink: &mut NetlinkSocket,
@@ -315,7 +316,8 @@ impl HeldTargetLocks {
         TargetLock(lock)
     }
 
-    /// Returns whether a lock is already held that does not come before `bucket` in the lock order.
+    /// Returns whether a lock is already held in `bucket` or a later one. Waiting for `bucket`
+    /// could then deadlock.
     pub fn would_break_lock_order(&self, bucket: u8) -> bool {
         self.0
             .borrow()
