@@ -169,7 +169,8 @@ impl<'a> DriftChecker<'a> {
             Err(error) => return Ok(vec![Drift::TargetUnreadable(error.to_string())]),
         };
 
-        // A missing DHCP renewer is reported only if there is no other drift.
+        // The absence of the process that renews the DHCP leases is reported only if nothing else
+        // is wrong.
         if drift.is_empty() && renewer_process::is_renewer_missing(self.ctx, record) {
             return Ok(vec![Drift::NoRenewer]);
         }

@@ -121,7 +121,8 @@ pub fn reserve_apply_and_commit(
         })
         .collect();
 
-    // A failed activation rolls back only a batch with a single target.
+    // If the records cannot be marked as active, a single target is rolled back. In a larger batch,
+    // that failure is only a warning.
     if let Err(error) = activate_finished_records(ctx, &mut open_transactions)
         && let [Ok(transaction)] = open_transactions.as_mut_slice()
     {
@@ -216,7 +217,7 @@ fn reserve_pending_records_and_ips(
     }
 }
 
-/// Activates the records whose steps have finished.
+/// Changes the records whose steps have finished from pending to active in the store.
 ///
 /// If that fails, the links work nevertheless, and the next command on the target completes the
 /// activation. So an error, which causes a rollback, is returned only for a single target and only
@@ -415,8 +416,8 @@ impl<'a> OpenTransaction<'a> {
         network: Option<&NetworkSpec>,
     ) -> Result<()> {
         // An *outbound list* restricts where the container may connect. Some such lists work only
-        // if the container uses netpipe's DNS server. So does an *exit*, a chosen place where the
-        // network's outbound traffic leaves.
+        // if the container uses netpipe's DNS server. The same is true of an *exit*, a fixed link
+        // or address for the network's outbound traffic.
         let outbound_list = network.and_then(|spec| record.effective_outbound_list(spec));
         let uses_exit = network.is_some_and(NetworkSpec::uses_exit);
         let restricts_dns = uses_exit
@@ -549,7 +550,7 @@ fn network_still_fits(network: &NetworkRecord, record: &AttachmentRecord) -> boo
         Some(bridge) => *bridge == record.link && spec.vlan == record.access_vlan(),
         None => {
             // A network without a bridge is routed, and its attachments record the router's link to
-            // the host, which is named after the router's number.
+            // the host, which is named after the tenant's number (`router`).
             let uplink = network.router.map(names::host_uplink_ifname);
             uplink.as_ref() == Some(&record.link) && record.addresses.iter().all(is_in_subnet)
         }

@@ -151,7 +151,8 @@ fn reject_securing_tc_filtered_port(
 }
 
 /// Adds the steps inside a container that manages its own network, except steps that would bypass
-/// its VPN. The steps are optional unless the user or a topology has requested the change.
+/// its VPN. Unless the change comes from the user's command or `netpipe apply`, a failure of these
+/// steps is only a warning.
 fn add_self_managed_netns_changes(
     ctx: &Context,
     plan: &mut LinkUpdatePlan,
@@ -288,8 +289,8 @@ fn plan_netns_changes(
         netns_state,
     );
 
-    // Work out what each sibling should restore from now on. The updated siblings also feed into
-    // the plan of the routes below.
+    // Work out what each of the target's other attachments (siblings) should restore when it is
+    // detached. The updated siblings also feed into the plan of the routes below.
     let target_records = ctx
         .registry()?
         .attachment_list_of_target(&after.owner.target)?
@@ -338,8 +339,9 @@ fn copy_with_only_released_config(
     released
 }
 
-/// Returns a copy of `sibling` with updates to the routes and sysctls that it restores at its detach.
-/// It must not restore a default route that the updated link no longer has.
+/// Returns a copy of `sibling`, another attachment of the same target, with updates to the routes
+/// and sysctls that it restores at its detach. It must not restore a default route that the updated
+/// link no longer has.
 fn update_saved_config_of_sibling(
     sibling: &AttachmentRecord,
     released: &AttachmentRecord,
@@ -447,8 +449,8 @@ fn plan_mtu_and_shaping(
 
 /// Plans the steps that move the link to the addresses, routes and policy rules of `after`.
 ///
-/// `others` are the target's other attachments, and `restore_steps` restore what the link no longer
-/// displaces.
+/// `others` are the target's other attachments, and `restore_steps` put back the routes and sysctls
+/// that the link no longer overrides.
 fn plan_address_and_route_changes(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -483,8 +485,8 @@ fn plan_address_and_route_changes(
     let address_steps =
         update::address_update_steps(before, after, &missing_addresses, &simulated_state);
 
-    // Temporary placeholder addresses and routes enclose all other changes. The addresses change
-    // before the routes that depend on them.
+    // Temporary placeholder addresses and routes are added before all other changes, and deleted
+    // after them. The addresses change before the routes that depend on them.
     Ok([
         address_steps.add_placeholders,
         early_removals,
