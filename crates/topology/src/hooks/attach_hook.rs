@@ -77,7 +77,8 @@ impl LockedProjectHooks {
     }
 
     /// Applies the `attach` hook at `position` to one running target. Reuses or overwrites an
-    /// existing link where possible, and makes the project the link's owner if it may be adopted.
+    /// existing link where possible. A link of one of the project's containers that belongs to
+    /// nothing else becomes the project's.
     pub fn attach_target(
         &mut self,
         position: usize,
@@ -153,7 +154,8 @@ impl LockedProjectHooks {
         }
     }
 
-    /// Makes the project the owner of `attachment`, here and in the store, if it may adopt it.
+    /// Records `attachment` as the project's, in that value and in the store, if
+    /// `may_adopt_attachment` allows it.
     fn adopt_if_unowned(&self, attachment: &mut AttachmentRecord) -> Result<()> {
         if !self.may_adopt_attachment(attachment) {
             return Ok(());
@@ -180,7 +182,8 @@ impl LockedProjectHooks {
         }
 
         let current_hook = &self.record.hooks[position];
-        // Find the other `attach` hooks that claim the link, in the order of the project's record.
+        // Find the other `attach` hooks that have been applied to the link, in the order of the
+        // project's record.
         let mut other_hooks = self.record.hooks.iter().filter(|hook| {
             *hook != current_hook
                 && hook.as_attach().is_some()
@@ -190,9 +193,9 @@ impl LockedProjectHooks {
                     .any(|link| link.matches_attachment(&record.owner))
         });
 
-        // If the current hook does not claim the link yet, the first other hook is the one that it
-        // replaces. That hook may already have expired, when the service's first replica was handled.
-        // So drop it before the expired hooks are filtered out.
+        // If the link is not yet in the current hook's `links`, the first other hook is the one
+        // that the current hook replaces. That one may already have expired, when the service's
+        // first replica was handled. So drop it before the expired hooks are filtered out.
         if current_hook.find_requested_link(&record.owner).is_none() {
             other_hooks.next();
         }
@@ -235,8 +238,9 @@ impl LockedProjectHooks {
         let request = &request_with_network.request;
         let is_equally_protected = request.access_lists() == record.own_access_lists()
             && (record.has_port_security() || !request.port_security);
-        // Claim the link if the hook lets netpipe choose the address, and keeps the segment and the
-        // protection. The claim is stale, so the hook is still applied to the link later.
+        // Assign the link to the hook if the hook lets netpipe choose the address, and keeps the
+        // segment and the protection. With `stale` set, the hook is still applied to the link
+        // later.
         if request_with_network.shares_segment(record)
             && request.wants_auto_address()
             && is_equally_protected
@@ -251,8 +255,9 @@ impl LockedProjectHooks {
         Ok(())
     }
 
-    /// Returns whether the project may adopt an unowned attachment of one of its containers. Hooks
-    /// of earlier releases did not mark their links.
+    /// Returns whether the attachment is in one of the project's containers and belongs to nothing,
+    /// so that the project may take it as its own. Hooks of earlier releases did not record their
+    /// links as the project's.
     fn may_adopt_attachment(&self, record: &AttachmentRecord) -> bool {
         // A link has an owner if it belongs to a topology or to an engine's network, or if the
         // container requested it when it started (`at_start`).
@@ -276,7 +281,7 @@ impl LockedProjectHooks {
     ///
     /// The first case that applies decides:
     ///
-    /// - The hook claims a link already, as when it is repeated: see
+    /// - The hook has a link in the target already, as when it is repeated: see
     ///   `choose_mode_for_claimed_link`.
     /// - A link fits the request and is not outdated, as when two hooks describe one link: extend
     ///   it.
@@ -310,8 +315,8 @@ impl LockedProjectHooks {
         }
     }
 
-    /// Chooses the mode for a repeated hook, which already claims one of `records`. Returns `None`
-    /// if it claims none.
+    /// Chooses the mode for a repeated hook, which already has one of `records` in its `links`.
+    /// Returns `None` if it has none of them.
     ///
     /// `fitting_record` is the attachment that does not conflict with the request, if any.
     fn choose_mode_for_claimed_link<'r>(
@@ -327,8 +332,9 @@ impl LockedProjectHooks {
             };
 
             // A repeated hook normally just adds settings, because later hooks may have given its
-            // link access lists or more addresses. It overwrites the link only if its claim is
-            // stale or the link no longer fits, and no other hook is up to date on that link.
+            // link access lists or more addresses. A link that is flagged `stale`, or no longer
+            // fits the request, is overwritten instead. That is skipped if another hook is up to
+            // date on the link.
             let is_intact = !claim.stale && fitting_record == Some(record);
             if is_intact || self.has_fresh_claim_of_other_hook(position, record) {
                 return Some(AttachMode::Extend(record));
@@ -338,7 +344,8 @@ impl LockedProjectHooks {
         None
     }
 
-    /// Returns whether another current hook has a claim on the attachment that is not stale.
+    /// Returns whether another current hook has been applied to the attachment, and need not be
+    /// applied to it again.
     fn has_fresh_claim_of_other_hook(&self, position: usize, record: &AttachmentRecord) -> bool {
         self.list_other_current_hooks(position)
             .filter_map(|other_hook| other_hook.find_requested_link(&record.owner))
@@ -439,8 +446,8 @@ impl LockedProjectHooks {
         kept: &[AttachHook],
     ) {
         // Each start of the container that runs the hooks is a *run*, and a hook's `run` is the
-        // latest one that included the hook. A hook that claims the interface expires if the
-        // current hook's run supersedes its own.
+        // latest one that included the hook. A hook that was applied to the interface expires if
+        // the current hook's run supersedes its own.
         let current_run = self.record.hooks[position].run.clone();
         for hook in &mut self.record.hooks {
             let is_kept = hook

@@ -182,14 +182,15 @@ impl LockedProjectHooks {
         ObjectUser::Topology(self.record.topology.clone())
     }
 
-    /// Returns whether hooks created the object, and only this project's hooks use it.
+    /// Returns whether this project's hooks are the only user of the object.
     pub fn is_only_user(&self, object: &HookHostObjectId) -> Result<bool> {
         match to_network_bridge_or_tunnel(object) {
             Some(whole_object) => Ok(ObjectUsageReader::new(&self.ctx)
                 .read_usage(&whole_object)?
                 .users()
                 == [self.as_object_user()]),
-            // A part must be tracked by this project, and be named by no other project's hooks.
+            // A peer, port, route or set of VLANs must be among this project's recorded objects,
+            // and be named by no other project's hooks.
             None => Ok(self.record.objects.contains(object)
                 && !self.filter_unshared(from_ref(object))?.is_empty()),
         }
@@ -206,7 +207,8 @@ impl LockedProjectHooks {
                     .read_usage(&whole_object)?
                     .users()
                     .contains(&self.as_object_user()),
-                // A part has no list of users, so it counts as used while it exists.
+                // A peer, port, route or set of VLANs has no list of users, so it counts as used
+                // while it exists.
                 None => true,
             };
             if is_still_used {
@@ -240,7 +242,8 @@ impl LockedProjectHooks {
         }
     }
 
-    /// Gives up the project's claim on a whole object. Returns whether that has removed the object.
+    /// Takes the project off the users of a network, bridge or tunnel. Returns whether that has
+    /// removed the object.
     fn release_network_bridge_or_tunnel(&self, object: &NetworkBridgeOrTunnelName) -> Result<bool> {
         let user = self.as_object_user();
         let _lock = object_claims::lock_all_claims_on_host(&self.ctx)?;

@@ -359,8 +359,8 @@ impl LockedProjectHooks {
     /// Returns whether the project was removed by `docker compose down`.
     ///
     /// Having no containers does not prove that. A tool that updates containers may be replacing
-    /// the last one, after the stopped sidecar was pruned. That case returns `false`, and the grace
-    /// period of netpipe's agent applies. The result is also `false` if the engine cannot be asked.
+    /// the last one, after the stopped container that ran the hooks was pruned. The result is then
+    /// `false`, as it is if the engine cannot be asked.
     fn was_taken_down(&self) -> bool {
         let hooks = &self.record.hooks;
         let Some(latest_run) = hooks
