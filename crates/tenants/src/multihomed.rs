@@ -59,7 +59,8 @@ pub fn metric_after_default_routes(netns_state: &NetnsSnapshot) -> Option<u32> {
         .max()
 }
 
-/// Adds the reply table for published ports to `request`, if the request publishes any.
+/// If `request` publishes ports, adds the routes of a separate table that sends their replies to
+/// the link's gateway.
 pub fn add_reply_routes_to_request(request: &mut AttachRequest, network: &NetworkSpec) {
     if request.publish.is_empty() {
         return;
@@ -78,7 +79,8 @@ pub fn add_reply_routes_to_request(request: &mut AttachRequest, network: &Networ
     request.routes.extend(routes);
 }
 
-/// Returns the routes of a service backend's reply table.
+/// Returns the routes of a service backend's reply table, which sends the packets from the link's
+/// addresses to the link's gateway.
 ///
 /// Unlike the table for published ports, this table has no fixed ID. A container may be a backend
 /// in several tenants, so the ID is derived from the link's network and address.
@@ -322,8 +324,8 @@ pub fn needs_backup_route_metric(request: &AttachRequest, records: &[AttachmentR
             .static_addresses()
             .any(|address| address.gateway.is_some());
 
-    // A link that publishes ports itself gets no backup metric either. Any other link ranks behind
-    // an earlier link whose published ports depend on the default route.
+    // A link that publishes ports itself keeps its normal metric. Any other link ranks behind an
+    // earlier link whose published ports depend on the default route.
     !requests_default_route
         && request.publish.is_empty()
         && port_publishers_without_reply_table(records)

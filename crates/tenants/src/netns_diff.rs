@@ -383,8 +383,9 @@ fn blocks_adding_desired_address(
         // An old address is in the way if it conflicts with a desired address on the same link.
         NetnsConfigObject::Address(old_link, old) => desired_addresses
             .any(|(link, new)| link == old_link && do_addresses_conflict(*old, new)),
-        // Delete a route without a link to the new address's subnet first. Otherwise the new route
-        // to that subnet would replace it, and the kernel's own subnet route would remain as well.
+        // An `unreachable` route, which has no link, is in the way if it leads to a new address's
+        // subnet. If it were not deleted first, the new route to that subnet would replace it, and
+        // the kernel's own subnet route would remain as well.
         NetnsConfigObject::Route(route) if route.link.is_none() => desired_addresses
             .any(|(_, new)| route.to == names::build_ip_network(new.network(), new.prefix())),
         _ => false,

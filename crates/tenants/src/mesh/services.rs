@@ -84,8 +84,8 @@ impl MeshServices {
                 addresses.extend(record.addresses);
             }
 
-            // A backend of several services is listed under each of them, so take it only from the
-            // service that has its published ports.
+            // A backend of several services is listed under each of them, so take it only from its
+            // first service, which is the one that `published_ports_service` returns.
             let backends = entry
                 .backends
                 .iter()

@@ -162,7 +162,8 @@ pub(crate) fn plan_sysctl_changes(
         if is_off {
             changes.push(plan_sysctl_enable(key));
         }
-        // NAT shares the duty to turn off a sysctl that a direct route has turned on.
+        // Also remember a sysctl that a direct route has turned on, so that NAT turns it off if NAT
+        // is its last user.
         let is_enabled_by_route = route_sysctls.get(key) == Some(&true);
         if is_off || is_enabled_by_route {
             undo_state.enabled_sysctls.insert(key.clone(), link.clone());
@@ -266,7 +267,8 @@ pub(crate) fn find_links_forwarding_only_for_nat(
 fn is_ipv6_forwarding_set_by_netpipe(undo_state: &NatUndoState) -> bool {
     let default = format!("net/ipv6/conf/{DEFAULT_CONF_INTERFACE}/forwarding");
     let has_saved = |key: &str| undo_state.ipv6.iter().any(|saved| saved.key == key);
-    // If netpipe has saved the default too, the default says nothing about other programs.
+    // netpipe saves the default only if it was on beforehand, and then it says nothing about other
+    // programs.
     has_saved(global_sysctl_key(IPV6)) && (has_saved(&default) || is_sysctl_off(&default))
 }
 

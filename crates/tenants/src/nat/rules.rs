@@ -420,8 +420,8 @@ impl HostNatConfig {
         let from_loopback = Within(Source, ipv4_loopback_subnet());
         rules.push(rule!("ports at 127.0.0.1" => to, from_loopback, NftExpr::Snat(access::desired::HOST_LOOPBACK_SNAT_ADDRESS)));
 
-        // A container on a bridge cannot reply to `127.0.0.1` either, so masquerade the loopback
-        // clients of its ports.
+        // A container on a bridge cannot reply to the host's `127.0.0.1`, so masquerade the
+        // loopback clients of its ports.
         for name in self
             .uplink_and_bridge_names()
             .into_iter()
