@@ -80,7 +80,8 @@ impl DnsQueryHistories {
             };
             let cookie = key.find_current_owner_cookie(state);
 
-            // When a new owner appears, drop the histories of all former owners.
+            // When a container is first seen at these addresses, drop every history whose container
+            // is neither the current nor the last user of its addresses.
             let has_new_owner = match histories.get(&key) {
                 Some(entry) => entry.is_known_to_differ_from(cookie),
                 None => true,
@@ -115,7 +116,7 @@ impl DnsQueryHistories {
     }
 
     /// Reports the lookups of each attachment that still has an outbound access list. Leaves out
-    /// the histories whose addresses have a new owner.
+    /// the histories whose addresses have gone to another container.
     pub(super) fn list_resolved_and_refused_names(
         &self,
         state: &CachedNamesAndAttachments,
@@ -166,7 +167,8 @@ impl AttachmentKey {
 }
 
 impl OwnedHistory {
-    /// Returns whether the history's owner is known, and is not the container with `cookie`.
+    /// Returns whether the history's container is known, and is not the one with the netns
+    /// `cookie`.
     fn is_known_to_differ_from(&self, cookie: Option<u64>) -> bool {
         self.owner_cookie.is_some() && self.owner_cookie != cookie
     }

@@ -32,8 +32,8 @@ pub(super) struct ResolvConfUpdater {
     last_addresses: Option<Vec<(IfName, IpNetwork)>>,
     /// The addresses on which this process used to listen, but no longer does.
     abandoned_ips: BTreeSet<IpAddr>,
-    /// netpipe's entries that were removed from containers' files because the host has no address
-    /// in the container's subnet. The key is the container's netns cookie.
+    /// netpipe's `nameserver` lines that were removed from containers' files because the host has
+    /// no address in the container's subnet. The key is the container's netns cookie.
     removed_entries: BTreeMap<u64, NetpipeNameserver>,
 }
 
@@ -89,14 +89,14 @@ impl ResolvConfUpdater {
             .retain(|ip| !is_listen_address(addresses, *ip));
     }
 
-    /// Drops the removed entries of the containers that no longer exist.
+    /// Drops the `removed_entries` of the containers that no longer exist.
     fn forget_removed_containers(&mut self, containers: &[(u64, ContainerDnsAttachments)]) {
         let exists = |cookie: u64| containers.iter().any(|(other, _)| *other == cookie);
         self.removed_entries.retain(|cookie, _| exists(*cookie));
     }
 
-    /// If netpipe's entry has an address on which the host no longer listens, changes the entry to
-    /// a current address. If there is none, removes the entry.
+    /// If netpipe's `nameserver` line has an address on which the host no longer listens, changes
+    /// it to a current address. If there is none, removes the line unless it is the only server.
     fn update_outdated_entry(
         &mut self,
         conf: &mut ResolvConf,
@@ -127,8 +127,8 @@ impl ResolvConfUpdater {
         }
     }
 
-    /// Takes the entry that was removed from the container's file, once the host has an address in
-    /// the container's subnet again. The returned entry has that address.
+    /// Takes netpipe's `nameserver` line out of `removed_entries`, once the host has an address in
+    /// the container's subnet again. The returned line has that address.
     fn take_restorable_entry(
         &mut self,
         cookie: u64,
@@ -140,8 +140,8 @@ impl ResolvConfUpdater {
         Some(NetpipeNameserver { server, ..entry })
     }
 
-    /// Replaces abandoned listen addresses in the lines that Podman has written to a container's
-    /// resolv.conf. Does nothing for other containers.
+    /// Replaces the addresses on which this process no longer listens in the lines that Podman has
+    /// written to a container's resolv.conf. Does nothing for other containers.
     fn update_podman_file(
         &self,
         container: &ContainerDnsAttachments,

@@ -42,7 +42,8 @@ pub(super) struct OutboundFilteredQuery {
     /// can contain it.
     name: String,
     /// Whether the lists allow the name (`Yes`), refuse it (`No`), or allow it only if it resolves
-    /// to LAN addresses (`InLan`). Referrals are not yet taken into account.
+    /// to LAN addresses (`InLan`). Does not yet take into account that an earlier answer, such as a
+    /// CNAME, may have allowed the name.
     pub(super) verdict: NamePolicyVerdict,
     /// The upstream routes to try, in order.
     routes: Vec<ClientUpstreamRoute>,
@@ -121,8 +122,8 @@ impl DnsServer {
         client_info: QueryAddressesAndTransport,
     ) -> Option<Vec<u8>> {
         let query_kind = crate::classify_query_by_record_type(query);
-        // First decide whether the name may be resolved at all. A referral allows a name even if no
-        // list names it.
+        // First decide whether the name may be resolved at all. A name to which an allowed answer
+        // has pointed, such as a CNAME's target, is allowed even if no list has it.
         let allowing_by_list = self
             .find_allowing_domains(&filtered_query.policy, &filtered_query.name)
             .await;
@@ -153,8 +154,8 @@ impl DnsServer {
         let is_allowed_only_by_referral =
             has_referral && filtered_query.verdict != NamePolicyVerdict::Yes;
         if is_allowed_only_by_referral {
-            // Renew the referral, so that a client that queries only this name can keep resolving
-            // it.
+            // The name is allowed only because an earlier answer pointed to it. Renew that
+            // permission, so that a client that queries only this name can keep resolving it.
             permissions.push(ResolvedIpOrCnameTarget::Name(filtered_query.name.clone()));
         }
         self.allow_in_routers(&allowing_by_list, &permissions)
@@ -176,8 +177,9 @@ impl DnsServer {
                 .list
                 .domains()
                 .partition(|domain| domain_matches_query(domain, name));
-            // A domain that does not match the name may still have referred the client to it. The
-            // router's set has an entry for the name in that case.
+            // A listed domain that does not match the name may still have had an answer that
+            // pointed to it, such as a CNAME. The router's set has an entry for the name in that
+            // case.
             let possible_referrals = build_allowed_answer_set_elements(
                 other_domains,
                 &attachment.clients,
@@ -242,8 +244,8 @@ impl DnsServer {
     ) {
         let OutboundFilteredQuery { policy, name, .. } = filtered;
         let state = self.names.read_lock();
-        // In watch mode, log every name that exists: a program may need to resolve a name to which
-        // it never connects.
+        // If a list only logs instead of refusing (watch mode), log every name that exists: a
+        // program may need to resolve a name to which it never connects.
         let logs_as_refused = policy.has_watch_mode_list()
             && DnsMessage::parse(answer).is_some_and(|message| message.is_noerror());
         self.histories
@@ -306,7 +308,7 @@ struct AllowingDomains<'p> {
     attachment: &'p AttachmentWithOutboundList,
     /// The domains that match the name, or whose earlier answers have referred the client to it.
     domains: Vec<DomainPattern>,
-    /// Whether any of `domains` is there because of a referral.
+    /// Whether any of `domains` is there only because an earlier answer for it pointed to the name.
     has_referral: bool,
 }
 

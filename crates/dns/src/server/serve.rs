@@ -321,8 +321,8 @@ impl DnsServer {
         stream.set_nodelay(true)?;
         setsockopt(&stream, sockopt::SndBuf, &TCP_SEND_BUFFER_BYTES)?;
 
-        // Queue only one response for writing. Further responses keep their query's permit while
-        // they wait, which bounds the memory use.
+        // Queue only one response for writing. Further responses keep counting against the client's
+        // query quota while they wait, which bounds the memory use.
         let (response_sender, mut response_receiver) = mpsc::channel::<Vec<u8>>(1);
         let (reader, mut writer) = stream.split();
         let read_queries = async move {
@@ -383,8 +383,8 @@ impl DnsServer {
         permit.run_until_evicted(answer_and_queue).await;
     }
 
-    /// Returns a client's quota key, or `None` if the client is outside the bridge's subnet and the
-    /// tenant's subnets.
+    /// Returns the key under which the client's queries count against its quota, or `None` if the
+    /// client is outside the listener's subnet and the subnets of the tenant's networks.
     ///
     /// Such a client gets no response, so that the server cannot be used to reflect traffic at
     /// other hosts.
