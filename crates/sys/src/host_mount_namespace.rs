@@ -58,11 +58,11 @@ type HostPaths = BTreeMap<PathBuf, PathBuf>;
 
 /// Moves this process, which must be single-threaded, from its container into the mount namespace
 /// of PID 1. Returns the host paths of the container's `files`, omitting files that have the same
-/// path in both.
+/// path on the host, or whose host path is unknown.
 ///
-/// `landmark` is a directory that the container shares with its host under the same path. If it is
-/// another directory for PID 1, then PID 1 does not belong to the host that the container is
-/// configured for. The process then stays in the container's namespace, and gets `None`.
+/// `landmark` is a directory that the container shares with its host under the same path. If PID 1
+/// sees a different directory at that path, PID 1 does not belong to the host that the container is
+/// configured for. The process then stays in the container's namespace, and `None` is returned.
 pub fn enter_host_mount_namespace(
     landmark: &Path,
     files: Vec<PathBuf>,

@@ -17,8 +17,8 @@ pub fn find_unloaded_for_link_kind(kind: &str) -> Option<String> {
 }
 
 /// Returns whether the module with this name is installed but not loaded. For example, a queueing
-/// discipline of kind `KIND` is in the module `sch_KIND`. The kernel requests it by that name, and
-/// since 6.8 by the alias `net-sch-KIND`.
+/// discipline of kind `KIND` is in the module `sch_KIND`. Older kernels request it by that name,
+/// and newer ones by the alias `net-sch-KIND`.
 pub fn is_installed_but_unloaded(module: &str) -> bool {
     read_depmod_index("dep").is_some_and(|modules_dep| is_in_modules_dep(&modules_dep, module))
         && !is_in_proc_modules(&read_proc_modules(), module)

@@ -60,7 +60,8 @@ pub struct Link {
     pub running: bool,
     /// Whether the link is up and has a carrier (IFF_LOWER_UP).
     pub carrier: bool,
-    /// The link's alias (IFLA_IFALIAS), in which netpipe stores its owner mark.
+    /// The link's alias (IFLA_IFALIAS). On its own links, netpipe stores a text such as
+    /// `netpipe:bridge` there, the owner mark.
     pub alias: Option<String>,
     /// The index of this link's parent link, or of its veth peer.
     pub peer: Option<u32>,
@@ -258,8 +259,8 @@ pub struct NewBridgeParams<'a> {
     pub mac: Mac,
     pub mtu: Option<u32>,
     pub stp: bool,
-    /// The owner mark that the bridge will get later. The bridge is created in the interface group
-    /// derived from this mark.
+    /// The alias (owner mark) that netpipe will give the bridge later. The bridge is created in the
+    /// interface group derived from this text, so that it is recognisable after a crash in between.
     pub future_owner_mark: Option<&'a str>,
 }
 

@@ -38,8 +38,9 @@ pub struct NewLinkParams<'a> {
     /// The link's MAC, if it has its own. It is set at creation, because udev would rewrite a
     /// kernel-generated MAC.
     pub mac: Option<Mac>,
-    /// The owner mark that the link will get later. Until then, the link is recognisable by the
-    /// interface group derived from this mark. `None` if its MAC already identifies the owner.
+    /// The alias (owner mark) that netpipe will give the link later. Until then, the link is
+    /// recognisable by the interface group derived from this text. `None` if its MAC already
+    /// identifies the link.
     pub future_owner_mark: Option<&'a str>,
 }
 
