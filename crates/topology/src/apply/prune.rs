@@ -62,8 +62,8 @@ pub(super) struct PruneSet {
     late_managed: Vec<NetworkName>,
     /// The objects that stay because they have other users.
     shared: Vec<(NetworkBridgeOrTunnelName, ResourceChange)>,
-    /// The topology whose claims on the pruned objects are released. `None` with `--prune=all`,
-    /// which removes the objects even if they have other users.
+    /// The topology that is taken off the recorded users of the pruned objects. `None` with
+    /// `--prune=all`, which removes the objects even if they have other users.
     user: Option<TopologyName>,
 }
 
@@ -346,8 +346,8 @@ impl PruneSet {
         self.remove_networks(ctx, self.early_managed.iter(), report);
     }
 
-    /// Removes the remaining pruned networks, port VLANs and bridges, and releases the claims on
-    /// shared objects. Does nothing after a signal.
+    /// Removes the remaining pruned networks, port VLANs and bridges, and takes the topology off
+    /// the users of the objects that others still use. Does nothing after a signal.
     pub fn remove_after_apply(&self, ctx: &Context, report: &mut ApplyReport) {
         if report.signal.is_some() {
             return;
@@ -423,9 +423,9 @@ impl PruneSet {
         })
     }
 
-    /// Releases the topology's claim on an object, and deletes the object if the topology was its
-    /// last user. With `--prune=all`, deletes it regardless of its users. Returns whether it was
-    /// deleted.
+    /// Takes the topology off an object's recorded users, and deletes the object if the topology
+    /// was its last user. With `--prune=all`, deletes it regardless of its users. Returns whether
+    /// it was deleted.
     fn release_and_delete_if_unused(
         &self,
         ctx: &Context,
@@ -503,7 +503,8 @@ impl PruneSet {
             removals.push((change, dry_run_bridge_deletion(ctx, name)));
         }
         removals.extend(self.unmanaged_networks().map(dry_run_network_removal));
-        // Releasing a claim changes only a record, so there is no command to show.
+        // An object that others still use only loses the topology from its record, so there is no
+        // command to show.
         for (_, change) in &self.shared {
             removals.push((change.clone(), Ok(Vec::new())));
         }

@@ -38,8 +38,8 @@ pub(super) struct HostRecordsSnapshot<'a> {
     pub bridges: Vec<BridgeRecord>,
     /// The networks that pruning removes.
     pub pruned_networks: Vec<NetworkName>,
-    /// Whether the file's networks have been applied. If so, a network of the file without a record
-    /// could not be created.
+    /// Whether the file's networks have been applied. If so, and one of them has no record, then
+    /// creating it has failed.
     pub are_networks_applied: bool,
     /// In a dry run, the attachments that pruning would have removed.
     detached: Vec<AttachmentId>,
