@@ -54,7 +54,8 @@ pub fn converge_all_links_steps(
         .find_map(|kernel_state| kernel_state.vlans.as_ref());
     let mut steps = Vec::new();
     for (link_record, kernel_state) in record.per_link_records().into_iter().zip(links) {
-        // Keep an isolation that someone else has set, but not one that only the old mesh needed.
+        // Keep the port's `isolated` flag if someone else has set it, but not if netpipe set it
+        // because the tunnel used to have several links.
         let keeps_isolation = !old_record.is_mesh() && is_port_currently_isolated(kernel_state);
         let current_vlans = kernel_state.vlans.as_ref().or(sibling_vlans);
         let port = DesiredBridgePort {
@@ -73,7 +74,8 @@ pub fn converge_all_links_steps(
 }
 
 /// Returns the VLANs that a port should have. A record's `vlan` is its access VLAN, and its `vlans`
-/// are edits, which apply on top of the VLANs that netpipe has not recorded.
+/// are additions and removals, which apply on top of the port's other VLANs, such as those set by
+/// hand.
 fn desired_port_vlans(
     old_record: &TunnelRecord,
     record: &TunnelRecord,

@@ -573,7 +573,8 @@ pub fn routes_and_sysctls_still_displaced(
     after: &AttachmentRecord,
 ) -> SavedRoutesAndSysctls {
     let mut saved = before.saved.clone();
-    // A saved route that `before` did not displace was replaced by a lease's default route, and stays.
+    // Drop a saved route if a default route of `before` replaced it and none of `after` does. Any
+    // other saved route stays, such as one that a DHCP lease's default route has replaced.
     saved.routes.retain(|saved_route| {
         let is_released =
             displaces(before, &saved_route.route) && !displaces(after, &saved_route.route);

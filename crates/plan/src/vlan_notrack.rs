@@ -39,7 +39,7 @@ const ETHERTYPE_IPV6: [u8; 2] = [0x86, 0xdd];
 
 /// The offset of the flags and the fragment offset in an IPv4 header (RFC 791 section 3.1).
 const IPV4_FRAGMENT_FIELD: u32 = 6;
-/// The bits of that field that mark a fragment: "more fragments", or an offset.
+/// The bits of `IPV4_FRAGMENT_FIELD` that mark a fragment: "more fragments", or an offset.
 const IPV4_FRAGMENT_BITS: u16 = 0x3fff;
 
 /// The offset of the next header field in an IPv6 header (RFC 8200 section 3).

@@ -145,8 +145,8 @@ impl AddOperation<'_> {
         }
 
         // The DNS settings come from the configuration, or else from the IPAM plugin, or else from
-        // netpipe's own DNS server. The chain is lazy, so netpipe's server is looked up only if no
-        // other source has DNS settings.
+        // netpipe's own DNS server. The iterator is lazy, so netpipe's server is looked up only if
+        // no other source has DNS settings.
         let netpipe_dns_settings =
             std::iter::once_with(|| netpipe_dns::find_usable_netpipe_nameserver(ctx, &record))
                 .flatten()
