@@ -111,7 +111,7 @@ pub enum WorkPriority {
     Engine,
     /// Queued by any other event, or as a retry or repetition of an earlier run.
     Event,
-    /// Queued by a full pass, or another check that is not urgent.
+    /// Queued by the periodic check of everything, or by another check that is not urgent.
     Background,
 }
 
@@ -169,7 +169,7 @@ impl<K: RankedWorkKey> WorkQueue<K> {
     pub fn add(&mut self, key: K, delay: Duration, priority: WorkPriority, now: Instant) {
         let entry = self.entries.entry(key).or_default();
         // An engine's event means that a container is waiting, so it lifts the throttle. Any other
-        // request is dropped while it may be the echo of the key's own failed run.
+        // request is dropped right after a failed run, whose own changes may have caused it.
         if priority == WorkPriority::Engine {
             entry.idle_runs = None;
         } else if entry.ignore_events_until.is_some_and(|until| now < until) {
@@ -275,7 +275,7 @@ impl<K: RankedWorkKey> WorkQueue<K> {
             self.slow_end = Some(now);
         }
 
-        // Only a key with a rank changes links.
+        // Only a key with a rank may change links, and so cause kernel events.
         let may_cause_events = key.rank().is_some();
         let problem = entry.apply_outcome(outcome, now, may_cause_events);
         let previous = std::mem::replace(&mut entry.problem, problem.clone());
@@ -412,7 +412,8 @@ impl QueueEntry {
         }
     }
 
-    /// Returns the number of idle runs in a row, or 0 if the last one is too long ago to count.
+    /// Returns the number of consecutive runs that found nothing to do, or 0 if the last one is too
+    /// long ago to count.
     fn recent_idle_run_count(&self, now: Instant) -> u32 {
         match self.idle_runs {
             Some(runs) if now < runs.last_end + THROTTLE_INTERVAL * 2 => runs.count,

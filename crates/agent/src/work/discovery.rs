@@ -60,8 +60,8 @@ pub(super) fn register_labelled_discovery_clients(
     Ok(WorkOutcome::Done)
 }
 
-/// Refreshes what discovery cannot learn from the cache, and repeats when the next absent host
-/// counts as dead.
+/// Refreshes what discovery knows about store outages and absent hosts, which the cache cannot
+/// tell. Runs again when the next absent host would count as dead.
 pub(super) fn refresh_store_outage_state(shared: &AgentSharedResources) -> Result<WorkOutcome> {
     let open_context = || shared.open_write_context(None);
     match shared.discovery.refresh_outage_state(open_context) {

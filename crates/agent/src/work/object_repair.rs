@@ -56,8 +56,8 @@ enum ReconcileAction {
 }
 
 /// Reconciles one object with its record. The first comparison reads the record from the cache, and
-/// usually finds nothing to do. A requested full check stays requested until a run finds nothing
-/// more to do.
+/// usually finds nothing to do. A request for a `Full` comparison is renewed until a run finds
+/// nothing more to do.
 pub(super) fn reconcile_one_object(
     shared: &AgentSharedResources,
     id: &ObjectId,
@@ -157,8 +157,9 @@ fn watch_and_detect_dead_namespace(
     record: &AttachmentRecord,
     has_new_subscription: bool,
 ) -> Result<()> {
-    // Detection scans all namespaces unless this one is watched, but watching may wait for an
-    // engine. So watch first only when the namespace is probably not watched yet.
+    // `mark_dead_backend_stopped` scans all namespaces unless the attachment's is watched, but
+    // starting a watch may wait for an engine. So start the watch first only if it probably does
+    // not exist yet.
     if has_new_subscription && record.tracked_health().is_some() {
         watch_attachment_namespaces(shared, reader, record)?;
     }
@@ -222,7 +223,7 @@ fn sync_with_docker_before_repair(
     match docker::sync_container_endpoints(shared, ctx, &container, ContainerStateHint::Started) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
         Err(error) if error.kind() == ErrorKind::Unreachable => Err(error),
-        // Ignore other errors: a single link's failure is reported under the container's own key.
+        // Ignore other errors: a single link's failure is reported by the container's own check.
         synced => {
             drop(shared.flush_context(ctx, synced));
             Ok(true)
@@ -258,8 +259,8 @@ fn action_for_remedy(
     }
 }
 
-/// A stopped container's attachment waits for the next start, unless a command left it unfinished,
-/// or a moved NIC or an Open vSwitch port has to be cleaned up.
+/// Keeps a stopped container's attachment for the next start. Prunes it instead if a command left
+/// it unfinished, or if a moved NIC or an Open vSwitch port has to be cleaned up.
 fn action_for_stopped_container(record: &AttachmentRecord) -> Option<ReconcileAction> {
     let needs_cleanup =
         record.is_unfinished() || matches!(record.kind, LinkKind::Phys | LinkKind::Ovs);
@@ -290,8 +291,8 @@ fn attachment_engine_sockets(ctx: &Context, record: &AttachmentRecord) -> Vec<Pa
         .into_iter()
         .chain([record.clone()])
         .collect();
-    // Keep the ends whose engine netpipe asks. A container that came through another engine's
-    // plugin call is found by its `sandbox` instead.
+    // Keep the ends whose engine netpipe asks. A container that an engine other than Docker
+    // connected through a plugin call is found by its namespace's path, `sandbox`, instead.
     ends.retain(|end| {
         is_container_attachment(end) && (end.sandbox.is_none() || end.is_docker_endpoint())
     });
@@ -484,7 +485,8 @@ fn has_live_peer_in_unnamed_netns(ctx: &Context, object: &dyn ReconciledObject) 
         return Ok(false);
     };
 
-    // A namespace that cannot be found by name still exists if its addresses must not be reclaimed.
+    // If the peer's namespace cannot be found by name, `may_reclaim_addresses_and_ports` tells
+    // whether it is really gone: it returns false while the namespace exists.
     let peer_state = target_state::query_for_record(ctx, &peer_end)?;
     let is_peer_unnamed = matches!(peer_state, TargetState::Gone(_));
     if !is_peer_unnamed

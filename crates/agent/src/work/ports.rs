@@ -25,9 +25,9 @@ use netpipe_tenants::{ConvergeScope, converge, host_member};
 /// closes.
 const BUSY_PORT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Saves the fabric-wide ports to disk, binds the published ports, and excludes them from the
-/// `host-gateway` DNAT. Queues a NAT update if one is needed, as when a fabric-wide port is no
-/// longer occupied locally.
+/// Saves to disk the ports that every host of the fabric publishes. Binds this host's published
+/// ports, and excludes them from the `host-gateway` DNAT. Queues a NAT update if one is needed, as
+/// when a local process has freed a port that every host publishes.
 pub(super) fn save_and_bind_published_ports(shared: &AgentSharedResources) -> Result<WorkOutcome> {
     let ctx = shared.open_read_context(None)?;
     port_claims::write_port_claims_file(&ctx, &port_claims::read_fabric_port_claims(&ctx)?)?;

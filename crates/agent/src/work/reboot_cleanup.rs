@@ -54,7 +54,7 @@ fn has_leftovers_of_previous_boot(ctx: &Context) -> Result<bool> {
     Ok(is_drained_by_shutdown || has_stale_health(ctx)? || is_hub_not_ready(ctx)?)
 }
 
-/// Returns whether any record still has a health from the previous boot.
+/// Returns whether any record still has a health status from the previous boot.
 fn has_stale_health(ctx: &Context) -> Result<bool> {
     Ok(!readiness::has_no_stale_pre_reboot_health(ctx)?)
 }
@@ -79,8 +79,9 @@ fn stop_old_backends(ctx: &Context, boot_id: &str) -> Result<()> {
     Ok(())
 }
 
-/// Stops the old backends. Once no record has a health from the previous boot, lets this host answer
-/// the other hosts' probes with "ready", and ends the drain that the shutdown began.
+/// Marks the previous boot's service backends as stopped. Once no record has a health status from
+/// that boot, lets this host answer the other hosts' probes with "ready", and ends the drain that
+/// the shutdown began.
 fn clean_up_previous_boot(ctx: &Context) -> Result<WorkOutcome> {
     let boot_id = ctx.boot_id()?;
     stop_old_backends(ctx, boot_id)?;
