@@ -93,7 +93,8 @@ fn format_shell_option(key: &str, value: &str, is_flag: bool) -> String {
     } else if value.chars().all(is_shell_safe) {
         format!(" --{key} {value}")
     } else {
-        // Single quotes are safe, because no option's value may contain a quote.
+        // Single quotes are safe only for a value without a quote. That holds for the options of
+        // networks, bridges and tunnels, but not for a sysctl's value, for example.
         format!(" --{key} '{value}'")
     }
 }
