@@ -1,8 +1,8 @@
 //! The `netpipe apply -f topology.yaml` command, which makes the host match a file.
 //!
 //! The file, called a topology, describes networks, bridges, tunnels and the containers that are
-//! attached to them. The `apply` module that this file imports works out the changes and makes
-//! them. This file loads the topology, shows a progress bar, and prints the report.
+//! attached to them. `netpipe_topology::apply` works out the changes and makes them. This file
+//! loads the topology, shows a progress bar, and prints the report.
 //!
 //! A run can succeed in part. If the attachment of `web` fails and that of `db` works, `db` stays
 //! attached. The report therefore has one result for each change, and is printed in full before

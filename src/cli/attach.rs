@@ -170,7 +170,7 @@ impl RunCommand for AttachCommand {
         let read_typed_args = attach_argv::find_positionals_in_process_argv;
         let ctx = &ctx.for_origin(RequestOrigin::Typed(read_typed_args));
 
-        // There are four ways to go on: with or without `--exact`, each as a dry run or for real.
+        // There are four cases: with or without `--exact`, each as a dry run or for real.
         if exact {
             let exact_request = ExactObjectRequest::for_attachment(ctx, request, wait)?;
             if dry_run {

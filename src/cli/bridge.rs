@@ -269,7 +269,8 @@ fn print_linux_bridge(ctx: &Context, name: &IfName, out: &ConsolePrinter) -> Res
     out.print_field("addresses", comma_list_or_dash(&view.addresses));
 
     for port in &linux_bridge.ports {
-        // A port's alias is shown in parentheses. netpipe keeps its owner mark there.
+        // A port's alias is shown in parentheses. On netpipe's own ports, the alias says what the
+        // port belongs to.
         let alias = port.alias.as_deref().map(netpipe_spec::escape_and_truncate);
         let alias = alias.map_or_else(String::new, |alias| format!(" ({alias})"));
         out.print_field("port", format!("{}{alias}", port.name));

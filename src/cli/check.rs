@@ -309,7 +309,8 @@ fn has_unrepaired_drift(outcome: &ObjectReconcileOutcome) -> bool {
     !outcome.diff.lines.is_empty() && !is_repaired(outcome)
 }
 
-/// Returns the hints for all remedies but `Repair`. The stopped containers share the first hint.
+/// Returns the hints for all remedies but `Repair`. The first hint is a single `docker start`
+/// command for all stopped containers, if there are any.
 fn hints_for_remedies_except_repair(remedies: &BTreeSet<&DriftRemedy>) -> Vec<String> {
     let mut stopped_containers = Vec::new();
     let mut other_hints = Vec::new();
