@@ -169,13 +169,12 @@ fn find_container_cgroups() -> Vec<ContainerCgroup> {
     groups.into_values().collect()
 }
 
-/// Returns the source key of the container that a cgroup belongs to: the container's ID, or
-/// `cgroup:NAME` for LXC. Returns `None` for any other cgroup.
+/// Returns the key of the container that a cgroup belongs to: the container's ID, or `cgroup:NAME`
+/// for LXC. Returns `None` for any other cgroup.
 fn cgroup_to_container_key(group: &Path) -> Option<String> {
     let name = group.file_name()?.to_str()?;
-    // Skip systemd slices and services, even if their name contains an ID. A Podman pod or a unit
-    // only has containers below it, and Podman names its health check units after the container's
-    // ID.
+    // A systemd slice or service is not a container, even if its name contains an ID. The slice of
+    // a Podman pod has the pod's ID, and Podman's health check units have the container's.
     if name.ends_with(".slice") || name.ends_with(".service") {
         return None;
     }

@@ -48,7 +48,7 @@ impl ContainerInventory {
         }
     }
 
-    /// Returns the name of the container or namespace with this source key.
+    /// Returns the name of the container or namespace whose `ContainerCounterSource::key` is `key`.
     pub fn container_name(&self, key: &str) -> Option<&String> {
         let unlisted_name = || self.sources.get(key)?.target.as_ref();
         self.names.get(key).or_else(unlisted_name)

@@ -31,7 +31,7 @@ type SavedInterfaceCounters = (String, [u64; 4]);
 struct SavedSample {
     /// The ID of the boot in which the sample was taken.
     boot: String,
-    /// When the sample was taken, as time since boot.
+    /// When the sample was taken, by `CLOCK_MONOTONIC`.
     at: Duration,
     /// The total and idle ticks of all processors.
     ticks: Option<(u64, u64)>,

@@ -5,8 +5,9 @@
 //! stored under the source's key, normally the container's ID.
 //!
 //! Reading everything every second is costly with many containers. `netpipe top` therefore takes a
-//! detailed sample only of those near the screen. For the others it reads the processor time, which
-//! it needs for sorting, and carries their other counters over from the previous snapshot.
+//! detailed sample only of those whose rows are on or near the screen. For the others it reads the
+//! processor time, which it needs for sorting, and carries their other counters over from the
+//! previous snapshot.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -122,8 +123,8 @@ pub(super) struct ContainerCounterSample {
 }
 
 impl ContainerCounterSample {
-    /// Returns whether no counter has decreased since `before`, and `before` has every interface of
-    /// this sample.
+    /// Returns whether neither the CPU time nor an interface's byte counters have decreased since
+    /// `before`, and `before` has every interface of this sample.
     fn has_no_reset_since(&self, before: &Self) -> bool {
         let cpu_time = |sample: &Self| sample.usage.map(|usage| usage.cpu);
         let has_not_decreased = |now: &InterfaceCounters| {
