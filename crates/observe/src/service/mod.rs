@@ -91,8 +91,8 @@ pub struct BackendView {
 }
 
 impl AllServicesStatus {
-    /// Reads the services from the records, without querying other hosts. If there are no services,
-    /// this costs one small read.
+    /// Reads the services from the records, without querying other hosts. Without services,
+    /// fabric-wide ports and drained hosts, this costs one small read.
     pub fn read(ctx: &Context) -> Result<Self> {
         let catalog = ServiceCatalog::read(ctx.records.kv()?)?;
         let unreachable_host_names = unreachable_hosts::read_from_state_file(&ctx.state_dir);
