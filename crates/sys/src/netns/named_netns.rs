@@ -107,7 +107,8 @@ fn name_to_path(name: &str) -> PathBuf {
 }
 
 /// Makes /run/netns a shared mount point, so that creating or removing a name takes effect in all
-/// mount namespaces. Otherwise they would keep a removed namespace alive.
+/// mount namespaces. Otherwise the mount in another mount namespace would keep a removed network
+/// namespace alive.
 fn ensure_shared_netns_dir() -> Result<()> {
     let error_context = || format!("cannot make `{NETNS_DIR}` a shared mount point");
     DirBuilder::new()

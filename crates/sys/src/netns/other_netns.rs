@@ -32,8 +32,8 @@ const NETNSA_FD: u16 = 3;
 /// The size of `struct rtgenmsg`, padded to attribute alignment.
 const RTGENMSG_BYTES: usize = 4;
 
-/// Lists the files of the named network namespaces, and then those of all processes. A namespace
-/// may appear many times. Whatever cannot be read is omitted.
+/// Lists the files of the named network namespaces, and then `/proc/<PID>/ns/net` of all processes.
+/// A namespace may appear many times. Whatever cannot be read is omitted.
 fn list_netns_files() -> impl Iterator<Item = PathBuf> {
     let list_directory = |directory: &str| {
         let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();

@@ -181,8 +181,8 @@ fn update_or_undo(
     Ok(())
 }
 
-/// Deletes the port if it has the owner `mark`, and returns whether it did. A port of the same name
-/// without the mark is left alone. Signals do not interrupt the wait.
+/// Deletes the port if its `external_ids` have the owner `mark`, and returns whether it did. A port
+/// of the same name without the mark is left alone. Signals do not interrupt the wait.
 pub fn delete_port_if_owned(client: &mut OvsdbClient, name: &IfName, mark: &str) -> Result<bool> {
     // Ignore signals from here on, because this deletion may be undoing an interrupted change.
     client.set_interrupt(&Interrupt::default());
@@ -212,8 +212,8 @@ pub enum OvsBridgeDeletion {
     WithPorts,
 }
 
-/// Deletes the bridge if it has the owner `mark` and `deletion` allows it, and returns whether it
-/// did. Signals do not interrupt the wait for ovs-vswitchd.
+/// Deletes the bridge if its `external_ids` have the owner `mark` and `deletion` allows it, and
+/// returns whether it did. Signals do not interrupt the wait for ovs-vswitchd.
 pub fn delete_bridge_if_owned(
     client: &mut OvsdbClient,
     name: &IfName,

@@ -78,7 +78,7 @@ impl OvsBridgeRow {
             .map(String::as_str)
     }
 
-    /// Returns the bridge's ports, except its local port.
+    /// Returns the bridge's ports, except the internal port that has the bridge's own name.
     pub fn ports_except_local(&self) -> impl Iterator<Item = &OvsPortRow> {
         self.ports.iter().filter(|port| port.name != self.name)
     }
