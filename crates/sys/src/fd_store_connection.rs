@@ -54,15 +54,16 @@ impl ConnectionKeptAcrossRestart {
         )
     }
 
-    /// Claims the connections that the previous process stored under names with this prefix. Closes
-    /// those that have exceeded `MAX_RESTARTS_PER_REQUEST`.
+    /// Takes over the connections that the previous process stored under names with this prefix.
+    /// Closes those that have exceeded `MAX_RESTARTS_PER_REQUEST`.
     pub fn claim_inherited(prefix: &str) -> impl Iterator<Item = Self> + use<> {
         fd_store::list_unclaimed_names(prefix)
             .into_iter()
             .filter_map(|name| Self::claim_and_count_restart(&name))
     }
 
-    /// Claims one stored connection. Returns `None` if that fails, or after too many restarts.
+    /// Takes over one connection from systemd's descriptor store. Returns `None` if that fails, or
+    /// after too many restarts.
     fn claim_and_count_restart(name: &str) -> Option<Self> {
         let (socket, guard) = fd_store::claim_inherited_fd(name)?;
 

@@ -85,8 +85,8 @@ pub(super) fn encode_userdata_comment(mark: &str) -> Vec<u8> {
 }
 
 /// Parses a kernel rule into its handle and the traffic that it accepts. Returns `None` unless the
-/// rule has the conditions, verdict and owner mark that [`encode_nft_accept_rule`] writes, possibly
-/// as iptables re-encodes them. Handles are never reused within a table.
+/// rule has the conditions, verdict and comment that [`encode_nft_accept_rule`] writes, possibly as
+/// iptables re-encodes them. Handles are never reused within a table.
 pub(super) fn parse_own_rule(rule: AttributeReader<'_>) -> Option<(u64, AcceptRuleMatch)> {
     let handle = rule.find_be64(NFTA_RULE_HANDLE)?;
     let mut parser = AcceptRuleParser::default();
@@ -96,9 +96,9 @@ pub(super) fn parse_own_rule(rule: AttributeReader<'_>) -> Option<(u64, AcceptRu
         }
     }
 
-    // The mark is in the rule's user data, or failing that in a `comment` match. The rule is
-    // netpipe's if it accepts, and if the mark is the one that netpipe would write for these
-    // conditions.
+    // The rule's comment, such as `netpipe:br0`, is in its user data, or failing that in a
+    // `comment` match. The rule is netpipe's if it accepts, and if the comment is the one that
+    // netpipe would write for its conditions.
     let mark = rule
         .find(NFTA_RULE_USERDATA)
         .and_then(parse_userdata_comment)
@@ -201,7 +201,7 @@ impl<'a> AcceptRuleParser<'a> {
                 self.accepts =
                     find_verdict_attribute(data)?.find_be32(NFTA_VERDICT_CODE)? == NF_ACCEPT;
             }
-            // After `iptables-restore` of a saved table, the owner mark is a `comment` match
+            // After `iptables-restore` of a saved table, the rule's comment is a `comment` match
             // instead of user data.
             "match" if data.find_str(NFTA_MATCH_NAME)? == "comment" => {
                 self.comment = Some(data.find_str(NFTA_MATCH_INFO)?);
