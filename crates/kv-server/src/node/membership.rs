@@ -96,8 +96,8 @@ impl RaftNode {
         }
     }
 
-    /// Adds a member at `peer_urls`, and returns its new id. In Raft it begins as a learner,
-    /// whatever `as_learner` says.
+    /// Adds a member at `peer_urls`, and returns its new id. In Raft it begins without a vote, as a
+    /// learner, whatever `as_learner` says.
     async fn add_member(&self, peer_urls: Vec<String>, as_learner: bool) -> EtcdResult<MemberId> {
         let peer_urls = normalize_peer_urls(&peer_urls)?;
         let members = self.members();
@@ -193,8 +193,8 @@ impl RaftNode {
         self.add_to_voters(id, member).await
     }
 
-    /// Makes a member a voter, both as intended and in Raft. The caller has checked that the member
-    /// has caught up.
+    /// Makes a member a voter, both in its entry (`RaftMember::learner`) and in Raft. The caller
+    /// has checked that the member has caught up.
     async fn add_to_voters(&self, id: MemberId, mut member: RaftMember) -> EtcdResult<MemberId> {
         member.learner = false;
         let changes = ChangeMembers::Batch(vec![
@@ -231,7 +231,8 @@ impl RaftNode {
         }
 
         let ids = BTreeSet::from([id]);
-        // openraft removes voters and learners in different ways, so the actual role decides here.
+        // openraft removes voters and learners in different ways. So go by whether the member votes
+        // in Raft now, not by how it was added.
         let change = if self.voter_ids().contains(&id) {
             ChangeMembers::RemoveVoters(ids)
         } else {

@@ -78,8 +78,8 @@ impl RaftNode {
 
         node.resume_or_bootstrap(identity.initial_members).await?;
 
-        // This task serves the reads that have to confirm with the leader that this member is up to
-        // date.
+        // Spawn the task that serves linearizable reads, which have to confirm with the leader that
+        // this member is up to date.
         tokio::spawn(read_index::run_read_index_rounds(
             node.clone(),
             read_waiters,
@@ -132,7 +132,8 @@ impl RaftNode {
         })
     }
 
-    /// Gets Raft going. `founders` is empty for a member that joined a running cluster.
+    /// Gets Raft going. `founders` are the members that start a new cluster together; the map is
+    /// empty for a member that joined a running cluster.
     async fn resume_or_bootstrap(&self, founders: BTreeMap<MemberId, RaftMember>) -> Result<()> {
         let is_initialized = self
             .inner
@@ -260,8 +261,8 @@ async fn resolve_new_identity(
     connector: &PeerConnector,
     listeners: &[ConnectionListener],
 ) -> Result<MemberBootstrapRecord> {
-    // This call also checks `--initial-cluster` against this member's flags, so it comes first even
-    // for a joining member, which does not use the result.
+    // `own_id_and_initial_members` also checks `--initial-cluster` against this member's flags, so
+    // it runs even for a joining member, which does not use the result.
     let (own_id, members) = own_id_and_initial_members(config)?;
     if config.bootstrap == InitialClusterState::Existing {
         return fetch_identity_from_peers(config, connector).await;

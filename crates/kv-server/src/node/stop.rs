@@ -38,8 +38,9 @@ struct VoterProgress {
 
 impl RaftNode {
     /// Stops the member. A leader first tries to transfer leadership, and waits briefly until the
-    /// requests that peers forwarded to it are answered. Without an answer, a peer could neither
-    /// confirm nor repeat a change, which the new leader may still commit.
+    /// requests that peers forwarded to it are answered. A peer that gets no answer cannot tell its
+    /// client whether a write succeeded, and cannot repeat it, because the new leader may still
+    /// commit it.
     pub async fn stop(&self) {
         if self.is_leader() {
             self.resign_and_drain_requests().await;

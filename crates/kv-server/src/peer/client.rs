@@ -58,8 +58,8 @@ pub(in super::super) struct PeerConnectionPool {
     connector: PeerConnector,
     cluster_id: u64,
     own_id: MemberId,
-    /// The place of the connection for each member and purpose. Each slot has its own lock, so that
-    /// connecting to one member does not hold up calls to the others.
+    /// The connection for each member and purpose. Each has its own lock, so that connecting to one
+    /// member does not hold up calls to the others.
     slots: Mutex<HashMap<(MemberId, PeerConnectionPurpose), Arc<ConnectionSlotMutex>>>,
     /// The known peer URLs of each member.
     peer_urls: Mutex<HashMap<MemberId, Vec<String>>>,
@@ -172,7 +172,8 @@ impl PeerConnectionPool {
         }
 
         // No URL worked. `Stranger` means that the peer does not have this member in its member
-        // list. Any other refusal clears that record, and a network error leaves it as it is.
+        // list, which is noted in `rejected_by`. Any other refusal removes that note, and a network
+        // error leaves it as it is.
         if let ConnectError::Refused(reason) = &last_error {
             tracing::warn!("member {peer:x} refuses the connection: {reason}");
             if *reason == HandshakeRejectionReason::Stranger {
