@@ -36,7 +36,8 @@ pub const SHARED_QUOTA_CHAIN: &str = "shared";
 const CONNTRACK_TIME_WAIT_SECS: u32 = 120;
 const TIME_WAIT_MINUTES: u32 = CONNTRACK_TIME_WAIT_SECS / 60;
 
-/// A tenant's default burst is one of this many equal parts of the conntrack table.
+/// By default, a tenant may open as many connections at once as fill one of this many equal parts
+/// of the conntrack table.
 const BURSTS_PER_TABLE: u32 = 8;
 
 /// The size of each family's shared quota, as a multiple of a tenant's default burst: three eighths

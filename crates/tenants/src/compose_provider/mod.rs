@@ -67,7 +67,7 @@ pub fn ensure_service_network_objects(
             Some(record) => clean_up_interrupted_command(ctx, updater, record, declared)?,
             None => None,
         };
-        // A service that is still there with other options gets an edit, instead of a plain `up`.
+        // If the service exists with other options, change its objects to match the new ones.
         if let Some(existing) = &existing
             && has_changed_options(existing, declared)
         {
@@ -100,8 +100,8 @@ fn clean_up_interrupted_command(
         return Ok(Some(record));
     }
 
-    // The options differ. Take an unfinished service down first, and then undo any killed edit of
-    // what remains.
+    // The options differ. If the service's `up` or `down` did not complete, take it down first.
+    // Then undo any interrupted change of options in what remains.
     let remaining = if record.is_unfinished() {
         take_down_unfinished_service(ctx, &record)?
     } else {
@@ -113,7 +113,8 @@ fn clean_up_interrupted_command(
     edit::restore_options_after_killed_edit(ctx, updater, record).map(Some)
 }
 
-/// Removes what an unfinished service has left. Returns its record if an object is still in use.
+/// Removes what a service has left whose `up` or `down` did not complete. Returns its record if an
+/// object is still in use.
 fn take_down_unfinished_service(
     ctx: &Context,
     record: &ComposeServiceRecord,
@@ -135,8 +136,8 @@ pub fn undo_interrupted_edit(
     let _lock = lock_all_claims_on_host(ctx)?;
     let record =
         find_service_or_reject_other_netns(ctx, &listed_record.project, &listed_record.service)?;
-    // Under the lock, the edit may turn out to have ended. Also skip an unfinished service, which
-    // has no working state to return to.
+    // Under the lock, the change of options may turn out to have ended. Also skip a service whose
+    // `up` or `down` did not complete, because it has no working state to return to.
     let Some(record) = record.filter(|record| record.edit.is_some() && !record.is_unfinished())
     else {
         return Ok(false);
@@ -347,8 +348,8 @@ pub(super) fn find_claimed_bridge(
     Ok(existing.map(|existing| ObservedBridge {
         index: existing.link.index,
         is_created_by_netpipe: linux_bridge::is_created_by_netpipe(&existing.link)
-            // A bridge that a killed command has created but not yet marked counts as netpipe's
-            // too.
+            // A bridge that a killed command has created but not yet given netpipe's link alias
+            // counts as netpipe's too.
             || linux_bridge::is_half_created(ctx, &existing.link, &claim.name),
         is_permanent: existing.link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK),
         addresses: existing
@@ -370,8 +371,8 @@ pub(super) fn is_ifname_used_on_host(ctx: &Context, name: &IfName) -> Result<boo
 
 /// Returns whether the existing bridge is the very one that was created for this service.
 ///
-/// The user may have deleted that bridge and created another with the same name. The mark that
-/// netpipe puts on a bridge does not name the service, so the interface index and the boot ID
+/// The user may have deleted that bridge and created another with the same name. The label by which
+/// netpipe recognises its bridges does not name the service, so the interface index and the boot ID
 /// decide.
 pub(super) fn is_bridge_created_by_service(
     ctx: &Context,
@@ -387,7 +388,8 @@ pub(super) fn is_bridge_created_by_service(
         return Ok(true);
     }
 
-    // An `up` or an edit that was killed may have created the bridge without recording its index.
+    // An `up` that was killed, whether it was the first or changed the options, may have created
+    // the bridge without recording its index.
     let is_up_unfinished = record.state == RecordState::Pending || record.edit.is_some();
     let is_index_unrecorded = claim.index == UNKNOWN_INDEX && is_up_unfinished;
     // An interface index identifies a bridge just within one boot, so both have to match.

@@ -49,8 +49,8 @@ pub struct ComposeUpOutcome {
     pub mtu: Option<u32>,
 }
 
-/// Creates a service's missing objects, and rolls back on failure. The caller must hold the claims
-/// lock.
+/// Creates a service's missing objects, and rolls back on failure. The caller must hold the lock
+/// from `lock_all_claims_on_host`.
 pub(super) fn create_missing_network_objects(
     ctx: &Context,
     existing: Option<&ComposeServiceRecord>,
@@ -102,8 +102,8 @@ fn warn_if_auto_addresses_may_collide(ctx: &Context, declared: &DeclaredNetworkR
     }
 }
 
-/// Creates the objects that an edit adds, and commits the edit. On failure, the caller undoes the
-/// edit.
+/// Creates the objects that a service's changed options add, and commits those options. On failure,
+/// the caller undoes the change.
 pub(super) fn create_objects_and_commit_edit(
     ctx: &Context,
     existing: &ComposeServiceRecord,
@@ -150,8 +150,8 @@ pub(super) fn build_bridge_request(
     })
 }
 
-/// Builds the service's record, whose claims say which objects are to be created. First recreates a
-/// missing bridge that belongs to another user.
+/// Builds the service's record, which says for each object whether it is created for this service.
+/// First recreates the bridge if it is missing but was set up by something other than this service.
 fn restore_bridge_and_build_record(
     ctx: &Context,
     existing: Option<&ComposeServiceRecord>,
@@ -197,7 +197,7 @@ fn restore_bridge_and_build_record(
     }
     if let Some(spec) = &declared.tunnel {
         let claim = existing.and_then(|existing| existing.tunnel.as_ref());
-        // Check a tunnel's VLANs just when the service claims the tunnel for the first time.
+        // Check a tunnel's VLANs only the first time that the service declares the tunnel.
         if claim.is_none() && declared.network.is_some() {
             tunnels::reject_tagged_only_trunk(ctx, spec)?;
         }
@@ -223,7 +223,8 @@ fn build_tunnel_claim(
 }
 
 /// Recreates the bridge if a reboot has removed it, unless it was created for the service of
-/// `service_record`. Otherwise the service would claim to have created another user's bridge.
+/// `service_record`. If the bridge stayed missing, the service would count as its creator, and
+/// `down` could remove a bridge that something else has set up.
 fn recreate_bridge_of_other_user(
     ctx: &Context,
     service_record: Option<&ComposeServiceRecord>,
@@ -257,8 +258,8 @@ fn build_bridge_claim(
         index: UNKNOWN_INDEX,
     };
 
-    // A missing bridge is about to be created for this service. For an existing one, its origin
-    // decides.
+    // A missing bridge is about to be created for this service. For an existing one, it depends on
+    // who created it.
     match super::find_claimed_bridge(ctx, &claim)? {
         None => claim.created = true,
         Some(observed) => {
@@ -272,8 +273,8 @@ fn build_bridge_claim(
 /// Returns whether an existing bridge was created for the service `existing`, or was created
 /// automatically for an attachment.
 ///
-/// An automatic bridge becomes permanent, as with `netpipe bridge add`, and then counts as created
-/// by the service.
+/// A bridge that was created automatically becomes permanent, as with `netpipe bridge add`, and
+/// then counts as created by the service.
 fn counts_as_created_by_service(
     ctx: &Context,
     existing: Option<&ComposeServiceRecord>,
@@ -288,7 +289,7 @@ fn counts_as_created_by_service(
     Ok(observed.is_created_by_netpipe && !observed.is_permanent)
 }
 
-/// One run of `up`, after the service's claims have been recorded.
+/// One run of `up`, after the service's record has been written.
 struct UpOperation<'a> {
     ctx: &'a Context,
     /// The result so far. Its record is a working copy, which is not stored before the commit or
@@ -346,8 +347,8 @@ impl<'a> UpOperation<'a> {
         self.ctx.interrupt.fail_if_interrupted()
     }
 
-    /// Creates or completes the claimed bridge. An existing bridge that no Compose service created
-    /// is only checked.
+    /// Creates or completes the service's bridge. An existing bridge that no Compose service
+    /// created is only checked.
     fn ensure_bridge(&mut self, declared_bridge: &ProviderBridge) -> Result<()> {
         let Some(claim) = self.outcome.record.bridge.clone() else {
             return Ok(());
@@ -477,8 +478,8 @@ impl<'a> UpOperation<'a> {
             // finished.
             && claim.index != UNKNOWN_INDEX
         {
-            // A bridge that existed before and is still automatic belongs to its attachments, so do
-            // not remove it.
+            // A bridge that was created for attachments, and has not been made permanent, still
+            // belongs to them, so do not remove it.
             let observed = super::find_claimed_bridge(&ctx, claim)?;
             if observed.is_some_and(|bridge| !bridge.is_permanent) {
                 claim.created = false;

@@ -81,7 +81,8 @@ pub(super) fn count_connections_blocking_host_drain(
 }
 
 /// Returns how many connections of one container the drain waits for: all but the idle ones of
-/// proxies. `tracked` is conntrack's count, if the container is a backend.
+/// proxies, the clients that use netpipe's discovery API. `tracked` is conntrack's count, if the
+/// container is a backend.
 fn count_awaited_connections(
     connections: &[ClientConnection],
     tracked: Option<&BackendConnectionCounts>,
@@ -176,7 +177,8 @@ fn visit_drain_relevant_tcp_sockets(
     Ok(())
 }
 
-/// Returns whether the container is a proxy. Its listing is what discovery records about it.
+/// Returns whether the container finds its servers through netpipe's discovery API, as a reverse
+/// proxy such as Traefik does.
 fn uses_discovery(attachment: &AttachmentRecord) -> bool {
     attachment
         .listing

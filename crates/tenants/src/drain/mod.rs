@@ -82,8 +82,8 @@ fn write_host_drain_and_converge(
     let key = keys::drained_host_key(host);
 
     let Some(write) = write_drain_record(ctx, kv, &key, update)? else {
-        // Converge although the record is unchanged: an earlier command may have been killed after
-        // writing the record but before updating the routers.
+        // Update the routers although the record is unchanged: an earlier command may have been
+        // killed after writing the record but before updating the routers.
         converge(ctx, ConvergeScope::Services)?;
         return Ok(false);
     };

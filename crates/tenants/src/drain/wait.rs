@@ -40,13 +40,13 @@ const CONNECTION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// resolve `tasks.NAME`, the DNS name for the healthy backends of the service NAME.
 pub const PROXY_GRACE_PERIOD: Duration = Duration::from_secs(4);
 
-/// The maximum number of backends that a message lists by name.
+/// The maximum number of containers or clients that a message lists by name.
 const MAX_NAMES_IN_MESSAGE: usize = 5;
 
 /// The backends of a host, and how their services are affected when the host is drained.
 ///
-/// For a host that runs the service's backend `api-2`, and a container `docs` that just discovery
-/// lists:
+/// For a host that runs the service's backend `api-2`, and a container `docs` that is no backend
+/// but is listed in discovery:
 ///
 /// - `backends` has `api-2`.
 /// - `awaited` has `api-2` and `docs`.

@@ -105,8 +105,8 @@ fn plan_exit_table_changes(
         .collect();
     let flow_deletion = plan_stale_flow_deletion(managed_networks, exits, &changed_elements);
 
-    // The exit table's change names no subnets whose tracked connections must go. `flow_deletion`
-    // covers that.
+    // Pass no subnets whose conntrack entries the table's change should delete, because
+    // `flow_deletion` deletes the stale ones.
     let translated_subnets = Vec::new();
     let table_change = match desired {
         Some(table) => nft_diff::plan_table_change(
@@ -122,8 +122,9 @@ fn plan_exit_table_changes(
     Ok(table_change.into_iter().chain(flow_deletion).collect())
 }
 
-/// Returns `src_valid_mark` for each link through which a tenant's IPv4 traffic must leave. Without
-/// it, `rp_filter` would ignore the fwmark and look up the reverse path in the main table.
+/// Returns the sysctl `src_valid_mark` for each link through which a tenant's IPv4 traffic must
+/// leave. Without it, `rp_filter` would ignore the fwmark and look up the reverse path in the main
+/// table.
 fn list_required_sysctls(exits: &[ResolvedExit]) -> BTreeMap<String, IfName> {
     let mut sysctls = BTreeMap::new();
     for exit in exits.iter().filter(|exit| exit.address.is_ipv4()) {
