@@ -134,8 +134,8 @@ impl LocalOverlayConfig {
         }
     }
 
-    /// Returns a VXLAN link of the overlay. The routed link and the probe link, which are
-    /// recognised by `name`, do not learn MACs; a layer 2 link does.
+    /// Returns a VXLAN link between the fabric's hosts. The routed link and the probe link, which
+    /// are recognised by `name`, do not learn MACs; a layer 2 link does.
     pub fn desired_vxlan(
         &self,
         name: IfName,

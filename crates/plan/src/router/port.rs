@@ -17,9 +17,9 @@ use netpipe_sys::route::static_route::StaticRoute;
 /// Returns the configuration of the router's port for a container with `addresses`, in a network
 /// with `gateways`.
 ///
-/// The port also gets the gateway addresses of the container's subnets. IPv6 answers only for
-/// addresses of the receiving link, and ARP and ICMP errors should come from the address that the
-/// container knows.
+/// The port also gets the gateway addresses of the container's subnets. IPv6 neighbour discovery
+/// answers only for addresses of the receiving link, and ARP and ICMP errors should come from the
+/// address that the container knows.
 ///
 /// In a layer 2 network, the port only joins the network's `bridge` and is set up.
 pub fn desired_objects_for_container_port(

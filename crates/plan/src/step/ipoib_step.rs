@@ -1,5 +1,6 @@
 //! Steps for a child interface of an InfiniBand NIC. netpipe cannot choose its hardware address, so
-//! until it has an owner mark it is identified by its name, kind and parent NIC.
+//! until netpipe has set the link's alias (the owner mark), the link is identified by its name,
+//! kind and parent NIC.
 
 use crate::step::shell_command::netns_path_from_nsenter;
 use netpipe_spec::{IfName, IpoibOptions};

@@ -276,8 +276,9 @@ impl Step {
         }
     }
 
-    /// Creates a step that sets the owner mark on a link that has no alias. For a link that was
-    /// created in its mark's interface group, use `new_mark_created_link`.
+    /// Creates a step that gives a link without an alias the alias `mark`, by which netpipe
+    /// recognises its own links. For a link that was created in its mark's interface group, use
+    /// `new_mark_created_link`.
     pub fn new_set_owner_mark(side: NetnsSide, name: &IfName, mark: String) -> Self {
         Self::SetAlias {
             side,
@@ -297,8 +298,8 @@ impl Step {
         }
     }
 
-    /// Creates a step that sets the owner mark on a link that was created in that mark's interface
-    /// group.
+    /// Creates a step that gives a link the alias `mark`, and takes the link out of the interface
+    /// group that has identified it as netpipe's since its creation.
     pub fn new_mark_created_link(side: NetnsSide, name: &IfName, mark: String) -> Self {
         let name = name.clone();
         Self::Nic(NicSubinterfaceStep::Mark { side, name, mark })
