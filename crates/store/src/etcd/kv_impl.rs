@@ -132,7 +132,7 @@ impl Kv for EtcdKv {
 
 impl EtcdKv {
     fn current_revision(&self) -> KvResult<Revision> {
-        // Any read reports the revision. This is the smallest valid key.
+        // Any read reports the revision, so read the smallest valid key.
         let request = RangeRequest::for_key("\0");
         Ok(self.range(&request)?.revision)
     }

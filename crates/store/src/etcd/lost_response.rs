@@ -135,7 +135,8 @@ impl<'a> TxnWithCommitMarker<'a> {
             marker.add_to_branch(&mut txn.success, SUCCESS_SUFFIX);
             marker.add_to_branch(&mut txn.failure, FAILURE_SUFFIX);
 
-            // A fenced transaction runs its failure branch, so that branch must not write.
+            // Once the fence key exists, the added compare fails and the failure branch runs, so
+            // that branch must not write.
             let can_fence = has_room(&txn.compares) && !has_write(&original.failure);
             if can_fence {
                 txn.compares.push(Compare::key_missing(marker.fence_key()));

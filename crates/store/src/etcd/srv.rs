@@ -88,7 +88,7 @@ fn lookup_srv_targets(name: &str) -> Result<Vec<String>> {
         }
     }
 
-    // Every server has answered, and each with a refusal, so there are no such records.
+    // If every server has refused the query, assume that there are no such records.
     if refused && last_error.is_none() {
         return Ok(Vec::new());
     }

@@ -221,7 +221,8 @@ impl TransportInner {
         &self,
         connection: &mut ConnectionState,
     ) -> std::result::Result<Channel, Status> {
-        // After the first attempt, the certificates or the members may have been replaced.
+        // Reload the endpoints on every attempt but the first, because the certificates or the
+        // members may have been replaced.
         let reloaded = if connection.has_dialled {
             (self.reload_endpoints)().ok()
         } else {
