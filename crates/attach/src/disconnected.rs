@@ -22,7 +22,7 @@ use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, agent};
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{NetworkName, Target};
+use netpipe_spec::{IfName, NetworkName, Target};
 use netpipe_sys::netns::other_netns;
 
 /// A running target that netpipe has evicted from a network, as stored in a marker file.
@@ -36,6 +36,8 @@ pub struct TargetMissingItsNetwork {
     netns_cookie: u64,
     /// The engine that connects the container at each start, such as `docker`, if any.
     engine: Option<String>,
+    /// The interface that was removed. `None` in a marker that an older netpipe wrote.
+    ifname: Option<IfName>,
 }
 
 impl TargetMissingItsNetwork {
@@ -43,6 +45,14 @@ impl TargetMissingItsNetwork {
     /// engine connects the container when it starts.
     pub fn format_restart_command(&self) -> Option<String> {
         Some(format!("{} restart {}", self.engine.as_ref()?, self.target))
+    }
+
+    /// Returns whether a detach of `name`, which has removed interfaces in `left_networks`, shows
+    /// that the user wants the target out of this marker's network. `name` may be the network's.
+    fn is_dismissed_by(&self, name: &IfName, left_networks: &[&NetworkName]) -> bool {
+        self.ifname.as_ref().is_none_or(|ifname| ifname == name)
+            || self.network.as_str() == name.as_str()
+            || left_networks.contains(&&self.network)
     }
 }
 
@@ -67,6 +77,7 @@ pub(crate) fn write_eviction_marker(
         reason,
         netns_cookie: record.netns_cookie,
         engine: find_connecting_engine(record).map(str::to_owned),
+        ifname: Some(record.owner.ifname.clone()),
     };
 
     let directory = eviction_markers_dir_path(ctx);
@@ -139,12 +150,60 @@ pub fn list_still_disconnected(ctx: &Context) -> Result<Vec<TargetMissingItsNetw
     Ok(disconnected)
 }
 
-/// Deletes a target's marker files. Called when the user detaches the target on purpose.
-pub(crate) fn delete_eviction_markers(ctx: &Context, target: &Target) -> Result<()> {
-    for (path, marker) in read_eviction_markers(ctx) {
-        if marker.target == *target {
+/// Deletes a target's marker files after a detach on purpose, which has removed the attachments
+/// `removed`. If the detach was limited to `ifname`, the markers of other interfaces stay.
+pub(crate) fn delete_eviction_markers(
+    ctx: &Context,
+    target: &Target,
+    ifname: Option<&IfName>,
+    removed: &[AttachmentRecord],
+) -> Result<()> {
+    let markers = read_eviction_markers(ctx);
+    if markers.is_empty() {
+        return Ok(());
+    }
+
+    // `target` may be a container's id, whereas a marker has the name. The eviction may have
+    // removed the last record that connects the two, so the target itself is looked up.
+    let lookup = ctx.resolve_target(target, None);
+    let canonical_name = lookup.as_ref().map_or(target, |resolved| &resolved.target);
+    let left_networks: Vec<_> = removed
+        .iter()
+        .filter_map(|record| record.network.as_ref())
+        .collect();
+
+    for (path, marker) in markers {
+        let is_of_target = marker.target == *target || marker.target == *canonical_name;
+        if is_of_target && ifname.is_none_or(|name| marker.is_dismissed_by(name, &left_networks)) {
             file::remove_if_exists(&path)?;
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn detaching_another_interface_keeps_the_marker() {
+        let shop: NetworkName = "shop".parse().unwrap();
+        let lab: NetworkName = "lab".parse().unwrap();
+        let name = |text: &str| text.parse::<IfName>().unwrap();
+        let marker = TargetMissingItsNetwork {
+            target: Target::Container("web".into()),
+            network: shop.clone(),
+            reason: String::new(),
+            netns_cookie: 1,
+            engine: None,
+            ifname: Some(name("eth1")),
+        };
+
+        assert!(!marker.is_dismissed_by(&name("eth2"), &[&lab]));
+        assert!(!marker.is_dismissed_by(&name("eht1"), &[]));
+        assert!(marker.is_dismissed_by(&name("eth1"), &[]));
+        assert!(marker.is_dismissed_by(&name("shop"), &[]));
+        // After the eviction, the target has joined the network again as `eth3`.
+        assert!(marker.is_dismissed_by(&name("eth3"), &[&shop]));
+    }
 }

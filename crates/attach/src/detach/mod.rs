@@ -110,8 +110,12 @@ fn detach_selected_links(
     }
 
     // If netpipe itself had disconnected the container, a marker file makes `netpipe status` report
-    // that. The user now wants the container detached, so delete the marker.
-    crate::disconnected::delete_eviction_markers(ctx, target)?;
+    // that. Delete the markers of the interfaces that the user now wants detached.
+    let selected_ifname = match selector {
+        InterfaceSelector::Named(ifname) => Some(ifname),
+        InterfaceSelector::Only | InterfaceSelector::All => None,
+    };
+    crate::disconnected::delete_eviction_markers(ctx, target, selected_ifname, &outcome.removed)?;
     if outcome.removed.is_empty() {
         reject_mistyped_names(ctx, target, selector)?;
         outcome.others = list_target_ifnames(ctx, target)?;
