@@ -155,3 +155,23 @@ fn what_a_server_gave_is_no_part_of_the_file() {
     run("apply", &export, &[]).status(0).stdout_has("1 added");
     assert_eq!(host.netpipe("export").status(0).out, export);
 }
+
+#[test]
+fn a_plan_has_each_vlan_of_one_nic() {
+    if !needs("vlan") || !needs("macvlan") {
+        return;
+    }
+    let host = Host::new();
+    let _blue = host.add_container("blue");
+    host.sh("ip link add nic0 type veth peer name lan0 && \
+         ip link set lan0 up && ip link set nic0 up");
+    let path = host.directory().join("t.yaml");
+    let file = "version: 1\nattachments:\n  netns:blue:\n    \
+                - {link: nic0, vlan: 10, address: 10.1.0.5/24, ifname: eth1}\n    \
+                - {link: nic0, vlan: 20, address: 10.2.0.5/24, ifname: eth2}\n";
+    std::fs::write(&path, file).unwrap();
+    host.netpipe(["plan", "-f", path.to_str().unwrap()])
+        .status(0)
+        .stdout_has("name nic0.10 type vlan")
+        .stdout_has("name nic0.20 type vlan");
+}

@@ -76,8 +76,8 @@ impl HostLinksAndNetworks {
             .push((AttachPointKey::new(request), point_and_rules));
     }
 
-    /// Resolves a request's link like `AttachPointAndMissingRules::resolve`, and caches the result.
-    /// On a cache miss, also warns if a firewall blocks the bridge.
+    /// Resolves a request's link like `AttachPointAndMissingRules::resolve`, and caches the result
+    /// unless it is on a NIC. On a cache miss, also warns if a firewall blocks the bridge.
     pub fn resolve_link_cached(
         &mut self,
         ctx: &Context,
@@ -94,8 +94,11 @@ impl HostLinksAndNetworks {
         let point_and_rules =
             AttachPointAndMissingRules::resolve(ctx, host, request, earlier_lookup)?;
         self.warn_if_firewall_blocks(ctx, request, &point_and_rules);
-        self.attach_points
-            .push((cache_key, point_and_rules.clone()));
+        // An attach point on a NIC includes the request's VLAN links, and the key has no VLAN IDs.
+        if !point_and_rules.is_on_nic() {
+            self.attach_points
+                .push((cache_key, point_and_rules.clone()));
+        }
         Ok(point_and_rules)
     }
 
