@@ -30,8 +30,8 @@ use netpipe_context::{Context, StoreAccessMode};
 use netpipe_plugins::docker::mirrored_network;
 use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::{
-    AccessLists, NetworkAddOptions, NetworkName, NetworkRequest, NetworkSpec, TenantName,
-    comma_list_or_dash,
+    AccessLists, IfName, NetworkAddOptions, NetworkName, NetworkRequest, NetworkSpec, TenantName,
+    comma_list_or_dash, has_ovs_prefix,
 };
 use netpipe_tenants::exit;
 use netpipe_tenants::ipam::{network, network_defaults};
@@ -477,10 +477,14 @@ impl NetworkAddArgs {
     }
 }
 
-/// Returns whether a link called `name` exists, or the name starts with `br`, so that `attach`
-/// would create it as a bridge.
+/// Returns whether a link called `name` exists, or the name starts with `br` or `ovs`, so that
+/// `attach` would create it as a bridge.
 fn is_named_after_link(name: &str) -> bool {
-    name.starts_with("br") || std::path::Path::new("/sys/class/net").join(name).exists()
+    name.starts_with("br")
+        || name
+            .parse::<IfName>()
+            .is_ok_and(|ifname| has_ovs_prefix(&ifname))
+        || std::path::Path::new("/sys/class/net").join(name).exists()
 }
 
 /// Returns the text that follows the network's name in the output of `network add`.
@@ -590,4 +594,16 @@ fn format_table_row(view: &NetworkView<'_>, show_tenant_columns: bool) -> Vec<St
         ]);
     }
     cells
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_named_after_link;
+
+    #[test]
+    fn a_bridge_that_attach_would_create_counts_as_a_link() {
+        assert!(is_named_after_link("br-missing"));
+        assert!(is_named_after_link("ovs-missing"));
+        assert!(!is_named_after_link("shop-missing"));
+    }
 }
