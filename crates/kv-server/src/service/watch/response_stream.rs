@@ -202,7 +202,7 @@ impl WatchResponseStream {
         if let Some(status) = state.error.take() {
             return Poll::Ready(Err(status));
         }
-        if !state.is_idle() {
+        if state.has_work() {
             return Poll::Ready(Ok(()));
         }
 
@@ -370,7 +370,8 @@ impl WatchResponseStream {
 
     /// Returns the response to a pending progress request. Returns `None` if there is no request,
     /// or events are still outstanding. The request is dropped without a response if no watcher is
-    /// active, or a watcher starts at a future revision.
+    /// active, or a watcher starts at a future revision. A store that cannot be read ends the
+    /// stream.
     fn take_requested_progress(&mut self) -> Option<WatchResponse> {
         if !self.stream.lock_state().progress_requested {
             return None;
@@ -392,11 +393,15 @@ impl WatchResponseStream {
                 .any(|watcher| watcher.spec.start_revision > revision);
             Ok((has_active_watcher && !starts_in_future).then_some(revision))
         });
-        result
-            .ok()
-            .flatten()
+        match result {
             // The answer is for the whole stream, so it has no watcher's id.
-            .map(|revision| self.progress_response(INVALID_WATCH_ID, revision))
+            Ok(revision) => Some(self.progress_response(INVALID_WATCH_ID, revision?)),
+            Err(error) => {
+                // The request is still pending, so `poll_next` would otherwise retry it forever.
+                self.stream.end_with_error(EtcdError::from(error).into());
+                None
+            }
+        }
     }
 
     fn progress_response(&self, watch_id: i64, revision: Revision) -> WatchResponse {

@@ -180,6 +180,13 @@ impl WatchStreamState {
         self.queue.is_empty() && self.unsynced.is_empty()
     }
 
+    /// Returns whether there is a queued item, history to read, or a progress request to answer.
+    /// The task that sends the responses must not wait then, because `wake` does nothing before
+    /// that task has registered its waker.
+    pub fn has_work(&self) -> bool {
+        !self.is_idle() || self.progress_requested
+    }
+
     /// Returns whether any watcher wants periodic progress notifications.
     pub fn has_progress_notify_watcher(&self) -> bool {
         self.watchers
@@ -483,4 +490,19 @@ pub fn estimate_event_bytes(event: &KvEvent) -> usize {
     const KV_METADATA_BYTES: usize = 32;
     let kv_bytes = |kv: &KeyValue| KV_METADATA_BYTES + kv.key.len() + kv.value.len();
     kv_bytes(&event.kv) + event.prev_kv.as_ref().map_or(0, kv_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_progress_request_is_work_for_an_idle_stream() {
+        let mut state = WatchStreamState::default();
+        assert!(!state.has_work());
+
+        state.progress_requested = true;
+        assert!(state.is_idle());
+        assert!(state.has_work());
+    }
 }
