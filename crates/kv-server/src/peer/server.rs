@@ -136,6 +136,8 @@ async fn serve_connection(
     let result = if let Some(reason) = rejection {
         queue_hello_response(&outgoing, &PeerHelloResponse::No(reason.clone())).await?;
         tracing::info!("refused the member {:x}: {reason}", hello.from);
+        // The writer closes the connection only once its queue has no sender left.
+        drop(outgoing);
         Ok(())
     } else {
         let session = PeerSession::accept(handler, &hello, outgoing).await?;

@@ -1,14 +1,17 @@
 //! Tests of the peer client and server together, over real sockets.
 
+use std::io::Read as _;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::Raft;
-use tokio::net::TcpListener;
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::{TcpListener, TcpStream};
 
 use super::client::PeerConnectionPurpose;
+use super::messages::{PeerHello, PeerHelloResponse};
 use super::{
     PeerConnectionPool, PeerRequest, PeerRequestHandler, PeerResponse, frame, serve_peers,
 };
@@ -119,4 +122,44 @@ async fn a_connection_ends_when_a_new_ca_keeps_an_answer_back() {
         tokio::time::timeout(Duration::from_secs(20), stream.receive::<PeerResponse>()).await;
     let error = response.expect("the connection stays open").unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
+}
+
+/// Checks that a rejected connection is closed without waiting for the handshake's timeout. An
+/// older, silent connection serves as the clock: it stays open until that timeout.
+#[tokio::test]
+async fn a_rejected_connection_is_closed_before_the_handshake_timeout() {
+    // The handler gets no request, so it never replaces its CA.
+    let directory = tempfile::tempdir().unwrap();
+    let member = CaRotatingHandler {
+        tls: ReloadingTls::load(create_peer_certs(directory.path())).unwrap(),
+        trusted_ca_path: PathBuf::new(),
+        new_ca_path: PathBuf::new(),
+    };
+    let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let address = tcp.local_addr().unwrap();
+    tokio::spawn(serve_peers(member, ConnectionListener::new(tcp, None)));
+
+    let silent = TcpStream::connect(address).await.unwrap();
+    let mut rejected = TcpStream::connect(address).await.unwrap();
+    let hello = PeerHello::new(CLUSTER_ID + 1, CLIENT_MEMBER_ID, SERVER_MEMBER_ID);
+    let hello_frame = frame::encode(frame::PeerFrameKind::Hello, 0, &hello).unwrap();
+    rejected.write_all(&hello_frame).await.unwrap();
+
+    let receive_until_closed = async {
+        let mut responses: Vec<PeerHelloResponse> = Vec::new();
+        let max_bytes = frame::MAX_HANDSHAKE_BODY_BYTES;
+        while let Some(response) = frame::receive(&mut rejected, max_bytes).await.unwrap() {
+            responses.push(response.decode_body().unwrap());
+        }
+        responses
+    };
+    let responses = tokio::time::timeout(Duration::from_secs(20), receive_until_closed)
+        .await
+        .expect("the rejected connection stays open");
+    assert!(matches!(responses[..], [PeerHelloResponse::No(_)]));
+
+    // The socket from `into_std` is still non-blocking.
+    let read_result = silent.into_std().unwrap().read(&mut [0]);
+    let error = read_result.expect_err("the silent connection was closed first");
+    assert_eq!(error.kind(), std::io::ErrorKind::WouldBlock);
 }
