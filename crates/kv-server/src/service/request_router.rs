@@ -228,7 +228,8 @@ impl Future for RouterResponseFuture {
 }
 
 /// The future of a gRPC call. It counts the call's final status code in the metrics, and replaces
-/// tonic's "too large" error with grpc-go's.
+/// tonic's "too large" error with grpc-go's. A call that is dropped before its response starts
+/// counts as `Canceled`.
 pub struct StatusCountingGrpcCall {
     inner: BoxFuture<RouterHttpResponse, Infallible>,
     /// The counters of the call's method; `None` for an unknown method, or once the call is
@@ -279,6 +280,14 @@ impl Future for StatusCountingGrpcCall {
     }
 }
 
+impl Drop for StatusCountingGrpcCall {
+    fn drop(&mut self) {
+        if let Some(method) = self.method.take() {
+            method.record_handled(Code::Cancelled);
+        }
+    }
+}
+
 /// Converts tonic's error for an oversized message to the code and text that grpc-go, and so etcd,
 /// would return. Returns `None` for other errors.
 pub fn too_large_error_to_grpc_go(status: &Status) -> Option<Status> {
@@ -290,4 +299,32 @@ pub fn too_large_error_to_grpc_go(status: &Status) -> Option<Status> {
     Some(Status::resource_exhausted(format!(
         "grpc: received message larger than max ({size} vs. {limit})"
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use netpipe_store::prometheus::MetricsTextBuilder;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_call_dropped_before_its_response_counts_as_canceled() {
+        let counters = GrpcCallCounters::new();
+        let start_put = |response: GrpcResponseFuture| {
+            StatusCountingGrpcCall::new(response, counters.find_method("/etcdserverpb.KV/Put"))
+        };
+
+        drop(start_put(Box::pin(std::future::pending())));
+        let failing_call = start_put(respond_with_error(Status::unavailable("no leader")));
+        failing_call.await.unwrap();
+
+        let mut builder = MetricsTextBuilder::default();
+        counters.write_metrics(&mut builder);
+        let text = builder.into_string();
+        for code in ["Canceled", "Unavailable"] {
+            let labels = format!(r#"grpc_code="{code}",grpc_method="Put""#);
+            let sample = text.lines().find(|line| line.contains(&labels)).unwrap();
+            assert!(sample.ends_with(" 1"), "{sample}");
+        }
+    }
 }
