@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 
 use crate::checkout::{self, require_env_var};
+use crate::dhcp::server::DhcpLan;
 use crate::support::{Host, RunOutput, TestCommand};
 
 /// The start of both: a place of their own for what they mount, and the file system of a container.
@@ -88,6 +89,18 @@ grep '(10.14.0.5)' seen
 $netpipe list --json >list
 "#;
 
+const LEASED_DNS: &str = r#"
+$netpipe --engine unix:///run/none.sock agent --no-dns >agent.log 2>&1 &
+trap 'kill $!; wait' EXIT
+timeout 60 sh -c "until $netpipe agent status; do sleep 0.1; done"
+podman root network create -d netpipe --interface-name br0 -o mode=unmanaged lan
+podman root run --rm --network lan local/busybox grep nameserver /etc/resolv.conf >seen
+test "$(cat seen)" = 'nameserver 10.9.0.53'
+podman root run --rm --network lan --dns 10.9.0.54 local/busybox grep nameserver /etc/resolv.conf >seen
+test "$(cat seen)" = 'nameserver 10.9.0.54'
+$netpipe list --json >list
+"#;
+
 const CONTAINERD: &str = r#"
 mount -t tmpfs tmpfs /opt
 mkdir -p /opt/cni/bin /etc/cni
@@ -168,6 +181,18 @@ fn a_container_finds_podmans_names_and_the_agents() {
     run_engine_script(
         &Host::new(),
         &script,
+        &require_env_var("NETPIPE_TEST_PODMAN5"),
+    );
+}
+
+#[test]
+fn a_podman_containers_dns_server_replaces_that_of_its_lease() {
+    let lan = DhcpLan::new();
+    let _server =
+        lan.start_dnsmasq("--dhcp-range=10.9.0.50,10.9.0.59,1h --dhcp-option=6,10.9.0.53");
+    run_engine_script(
+        &lan.host,
+        &[PODMAN_SETUP_SCRIPT, LEASED_DNS].concat(),
         &require_env_var("NETPIPE_TEST_PODMAN5"),
     );
 }

@@ -317,6 +317,8 @@ enum DnsServers {
     Configured(Vec<IpAddr>),
     /// netpipe's own server.
     Netpipe(IpAddr),
+    /// The container's `--dns` servers, which Podman applies itself, so the response names none.
+    LeftToPodman,
     /// The servers from the container's DHCP leases, if there are any.
     Leased,
 }
@@ -334,10 +336,11 @@ fn set_up_dns(
         .ips_in_ipam_option(DNS_SERVERS_KEY)
         .unwrap_or_default();
     let has_network_servers = !network_servers.is_empty();
-    let servers = if container_servers.is_empty() {
-        network_servers
-    } else {
+    let has_container_servers = !container_servers.is_empty();
+    let servers = if has_container_servers {
         container_servers
+    } else {
+        network_servers
     };
     if has_network_servers && !netpipe_dns::needs_netpipe_dns(ctx, record) {
         return DnsServers::Configured(servers);
@@ -351,6 +354,7 @@ fn set_up_dns(
     }
     match netpipe_dns::find_usable_netpipe_nameserver(ctx, record) {
         Some(server) => DnsServers::Netpipe(server),
+        None if has_container_servers => DnsServers::LeftToPodman,
         None => DnsServers::Leased,
     }
 }
@@ -594,6 +598,7 @@ fn build_setup_response_json(record: &AttachmentRecord, dns_servers: DnsServers)
     let servers = match dns_servers {
         DnsServers::Configured(servers) => servers,
         DnsServers::Netpipe(server) => vec![server],
+        DnsServers::LeftToPodman => Vec::new(),
         DnsServers::Leased => leases().flat_map(|lease| lease.dns.clone()).collect(),
     };
 
