@@ -88,11 +88,18 @@ impl OvsPortRow {
     /// Converts the port's VLANs to Linux bridge terms. Returns `None` if a Linux bridge cannot
     /// express them, as for a port that carries all VLANs.
     pub fn to_linux_bridge_vlans(&self) -> Option<PortVlans> {
-        let vlans = PortVlans::from(&self.access_or_trunk_vlan()?);
+        let mut vlans = PortVlans::from(&self.access_or_trunk_vlan()?);
         // VLAN 0 in `trunks` stands for untagged frames, which a Linux bridge admits only to a PVID.
         let passes_untagged_without_pvid = self.trunks.contains(&0) && vlans.pvid.is_none();
         if passes_untagged_without_pvid {
             return None;
+        }
+
+        // A `native-tagged` port assigns untagged frames to its native VLAN, but sends that VLAN's
+        // frames with a tag.
+        if self.vlan_mode.as_deref() == Some("native-tagged") {
+            let native = VlanSet::from_iter(vlans.pvid);
+            vlans.add_tagged(&native);
         }
         Some(vlans)
     }
@@ -150,6 +157,20 @@ mod tests {
         OvsPortRow {
             vlan_mode: Some(mode.to_owned()),
             ..port
+        }
+    }
+
+    #[test]
+    fn a_native_tagged_port_sends_its_native_vlan_with_a_tag() {
+        for (mode, expected) in [
+            ("native-tagged", "10,20 tagged, PVID 10"),
+            ("native-untagged", "20 tagged, 10 untagged, PVID 10"),
+        ] {
+            let port = OvsPortRow {
+                tag: Some(10),
+                ..with_mode(trunk_port(&[20]), mode)
+            };
+            assert_eq!(port.to_linux_bridge_vlans().unwrap().to_string(), expected);
         }
     }
 
