@@ -113,7 +113,12 @@ impl OvsPortRow {
         };
 
         match vlan {
-            None => self.tag.is_none() && self.trunks.is_empty(),
+            None => {
+                // The modes `access` and `dot1q-tunnel` confine a port to one VLAN, even if it has
+                // no tag.
+                let is_trunk = is_mode_unset_or(&["trunk", "native-tagged", "native-untagged"]);
+                is_trunk && self.tag.is_none() && self.trunks.is_empty()
+            }
             Some(PortVlanMode::Access(id)) => {
                 self.tag == Some(id.get()) && is_mode_unset_or(&["access"])
             }
@@ -172,6 +177,15 @@ mod tests {
             };
             assert_eq!(port.to_linux_bridge_vlans().unwrap().to_string(), expected);
         }
+    }
+
+    #[test]
+    fn an_access_port_without_a_tag_does_not_carry_all_vlans() {
+        let carries_all = |mode| with_mode(OvsPortRow::default(), mode).matches_vlan_config(None);
+
+        assert!(carries_all("trunk"));
+        assert!(!carries_all("access"));
+        assert!(!carries_all("dot1q-tunnel"));
     }
 
     #[test]
