@@ -120,6 +120,9 @@ main() {
   umask 077
   exec 9>>"$lock"
   ! command -v flock >/dev/null || flock -n 9 || die "another installation is running"
+  # The previous holder may have removed the file since it was opened, and a lock on a removed file excludes nobody.
+  # shellcheck disable=SC3013 # dash, bash and BusyBox have -ef
+  [ ! -e /proc/self/fd/9 ] || [ /proc/self/fd/9 -ef "$lock" ] || die "another installation was running: try again"
   umask 022
   step=prepare
   rm -rf "$stage"

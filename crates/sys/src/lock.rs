@@ -322,7 +322,7 @@ fn has_exclusive_owner(file: File) -> bool {
 }
 
 /// Returns whether `path` still leads to the open `file`, which may have been removed or replaced.
-fn is_file_at_path(file: &File, path: &Path) -> bool {
+pub fn is_file_at_path(file: &File, path: &Path) -> bool {
     let Ok(on_disk) = std::fs::metadata(path) else {
         return false;
     };

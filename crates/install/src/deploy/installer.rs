@@ -22,7 +22,7 @@ use std::io::Write as _;
 use std::net::IpAddr;
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use nix::fcntl::{Flock, FlockArg};
@@ -35,40 +35,59 @@ use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::records::membership::FabricFileName;
 use netpipe_context::{HostGlobalOptions, StoreAccessMode, agent};
 use netpipe_host::setup::{systemd, units};
+use netpipe_sys::lock::is_file_at_path;
 use netpipe_sys::signal::Interrupt;
 
 /// The lock file that prevents concurrent installations. It is in /run because the state directory
 /// may not exist yet.
 const LOCK_FILE: &str = "/run/netpipe-install.lock";
 
-/// The exclusive lock on `LOCK_FILE`. Dropping it removes the file and releases the lock.
+/// The exclusive lock on a lock file. Dropping it removes the file and releases the lock.
 struct InstallLock {
     _lock: Flock<fs::File>,
+    path: PathBuf,
 }
 
 impl InstallLock {
     fn acquire() -> Result<Self> {
-        let mut options = fs::File::options();
-        let file = options
-            .append(true)
-            .create(true)
-            .mode(0o600)
-            .open(LOCK_FILE);
-        let file = file.or_fail_with(|| format!("cannot create `{LOCK_FILE}`"))?;
+        loop {
+            let mut options = fs::File::options();
+            let file = options
+                .append(true)
+                .create(true)
+                .mode(0o600)
+                .open(LOCK_FILE);
+            let file = file.or_fail_with(|| format!("cannot create `{LOCK_FILE}`"))?;
 
+            if let Some(lock) = Self::lock_opened_file(file, Path::new(LOCK_FILE))? {
+                return Ok(lock);
+            }
+        }
+    }
+
+    /// Locks `file`, which was opened at `path`. Returns `None` if the lock's previous holder has
+    /// removed the file since, because a lock on a removed file excludes nobody.
+    fn lock_opened_file(file: fs::File, path: &Path) -> Result<Option<Self>> {
         let lock = Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|_| {
             Error::conflict("another `fabric add` or `fabric upgrade` is changing it").with_hint(
                 "run the command again when that one has finished; after a lost connection, \
                      it stops within a few minutes",
             )
-        });
-        lock.map(|flock| Self { _lock: flock })
+        })?;
+        if !is_file_at_path(&lock, path) {
+            return Ok(None);
+        }
+
+        Ok(Some(Self {
+            _lock: lock,
+            path: path.to_owned(),
+        }))
     }
 }
 
 impl Drop for InstallLock {
     fn drop(&mut self) {
-        let _ = fs::remove_file(LOCK_FILE);
+        let _ = fs::remove_file(&self.path);
     }
 }
 
@@ -340,7 +359,26 @@ fn parse_error_from_stderr(stderr: &str, code: Option<i32>) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use super::parse_error_from_stderr;
+    use std::fs::File;
+
+    use super::{InstallLock, parse_error_from_stderr};
+
+    #[test]
+    fn a_lock_file_that_its_holder_has_removed_grants_no_lock() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("lock");
+        let open = || File::create(&path).unwrap();
+        let lock = |file| InstallLock::lock_opened_file(file, &path);
+
+        let first_holder = lock(open()).unwrap().unwrap();
+        let (removed_file, replaced_file) = (open(), open());
+        drop(first_holder);
+        assert!(lock(removed_file).unwrap().is_none());
+
+        let _second_holder = lock(open()).unwrap().unwrap();
+        assert!(lock(replaced_file).unwrap().is_none());
+        assert!(lock(open()).is_err());
+    }
 
     #[test]
     fn the_error_of_the_installed_program_keeps_its_lines_hints_and_status() {
