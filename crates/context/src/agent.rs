@@ -297,13 +297,13 @@ const NO_BUILTIN_DNS_LOCK: &str = "without-dns";
 /// Takes the locks that the agent holds while it runs. Returns `None` if another agent holds them.
 pub fn try_acquire_agent_locks(state_dir: &Path) -> Result<Option<[PidFileLock; 3]>> {
     let mut locks = Vec::new();
-    for name in [NO_BUILTIN_DNS_LOCK, AGENT_LOCK, NEWER_THAN_0_2_LOCK] {
+    for name in [NO_BUILTIN_DNS_LOCK, NEWER_THAN_0_2_LOCK, AGENT_LOCK] {
         let Some(lock) = lock::try_acquire_pid_lock(state_dir, AGENT_LOCK, name)? else {
             return Ok(None);
         };
         // Each lock goes to the front, so that the locks are released in reverse order.
-        // `NO_BUILTIN_DNS_LOCK` then outlasts `AGENT_LOCK`, and a stopping agent does not look like
-        // one of version 0.4.0, which serves DNS itself.
+        // `AGENT_LOCK` is then never held without the other two, so an agent that is starting or
+        // stopping does not look like an older one.
         locks.insert(0, lock);
     }
     Ok(locks.try_into().ok())
@@ -312,21 +312,25 @@ pub fn try_acquire_agent_locks(state_dir: &Path) -> Result<Option<[PidFileLock; 
 /// Returns whether an agent of version 0.4.0 or earlier is running. Such an agent is its own DNS
 /// server.
 pub fn is_old_agent_serving_dns(state_dir: &Path) -> bool {
-    let is_held = |name| lock::read_pid_lock_holder(state_dir, AGENT_LOCK, name).is_some();
-    let is_old_agent_running = || is_held(AGENT_LOCK) && !is_held(NO_BUILTIN_DNS_LOCK);
-    if !is_old_agent_running() {
-        return false;
-    }
-
-    // Check twice, because the locks of a killed agent are released one by one.
-    std::thread::sleep(Duration::from_millis(5));
-    is_old_agent_running()
+    is_agent_running_without_lock(state_dir, NO_BUILTIN_DNS_LOCK)
 }
 
 /// Returns whether an agent of version 0.2.0 or earlier is running, as happens during an upgrade.
 pub fn is_agent_0_2_or_older_running(state_dir: &Path) -> bool {
+    is_agent_running_without_lock(state_dir, NEWER_THAN_0_2_LOCK)
+}
+
+fn is_agent_running_without_lock(state_dir: &Path, lock_name: &str) -> bool {
     let is_held = |name| lock::read_pid_lock_holder(state_dir, AGENT_LOCK, name).is_some();
-    !is_held(NEWER_THAN_0_2_LOCK) && is_held(AGENT_LOCK)
+    let is_old_agent_running = || is_held(AGENT_LOCK) && !is_held(lock_name);
+    if !is_old_agent_running() {
+        return false;
+    }
+
+    // Check twice, because an agent may exit between the two reads, and the locks of a killed agent
+    // are released one by one.
+    std::thread::sleep(Duration::from_millis(5));
+    is_old_agent_running()
 }
 
 /// Returns the PID of the running agent. Reads the lock file instead of querying the agent, so it
@@ -455,4 +459,24 @@ pub fn call_dns_server_with_retries<T: DeserializeOwned>(
 /// or timeout is ignored.
 pub fn make_dns_server_reload_container(state_dir: &Path, cookie: u64) {
     call_dns_server(state_dir, &DnsControlRequest::Follow(cookie));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_main_lock_is_taken_after_those_that_show_the_version() {
+        for name in [NO_BUILTIN_DNS_LOCK, NEWER_THAN_0_2_LOCK] {
+            let directory = tempfile::tempdir().unwrap();
+            let state_dir = directory.path();
+            let _held_lock = lock::try_acquire_pid_lock(state_dir, AGENT_LOCK, name).unwrap();
+            // Taking and releasing the main lock would remove this file.
+            let main_lock_path = lock::pid_lock_path(state_dir, AGENT_LOCK, AGENT_LOCK);
+            std::fs::write(&main_lock_path, "").unwrap();
+
+            assert!(try_acquire_agent_locks(state_dir).unwrap().is_none());
+            assert!(main_lock_path.exists(), "it was taken before `{name}`");
+        }
+    }
 }
