@@ -221,6 +221,24 @@ fn a_damaged_foreign_or_outdated_file_changes_nothing() {
     assert_eq!((left, scene.host_pids(3)), ([false; 2], Vec::new()));
 }
 
+/// Asserts that the CA's record listed `hosts` as holders when the etcd got the fabric's settings. A restore that is
+/// interrupted there and repeated adds only its own host.
+fn assert_ca_holders_precede_settings(scene: &FabricFixture, hosts: &[&str]) {
+    let get = |arguments: &str| {
+        let line = format!("kv get /netpipe/v1/fabric/{arguments} --endpoints {ETCD_URL}");
+        scene.run_until_ok(STORE_HOST, &line)
+    };
+
+    let settings = get("settings -w json").json();
+    let revision = settings["kvs"][0]["create_revision"].as_i64().unwrap();
+    let ca_record = get(&format!("ca --rev {revision} --print-value-only")).json();
+    let holders = ca_record["holders"].as_array().unwrap();
+    for host in hosts {
+        let node = get(&format!("nodes/{host} --print-value-only")).json();
+        assert!(holders.contains(&node["key"]), "{host}: {ca_record}");
+    }
+}
+
 #[test]
 fn a_fabric_in_an_etcd_gets_its_manager_and_its_data_back() {
     let scene = FabricFixture::new(STORE_HOST);
@@ -246,6 +264,7 @@ fn a_fabric_in_an_etcd_gets_its_manager_and_its_data_back() {
     etcd.kill();
     let mut etcd = start_etcd(&scene);
     scene.netpipe(3, &*restore).status(0);
+    assert_ca_holders_precede_settings(&scene, &["h2", "h3"]);
     scene.start_agent(3);
     scene.await_healthy_with_voters(2, "");
     all.push(scene.start_container(3, "acme", 7));

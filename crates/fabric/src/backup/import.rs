@@ -21,9 +21,9 @@ use crate::admission::JoiningHost;
 use crate::protocol::JoinRequest;
 use netpipe_base::Result;
 use netpipe_context::records::membership::FabricMembership;
-use netpipe_registry::fabric::{self, FabricHosts};
+use netpipe_registry::fabric::{self, FabricHosts, FabricRecord};
 use netpipe_registry::record::encode;
-use netpipe_registry::trust::RemovedHosts;
+use netpipe_registry::trust::{CaRecord, RemovedHosts};
 use netpipe_registry::{Registry, keys, restore_record};
 use netpipe_spec::HexBytes32;
 use netpipe_store::state::MAX_TXN_OPS;
@@ -69,19 +69,17 @@ impl FabricAdminClient {
         }
         self.put_removed_hosts(&contents.removed)?;
 
-        let mut ca_key_holders: Vec<HexBytes32> = own_key.into_iter().collect();
         if store_lacks_fabric {
             self.restore_hosts(contents, local_host)?;
             let backup = contents.backup;
             restore_record::finalize_restored_store(&self.kv, backup.taken, backup.revision)?;
             // Any host may have been a manager since the backup, and so may have the CA's key.
-            let FabricHosts(hosts_by_name) = &contents.hosts;
-            ca_key_holders.extend(hosts_by_name.values().map(|(node, _)| node.key));
+            self.add_ca_key_holders(&membership.fabric, &contents.hosts)?;
         }
 
         self.kv
             .put(&keys::fabric_settings_key(), &encode(&membership.fabric)?)?;
-        self.record_restored_ca(contents.ca, &ca_key_holders)?;
+        self.record_restored_ca(contents.ca, own_key)?;
         self.revoke_removed_managers(&contents.removed)
     }
 
@@ -112,15 +110,25 @@ impl FabricAdminClient {
         Ok(())
     }
 
-    /// Makes the CA with `digest` the one that all hosts must use, and adds `key_holders` to the
+    /// Records that all `hosts` may have the CA's private key. Only for a store that lacks the
+    /// fabric's settings: `update_ca_record` fails there, so no manager can change the record.
+    fn add_ca_key_holders(&self, settings: &FabricRecord, hosts: &FabricHosts) -> Result<()> {
+        let mut record = CaRecord::read(&self.kv, settings)?;
+        let host_keys = hosts.0.values().map(|(node, _)| node.key);
+        record.holders.extend(host_keys);
+        self.kv.put(&keys::ca_record_key(), &encode(&record)?)?;
+        Ok(())
+    }
+
+    /// Makes the CA with `digest` the one that all hosts must use, and adds `key_holder` to the
     /// hosts that may have its private key.
-    fn record_restored_ca(&self, digest: HexBytes32, key_holders: &[HexBytes32]) -> Result<()> {
+    fn record_restored_ca(&self, digest: HexBytes32, key_holder: Option<HexBytes32>) -> Result<()> {
         self.update_ca_record(|record| {
             record.digest = digest;
             // Name no manager as the CA's creator, because the other managers would wait for that
             // one to send them the CA.
             record.maker = None;
-            record.holders.extend(key_holders.iter().copied());
+            record.holders.extend(key_holder);
         })?;
         Ok(())
     }
