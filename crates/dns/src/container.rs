@@ -326,8 +326,8 @@ impl ContainerDnsAttachments {
         Some(upstreams)
     }
 
-    /// Returns the subnets of the container's networks that are not netpipe's, and whose names
-    /// Docker's DNS server may know.
+    /// Returns the subnets of the container's other Docker networks, which netpipe does not manage.
+    /// Docker's DNS server may know the names of containers in those subnets.
     ///
     /// Docker tells a driver nothing about other networks, so this looks for interfaces whose IPv4
     /// addresses netpipe does not know.

@@ -328,8 +328,8 @@ impl Registry<'_> {
         link: &IfName,
         predicate: impl Fn(&AttachmentRecord) -> bool,
     ) -> Result<Vec<AttachmentRecord>> {
-        // Without a local copy there is nothing to search in advance, so the link's attachments are
-        // found through the store's index by link.
+        // If this host keeps no local copy of the records, read all of the link's attachments
+        // through the store's index, and filter them here.
         if self.local_copy.is_none() {
             return Ok(self
                 .attachments_on_link(link)?

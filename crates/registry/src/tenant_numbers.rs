@@ -71,7 +71,7 @@ pub struct UsedOrRetiredTenantNumbers {
     /// The numbers in `spent` that no tenant had at the time `since`, and that are waiting to be
     /// freed.
     cooling: NumberSet,
-    /// When `cooling` was filled, in seconds since 1970.
+    /// When the unused tenant numbers in `cooling` began to wait for reuse, in seconds since 1970.
     since: u64,
 }
 

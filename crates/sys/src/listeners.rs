@@ -109,8 +109,8 @@ pub fn list_ports_bound_to_address(transport: L4Protocol, address: IpAddr) -> BT
         .collect()
 }
 
-/// Returns the addresses of listening sockets. This is faster than listing all bound sockets,
-/// because the kernel skips its large table of bound ports.
+/// Returns the addresses of listening TCP sockets, or of unconnected UDP sockets. For TCP, this is
+/// faster than listing all bound sockets, because the kernel skips its large table of bound ports.
 pub fn list_listen_addresses(transport: L4Protocol) -> Vec<SocketAddr> {
     list_sockets_in_states(transport, 1 << TCP_LISTEN, &|_| true)
         .into_iter()

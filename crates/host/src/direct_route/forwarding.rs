@@ -253,7 +253,8 @@ impl ForwardingPlanner<'_> {
         keys.into_iter().filter_map(read).collect()
     }
 
-    /// Lists the forwarding sysctl of each link, after the global IPv4 sysctl if that is on.
+    /// Lists the forwarding sysctl of each link in `sysctl_link_names`. For IPv4, the list starts
+    /// with the global sysctl if forwarding is on globally.
     fn keys_to_save_per_link(&self) -> Vec<String> {
         let mut keys = Vec::new();
         // The global IPv4 sysctl is saved only if it is on, so its absence from the list means that

@@ -336,8 +336,9 @@ fn correct_destination(destination: &str) -> String {
     }
 }
 
-/// Corrects one word: replaces a keyword's synonym, clears a subnet's host bits, and turns `tcp/80`
-/// into `80/tcp`. Other words only lose their quotes and, except for `net:NAME`, become lower case.
+/// Corrects one word: replaces a keyword's synonym or misspelling, clears a subnet's host bits, and
+/// turns `tcp/80` or `tcp:80` into `80/tcp`. Other words only lose their quotes and, except for
+/// `net:NAME`, become lower case.
 fn correct_keyword_subnet_or_port(written: &str) -> String {
     let written = written.trim_matches(['"', '\'']);
     let lower = written.to_ascii_lowercase();

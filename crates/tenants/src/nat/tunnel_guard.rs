@@ -24,7 +24,7 @@ const TUNNEL_PORTS_SET: &str = "tunnel_ports";
 /// The nftables set with the address, protocol and port of each UDP tunnel's remote ends.
 const TUNNEL_PEERS_SET: &str = "tunnel_peers";
 
-/// The nftables set that contains the GRE protocol number if the host has a GRE tunnel.
+/// The nftables set that contains the GRE protocol number if netpipe has a GRE tunnel on this host.
 const TUNNEL_PROTOCOLS_SET: &str = "tunnel_protocols";
 /// The first bytes of a VXLAN header, and their offset in the UDP packet: the flags, of which only
 /// the I flag is set (RFC 7348 section 5).

@@ -366,9 +366,9 @@ fn docker_network_uses_netpipe_network(
     network: &NetworkRecord,
 ) -> bool {
     if network.spec.is_managed() {
-        // netpipe creates a Docker network for every managed network (one whose gateway netpipe
-        // provides), and that copy must not prevent the original's removal. So count only Docker
-        // networks that declared the network.
+        // netpipe may itself create a Docker network for a network whose gateway it provides, and
+        // `network del` must still succeed then. So count only a Docker network whose own creation
+        // or options asked for this network.
         return docker_network.tenant_network_name().as_ref() == Some(name)
             || network.users.contains(&docker_network.network_user_id());
     }

@@ -44,8 +44,8 @@ pub struct SyncReport {
     pub errors: Vec<Error>,
 }
 
-/// Makes the host match one project's record. A failure for one container is added to the report,
-/// and the work continues.
+/// Makes the host match one project's record. A failure to apply a hook to one container is added
+/// to the report, and the work continues with the other containers.
 pub fn reconcile_compose_project_hooks(ctx: &Context, name: &ComposeName) -> Result<SyncReport> {
     let mut report = SyncReport::default();
     if let Some(mut project) = lock_and_load_project(ctx, name)? {
