@@ -88,7 +88,7 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
             // Collect a stopped container only if it has no attachments. Leftover attachments are
             // reported by the check that compares the records with the kernel.
             ContainerRunState::Stopped if !is_attached => {
-                stopped_names.push(container.name.clone())
+                stopped_names.push(container.name.clone());
             }
             // The container runs, but has neither an interface from netpipe nor a network of the
             // engine.

@@ -229,7 +229,7 @@ pub(super) fn choose_host_ports_and_publish(
             // A container that is starting concurrently may have chosen the same host port. Choose
             // all ports afresh.
             Err(error) if error.kind() == ErrorKind::Conflict && attempts_left > 0 => {
-                mappings_to_reuse = &[]
+                mappings_to_reuse = &[];
             }
             result => return result,
         }

@@ -316,7 +316,7 @@ fn apply_target_plan(
         });
         match result {
             Ok(outcome) => {
-                finished_changes.push((task.change, ChangeResult::Attached(Box::new(outcome))))
+                finished_changes.push((task.change, ChangeResult::Attached(Box::new(outcome))));
             }
             Err(error) => {
                 // A signal that arrives during the rollback must still stop the next target.
