@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use netpipe_base::file::{self, Durability, FileMode};
 use netpipe_base::{Result, ResultExt as _};
+use netpipe_context::targets::listed_names::filter_by_ifname_else_other_fields;
 use netpipe_context::{Context, agent};
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
@@ -45,6 +46,24 @@ impl TargetMissingItsNetwork {
     /// engine connects the container when it starts.
     pub fn format_restart_command(&self) -> Option<String> {
         Some(format!("{} restart {}", self.engine.as_ref()?, self.target))
+    }
+
+    /// Returns the command that deletes this marker, and detaches none of the interfaces that the
+    /// target still has, `attached`. Returns `None` if both the removed interface's name and the
+    /// network's name would select one of those.
+    pub fn format_accept_command(&self, attached: &[AttachmentRecord]) -> Option<String> {
+        let selects_nothing = |name: &IfName| {
+            name.as_str().parse().is_ok_and(|term| {
+                let mut selected = attached.to_vec();
+                filter_by_ifname_else_other_fields(&mut selected, &term);
+                selected.is_empty()
+            })
+        };
+
+        let network_name = self.network.as_str().parse::<IfName>().ok();
+        let mut names = self.ifname.clone().into_iter().chain(network_name);
+        let name = names.find(selects_nothing)?;
+        Some(format!("netpipe detach {} {name}", self.target))
     }
 
     /// Returns whether a detach of `name`, which has removed interfaces in `left_networks`, shows

@@ -83,4 +83,17 @@ fn a_host_without_the_store_enters_no_later_tenant_and_loses_what_has_moved() {
     ] {
         assert!(log.contains(event), "{log}");
     }
+
+    // The command that accepts an eviction spares the interface that has the old one's name by now.
+    scene.run_until_ok(2, "attach netns:alpha-9 br9 10.9.0.9/24");
+    let status = scene.netpipe(2, "status");
+    status
+        .stdout_has("to accept this: netpipe detach netns:again-9 eth1")
+        .stdout_has("to accept this: netpipe detach netns:alpha-9 alpha");
+    scene.run_until_ok(2, "detach netns:again-9 eth1");
+    scene.run_until_ok(2, "detach netns:alpha-9 alpha");
+    assert!(old[0].container.sh("ip -o address").contains("10.9.0.9"));
+    let status = scene.netpipe(2, "status").out;
+    let accept_commands: Vec<_> = status.matches("netpipe detach netns:").collect();
+    assert_eq!(accept_commands.len(), 1, "only `shop-9` is left: {status}");
 }

@@ -225,18 +225,19 @@ pub fn find_disconnected_by_netpipe(ctx: &Context) -> Result<Vec<Finding>> {
             Some(restart) => restart,
             None => format!("netpipe attach {target} net:{network}"),
         };
-        let fix = format!(
-            "add the network again if it is missing, then: {reconnect_command}; to accept this: netpipe \
-             detach {target}"
-        );
-        FindingCode::ContainerDisconnected
+        let mut fix = format!("add the network again if it is missing, then: {reconnect_command}");
+        if let Some(command) = entry.format_accept_command(&ctx.list_target_interfaces(target)?) {
+            fix = format!("{fix}; to accept this: {command}");
+        }
+
+        Ok(FindingCode::ContainerDisconnected
             .finding(target.to_string(), detail)
-            .with_fix(fix)
+            .with_fix(fix))
     };
-    Ok(disconnected::list_still_disconnected(ctx)?
+    disconnected::list_still_disconnected(ctx)?
         .into_iter()
         .map(to_finding)
-        .collect())
+        .collect()
 }
 
 /// Returns the finding for a container that is crashing, has failed, is unhealthy or paused, or has
