@@ -4,8 +4,7 @@
 . "$(dirname "$0")/lib.bash"
 
 # Many guides for ufw and nftables advise these settings. Docker then has no rules from which to learn its bridges.
-a_tenant_reaches_no_network_of_a_docker_without_rules() {
-  local name
+create_host_whose_docker_has_no_rules() {
   create_outside
   host_without_docker h1 192.0.2.1/24
   mkdir h1/etc/docker
@@ -13,6 +12,11 @@ a_tenant_reaches_no_network_of_a_docker_without_rules() {
   start_docker h1
   import_server nginx
   here ip route add default via 192.0.2.254
+}
+
+a_tenant_reaches_no_network_of_a_docker_without_rules() {
+  local name
+  create_host_whose_docker_has_no_rules
   here docker network create earlier
   start_netpipe
   add_network customer
@@ -32,6 +36,28 @@ a_tenant_reaches_no_network_of_a_docker_without_rules() {
   eventually says neighbour "$(address_of in-named)" in-named
   is_kept_from guest "$(address_of in-named)"
   says guest 203.0.113.1 outside
+}
+
+# Both bridges are empty when netpipe writes its rules, and no agent notices their first ports.
+an_empty_bridge_of_docker_is_closed_and_the_users_own_is_open() {
+  create_host_whose_docker_has_no_rules
+  here docker network create -o com.docker.network.bridge.name=backend named
+  here ip link add vms up type bridge
+  here ip address add 10.9.0.1/24 dev vms
+  here netpipe network add customer
+  here netpipe netns add guest
+  here netpipe attach netns:guest net:customer
+
+  serve in-named --network named
+  add_answering_netns vm
+  here ip link add vnet0 up master vms type veth peer name eth0 netns vm
+  here ip -n vm address add 10.9.0.2/24 dev eth0
+  here ip -n vm link set eth0 up
+  here ip -n vm route add default via 10.9.0.1
+
+  eventually shows '^vm ' ask_udp 10.9.0.2 99 here ip netns exec guest
+  eventually shows '^in-named$' here curl -fsS -m 2 "$(address_of in-named)"
+  shows '^no answer$' here ip netns exec guest sh -c "curl -fs -m 2 $(address_of in-named) || echo no answer"
 }
 
 docker_28_decides_what_its_own_networks_allow() {

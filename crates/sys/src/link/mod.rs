@@ -72,6 +72,8 @@ pub struct Link {
     pub peer_netns: Option<i32>,
     /// The interface group (IFLA_GROUP); 0 is the default group.
     pub group: u32,
+    /// The length of the transmit queue, in packets (`txqueuelen` in ip-link(8)).
+    pub tx_queue_len: u32,
 
     // ---- Bridges ----
     /// Whether the spanning tree protocol is on.

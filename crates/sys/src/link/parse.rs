@@ -92,6 +92,7 @@ pub(crate) fn parse_link_message(body: &[u8]) -> Option<Link> {
                 link.has_qdisc = !matches!(strip_trailing_nul(value), b"noqueue" | b"noop");
             }
             libc::IFLA_GROUP => link.group = parse_u32(value)?,
+            libc::IFLA_TXQLEN => link.tx_queue_len = parse_u32(value)?,
             libc::IFLA_LINKINFO => fill_from_linkinfo(&mut link, value),
             libc::IFLA_AF_SPEC => link.ipv6 = find_attribute(value, AF_INET6).is_some(),
             _ => {}

@@ -5,8 +5,9 @@
 //! rules bypass, or may have no rules at all. So netpipe drops such packets itself.
 //!
 //! The hard part is to tell which bridges are the engines', because they can have any name. The
-//! clues are the engine's firewall rules, the bridge's name, the names of its ports, and Podman's
-//! files. Docker 28 and later protects its own bridges, and is called *guarded* here.
+//! clues are the engine's firewall rules, the bridge's name, the names of its ports, its queue
+//! length, and Podman's files. Docker 28 and later protects its own bridges, and is called
+//! *guarded* here.
 //!
 //! Normally the result is a list of blocked bridges. With an *unguarded* Docker, a new Docker
 //! network would be open until that list is next updated. So on such a host the list is turned
@@ -99,9 +100,9 @@ impl EngineBridgeFilter {
             };
 
             // If rules and name reveal no engine, and netpipe has not marked the bridge as its own,
-            // look at the bridge's ports and at Podman's files.
+            // look at the bridge itself and at Podman's files.
             if bridge.may_have_unknown_engine() && !links::has_owner_mark(&link) {
-                if has_docker_veth_port(&mut host, &link)? {
+                if looks_like_docker_bridge(&link, &list_ports(&mut host, &link)?) {
                     bridge.owner = Some(BridgeOwner::UnguardedDocker);
                 } else if podman_bridges.contains(&link.name) {
                     bridge.owner = Some(BridgeOwner::OtherEngine);
@@ -385,10 +386,22 @@ fn is_docker_veth_name(name: &str) -> bool {
     digits.len() == 7 && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-fn has_docker_veth_port(host: &mut NetlinkSocket, bridge: &Link) -> Result<bool> {
-    let ports = link::list_bridge_ports(host, bridge.index)
-        .or_fail_with(|| format!("cannot list the ports of `{}`", bridge.name))?;
-    Ok(ports.iter().any(|port| is_docker_veth_name(&port.name)))
+/// Returns whether a bridge with these `ports` looks like one that Docker has created.
+///
+/// An empty bridge must be recognised too, or its first container would be reachable until the
+/// filter is next updated. Docker creates bridges with a queue length of 0, whereas `ip`, libvirt
+/// and network managers leave the kernel's default of 1000. Other Go programs may use 0 as well, so
+/// that clue counts only while the bridge has no port.
+fn looks_like_docker_bridge(bridge: &Link, ports: &[Link]) -> bool {
+    if ports.is_empty() {
+        return bridge.tx_queue_len == 0;
+    }
+    ports.iter().any(|port| is_docker_veth_name(&port.name))
+}
+
+fn list_ports(host: &mut NetlinkSocket, bridge: &Link) -> Result<Vec<Link>> {
+    link::list_bridge_ports(host, bridge.index)
+        .or_fail_with(|| format!("cannot list the ports of `{}`", bridge.name))
 }
 
 /// Returns whether the host has a bridge of unknown owner, which could only be recognised as
@@ -403,6 +416,28 @@ pub fn has_non_engine_non_netpipe_bridge(ctx: &Context) -> Result<bool> {
 
 #[cfg(test)]
 mod tests {
+    use super::{Link, looks_like_docker_bridge};
+
+    #[test]
+    fn the_queue_length_counts_only_for_an_empty_bridge() {
+        let bridge = |tx_queue_len| Link {
+            tx_queue_len,
+            ..Link::default()
+        };
+        let port = |name: &str| Link {
+            name: name.into(),
+            ..Link::default()
+        };
+
+        assert!(looks_like_docker_bridge(&bridge(0), &[]));
+        assert!(!looks_like_docker_bridge(&bridge(1000), &[]));
+        assert!(!looks_like_docker_bridge(&bridge(0), &[port("vnet0")]));
+        assert!(looks_like_docker_bridge(
+            &bridge(1000),
+            &[port("veth1a2b3c4")]
+        ));
+    }
+
     #[test]
     fn only_dockers_veth_names_are_recognised() {
         assert!(super::is_docker_veth_name("veth1a2b3c4"));
