@@ -38,26 +38,48 @@ a_tenant_reaches_no_network_of_a_docker_without_rules() {
   says guest 203.0.113.1 outside
 }
 
+add_tenant_with_guest() {
+  here netpipe network add customer
+  here netpipe netns add guest
+  here netpipe attach netns:guest net:customer
+}
+
+# Puts a stand-in for a virtual machine, 10.9.0.2, on the bridge `vms`.
+add_answering_vm() {
+  add_answering_netns vm
+  here ip link add vnet0 up master vms type veth peer name eth0 netns vm
+  here ip -n vm address add 10.9.0.2/24 dev eth0
+  here ip -n vm link set eth0 up
+  here ip -n vm route add default via 10.9.0.1
+}
+
 # Both bridges are empty when netpipe writes its rules, and no agent notices their first ports.
 an_empty_bridge_of_docker_is_closed_and_the_users_own_is_open() {
   create_host_whose_docker_has_no_rules
   here docker network create -o com.docker.network.bridge.name=backend named
   here ip link add vms up type bridge
   here ip address add 10.9.0.1/24 dev vms
-  here netpipe network add customer
-  here netpipe netns add guest
-  here netpipe attach netns:guest net:customer
+  add_tenant_with_guest
 
   serve in-named --network named
-  add_answering_netns vm
-  here ip link add vnet0 up master vms type veth peer name eth0 netns vm
-  here ip -n vm address add 10.9.0.2/24 dev eth0
-  here ip -n vm link set eth0 up
-  here ip -n vm route add default via 10.9.0.1
+  add_answering_vm
 
   eventually shows '^vm ' ask_udp 10.9.0.2 99 here ip netns exec guest
   eventually shows '^in-named$' here curl -fsS -m 2 "$(address_of in-named)"
   shows '^no answer$' here ip netns exec guest sh -c "curl -fs -m 2 $(address_of in-named) || echo no answer"
+}
+
+# Other Go programs create bridges with a queue length of 0, as Docker does.
+an_empty_bridge_is_open_on_a_host_without_docker() {
+  create_outside
+  host_without_docker h1 192.0.2.1/24
+  here ip route add default via 192.0.2.254
+  here ip link add vms up txqueuelen 0 type bridge
+  here ip address add 10.9.0.1/24 dev vms
+  add_tenant_with_guest
+
+  add_answering_vm
+  eventually shows '^vm ' ask_udp 10.9.0.2 99 here ip netns exec guest
 }
 
 docker_28_decides_what_its_own_networks_allow() {

@@ -85,10 +85,12 @@ impl EngineBridgeFilter {
         // Identify each bridge's engine, first by the firewall's rules and then by the bridge's
         // name.
         let nat_bridges = Vec::from_iter(nat.gateways.iter().map(|(_, link, _)| link.to_string()));
+        let bridge_links =
+            link::list_bridges(&mut host).or_fail_with(|| "cannot list the bridges".into())?;
+        let has_docker = Path::new("/run/docker.sock").exists()
+            || bridge_links.iter().any(|link| link.name == "docker0");
         let mut bridges = Vec::new();
-        for link in
-            link::list_bridges(&mut host).or_fail_with(|| "cannot list the bridges".into())?
-        {
+        for link in bridge_links {
             let sample_ips = host_subnets.sample_ips_on_link(link.index);
             let mut bridge = HostBridge {
                 name: link.name.clone(),
@@ -102,7 +104,10 @@ impl EngineBridgeFilter {
             // If rules and name reveal no engine, and netpipe has not marked the bridge as its own,
             // look at the bridge itself and at Podman's files.
             if bridge.may_have_unknown_engine() && !links::has_owner_mark(&link) {
-                if looks_like_docker_bridge(&link, &list_ports(&mut host, &link)?) {
+                let ports = list_ports(&mut host, &link)?;
+                if ports.iter().any(|port| is_docker_veth_name(&port.name))
+                    || (has_docker && looks_like_empty_docker_bridge(&link, &ports))
+                {
                     bridge.owner = Some(BridgeOwner::UnguardedDocker);
                 } else if podman_bridges.contains(&link.name) {
                     bridge.owner = Some(BridgeOwner::OtherEngine);
@@ -386,17 +391,15 @@ fn is_docker_veth_name(name: &str) -> bool {
     digits.len() == 7 && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Returns whether a bridge with these `ports` looks like one that Docker has created.
+/// Returns whether a bridge with these `ports` looks like one that Docker has created, but has not
+/// put a container on.
 ///
-/// An empty bridge must be recognised too, or its first container would be reachable until the
-/// filter is next updated. Docker creates bridges with a queue length of 0, whereas `ip`, libvirt
-/// and network managers leave the kernel's default of 1000. Other Go programs may use 0 as well, so
-/// that clue counts only while the bridge has no port.
-fn looks_like_docker_bridge(bridge: &Link, ports: &[Link]) -> bool {
-    if ports.is_empty() {
-        return bridge.tx_queue_len == 0;
-    }
-    ports.iter().any(|port| is_docker_veth_name(&port.name))
+/// Such a bridge must be recognised, or its first container would be reachable until the filter is
+/// next updated. Docker creates bridges with a queue length of 0, whereas `ip`, libvirt and network
+/// managers leave the kernel's default of 1000. Other Go programs may use 0 as well, so that clue
+/// counts only while the bridge has no port, and only on a host with Docker.
+fn looks_like_empty_docker_bridge(bridge: &Link, ports: &[Link]) -> bool {
+    ports.is_empty() && bridge.tx_queue_len == 0
 }
 
 fn list_ports(host: &mut NetlinkSocket, bridge: &Link) -> Result<Vec<Link>> {
@@ -416,7 +419,7 @@ pub fn has_non_engine_non_netpipe_bridge(ctx: &Context) -> Result<bool> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Link, looks_like_docker_bridge};
+    use super::{Link, looks_like_empty_docker_bridge};
 
     #[test]
     fn the_queue_length_counts_only_for_an_empty_bridge() {
@@ -424,18 +427,11 @@ mod tests {
             tx_queue_len,
             ..Link::default()
         };
-        let port = |name: &str| Link {
-            name: name.into(),
-            ..Link::default()
-        };
+        let port = Link::default();
 
-        assert!(looks_like_docker_bridge(&bridge(0), &[]));
-        assert!(!looks_like_docker_bridge(&bridge(1000), &[]));
-        assert!(!looks_like_docker_bridge(&bridge(0), &[port("vnet0")]));
-        assert!(looks_like_docker_bridge(
-            &bridge(1000),
-            &[port("veth1a2b3c4")]
-        ));
+        assert!(looks_like_empty_docker_bridge(&bridge(0), &[]));
+        assert!(!looks_like_empty_docker_bridge(&bridge(1000), &[]));
+        assert!(!looks_like_empty_docker_bridge(&bridge(0), &[port]));
     }
 
     #[test]
