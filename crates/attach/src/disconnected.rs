@@ -169,17 +169,18 @@ pub fn list_still_disconnected(ctx: &Context) -> Result<Vec<TargetMissingItsNetw
     Ok(disconnected)
 }
 
-/// Deletes a target's marker files after a detach on purpose, which has removed the attachments
-/// `removed`. If the detach was limited to `ifname`, the markers of other interfaces stay.
-pub(crate) fn delete_eviction_markers(
+/// Returns the paths of a target's marker files that a detach on purpose makes obsolete. That
+/// detach has removed the attachments `removed`. If it was limited to `ifname`, the markers of
+/// other interfaces are left out.
+pub(crate) fn list_dismissed_markers(
     ctx: &Context,
     target: &Target,
     ifname: Option<&IfName>,
     removed: &[AttachmentRecord],
-) -> Result<()> {
+) -> Vec<PathBuf> {
     let markers = read_eviction_markers(ctx);
     if markers.is_empty() {
-        return Ok(());
+        return Vec::new();
     }
 
     // `target` may be a container's id, whereas a marker has the name. The eviction may have
@@ -191,13 +192,14 @@ pub(crate) fn delete_eviction_markers(
         .filter_map(|record| record.network.as_ref())
         .collect();
 
+    let mut dismissed = Vec::new();
     for (path, marker) in markers {
         let is_of_target = marker.target == *target || marker.target == *canonical_name;
         if is_of_target && ifname.is_none_or(|name| marker.is_dismissed_by(name, &left_networks)) {
-            file::remove_if_exists(&path)?;
+            dismissed.push(path);
         }
     }
-    Ok(())
+    dismissed
 }
 
 #[cfg(test)]

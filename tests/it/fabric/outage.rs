@@ -91,7 +91,12 @@ fn a_host_without_the_store_enters_no_later_tenant_and_loses_what_has_moved() {
         .stdout_has("to accept this: netpipe detach netns:again-9 eth1")
         .stdout_has("to accept this: netpipe detach netns:alpha-9 alpha");
     scene.run_until_ok(2, "detach netns:again-9 eth1");
-    scene.run_until_ok(2, "detach netns:alpha-9 alpha");
+    // A target with the network's name does not make that name a typing mistake.
+    scene.run_until_ok(2, "netns add alpha");
+    scene
+        .netpipe(2, "detach netns:alpha-9 alpha --dry-run")
+        .status(0);
+    scene.netpipe(2, "detach netns:alpha-9 alpha").status(0);
     assert!(old[0].container.sh("ip -o address").contains("10.9.0.9"));
     let status = scene.netpipe(2, "status").out;
     let accept_commands: Vec<_> = status.matches("netpipe detach netns:").collect();

@@ -28,8 +28,9 @@ pub mod select;
 pub use netpipe_context::undo::first_error_with_rest_as_hints;
 
 use crate::change::remove;
+use crate::disconnected::list_dismissed_markers;
 use crate::link::displaced_config::load_shared_sysctl_keys;
-use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_base::{Error, ErrorKind, Result, file};
 use netpipe_context::Context;
 use netpipe_context::hints::spelling;
 use netpipe_context::locks::TargetLock;
@@ -58,6 +59,16 @@ pub enum InterfaceSelector {
     /// The target's only interface. It is an error if the target has several.
     Only,
     All,
+}
+
+impl InterfaceSelector {
+    /// Returns the interface's name, if the user has given one.
+    fn ifname(&self) -> Option<&IfName> {
+        match self {
+            Self::Named(ifname) => Some(ifname),
+            Self::Only | Self::All => None,
+        }
+    }
 }
 
 /// Detaches one or all interfaces of a target. Succeeds if the interface is not attached. Works
@@ -109,16 +120,15 @@ fn detach_selected_links(
         )?);
     }
 
-    // If netpipe itself had disconnected the container, a marker file makes `netpipe status` report
-    // that. Delete the markers of the interfaces that the user now wants detached.
-    let selected_ifname = match selector {
-        InterfaceSelector::Named(ifname) => Some(ifname),
-        InterfaceSelector::Only | InterfaceSelector::All => None,
-    };
-    crate::disconnected::delete_eviction_markers(ctx, target, selected_ifname, &outcome.removed)?;
     if outcome.removed.is_empty() {
         reject_mistyped_names(ctx, target, selector)?;
         outcome.others = list_target_ifnames(ctx, target)?;
+    }
+
+    // If netpipe itself had disconnected the container, a marker file makes `netpipe status` report
+    // that. Delete the markers of the interfaces that the user now wants detached.
+    for marker in list_dismissed_markers(ctx, target, selector.ifname(), &outcome.removed) {
+        file::remove_if_exists(&marker)?;
     }
     Ok(outcome)
 }
@@ -148,6 +158,11 @@ pub(crate) fn reject_mistyped_names(
     target: &Target,
     selector: &InterfaceSelector,
 ) -> Result<()> {
+    // The names of an evicted interface are right, although nothing is attached under them.
+    if !list_dismissed_markers(ctx, target, selector.ifname(), &[]).is_empty() {
+        return Ok(());
+    }
+
     reject_target_as_ifname(ctx, target, selector)?;
     spelling::reject_misspelled_target(ctx, target)
 }
