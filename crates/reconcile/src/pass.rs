@@ -102,13 +102,15 @@ pub fn check_or_repair_scope(
     let total = objects.len();
     let mut outcomes = Vec::with_capacity(total);
     for (index, ObjectWithKind { kind, object }) in objects.into_iter().enumerate() {
+        ctx.interrupt.fail_if_interrupted()?;
         progress(index, total);
         let outcome = check_or_repair_object(ctx, &mut checker, kind, object, should_repair)?;
         outcomes.push(outcome);
     }
     repair_ports_and_bridges_again(ctx, &mut checker, &mut outcomes)?;
 
-    // The bridges' settings come last, because they depend on the other repairs.
+    // The bridges' settings come last, because they depend on the other repairs. A signal is not
+    // checked for here: all objects are done, and their outcomes must be reported.
     if matches!(scope, ReconcileScope::All | ReconcileScope::Host) {
         outcomes.extend(check_or_repair_bridge_settings(
             ctx,
@@ -128,7 +130,6 @@ pub fn check_or_repair_object(
     object: Box<dyn ReconciledObject>,
     should_repair: bool,
 ) -> Result<ObjectReconcileOutcome> {
-    ctx.interrupt.fail_if_interrupted()?;
     let diff = compare_object_with_host(checker, &*object)?;
     // No remedy means that the object matches its record.
     let is_repairable = !matches!(diff.remedy, None | Some(DriftRemedy::Unreadable));

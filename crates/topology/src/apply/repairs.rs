@@ -70,6 +70,7 @@ pub(crate) fn reconcile_object_with_record(ctx: &Context, id: &ObjectId) -> Resu
         return Ok(false);
     };
 
+    ctx.interrupt.fail_if_interrupted()?;
     let error_prefix = format!("cannot repair {}", object.label());
     let should_repair = true;
     let outcome = netpipe_reconcile::check_or_repair_object(
