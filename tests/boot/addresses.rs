@@ -52,7 +52,7 @@ fn dockers_containers_keep_their_addresses() {
         docker run -d --restart always --network own --name own busybox"
     ));
     let all = "docker:linked docker:fixed docker:own";
-    machine.until("netpipe ip list lan | grep 'container own '");
+    machine.until("netpipe ip list lan | grep 'container own$'");
     let before = addresses(&machine, all);
     let is_as_before = || {
         assert_eq!(addresses(&machine, all), before);

@@ -20,12 +20,12 @@ fn the_old_release_attaches_nothing_to_a_network_with_lists() {
         host.command_as(&old, format!("attach netns:web net:{network}"))
             .run()
     };
-    attach("shop").status(1).stderr_has("has version 2");
+    attach("shop").status(1).stderr_has("is of version 2");
     attach("blog").status(0);
     host.sh("ip link add vpn0 type veth peer name vpn1");
     host.netpipe("network add shop --no-in --exit vpn0")
         .status(0);
-    attach("shop").status(1).stderr_has("has version 2");
+    attach("shop").status(1).stderr_has("is of version 2");
     host.netpipe("network add shop --no-exit").status(0);
     attach("shop").status(0);
 }

@@ -428,7 +428,8 @@ fn a_registered_network_and_dockers_macvlan_have_netpipes_addresses() {
     // Docker does not say who asks for this one, and no link of netpipe's tells.
     let line = "network connect --ip 10.109.0.7 far web";
     engine.run_cli(line).status(0);
-    let is_named = |line: &str| line.contains("10.109.0.7") && line.contains("container web of");
+    let is_named =
+        |line: &str| line.contains("10.109.0.7") && line.contains("Docker container web");
     let end = Instant::now() + Duration::from_secs(30);
     while !host.netpipe("ip list").out.lines().any(is_named) {
         assert!(Instant::now() < end, "{}", host.netpipe("ip list").out);
