@@ -29,13 +29,19 @@ use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
 /// which checks the result or retries after a failure.
 const MAX_UPDATE_ATTEMPTS: usize = 16;
 
-/// Updates the notrack table if `steps` may have made it outdated. A failure is only logged,
-/// because VLANs work without the table.
+/// Updates the notrack table if `steps` may have made it outdated.
 pub(crate) fn sync_nft_table_after_vlan_steps(host: &mut NetlinkSocket, steps: &[Step]) {
     let may_be_outdated = steps
         .iter()
         .any(|step| step_may_change_vlan_ports(host, step));
-    if may_be_outdated && let Err(error) = sync_nft_table_with_bridges(host) {
+    if may_be_outdated {
+        sync_nft_table_or_warn(host);
+    }
+}
+
+/// Updates the notrack table. A failure is only logged, because VLANs work without the table.
+pub fn sync_nft_table_or_warn(host: &mut NetlinkSocket) {
+    if let Err(error) = sync_nft_table_with_bridges(host) {
         tracing::warn!("{error}; run `netpipe check --repair`");
     }
 }

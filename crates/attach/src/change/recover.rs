@@ -31,14 +31,14 @@ use netpipe_context::Context;
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::targets::target_state::{self, TargetPresence, TargetState};
 use netpipe_context::undo::first_failed_step_error;
-use netpipe_exec::{Executor, FailedSteps};
+use netpipe_exec::{Executor, FailedSteps, vlan_notrack};
 use netpipe_lookup::ResolvedTarget;
 use netpipe_plan::update::host_side_update_steps;
 use netpipe_plan::{Step, teardown};
 use netpipe_registry::AddressConflict;
 use netpipe_registry::lifecycle::LifecyclePhase;
 use netpipe_registry::record::{AddressRecord, AttachmentRecord};
-use netpipe_spec::{AttachRequest, NetworkName, Target};
+use netpipe_spec::{AttachRequest, LinkKind, NetworkName, Target};
 use netpipe_tenants::ConvergeScope;
 
 /// What crash recovery did with an unfinished record.
@@ -230,8 +230,11 @@ pub fn complete_or_roll_back(
         &open_target.netns_state,
     );
     if drift.is_empty() {
-        // The link is complete, but the killed process may not have updated the tenant's router
-        // yet.
+        // The link is complete, but the killed process may not yet have updated the table of VLAN
+        // ports, or the tenant's router.
+        if record.kind == LinkKind::Bridge {
+            vlan_notrack::sync_nft_table_or_warn(&mut open_target.host_netlink);
+        }
         netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[record]))?;
         return transaction::activate_record(ctx, record).map(AttachmentRecoveryOutcome::Completed);
     }
