@@ -28,34 +28,37 @@ mod manager_candidates;
 mod member_startup;
 mod member_supervisor;
 mod nat_reachability;
+mod own_role;
 mod request_handler;
 mod role_planner;
+mod store_discovery;
+mod store_watches;
 mod wakeups;
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::mpsc::{self, SyncSender};
 use std::time::{Duration, Instant};
 
 use crate::admin::{self, FabricAdminClient};
-use crate::backup::daily::{self, DailyBackupScheduler};
+use crate::backup::daily::DailyBackupScheduler;
 use crate::locate_store::MovedStoreAddressPoller;
 use crate::member_process::{self, MemberProcess};
 use crate::membership_check::RemovalAndCaPoller;
 use crate::underlay::VtepPublisher;
 use crate::{controller_process, listener};
 use netpipe_base::{Error, Result};
-use netpipe_context::records::membership::{FabricFileName, FabricMembership};
+use netpipe_context::records::membership::FabricMembership;
 use netpipe_context::records::removed_hosts;
 use netpipe_context::{HostGlobalOptions, SharedStoreConfig};
 use netpipe_registry::fabric::{FabricHosts, FabricRecord, NodeRecord, VtepRecord};
 use netpipe_registry::keys;
 use netpipe_registry::record::decode;
-use netpipe_store::{KeyRange, KvCache};
+use netpipe_store::KvCache;
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::mesh;
 use request_handler::ControlRequestHandler;
+use store_watches::StoreWatchCaches;
 
 /// The interval between reconcile rounds while the set of managers is changing.
 const BUSY_ROUND_INTERVAL: Duration = Duration::from_millis(100);
@@ -76,8 +79,6 @@ const MIN_PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(100);
 const STARTUP_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long new watches may try to reach the store before this host looks for a newer store.
 const WAIT_BEFORE_DISCOVERY: Duration = Duration::from_secs(1);
-/// How long new watches may try to reach the store before a manager asks whether it was removed.
-const WAIT_BEFORE_REMOVAL_QUERY: Duration = Duration::from_secs(5);
 
 /// The result of a reconcile round.
 struct RoundOutcome {
@@ -91,19 +92,6 @@ struct OwnRecords {
     fabric: FabricRecord,
     node: NodeRecord,
     vtep: VtepRecord,
-}
-
-/// Caches of the fabric's records and, on a manager, of the running agents. They are separate,
-/// because a single watch would also receive all keys between the two prefixes.
-struct StoreWatchCaches {
-    remote: SharedStoreConfig,
-    /// The certificate that the watches connected with. They must reconnect when it is renewed.
-    certificate: String,
-    started: Instant,
-    /// The cache of the fabric's records, including those of its hosts.
-    hosts: KvCache,
-    /// The cache of the running agents. `None` until a manager first needs it.
-    agents: Option<KvCache>,
 }
 
 /// The state that the controller keeps from one reconcile round to the next.
@@ -375,121 +363,6 @@ impl Controller {
         Ok(())
     }
 
-    /// Asks the managers and the other hosts whether the fabric has a newer store, because this
-    /// host cannot rely on the store that it knows. Waits up to `answer_timeout` for the answers.
-    fn ask_all_hosts_for_newer_store(
-        &mut self,
-        membership: &FabricMembership,
-        answer_timeout: Duration,
-    ) {
-        let mut addresses: Vec<_> = membership.other_manager_addresses().collect();
-        let skipped_hosts = BTreeSet::new();
-        self.append_peer_addresses(&mut addresses, &membership.name, &skipped_hosts);
-
-        let is_refused = true;
-        self.store_locator.poll_hosts_and_update_managers(
-            &self.state_dir,
-            membership,
-            &addresses,
-            is_refused,
-            answer_timeout,
-        );
-    }
-
-    /// Asks the hosts that are not in `live_hosts`, and so may be using another store, whether the
-    /// fabric has a newer store. Does not wait for the answers.
-    fn ask_absent_hosts_for_newer_store(
-        &mut self,
-        membership: &FabricMembership,
-        live_hosts: &BTreeSet<String>,
-    ) {
-        if live_hosts.is_empty() {
-            // No agent uses this store, not even this host's.
-            self.ask_all_hosts_for_newer_store(membership, Duration::ZERO);
-            return;
-        }
-
-        let mut addresses = Vec::new();
-        self.append_peer_addresses(&mut addresses, &membership.name, live_hosts);
-
-        let is_refused = false;
-        self.store_locator.poll_hosts_and_update_managers(
-            &self.state_dir,
-            membership,
-            &addresses,
-            is_refused,
-            Duration::ZERO,
-        );
-    }
-
-    /// Adds the other hosts' addresses to `addresses`, without duplicates. Leaves out
-    /// `skipped_hosts` and hosts behind NAT.
-    fn append_peer_addresses(
-        &self,
-        addresses: &mut Vec<IpAddr>,
-        local_host: &str,
-        skipped_hosts: &BTreeSet<String>,
-    ) {
-        let FabricHosts(records_by_name) = &self.hosts;
-        for (name, (_node, vtep)) in records_by_name {
-            let is_skipped = name == local_host || skipped_hosts.contains(name) || vtep.behind_nat;
-            if !is_skipped && !addresses.contains(&vtep.address) {
-                addresses.push(vtep.address);
-            }
-        }
-    }
-
-    /// Starts a cache of the keys below `prefix`, which wakes the controller on each change.
-    fn start_prefix_watch(
-        &self,
-        remote: &SharedStoreConfig,
-        local_host: &str,
-        prefix: Vec<u8>,
-    ) -> Result<KvCache> {
-        let location = remote.to_store_location(keys::agent_last_write_key(local_host));
-        let cache = KvCache::start(location, [KeyRange::from_prefix(prefix)])?;
-        let wake = self.wake.clone();
-        cache.subscribe(move |_, _| _ = wake.try_send(()));
-        Ok(cache)
-    }
-
-    /// Returns whether the current watches on the store were started at least `time` ago.
-    fn has_watched_for(&self, time: Duration) -> bool {
-        let caches = self.caches.as_ref();
-        caches.is_some_and(|caches| caches.started.elapsed() >= time)
-    }
-
-    /// Returns the cache of the fabric's records. Restarts the watches if the store's endpoints or
-    /// the host's certificate have changed.
-    fn watch_fabric_records(&mut self, membership: &FabricMembership) -> Result<KvCache> {
-        let remote = match &self.etcd {
-            Some(etcd) => etcd.clone(),
-            None => membership.shared_store_config(&self.state_dir, FabricFileName::Certificate)?,
-        };
-        let certificate = FabricFileName::Certificate.read(&self.state_dir)?;
-
-        if let Some(caches) = &self.caches
-            && caches.remote.access.endpoints == remote.access.endpoints
-            && caches.certificate == certificate
-        {
-            return Ok(caches.hosts.clone());
-        }
-
-        // There are no watches yet, or they are out of date. Drop the manager's connection too, and
-        // start again.
-        self.caches = None;
-        self.admin = None;
-        let hosts = self.start_prefix_watch(&remote, &membership.name, keys::fabric_prefix())?;
-        let caches = StoreWatchCaches {
-            remote,
-            certificate,
-            started: Instant::now(),
-            hosts,
-            agents: None,
-        };
-        Ok(self.caches.insert(caches).hosts.clone())
-    }
-
     /// Updates the membership from the fabric's record and this host's `node` record. `address` is
     /// this host's address in the store.
     fn adopt_fabric_record(
@@ -538,46 +411,6 @@ impl Controller {
             && member_process::has_raft_member_data(&self.state_dir)
     }
 
-    /// Gives up the manager role if this host was removed by a manager of an older release, which
-    /// leaves no removal record. The store rejects a removed host, so another manager must be
-    /// asked.
-    fn resign_if_removed(&mut self, membership: &mut FabricMembership) -> Result<()> {
-        let state_dir = self.state_dir.clone();
-        let is_manager =
-            membership.etcd.is_none() && FabricFileName::CaKey.path(&state_dir).exists();
-        // Skip this check on the only manager: no other host can have removed it, and it may just
-        // be waiting for its own store member.
-        let has_other_managers = membership
-            .fabric
-            .managers
-            .iter()
-            .any(|ip| *ip != membership.address);
-        if !is_manager || !has_other_managers || !self.has_watched_for(WAIT_BEFORE_REMOVAL_QUERY) {
-            return Ok(());
-        }
-
-        let Some(removal_error) = crate::query_removal_via_cert_renewal(&state_dir, membership)
-        else {
-            return Ok(());
-        };
-        self.tear_down_after_removal(membership)?;
-        Err(removal_error)
-    }
-
-    /// Stops the store member of a removed host, and deletes its backups and manager credentials.
-    fn tear_down_after_removal(&mut self, membership: &mut FabricMembership) -> Result<()> {
-        self.stop_and_archive_member("this host was removed")?;
-        daily::remove_all(&self.state_dir, membership)?;
-        self.delete_manager_credentials()?;
-        self.update_membership(membership, |stored| stored.votes = false)
-    }
-
-    /// Deletes the CA's key and the manager certificate.
-    fn delete_manager_credentials(&self) -> Result<()> {
-        FabricFileName::ManagerCertificate.remove(&self.state_dir)?;
-        FabricFileName::CaKey.remove(&self.state_dir)
-    }
-
     /// Takes the cached connection to the store, or opens a new one as a manager. To keep it for
     /// the next round, the caller puts it back into `self.admin`.
     fn open_admin(&mut self, membership: &FabricMembership) -> Result<FabricAdminClient> {
@@ -589,101 +422,6 @@ impl Controller {
             admin::store_client_config_as_manager(&self.state_dir, membership, self.etcd.as_ref())?;
         let runs_own_store = membership.etcd.is_none();
         FabricAdminClient::open(&remote, runs_own_store)
-    }
-
-    /// Stops this host's store member and archives its data, because the member is no longer part
-    /// of the store's cluster. Unless this host is still a manager, also deletes its manager
-    /// credentials.
-    fn give_up_obsolete_member(
-        &mut self,
-        membership: &mut FabricMembership,
-        node: &NodeRecord,
-    ) -> Result<()> {
-        self.stop_and_archive_member("the store no longer has it")?;
-        self.update_membership(membership, |stored| stored.votes = false)?;
-        if node.manager {
-            // Reset the health, because the next member starts with new data.
-            self.health = member_supervisor::LocalMemberHealth::default();
-            return Ok(());
-        }
-
-        // Delete the backups, which contain the CA's key. Keep them if the store member failed
-        // recently, because they may then be needed.
-        if !self.health.has_failed_recently() {
-            daily::remove_all(&self.state_dir, membership)?;
-        }
-        self.delete_manager_credentials()
-    }
-
-    /// Gives this host the role that its `node` record assigns. Returns the time until the next
-    /// round.
-    ///
-    /// The cases are checked in this order:
-    ///
-    /// - The host's member is the only one of a recovered store: a new epoch begins. This comes
-    ///   first, because such a member can look obsolete.
-    /// - The host has a member or the CA's key that it should not have: it gives them up.
-    /// - The fabric has no manager left, and this host has the key and an assigned member: it
-    ///   appoints itself.
-    /// - The host is not a manager: there is nothing to do.
-    /// - The host is a manager: it fetches the CA's key if necessary, and does a manager's work.
-    fn reconcile_manager_role(
-        &mut self,
-        membership: &mut FabricMembership,
-        node: &NodeRecord,
-        cache: &KvCache,
-    ) -> Result<Duration> {
-        let has_ca_key = FabricFileName::CaKey.path(&self.state_dir).exists();
-        let is_obsolete = self.has_obsolete_member_or_key(node, has_ca_key);
-
-        if (is_obsolete || self.is_recovering()) && self.begin_epoch_if_sole_member(membership)? {
-            return Ok(BUSY_ROUND_INTERVAL);
-        }
-
-        if is_obsolete {
-            // The cache may be stale, so confirm the node record before giving anything up.
-            if !is_node_record_current(cache, &membership.name, node)? {
-                return Ok(BUSY_ROUND_INTERVAL);
-            }
-            self.give_up_obsolete_member(membership, node)?;
-        } else if has_ca_key && self.hosts.managers().next().is_none() {
-            self.appoint_this_host(membership)?;
-            return Ok(BUSY_ROUND_INTERVAL);
-        }
-
-        if !node.manager {
-            self.stop_watching_agents();
-            return Ok(non_manager_round_interval(membership));
-        }
-        if !has_ca_key {
-            self.fetch_and_install_ca_key(membership)?;
-        }
-        self.run_manager_duties(membership, node)
-    }
-
-    /// Returns whether this host has a store member or the CA's key that its `node` record no
-    /// longer assigns to it.
-    fn has_obsolete_member_or_key(&self, node: &NodeRecord, has_ca_key: bool) -> bool {
-        // If a member is assigned, the local one is obsolete when it has another ID, because it has
-        // then been replaced.
-        if let Some(assigned_id) = node.member {
-            let local_id = member_process::read_member_id(&self.state_dir);
-            return local_id.is_some_and(|id| id != assigned_id);
-        }
-
-        // No member is assigned, so any local member data is obsolete. So is the CA's key on a host
-        // that is not a manager.
-        let has_member = FabricFileName::Member.path(&self.state_dir).exists();
-        has_member || (has_ca_key && !node.manager)
-    }
-
-    /// Makes this host a manager of a fabric that has none left. Two managers of an earlier release
-    /// can dismiss each other, and then none appoints a new one.
-    fn appoint_this_host(&mut self, membership: &FabricMembership) -> Result<()> {
-        let admin = self.open_admin(membership)?;
-        let appoint = |node: &mut NodeRecord| node.manager = true;
-        admin.update_record(&keys::node_enrolment_key(&membership.name), appoint)?;
-        Ok(())
     }
 
     /// Runs a manager's work for one round: its store member, the acting manager's next step, and
@@ -754,63 +492,5 @@ impl Controller {
         // This host is not the acting manager, or cannot tell yet.
         self.acting_manager.reset_unreachable_timers();
         Ok(false)
-    }
-
-    /// Returns the hosts whose agents are running, or `None` while that is unknown. Starts watching
-    /// the agents if necessary.
-    fn hosts_with_live_agents(&mut self, local_host: &str) -> Result<Option<BTreeSet<String>>> {
-        // The caches are put back only on success, so a failure restarts all watches in the next
-        // round.
-        let Some(mut caches) = self.caches.take() else {
-            return Ok(None);
-        };
-        if caches.agents.is_none() {
-            let prefix = keys::running_agents_prefix();
-            caches.agents = Some(self.start_prefix_watch(&caches.remote, local_host, prefix)?);
-        }
-
-        let live = caches.agents.as_ref().and_then(read_live_hosts);
-        self.caches = Some(caches);
-        Ok(live)
-    }
-
-    fn stop_watching_agents(&mut self) {
-        if let Some(caches) = &mut self.caches {
-            caches.agents = None;
-        }
-    }
-}
-
-/// Returns the hosts that the cache of running agents lists, or `None` if it is not current.
-fn read_live_hosts(agents: &KvCache) -> Option<BTreeSet<String>> {
-    if !agents.is_current() {
-        return None;
-    }
-
-    let prefix = keys::running_agents_prefix();
-    let hosts: BTreeSet<String> = agents.read_contents(|contents| {
-        contents
-            .iter_prefix(&prefix)
-            .filter_map(|(key, _)| keys::parse_agent_key_host(key))
-            .collect()
-    });
-    Some(hosts)
-}
-
-/// Waits until `cache` is current, and returns whether `node` is still the record of `host`.
-fn is_node_record_current(cache: &KvCache, host: &str, node: &NodeRecord) -> Result<bool> {
-    cache.wait_until_current()?;
-    let key = keys::node_enrolment_key(host);
-    let stored: Option<NodeRecord> =
-        cache.read_contents(|contents| decode(&key, &contents.get(&key)?).ok());
-    Ok(stored.as_ref() == Some(node))
-}
-
-/// Returns the time between rounds on a host that is not a manager.
-fn non_manager_round_interval(membership: &FabricMembership) -> Duration {
-    if membership.behind_nat {
-        nat_reachability::PING_INTERVAL
-    } else {
-        IDLE_ROUND_INTERVAL
     }
 }

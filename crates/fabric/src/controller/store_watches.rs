@@ -1,0 +1,124 @@
+//! Keeps the controller's caches of the fabric's records and of the running agents. Each change in
+//! them starts the next reconcile round early.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use super::Controller;
+use netpipe_base::Result;
+use netpipe_context::SharedStoreConfig;
+use netpipe_context::records::membership::{FabricFileName, FabricMembership};
+use netpipe_registry::keys;
+use netpipe_store::{KeyRange, KvCache};
+
+/// Caches of the fabric's records and, on a manager, of the running agents. They are separate,
+/// because a single watch would also receive all keys between the two prefixes.
+pub(super) struct StoreWatchCaches {
+    remote: SharedStoreConfig,
+    /// The certificate that the watches connected with. They must reconnect when it is renewed.
+    certificate: String,
+    started: Instant,
+    /// The cache of the fabric's records, including those of its hosts.
+    hosts: KvCache,
+    /// The cache of the running agents. `None` until a manager first needs it.
+    agents: Option<KvCache>,
+}
+
+impl Controller {
+    /// Starts a cache of the keys below `prefix`, which wakes the controller on each change.
+    fn start_prefix_watch(
+        &self,
+        remote: &SharedStoreConfig,
+        local_host: &str,
+        prefix: Vec<u8>,
+    ) -> Result<KvCache> {
+        let location = remote.to_store_location(keys::agent_last_write_key(local_host));
+        let cache = KvCache::start(location, [KeyRange::from_prefix(prefix)])?;
+        let wake = self.wake.clone();
+        cache.subscribe(move |_, _| _ = wake.try_send(()));
+        Ok(cache)
+    }
+
+    /// Returns whether the current watches on the store were started at least `time` ago.
+    pub(super) fn has_watched_for(&self, time: Duration) -> bool {
+        let caches = self.caches.as_ref();
+        caches.is_some_and(|caches| caches.started.elapsed() >= time)
+    }
+
+    /// Returns the cache of the fabric's records. Restarts the watches if the store's endpoints or
+    /// the host's certificate have changed.
+    pub(super) fn watch_fabric_records(
+        &mut self,
+        membership: &FabricMembership,
+    ) -> Result<KvCache> {
+        let remote = match &self.etcd {
+            Some(etcd) => etcd.clone(),
+            None => membership.shared_store_config(&self.state_dir, FabricFileName::Certificate)?,
+        };
+        let certificate = FabricFileName::Certificate.read(&self.state_dir)?;
+
+        if let Some(caches) = &self.caches
+            && caches.remote.access.endpoints == remote.access.endpoints
+            && caches.certificate == certificate
+        {
+            return Ok(caches.hosts.clone());
+        }
+
+        // There are no watches yet, or they are out of date. Drop the manager's connection too, and
+        // start again.
+        self.caches = None;
+        self.admin = None;
+        let hosts = self.start_prefix_watch(&remote, &membership.name, keys::fabric_prefix())?;
+        let caches = StoreWatchCaches {
+            remote,
+            certificate,
+            started: Instant::now(),
+            hosts,
+            agents: None,
+        };
+        Ok(self.caches.insert(caches).hosts.clone())
+    }
+
+    /// Returns the hosts whose agents are running, or `None` while that is unknown. Starts watching
+    /// the agents if necessary.
+    pub(super) fn hosts_with_live_agents(
+        &mut self,
+        local_host: &str,
+    ) -> Result<Option<BTreeSet<String>>> {
+        // The caches are put back only on success, so a failure restarts all watches in the next
+        // round.
+        let Some(mut caches) = self.caches.take() else {
+            return Ok(None);
+        };
+        if caches.agents.is_none() {
+            let prefix = keys::running_agents_prefix();
+            caches.agents = Some(self.start_prefix_watch(&caches.remote, local_host, prefix)?);
+        }
+
+        let live = caches.agents.as_ref().and_then(read_live_hosts);
+        self.caches = Some(caches);
+        Ok(live)
+    }
+
+    pub(super) fn stop_watching_agents(&mut self) {
+        if let Some(caches) = &mut self.caches {
+            caches.agents = None;
+        }
+    }
+}
+
+/// Returns the hosts that the cache of running agents lists, or `None` if it is not current.
+fn read_live_hosts(agents: &KvCache) -> Option<BTreeSet<String>> {
+    if !agents.is_current() {
+        return None;
+    }
+
+    let prefix = keys::running_agents_prefix();
+    let hosts: BTreeSet<String> = agents.read_contents(|contents| {
+        contents
+            .iter_prefix(&prefix)
+            .filter_map(|(key, _)| keys::parse_agent_key_host(key))
+            .collect()
+    });
+    Some(hosts)
+}
