@@ -1,5 +1,5 @@
-//! Implements `netpipe bridge add` and `netpipe bridge del`, for Linux and Open vSwitch bridges.
-//! The submodules handle ports, VLANs, changes and repairs.
+//! Implements `netpipe bridge add`, for Linux and Open vSwitch bridges. The submodules handle
+//! `netpipe bridge del`, ports, VLANs, changes and repairs.
 //!
 //! A bridge comes about in one of two ways. `netpipe attach web br0 10.0.0.5/24` creates `br0` if
 //! it is missing; such an *automatic* bridge goes away with its last container or tunnel.
@@ -20,16 +20,20 @@
 //! - Permanent: it gets the missing settings, and the request is merged into its record.
 //! - Someone else's: the command fails.
 //!
-//! Start at `add` and `delete`. Messages that other modules share are at the end.
+//! Start at `add`. Messages that other modules share are at the end.
 
+mod add_steps;
 pub mod addresses;
 pub mod bridge_record;
 pub mod change;
+mod change_plan;
 mod change_steps;
+mod delete;
 pub mod gateway;
 pub mod linux_bridge;
 pub mod loop_detection;
 pub mod mtu;
+mod option_differences;
 pub mod ovs_bridge;
 pub mod ovs_port_owner;
 pub mod port;
@@ -37,29 +41,25 @@ pub(crate) mod recorded_vlans;
 pub mod repair;
 pub mod vlan_filtering;
 
+pub use delete::delete;
 pub use linux_bridge::{LinuxBridge, find, list};
 
 use ipnetwork::IpNetwork;
 
 use crate::address::host_link::HostLinkIpAssignmentStage;
 use crate::network_manager;
-use linux_bridge::{default_mac, read_default_accept_ra};
+use add_steps::plan_linux_bridge_add;
 use loop_detection::LoopCheck;
 use netpipe_base::{Error, Result};
+use netpipe_context::Context;
 use netpipe_context::messages::{steps_to_shell_commands, with_error_context};
-use netpipe_context::undo::{keep_or_roll_back_steps, run_steps_or_roll_back};
-use netpipe_context::{Context, links};
+use netpipe_context::undo::keep_or_roll_back_steps;
 use netpipe_exec::Executor;
-use netpipe_plan::link_kind::{DEFAULT_MTU, bridge as plan};
 use netpipe_plan::{NetnsSide, Step};
-use netpipe_registry::record::{
-    PERMANENT_BRIDGE_OWNER_MARK, format_owner_mark, is_auto_bridge_mark,
-};
+use netpipe_registry::record::is_auto_bridge_mark;
 use netpipe_spec::topology::BridgeItem;
-use netpipe_spec::{IfName, Mac, OWNER_MARK_PREFIX, OvsDatapath, VlanProtocol};
+use netpipe_spec::{IfName, Mac, OvsDatapath, VlanProtocol};
 use netpipe_sys::addr::InterfaceAddress;
-use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::{firewall, sysctl};
 
 /// The shell command prefix for steps that run on the host, and so enter no namespace.
 const NO_NETNS_PREFIX: &str = "";
@@ -327,351 +327,6 @@ pub fn plan_addresses_and_link_up(
         steps.push(Step::new_link_up(side, name));
     }
     steps
-}
-
-/// Plans creating a Linux bridge, or adding the requested settings that `existing` lacks.
-pub(crate) fn plan_linux_bridge_add(
-    ctx: &Context,
-    existing: Option<&LinuxBridge>,
-    desired: &DesiredBridgeConfig,
-) -> Result<Vec<Step>> {
-    let mut netlink = ctx.open_host_netlink()?;
-    // Create the bridge, give it its addresses and set it up.
-    let mut steps = plan_creation_and_settings(ctx, existing, desired)?;
-    let current_addresses = existing.map_or(&[][..], |bridge| &bridge.addresses);
-    let is_up = existing.is_some_and(|bridge| bridge.link.up);
-    steps.extend(plan_addresses_and_link_up(
-        desired,
-        current_addresses,
-        is_up,
-    ));
-
-    // Turn filtering on before adding ports, which start in the default VLAN.
-    if let Some(protocol) = desired.vlans {
-        let link = existing.map(|bridge| &bridge.link);
-        let ports = existing.map_or(&[][..], |bridge| &bridge.ports);
-        let name = &desired.name;
-        steps.extend(vlan_filtering::plan_enable(
-            &mut netlink,
-            name,
-            link,
-            ports,
-            Some(protocol),
-        )?);
-    }
-
-    for port in &desired.ports {
-        steps.extend(plan_enslave_port(
-            ctx,
-            &mut netlink,
-            existing,
-            &desired.name,
-            port,
-        )?);
-    }
-
-    // Set the owner mark last, so that a bridge without a mark can be recognised as left by a
-    // crash.
-    let current_alias = existing
-        .and_then(|bridge| bridge.link.alias.clone())
-        .unwrap_or_default();
-    if current_alias != PERMANENT_BRIDGE_OWNER_MARK {
-        steps.push(Step::SetAlias {
-            side: NetnsSide::Host,
-            name: desired.name.clone(),
-            alias: PERMANENT_BRIDGE_OWNER_MARK.into(),
-            before: current_alias,
-        });
-    }
-    Ok(steps)
-}
-
-/// Plans creating the bridge if it is missing, and setting its `accept_ra` sysctl and MTU.
-fn plan_creation_and_settings(
-    ctx: &Context,
-    existing: Option<&LinuxBridge>,
-    desired: &DesiredBridgeConfig,
-) -> Result<Vec<Step>> {
-    let mut steps = Vec::new();
-    let mac = desired
-        .mac
-        .unwrap_or_else(|| default_mac(ctx, &desired.name));
-    match existing {
-        Some(bridge) => {
-            check_matches_request(ctx, bridge, desired, mac)?;
-        }
-        // The MTU is set by a step of its own below, and the owner mark by the caller's last step.
-        None => steps.push(Step::AddBridge {
-            name: desired.name.clone(),
-            mac,
-            mtu: None,
-            stp: desired.stp,
-            creation_mark: None,
-        }),
-    }
-
-    // Find the value that `accept_ra` has or will start with, so that the bridge can be made to
-    // ignore IPv6 router advertisements. A finished bridge is left alone.
-    let accept_ra = match existing {
-        None => read_default_accept_ra(),
-        // A bridge without an owner mark was left unfinished by a crash, so its sysctl may still
-        // need setting.
-        Some(bridge) if bridge.link.alias.is_none() => {
-            sysctl::get(&format!("net/ipv6/conf/{}/accept_ra", desired.name))
-        }
-        Some(_) => None,
-    };
-    steps.extend(plan::disable_accept_ra_step(
-        &desired.name,
-        accept_ra.as_deref(),
-    ));
-
-    // Set the MTU in a separate message. The kernel treats an MTU given at creation as automatic,
-    // and adjusts it to the bridge's ports.
-    let current_mtu = existing.map_or(DEFAULT_MTU, |bridge| bridge.link.mtu);
-    if let Some(desired_mtu) = desired.mtu.filter(|mtu| *mtu != current_mtu) {
-        steps.push(Step::new_set_mtu(
-            NetnsSide::Host,
-            &desired.name,
-            desired_mtu,
-            current_mtu,
-        ));
-    }
-    Ok(steps)
-}
-
-/// Plans making a link a port of the bridge. Returns `None` if it already is one.
-fn plan_enslave_port(
-    ctx: &Context,
-    netlink: &mut NetlinkSocket,
-    existing_bridge: Option<&LinuxBridge>,
-    bridge_name: &IfName,
-    port: &IfName,
-) -> Result<Option<Step>> {
-    let port_link = links::require_link(netlink, port)?;
-    // A link's master is the bridge or bond of which it is a port, and it can have just one.
-    match port_link.master {
-        Some(master)
-            if existing_bridge
-                .is_some_and(|existing_bridge| existing_bridge.link.index == master) =>
-        {
-            Ok(None)
-        }
-        Some(_) => Err(already_enslaved_error(ctx, port)),
-        None => {
-            let old_master = None;
-            Ok(Some(Step::new_set_master(
-                port,
-                Some(bridge_name),
-                old_master,
-            )))
-        }
-    }
-}
-
-/// Fails if an existing bridge is not netpipe's, or differs from the request. An unfinished bridge
-/// has no owner mark, but counts as netpipe's. It is recognised by `planned_mac`, the MAC that this
-/// request would give a new bridge, or by `plan::is_half_created`.
-fn check_matches_request(
-    ctx: &Context,
-    bridge: &LinuxBridge,
-    desired: &DesiredBridgeConfig,
-    planned_mac: Mac,
-) -> Result<()> {
-    let link = &bridge.link;
-    let is_unfinished = plan::is_half_created(link, Some(ctx.store_id()?))
-        || (link.alias.is_none() && link.mac == Some(planned_mac));
-    if !bridge.is_owned_by_netpipe() && !is_unfinished {
-        return Err(Error::conflict(format!(
-            "bridge `{}` already exists, and is not managed by netpipe",
-            link.name
-        ))
-        .with_hint("attach to it as it is, or specify another name"));
-    }
-
-    // An unfinished bridge may not have its MTU yet.
-    let mut differences = Vec::new();
-    if let Some(mtu) = desired.mtu
-        && mtu != link.mtu
-        && !is_unfinished
-    {
-        differences.push(format!("its MTU is {}, not {mtu}", link.mtu));
-    }
-    if let Some(mac) = desired.mac.filter(|mac| Some(*mac) != link.mac) {
-        differences.push(format!("its MAC is not {mac}"));
-    }
-    if desired.stp && !link.stp {
-        differences.push("it is not running the spanning tree protocol".into());
-    }
-    // If VLAN filtering is off, that is no difference: it is simply turned on.
-    if let Some(desired_protocol) = desired.vlans
-        && link.vlan_filtering
-        && link.vlan_protocol != desired_protocol
-    {
-        let current_protocol = link.vlan_protocol;
-        differences.push(format!(
-            "its VLAN protocol is {current_protocol}, not {desired_protocol}"
-        ));
-    }
-    reject_differing_options(&differences)
-}
-
-/// Removes a Linux or Open vSwitch bridge that netpipe created, and returns whether the bridge or
-/// its recorded options existed.
-pub fn delete(ctx: &Context, name: &IfName, ovs: bool) -> Result<bool> {
-    with_error_context(&format!("cannot remove bridge `{name}`"), || {
-        let _lock = ctx.lock_bridge(name)?;
-        if ctx.is_link_used(name)? {
-            return Err(Error::conflict("attachments use it")
-                .with_hint("see `netpipe list`; detach them first"));
-        }
-
-        reject_network_gateway_on_bridge(ctx, name)?;
-
-        if ovs {
-            ovs_bridge::delete(ctx, name)
-        } else {
-            delete_linux_bridge(ctx, name)
-        }
-    })
-}
-
-/// Fails if the bridge has the gateway of a network that netpipe manages.
-fn reject_network_gateway_on_bridge(ctx: &Context, name: &IfName) -> Result<()> {
-    for (network, spec) in ctx.registry()?.readable_networks()? {
-        if spec.is_managed() && spec.bridge.as_ref() == Some(name) {
-            return Err(
-                Error::conflict(format!("the gateway of network `{network}` is on it"))
-                    .with_hint(format!("remove that first: netpipe network del {network}")),
-            );
-        }
-    }
-    Ok(())
-}
-
-/// Deletes a Linux bridge with its firewall rules and records. The caller holds the bridge's lock.
-fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
-    // A port added with `--take-address` has moved the host's own addresses to the bridge. Deleting
-    // the bridge would take those addresses with it.
-    port::require_no_moved_addresses(ctx, name)?;
-    // Plan the removal: first netpipe's firewall rules for the bridge, and then the bridge if it
-    // still exists.
-    let mut steps = Vec::new();
-    let rules = firewall::list_own_bridge_accept_rules(Some(name.as_str()))?;
-    if !rules.is_empty() {
-        steps.push(Step::DelRules(rules));
-    }
-
-    let bridge = find(ctx, name)?;
-    if let Some(bridge) = &bridge {
-        let is_unfinished = linux_bridge::is_half_created(ctx, &bridge.link, name);
-        // The bridge may belong to someone else, for example if the user has deleted netpipe's
-        // bridge and created another of the same name.
-        if !bridge.is_owned_by_netpipe() && !is_unfinished {
-            return delete_record_of_replaced_bridge(ctx, name);
-        }
-        require_no_tunnel_ports(ctx, name)?;
-        reject_unrecorded_container_ports(ctx, bridge)?;
-
-        // Release the remaining ports instead of deleting them: they are not netpipe's.
-        for port in &bridge.ports {
-            if let Ok(port_name) = port.name.parse::<IfName>() {
-                let new_master = None;
-                steps.push(Step::new_set_master(&port_name, new_master, Some(name)));
-            }
-        }
-        steps.push(Step::DelLink {
-            side: NetnsSide::Host,
-            name: name.clone(),
-            // An unfinished bridge has no owner mark, so its MAC identifies it.
-            mac: if is_unfinished { bridge.link.mac } else { None },
-            mark: bridge.link.alias.clone(),
-        });
-    }
-
-    let had_record = bridge_record::delete_record_then_bridge(ctx, name, || {
-        run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)
-    })?;
-    port::delete_nic_port_records_of_bridge(ctx, name)?;
-    Ok(had_record || bridge.is_some())
-}
-
-/// Deletes the record of a bridge whose name now belongs to a bridge that is not netpipe's.
-///
-/// # Errors
-/// Returns a conflict if no options were recorded for the bridge.
-fn delete_record_of_replaced_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
-    let is_recorded =
-        bridge_record::find(ctx, name)?.is_some_and(|record| record.records_bridge_itself());
-    let had_options = if is_recorded {
-        bridge_record::delete(ctx, name)?
-    } else {
-        false
-    };
-    if !had_options {
-        return Err(
-            Error::conflict("it is not managed by netpipe, so it was not removed")
-                .with_hint(format!("remove it yourself: ip link del {name}")),
-        );
-    }
-
-    ctx.warn(format!(
-        "the existing bridge `{name}` is not managed by netpipe, so it was not removed"
-    ));
-    Ok(true)
-}
-
-/// Fails if a recorded tunnel is a port of `bridge`.
-fn require_no_tunnel_ports(ctx: &Context, bridge: &IfName) -> Result<()> {
-    let tunnels = ctx.registry()?.tunnels()?;
-    let tunnel = tunnels
-        .iter()
-        .find(|record| record.bridge.as_ref() == Some(bridge));
-    let Some(tunnel) = tunnel else {
-        return Ok(());
-    };
-
-    Err(
-        Error::conflict(format!("the tunnel `{}` is its port", tunnel.name)).with_hint(format!(
-            "remove that first: netpipe tunnel del {}",
-            tunnel.name
-        )),
-    )
-}
-
-/// Fails if a port of the bridge has another store's owner mark, or has netpipe's mark and leads
-/// into a container. The caller has checked that no recorded attachment uses the bridge.
-fn reject_unrecorded_container_ports(ctx: &Context, bridge: &LinuxBridge) -> Result<()> {
-    // A port's owner mark contains the ID of the store that made it. Formatting a mark with an
-    // empty remainder gives the prefix of this store's marks.
-    let own_mark_prefix = format_owner_mark(Some(ctx.store_id()?), "");
-    let has_port_of_other_store = bridge
-        .ports
-        .iter()
-        .filter_map(|port| port.alias.as_deref())
-        .any(|alias| alias.starts_with(OWNER_MARK_PREFIX) && !alias.starts_with(&own_mark_prefix));
-    if has_port_of_other_store {
-        let name = &bridge.link.name;
-        return Err(
-            Error::conflict("attachments of another state directory use it").with_hint(format!(
-                "detach them with that --state-dir; to list them: netpipe bridge show {name}"
-            )),
-        );
-    }
-
-    // Look for a port that netpipe made for a container, and that has outlived its record.
-    let container_port = bridge
-        .ports
-        .iter()
-        .find(|port| port.peer_in_other_netns && links::has_owner_mark(port));
-    let Some(port) = container_port else {
-        return Ok(());
-    };
-    Err(Error::conflict(format!(
-        "its port `{}` leads into a container, and has no record",
-        netpipe_spec::escape_and_truncate(&port.name)
-    ))
-    .with_hint("`netpipe check --repair` records it; `netpipe gc --force` removes it"))
 }
 
 /// Fails with a conflict if there are differences between an existing object and the request.

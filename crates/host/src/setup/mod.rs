@@ -7,14 +7,16 @@
 //! The command is meant to be repeated, and can be previewed with `--dry-run`. So it first builds a
 //! `SetupPlan` with one `SetupFileStep` per file, which says whether the file is to be written,
 //! removed or left alone, and only then changes anything. This file defines those steps; start
-//! reading at `plan`.
+//! reading at `plan`, and then at `apply`.
 
+mod apply;
 pub mod cdi_devices;
 mod compose_sidecar;
 mod docker_daemon_json;
 mod docker_plugin_stub;
 pub mod files;
 pub mod man_pages;
+mod missing_files;
 mod paths;
 pub mod permission_check;
 mod plan;
@@ -28,8 +30,9 @@ pub mod units;
 
 pub use cdi_devices::sync_cdi_and_podman_networks_or_warn;
 pub use docker_daemon_json::{DockerRuntimeEntry, RUNTIME_NAME};
+pub use missing_files::ensure_settings_file_and_cdi_symlink;
 pub use paths::{SetupPaths, read_program_path_from_hook_or_unit};
-pub use plan::{SetupPlan, ensure_settings_file_and_cdi_symlink};
+pub use plan::SetupPlan;
 pub use snapshot::SetupRollbackSnapshot;
 
 use std::path::PathBuf;

@@ -10,10 +10,11 @@
 //! replies again. A later repair puts it back. After a reboot, the recorded addresses may be out of
 //! date, so the port is added afresh with whatever the NIC has then.
 
-use super::{
-    AddMode, NicPortAddRequest, enslave_nic_and_write_record, is_installed_as_recorded,
-    network_managers, plan_enslave_nic, plan_nic_restore, preconditions,
+use super::add::{
+    AddMode, enslave_nic_and_write_record, is_installed_as_recorded, plan_enslave_nic,
 };
+use super::delete::plan_nic_restore;
+use super::{NicPortAddRequest, network_managers, preconditions};
 use crate::bridge::loop_detection::LoopCheck;
 use crate::bridge::recorded_vlans::apply_port_vlans_and_probe_for_loop;
 use crate::lifecycle::{self, RecordedPortRouteOrTunnel};

@@ -1,0 +1,362 @@
+//! Works out and validates what must change for a bridge to have exactly the requested options. The
+//! module `change` carries that out, and explains the names that both use for the options.
+
+use ipnetwork::IpNetwork;
+
+use super::mtu::{self, BridgeAndPortMtus};
+use super::option_differences::{describe_differences_from_request, difference};
+use super::{
+    DesiredBridgeConfig, addresses, bridge_record, change_steps, loop_detection, ovs_bridge, port,
+};
+use crate::address::host_link::HostLinkIpAssignmentStage;
+use crate::lifecycle::require_same_host_netns;
+use netpipe_base::{Error, Result};
+use netpipe_context::messages::{steps_to_shell_commands, with_error_context};
+use netpipe_context::{Context, links};
+use netpipe_plan::Step;
+use netpipe_registry::bridge::{BridgeRecord, BridgeSettingsPendingRemoval, RecordedBridgeConfig};
+use netpipe_spec::IfName;
+
+/// A validated change that gives an existing bridge exactly the requested options.
+#[derive(Debug)]
+pub struct PlannedBridgeChange {
+    /// The stored record, or `None` if the bridge has none.
+    pub(super) before: Option<BridgeRecord>,
+    /// The options to record, including the old settings to remove.
+    pub(super) after: RecordedBridgeConfig,
+    pub(super) steps: Vec<Step>,
+    /// One sentence for each difference between the bridge and the request.
+    pub reasons: Vec<String>,
+    /// The change as shell commands.
+    pub commands: Vec<String>,
+}
+
+/// Plans `create_or_reconfigure_bridge`. Returns `None` if the bridge is missing, lacks netpipe's
+/// owner mark, or already has exactly the requested options. That comparison mostly uses the
+/// bridge's record, not its live state.
+pub fn reclaim_ips_and_plan_change(
+    ctx: &Context,
+    desired: &DesiredBridgeConfig,
+) -> Result<Option<PlannedBridgeChange>> {
+    let name = &desired.name;
+    with_error_context(&format!("cannot change bridge `{name}`"), || {
+        plan_change(ctx, desired)
+    })
+}
+
+/// Compares the bridge with the request, and plans and validates the change.
+fn plan_change(
+    ctx: &Context,
+    desired: &DesiredBridgeConfig,
+) -> Result<Option<PlannedBridgeChange>> {
+    let name = &desired.name;
+    let before = bridge_record::find(ctx, name)?;
+    // Leave a bridge without netpipe's owner mark to `bridge::add`, which rejects a foreign bridge
+    // and finishes a half-created one.
+    let Some(bridge) = find_own_bridge(ctx, desired)? else {
+        return Ok(None);
+    };
+    let current = build_current_options(ctx, desired, before.as_ref(), &bridge)?;
+    // Refuse a bridge that netpipe created from another network namespace during this boot.
+    require_same_host_netns(ctx, &current.boot_id, current.host_cookie)?;
+
+    let requested = bridge_record::desired_to_recorded_config(ctx, desired)?;
+    let pending_removal = find_settings_lost_by_change(ctx, name, &current, &requested)?;
+    let reasons = describe_differences_from_request(&current, &requested, &pending_removal);
+    if reasons.is_empty() {
+        return Ok(None);
+    }
+
+    // Record the request, together with what has to be removed. A bridge that a Compose service
+    // created stays that service's.
+    let after = RecordedBridgeConfig {
+        compose: current.compose,
+        replaces: Some(pending_removal),
+        ..requested
+    };
+    // Plan the steps, and check the new settings and addresses before anything is changed.
+    let steps = change_steps::plan_bridge_reconfiguration(ctx, name, &after)?;
+    validate_new_settings(ctx, name, &current, &after)?;
+    let new_addresses = addresses::find_new_addresses(ctx, desired, &steps)?;
+    addresses::reclaim_and_check_addresses(
+        ctx,
+        desired,
+        &new_addresses,
+        HostLinkIpAssignmentStage::Planned,
+    )?;
+
+    let commands = list_shell_commands(ctx, name, &after, &steps)?;
+    Ok(Some(PlannedBridgeChange {
+        before,
+        after,
+        steps,
+        reasons,
+        commands,
+    }))
+}
+
+/// Returns the shell commands for `steps`, followed by those for the attachments' MTUs. Fails if an
+/// attachment cannot have the new MTU.
+fn list_shell_commands(
+    ctx: &Context,
+    name: &IfName,
+    after: &RecordedBridgeConfig,
+    steps: &[Step],
+) -> Result<Vec<String>> {
+    let mut commands = steps_to_shell_commands(steps, super::NO_NETNS_PREFIX);
+    // `pending_removal.mtu` is the MTU that containers have now. It is set if the change may alter
+    // that.
+    if let Some(pending_removal) = &after.replaces
+        && let Some(old_mtu) = pending_removal.mtu
+    {
+        let mut mtu_commands = dry_run_attachment_mtu_changes(ctx, name, after, old_mtu)?;
+        mtu_commands.retain(|command| !commands.contains(command));
+        commands.extend(mtu_commands);
+    }
+    Ok(commands)
+}
+
+/// The live state of a bridge that has netpipe's owner mark.
+struct OwnBridge {
+    runs_stp: bool,
+}
+
+/// Looks up the requested bridge. Returns `None` if it is missing or lacks netpipe's owner mark.
+fn find_own_bridge(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<Option<OwnBridge>> {
+    let Some(link) = links::find(&mut ctx.open_host_netlink()?, &desired.name)? else {
+        return Ok(None);
+    };
+    if !desired.ovs {
+        let is_own = link.is_bridge() && super::linux_bridge::is_created_by_netpipe(&link);
+        return Ok(is_own.then_some(OwnBridge { runs_stp: link.stp }));
+    }
+
+    // An Open vSwitch bridge has its owner mark and its STP setting in Open vSwitch's database.
+    let Some(ovs_state) = ovs_bridge::find(ctx, &desired.name)? else {
+        return Ok(None);
+    };
+    let is_own = super::ovs_port_owner::is_netpipe_bridge(&ovs_state.bridge);
+    Ok(is_own.then_some(OwnBridge {
+        runs_stp: ovs_state.bridge.stp,
+    }))
+}
+
+/// Returns the bridge's recorded options, or the defaults if it has none. Sets `stp` in them if the
+/// bridge runs STP although the request omits it.
+fn build_current_options(
+    ctx: &Context,
+    desired: &DesiredBridgeConfig,
+    record: Option<&BridgeRecord>,
+    bridge: &OwnBridge,
+) -> Result<RecordedBridgeConfig> {
+    let name = &desired.name;
+    let mut current = match record.and_then(|record| record.config.clone()) {
+        Some(recorded) => recorded,
+        None => RecordedBridgeConfig {
+            compose: desired.compose,
+            ..bridge_record::desired_to_recorded_config(
+                ctx,
+                &DesiredBridgeConfig::with_defaults(name),
+            )?
+        },
+    };
+    // Someone may have switched STP on by hand. Counting it as a current option makes the change
+    // switch it off.
+    if bridge.runs_stp && !desired.stp {
+        current.stp = true;
+    }
+    Ok(current)
+}
+
+/// Returns the settings that the change removes from the bridge, including any that a killed change
+/// had yet to remove.
+fn find_settings_lost_by_change(
+    ctx: &Context,
+    name: &IfName,
+    current: &RecordedBridgeConfig,
+    requested: &RecordedBridgeConfig,
+) -> Result<BridgeSettingsPendingRemoval> {
+    // An earlier change may have been killed before it removed everything, so its list is carried
+    // over.
+    let left_over = current.replaces.clone().unwrap_or_default();
+    let removes_mac = requested.mac.is_none() && (left_over.mac || current.mac.is_some());
+    let removes_vlan_filtering =
+        requested.vlans.is_none() && (left_over.vlan_filtering || current.vlans.is_some());
+
+    // Remove the ports that the request omits, except NICs that `bridge port add` added.
+    let nic_records = port::list_nic_port_records_of_bridge(ctx, name)?;
+    let is_added_nic = |port: &IfName| nic_records.iter().any(|record| record.nic == *port);
+    let mut ports = left_over.ports;
+    ports.extend_from_slice(&current.ports);
+    ports.retain(|port| !requested.ports.contains(port) && !is_added_nic(port));
+
+    // An address that someone has added by hand is removed too, with two exceptions. A bridge that
+    // has taken over a NIC's addresses must keep those until the NIC leaves, and a Compose service
+    // removes only recorded addresses.
+    let has_nic_addresses = nic_records.iter().any(|record| record.moved.is_some());
+    let mut old_addresses = left_over.addresses;
+    old_addresses.extend(&current.addresses);
+    if !requested.compose && !has_nic_addresses {
+        old_addresses.extend(addresses::list_static(ctx, name)?);
+    }
+    let lost_addresses = select_addresses_to_remove(ctx, name, current, requested, old_addresses)?;
+
+    // If the MTU may change, note the MTU that containers get now. A value left by a killed change
+    // is kept, since some containers may still have it.
+    let mut old_attachment_mtu = left_over.mtu;
+    if old_attachment_mtu.is_none() && may_change_mtu(current, requested, &ports) {
+        old_attachment_mtu = mtu::find_default_attachment_mtu(ctx, name)?;
+    }
+
+    Ok(BridgeSettingsPendingRemoval {
+        addresses: lost_addresses,
+        ports,
+        mtu: old_attachment_mtu,
+        mac: removes_mac,
+        vlan_filtering: removes_vlan_filtering,
+    })
+}
+
+/// Returns the `candidates` that are neither requested nor a protected gateway, sorted and without
+/// duplicates.
+fn select_addresses_to_remove(
+    ctx: &Context,
+    name: &IfName,
+    current: &RecordedBridgeConfig,
+    requested: &RecordedBridgeConfig,
+    mut candidates: Vec<IpNetwork>,
+) -> Result<Vec<IpNetwork>> {
+    candidates.retain(|ip| !requested.addresses.contains(ip));
+    candidates.sort();
+    candidates.dedup();
+    if !candidates.is_empty() {
+        exclude_gateway_addresses(ctx, name, current, &mut candidates)?;
+    }
+    Ok(candidates)
+}
+
+/// Returns whether the change may affect the bridge's MTU. A bridge without a requested MTU takes its
+/// MTU from its ports.
+fn may_change_mtu(
+    current: &RecordedBridgeConfig,
+    requested: &RecordedBridgeConfig,
+    removed_ports: &[IfName],
+) -> bool {
+    let adds_port = requested
+        .ports
+        .iter()
+        .any(|port| !current.ports.contains(port));
+    let changes_ports = adds_port || !removed_ports.is_empty();
+    current.mtu != requested.mtu || (requested.mtu.is_none() && changes_ports)
+}
+
+/// Protects the gateway addresses of the bridge's networks, by taking them out of `to_remove`.
+///
+/// The containers of those networks would otherwise lose their router. There is one exception: if
+/// the network has no NAT and the user gave the address to `bridge add`, then it is the user's to
+/// remove.
+fn exclude_gateway_addresses(
+    ctx: &Context,
+    name: &IfName,
+    current: &RecordedBridgeConfig,
+    to_remove: &mut Vec<IpNetwork>,
+) -> Result<()> {
+    for (_, network) in ctx.registry()?.readable_networks()? {
+        if network.bridge.as_ref() != Some(name) {
+            continue;
+        }
+        let is_kept_gateway = |ip: &IpNetwork| {
+            network.gateways.contains(&ip.ip()) && (network.nat || !current.addresses.contains(ip))
+        };
+        to_remove.retain(|ip| !is_kept_gateway(ip));
+    }
+    Ok(())
+}
+
+/// Fails if a new port does not exist, or if the bridge cannot have the new STP setting or MTU.
+fn validate_new_settings(
+    ctx: &Context,
+    name: &IfName,
+    current: &RecordedBridgeConfig,
+    after: &RecordedBridgeConfig,
+) -> Result<()> {
+    for nic in difference(&after.ports, &current.ports) {
+        links::require_link(&mut ctx.open_host_netlink()?, nic)?;
+    }
+
+    if current.stp && !after.stp {
+        loop_detection::check_can_disable_stp(ctx, name)?;
+    }
+
+    // A mesh is a tunnel that connects each host directly to all others. STP would mistake that for
+    // a loop, and block a path that two hosts need.
+    let mut tunnels = ctx.registry()?.tunnels()?.into_iter();
+    if after.stp
+        && let Some(mesh) =
+            tunnels.find(|tunnel| tunnel.is_mesh() && tunnel.bridge.as_ref() == Some(name))
+    {
+        return Err(Error::conflict(format!(
+            "the spanning tree protocol (STP) would separate two hosts of the mesh `{}`",
+            mesh.name
+        ))
+        .with_hint("a mesh has no loop: omit --stp"));
+    }
+
+    if let Some(mtu) = after.mtu {
+        // The kernel deletes IPv6 addresses if the MTU falls too low, so check the MTU against the
+        // addresses that the bridge will have after the change.
+        let mut final_addresses = addresses::list_current(ctx, name)?;
+        if let Some(pending_removal) = &after.replaces {
+            final_addresses.retain(|ip| !pending_removal.addresses.contains(ip));
+        }
+        final_addresses.extend(&after.addresses);
+        mtu::check_mtu_allows_ipv6(name, &final_addresses, mtu)?;
+    }
+    Ok(())
+}
+
+/// Returns the shell commands that adjust the attachments to the bridge's new MTU. Fails if an
+/// attachment cannot have that MTU.
+fn dry_run_attachment_mtu_changes(
+    ctx: &Context,
+    name: &IfName,
+    after: &RecordedBridgeConfig,
+    old_mtu: u32,
+) -> Result<Vec<String>> {
+    let Some(mut bridge_mtus) = BridgeAndPortMtus::read(ctx, name)? else {
+        return Ok(Vec::new());
+    };
+
+    // Give `bridge_mtus` the MTU and the ports that the bridge will have after the change.
+    if port::bridge_has_nic_addresses(ctx, name)? {
+        ctx.warn_once(format!(
+            "`{name}` has the MTU of the NIC whose addresses it has taken"
+        ));
+    } else {
+        bridge_mtus.configured_mtu = after.mtu;
+    }
+    // Take out the ports that the change releases, and then add the requested ones.
+    for nic in after
+        .replaces
+        .iter()
+        .flat_map(|pending_removal| &pending_removal.ports)
+    {
+        bridge_mtus.ports.retain(|port| port.name != nic.as_str());
+    }
+    for nic in &after.ports {
+        bridge_mtus
+            .ports
+            .extend(links::find(&mut ctx.open_host_netlink()?, nic)?);
+    }
+
+    // Check that each container whose MTU would change can have the new one.
+    for (record, mtu) in bridge_mtus.list_attachments_to_resize(ctx, old_mtu)? {
+        let error_prefix = format!("`{}` cannot get the MTU {mtu}", record.owner.target);
+        mtu::check_attachment_accepts_mtu(&record, mtu).map_err(|error| {
+            error
+                .with_prefix(&error_prefix)
+                .with_hint("pass a larger --mtu")
+        })?;
+    }
+    bridge_mtus.dry_run_commands(ctx, old_mtu)
+}

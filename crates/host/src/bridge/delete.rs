@@ -1,0 +1,171 @@
+//! Implements `netpipe bridge del`, which removes a bridge only if it is netpipe's and nothing
+//! depends on it.
+
+use super::linux_bridge::{self, LinuxBridge, find};
+use super::{bridge_record, ovs_bridge, port};
+use netpipe_base::{Error, Result};
+use netpipe_context::messages::with_error_context;
+use netpipe_context::undo::run_steps_or_roll_back;
+use netpipe_context::{Context, links};
+use netpipe_plan::{NetnsSide, Step};
+use netpipe_registry::record::format_owner_mark;
+use netpipe_spec::{IfName, OWNER_MARK_PREFIX};
+use netpipe_sys::firewall;
+
+/// Removes a Linux or Open vSwitch bridge that netpipe created, and returns whether the bridge or
+/// its recorded options existed.
+pub fn delete(ctx: &Context, name: &IfName, ovs: bool) -> Result<bool> {
+    with_error_context(&format!("cannot remove bridge `{name}`"), || {
+        let _lock = ctx.lock_bridge(name)?;
+        if ctx.is_link_used(name)? {
+            return Err(Error::conflict("attachments use it")
+                .with_hint("see `netpipe list`; detach them first"));
+        }
+
+        reject_network_gateway_on_bridge(ctx, name)?;
+
+        if ovs {
+            ovs_bridge::delete(ctx, name)
+        } else {
+            delete_linux_bridge(ctx, name)
+        }
+    })
+}
+
+/// Fails if the bridge has the gateway of a network that netpipe manages.
+fn reject_network_gateway_on_bridge(ctx: &Context, name: &IfName) -> Result<()> {
+    for (network, spec) in ctx.registry()?.readable_networks()? {
+        if spec.is_managed() && spec.bridge.as_ref() == Some(name) {
+            return Err(
+                Error::conflict(format!("the gateway of network `{network}` is on it"))
+                    .with_hint(format!("remove that first: netpipe network del {network}")),
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Deletes a Linux bridge with its firewall rules and records. The caller holds the bridge's lock.
+fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
+    // A port added with `--take-address` has moved the host's own addresses to the bridge. Deleting
+    // the bridge would take those addresses with it.
+    port::require_no_moved_addresses(ctx, name)?;
+    // Plan the removal: first netpipe's firewall rules for the bridge, and then the bridge if it
+    // still exists.
+    let mut steps = Vec::new();
+    let rules = firewall::list_own_bridge_accept_rules(Some(name.as_str()))?;
+    if !rules.is_empty() {
+        steps.push(Step::DelRules(rules));
+    }
+
+    let bridge = find(ctx, name)?;
+    if let Some(bridge) = &bridge {
+        let is_unfinished = linux_bridge::is_half_created(ctx, &bridge.link, name);
+        // The bridge may belong to someone else, for example if the user has deleted netpipe's
+        // bridge and created another of the same name.
+        if !bridge.is_owned_by_netpipe() && !is_unfinished {
+            return delete_record_of_replaced_bridge(ctx, name);
+        }
+        require_no_tunnel_ports(ctx, name)?;
+        reject_unrecorded_container_ports(ctx, bridge)?;
+
+        // Release the remaining ports instead of deleting them: they are not netpipe's.
+        for port in &bridge.ports {
+            if let Ok(port_name) = port.name.parse::<IfName>() {
+                let new_master = None;
+                steps.push(Step::new_set_master(&port_name, new_master, Some(name)));
+            }
+        }
+        steps.push(Step::DelLink {
+            side: NetnsSide::Host,
+            name: name.clone(),
+            // An unfinished bridge has no owner mark, so its MAC identifies it.
+            mac: if is_unfinished { bridge.link.mac } else { None },
+            mark: bridge.link.alias.clone(),
+        });
+    }
+
+    let had_record = bridge_record::delete_record_then_bridge(ctx, name, || {
+        run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)
+    })?;
+    port::delete_nic_port_records_of_bridge(ctx, name)?;
+    Ok(had_record || bridge.is_some())
+}
+
+/// Deletes the record of a bridge whose name now belongs to a bridge that is not netpipe's.
+///
+/// # Errors
+/// Returns a conflict if no options were recorded for the bridge.
+fn delete_record_of_replaced_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
+    let is_recorded =
+        bridge_record::find(ctx, name)?.is_some_and(|record| record.records_bridge_itself());
+    let had_options = if is_recorded {
+        bridge_record::delete(ctx, name)?
+    } else {
+        false
+    };
+    if !had_options {
+        return Err(
+            Error::conflict("it is not managed by netpipe, so it was not removed")
+                .with_hint(format!("remove it yourself: ip link del {name}")),
+        );
+    }
+
+    ctx.warn(format!(
+        "the existing bridge `{name}` is not managed by netpipe, so it was not removed"
+    ));
+    Ok(true)
+}
+
+/// Fails if a recorded tunnel is a port of `bridge`.
+fn require_no_tunnel_ports(ctx: &Context, bridge: &IfName) -> Result<()> {
+    let tunnels = ctx.registry()?.tunnels()?;
+    let tunnel = tunnels
+        .iter()
+        .find(|record| record.bridge.as_ref() == Some(bridge));
+    let Some(tunnel) = tunnel else {
+        return Ok(());
+    };
+
+    Err(
+        Error::conflict(format!("the tunnel `{}` is its port", tunnel.name)).with_hint(format!(
+            "remove that first: netpipe tunnel del {}",
+            tunnel.name
+        )),
+    )
+}
+
+/// Fails if a port of the bridge has another store's owner mark, or has netpipe's mark and leads
+/// into a container. The caller has checked that no recorded attachment uses the bridge.
+fn reject_unrecorded_container_ports(ctx: &Context, bridge: &LinuxBridge) -> Result<()> {
+    // A port's owner mark contains the ID of the store that made it. Formatting a mark with an
+    // empty remainder gives the prefix of this store's marks.
+    let own_mark_prefix = format_owner_mark(Some(ctx.store_id()?), "");
+    let has_port_of_other_store = bridge
+        .ports
+        .iter()
+        .filter_map(|port| port.alias.as_deref())
+        .any(|alias| alias.starts_with(OWNER_MARK_PREFIX) && !alias.starts_with(&own_mark_prefix));
+    if has_port_of_other_store {
+        let name = &bridge.link.name;
+        return Err(
+            Error::conflict("attachments of another state directory use it").with_hint(format!(
+                "detach them with that --state-dir; to list them: netpipe bridge show {name}"
+            )),
+        );
+    }
+
+    // Look for a port that netpipe made for a container, and that has outlived its record.
+    let container_port = bridge
+        .ports
+        .iter()
+        .find(|port| port.peer_in_other_netns && links::has_owner_mark(port));
+    let Some(port) = container_port else {
+        return Ok(());
+    };
+    Err(Error::conflict(format!(
+        "its port `{}` leads into a container, and has no record",
+        netpipe_spec::escape_and_truncate(&port.name)
+    ))
+    .with_hint("`netpipe check --repair` records it; `netpipe gc --force` removes it"))
+}
