@@ -1,0 +1,317 @@
+//! The `netpipe fabric init` and `netpipe fabric join` commands. Around the enrolment itself, they
+//! install the manual pages, test the tunnels to the other hosts, and tell the user what to do next.
+
+use std::io::Read as _;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use serde_json::json;
+
+use super::UnderlayAddressAndMtuArgs;
+use crate::cli::setup;
+use netpipe_base::{Result, ResultExt as _};
+use netpipe_console::GlobalOptions;
+use netpipe_console::output::ConsolePrinter;
+use netpipe_context::records::membership::FabricMembership;
+use netpipe_context::{Context, agent};
+use netpipe_fabric::{
+    EnrolmentOutcome, FabricAdminClient, FabricInitOptions, FabricPreflightConfig, JoinToken,
+    UnderlayOptions, not_in_fabric_error,
+};
+use netpipe_host::firewall_check;
+use netpipe_host::setup::man_pages::ManPagesAndCompletions;
+use netpipe_host::setup::{SetupPaths, systemd};
+use netpipe_observe::{fabric as fabric_view, finding::Finding};
+use netpipe_sys::signal::Interrupt;
+
+const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
+
+/// The maximum number of other hosts that a newly joined host probes.
+const JOIN_PROBE_COUNT: usize = 16;
+/// How long a newly joined host waits for the probed hosts to learn of the join.
+const JOIN_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The maximum number of bytes that are read from standard input as a join token.
+const MAX_TOKEN_BYTES: u64 = 4096;
+
+/// Runs `fabric init`, and prints the outcome, normally with the command by which other hosts join.
+pub(super) fn init_fabric(
+    global: &GlobalOptions,
+    out: &ConsolePrinter,
+    init_options: FabricInitOptions,
+    underlay: UnderlayAddressAndMtuArgs,
+) -> Result<()> {
+    let recover = init_options.recover;
+    let changes_mtu = underlay.mtu.is_some();
+    let enrolment = enrol_and_install_man_pages(out, |interrupt| {
+        netpipe_fabric::init(global, init_options, underlay.into(), interrupt)
+    })?;
+    // `is_new` is false if this host was in the fabric already, as when `init` is repeated.
+    if enrolment.is_new {
+        warn_if_unencrypted_or_firewalled(&enrolment.ctx);
+    }
+
+    // A recovered fabric is reported like a newly created one, including the join token.
+    let change = if recover {
+        EnrolmentChange::Recovered
+    } else if enrolment.is_new {
+        EnrolmentChange::Created
+    } else {
+        EnrolmentChange::Unchanged
+    };
+
+    // Omit the secret join token if the command only changes the MTU of an existing fabric and
+    // prints text. `fabric status` suggests that command, and users paste its output into bug
+    // reports.
+    let only_changes_mtu = change == EnrolmentChange::Unchanged && changes_mtu;
+    let token = if only_changes_mtu && !out.is_json() {
+        None
+    } else {
+        create_token_if_manager(&enrolment.ctx)?
+    };
+
+    probe_and_print_enrolment(out, &enrolment, change, token.as_ref())
+}
+
+/// Creates a join token for one day. Returns `None` if this host cannot act as a manager.
+fn create_token_if_manager(ctx: &Context) -> Result<Option<JoinToken>> {
+    let Ok(admin) = FabricAdminClient::open_for_command(ctx, "create a token") else {
+        return Ok(None);
+    };
+    let unlimited_uses = None;
+    Ok(Some(admin.create_token(SECONDS_PER_DAY, unlimited_uses)?))
+}
+
+/// Runs `fabric join`.
+pub(super) fn join_fabric(
+    global: &GlobalOptions,
+    out: &ConsolePrinter,
+    token_arg: &str,
+    underlay: UnderlayOptions,
+) -> Result<()> {
+    let token = read_join_token_from_arg_or_stdin(token_arg)?;
+    let enrolment = enrol_and_install_man_pages(out, |interrupt| {
+        netpipe_fabric::join(global, &token, underlay, interrupt)
+    })?;
+
+    let change = if enrolment.is_new {
+        EnrolmentChange::Joined
+    } else {
+        EnrolmentChange::Unchanged
+    };
+    let token_for_other_hosts = None;
+    probe_and_print_enrolment(out, &enrolment, change, token_for_other_hosts)
+}
+
+/// Warns if a new fabric sends unencrypted traffic from a public address, or if the firewall would
+/// block the hosts that join later.
+fn warn_if_unencrypted_or_firewalled(ctx: &Context) {
+    let Some(membership) = &ctx.membership else {
+        return;
+    };
+    if let Some(warning) = membership
+        .fabric
+        .transport
+        .unencrypted_traffic_warning(&[membership.address])
+    {
+        ctx.warn(format!(
+            "{warning}; to encrypt it, run `netpipe fabric leave`, and pass --transport wireguard"
+        ));
+    }
+
+    // The addresses of future hosts are not known yet, so the firewall is tested with a sample
+    // address.
+    let sample_address = firewall_check::sample_external_address(membership.address.is_ipv6());
+    // `rules` are the commands that would open the firewall, and are empty if nothing is blocked.
+    let rules = FabricPreflightConfig::from_membership(membership)
+        .check_firewall(ctx, &[sample_address])
+        .rules;
+    if !rules.is_empty() {
+        let rules = rules.join("\n  ");
+        ctx.warn(format!(
+            "the firewall is closed; for the ADDRESS of each other host, run:\n  {rules}"
+        ));
+    }
+}
+
+/// Calls `enrol`, which creates or joins a fabric. Renders the manual pages meanwhile, and installs
+/// them afterwards.
+fn enrol_and_install_man_pages(
+    out: &ConsolePrinter,
+    enrol: impl FnOnce(&Interrupt) -> Result<EnrolmentOutcome>,
+) -> Result<EnrolmentOutcome> {
+    let interrupt = Interrupt::install_handlers()?;
+    let man_pages = PendingManPages::start_rendering();
+    let enrolment = enrol(&interrupt)?;
+    man_pages.install_after(&enrolment, out);
+    Ok(enrolment)
+}
+
+/// The manual pages and completions, which a thread renders during an enrolment.
+pub(super) struct PendingManPages {
+    /// `None` on a host without systemd, where the enrolment installs nothing.
+    render_thread: Option<JoinHandle<Result<ManPagesAndCompletions>>>,
+}
+
+impl PendingManPages {
+    pub(super) fn start_rendering() -> Self {
+        let render = || setup::render_man_and_completions(&SetupPaths::for_this_host());
+        Self {
+            render_thread: systemd::is_init_system().then(|| std::thread::spawn(render)),
+        }
+    }
+
+    /// Installs the files if `enrolment` has installed the systemd units.
+    pub(super) fn install_after(self, enrolment: &EnrolmentOutcome, out: &ConsolePrinter) {
+        if enrolment.has_units
+            && let Some(render_thread) = self.render_thread
+            && let Ok(files) = JoinHandle::join(render_thread)
+        {
+            let dry_run = false;
+            setup::sync_man_and_completion_files(files, &SetupPaths::for_this_host(), dry_run, out);
+        }
+    }
+}
+
+/// Parses the join token. With `-`, the token comes from standard input, which keeps the secret off
+/// the command line.
+fn read_join_token_from_arg_or_stdin(arg: &str) -> Result<JoinToken> {
+    if arg != "-" {
+        return arg.parse();
+    }
+
+    let mut text = String::new();
+    std::io::stdin()
+        .take(MAX_TOKEN_BYTES)
+        .read_to_string(&mut text)
+        .or_fail_with(|| "cannot read the token".into())?;
+    text.parse()
+}
+
+/// What `fabric init` or `fabric join` did.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum EnrolmentChange {
+    Created,
+    Joined,
+    Recovered,
+    /// This host was already in the fabric.
+    Unchanged,
+}
+
+impl EnrolmentChange {
+    fn verb(self) -> &'static str {
+        match self {
+            Self::Created => "created",
+            Self::Joined => "joined",
+            Self::Recovered => "recovered",
+            Self::Unchanged => "there already",
+        }
+    }
+}
+
+/// Probes other hosts after `init` or `join`, and prints the outcome and the next steps. With a
+/// `token`, also prints the join command.
+fn probe_and_print_enrolment(
+    out: &ConsolePrinter,
+    enrolment: &EnrolmentOutcome,
+    change: EnrolmentChange,
+    token: Option<&JoinToken>,
+) -> Result<()> {
+    let ctx = &enrolment.ctx;
+    let membership = ctx.membership.as_ref().ok_or_else(not_in_fabric_error)?;
+    let faults = probe_for_faults_of_other_hosts(ctx, membership);
+
+    for warning in ctx.take_warnings() {
+        out.print_warning(&warning);
+    }
+    for fault in &faults {
+        out.print_warning(&format!(
+            "{}; {}",
+            fault.detail_with_remote_host(&membership.name),
+            fault.fix_hint()
+        ));
+    }
+
+    out.print_json(&json!({
+        "host": membership.name,
+        "address": membership.address,
+        "transport": membership.fabric.transport,
+        "port": membership.overlay_config().port,
+        "mtu": membership.overlay_config().inner_mtu(),
+        "changed": change != EnrolmentChange::Unchanged,
+        // `brought` counts this host's own networks and attachments that were imported into the
+        // fabric.
+        "brought": enrolment.imported_count,
+        "token": token.map(JoinToken::to_string),
+        "faults": Vec::from_iter(faults.iter().map(Finding::to_brief_json)),
+    }));
+
+    print_enrolment_summary(change, membership, enrolment.imported_count, out);
+    print_agent_reminder_if_needed(enrolment, out);
+    if let Some(token) = token {
+        print_join_command(change, token, out);
+    }
+    Ok(())
+}
+
+/// Probes some of the other hosts, and returns the faults that are not attributed to this host.
+///
+/// The host has already joined, so a probe that fails yields no faults rather than an error.
+fn probe_for_faults_of_other_hosts(ctx: &Context, membership: &FabricMembership) -> Vec<Finding> {
+    let probe_result = fabric_view::probe_hosts_and_collect_status(
+        ctx,
+        membership,
+        Some(JOIN_PROBE_COUNT),
+        JOIN_PROBE_TIMEOUT,
+    );
+    let mut faults = probe_result.map(|status| status.faults).unwrap_or_default();
+    faults.retain(|fault| fault.host.as_ref() != Some(&membership.name));
+    faults
+}
+
+fn print_enrolment_summary(
+    change: EnrolmentChange,
+    membership: &FabricMembership,
+    imported_count: usize,
+    out: &ConsolePrinter,
+) {
+    let verb = change.verb();
+    let transport = membership.fabric.transport;
+    let mtu = membership.overlay_config().inner_mtu();
+    out.print_line(&format!(
+        "{verb}: fabric over {transport}, with {} at {} and MTU {mtu}",
+        membership.name, membership.address
+    ));
+
+    // `fixed` has the settings that are pinned for this host, such as a port of its own.
+    if let Some(port) = membership.fixed.port {
+        out.print_line(&format!(
+            "port: this host has UDP port {port} for WireGuard"
+        ));
+    }
+    if imported_count > 0 {
+        out.print_line(&format!(
+            "imported: {imported_count} of this host's networks and attachments"
+        ));
+    }
+}
+
+/// Tells the user to run the agent, unless systemd does so or the agent is already running.
+pub(super) fn print_agent_reminder_if_needed(enrolment: &EnrolmentOutcome, out: &ConsolePrinter) {
+    if !enrolment.has_units && agent::running_pid(&enrolment.ctx.state_dir).is_none() {
+        out.print_line("next: keep `netpipe agent` running on this host");
+    }
+}
+
+/// Prints the command with which other hosts join.
+fn print_join_command(change: EnrolmentChange, token: &JoinToken, out: &ConsolePrinter) {
+    let instruction = if change == EnrolmentChange::Recovered {
+        "next: the other hosts reconnect automatically; remove a lost host with `netpipe \
+         host del HOST`\non a host that has a new address"
+    } else {
+        "on each other host"
+    };
+    out.print_line(&format!(
+        "{instruction}, within 24 hours:\nnetpipe fabric join {token}"
+    ));
+}
