@@ -23,7 +23,9 @@
 //! Source: linux/netlink.h, net/netlink/af_netlink.c.
 
 pub mod attribute;
+mod error;
 pub(super) mod generic;
+mod reply;
 
 use std::ops::Range;
 use std::os::fd::AsFd;
@@ -31,8 +33,8 @@ use std::os::fd::{FromRawFd as _, IntoRawFd as _, OwnedFd};
 use std::{fmt, io};
 
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_ACK_TLVS, NLM_F_CAPPED, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_ECHO,
-    NLM_F_EXCL, NLM_F_REQUEST, NetlinkDeserializable, NetlinkHeader, NetlinkSerializable,
+    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_ECHO, NLM_F_EXCL, NLM_F_REQUEST,
+    NetlinkSerializable,
 };
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_sys::protocols::NETLINK_ROUTE;
@@ -42,7 +44,8 @@ use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::socket::{setsockopt, sockopt};
 
 use crate::netns;
-use attribute::AttributeReader;
+pub use error::{KernelError, KernelResult};
+use reply::{RawMessage, RawMessageIter};
 
 /// How many times a request is attempted if concurrent changes keep making it fail.
 pub(super) const MAX_REQUEST_ATTEMPTS: usize = 50;
@@ -73,61 +76,6 @@ const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
 /// The lowest message type that is not a netlink control message.
 const NLMSG_MIN_TYPE: u16 = 16;
-
-/// An error from the kernel: its errno, and its explanatory text if it sent one.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KernelError {
-    /// The errno, as a positive number.
-    pub errno: i32,
-    /// The extended-ack message (NLMSGERR_ATTR_MSG in linux/netlink.h).
-    pub text: Option<String>,
-}
-
-impl KernelError {
-    /// Returns whether the error means that the object does not exist.
-    pub fn is_not_found(&self) -> bool {
-        [libc::ENODEV, libc::ENOENT, libc::ESRCH, libc::EADDRNOTAVAIL].contains(&self.errno)
-    }
-
-    pub fn is_already_exists(&self) -> bool {
-        self.errno == libc::EEXIST
-    }
-
-    /// Returns whether the error may be due to a concurrent change, so that repeating the request
-    /// can succeed.
-    pub(crate) fn is_retryable(&self) -> bool {
-        [libc::ERESTART, libc::EINTR, libc::EBUSY, libc::EAGAIN].contains(&self.errno)
-    }
-}
-
-impl fmt::Display for KernelError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", Errno::from_raw(self.errno).desc())?;
-        match &self.text {
-            Some(text) => write!(f, " (kernel: {text})"),
-            None => Ok(()),
-        }
-    }
-}
-
-impl std::error::Error for KernelError {}
-
-impl From<io::Error> for KernelError {
-    fn from(error: io::Error) -> Self {
-        Errno::from_raw(error.raw_os_error().unwrap_or(libc::EIO)).into()
-    }
-}
-
-impl From<Errno> for KernelError {
-    fn from(error: Errno) -> Self {
-        Self {
-            errno: error as i32,
-            text: None,
-        }
-    }
-}
-
-pub type KernelResult<T> = Result<T, KernelError>;
 
 /// A netlink request, with space reserved for the header that is filled in when it is sent.
 pub(super) struct NetlinkRequest {
@@ -545,95 +493,13 @@ pub(super) fn false_if_not_found(outcome: KernelResult<()>) -> KernelResult<bool
     }
 }
 
-/// One message of a received datagram: the fields of its header, and its unparsed body.
-struct RawMessage<'a> {
-    kind: u16,
-    flags: u16,
-    sequence: u32,
-    body: &'a [u8],
-}
-
-impl RawMessage<'_> {
-    /// Parses the message with the netlink-packet-route crate. That crate rejects interface names
-    /// that are not UTF-8, so a failure is retried with such bytes replaced.
-    fn parse_rtnetlink(&self) -> KernelResult<RouteNetlinkMessage> {
-        let mut header = NetlinkHeader::default();
-        header.message_type = self.kind;
-        let parse = |body: &[u8]| RouteNetlinkMessage::deserialize(&header, body);
-        let parsed = parse(self.body)
-            .or_else(|_| parse(&attribute::copy_with_ascii_ifnames(self.kind, self.body)));
-        parsed.map_err(|error| KernelError {
-            errno: libc::EBADMSG,
-            text: Some(error.to_string()),
-        })
-    }
-
-    /// Parses the status in an NLMSG_ERROR or NLMSG_DONE message. An NLMSG_ERROR with code 0 is an
-    /// acknowledgement.
-    fn parse_ack_or_error(&self) -> KernelResult<()> {
-        let code = self.body.first_chunk().copied().map(i32::from_ne_bytes);
-        // The kernel reports a failure as a negative errno.
-        match code.ok_or(Errno::EBADMSG)? {
-            0.. => Ok(()),
-            code => Err(KernelError {
-                errno: code.saturating_neg(),
-                text: self.extended_ack_text(),
-            }),
-        }
-    }
-
-    /// Returns the kernel's error text, from the attributes after the errno. In an NLMSG_ERROR, the
-    /// echoed request comes before these attributes; with NLM_F_CAPPED, only its header does.
-    fn extended_ack_text(&self) -> Option<String> {
-        const NLMSGERR_ATTR_MSG: u16 = 1;
-        if self.flags & NLM_F_ACK_TLVS == 0 {
-            return None;
-        }
-
-        let after_errno = self.body.get(4..)?;
-        // Work out how much of the echoed request to skip: nothing, its header, or its whole
-        // length, which is its first field.
-        let echoed_bytes = match self.kind {
-            NLMSG_DONE => 0,
-            _ if self.flags & NLM_F_CAPPED != 0 => NLMSGHDR_BYTES,
-            _ => u32::from_ne_bytes(*after_errno.first_chunk()?) as usize,
-        };
-        let attributes = AttributeReader(after_errno.get(echoed_bytes.next_multiple_of(4)..)?);
-        attributes
-            .find(NLMSGERR_ATTR_MSG)
-            .map(attribute::parse_string_lossy)
-    }
-}
-
-/// Iterates over the netlink messages in one datagram. Stops at a message whose length is invalid.
-struct RawMessageIter<'a>(&'a [u8]);
-
-impl<'a> Iterator for RawMessageIter<'a> {
-    type Item = RawMessage<'a>;
-
-    fn next(&mut self) -> Option<RawMessage<'a>> {
-        let bytes = self.0;
-        let length = u32::from_ne_bytes(*bytes.first_chunk()?) as usize;
-        let message = RawMessage {
-            body: bytes.get(NLMSGHDR_BYTES..length)?,
-            kind: u16::from_ne_bytes(*bytes.get(TYPE_FIELD)?.first_chunk()?),
-            flags: u16::from_ne_bytes(*bytes.get(FLAGS_FIELD)?.first_chunk()?),
-            sequence: u32::from_ne_bytes(*bytes.get(SEQUENCE_FIELD)?.first_chunk()?),
-        };
-        // The next message starts at a multiple of four bytes.
-        self.0 = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some(message)
-    }
-}
-
 #[cfg(test)]
 mod properties;
 
 #[cfg(test)]
 mod tests {
-    use super::{NLMSG_DONE, NLMSG_ERROR, NetlinkSocket, RawMessage, RawMessageIter};
+    use super::NetlinkSocket;
     use crate::netns::current_netns_cookie;
-    use netlink_packet_core::{NLM_F_ACK_TLVS, NLM_F_CAPPED};
     use netlink_packet_route::RouteNetlinkMessage;
     use netlink_packet_route::link::{LinkAttribute, LinkMessage};
 
@@ -666,41 +532,5 @@ mod tests {
             .dump(&RouteNetlinkMessage::GetLink(LinkMessage::default()))
             .unwrap();
         assert!(!links.is_empty());
-    }
-
-    #[test]
-    fn truncated_frames_end_the_datagram() {
-        for truncated in [&[][..], &[200, 0, 0, 0, 0, 0], &[3; 16], &[16, 0, 0, 0]] {
-            assert!(RawMessageIter(truncated).next().is_none());
-        }
-    }
-
-    #[test]
-    fn extended_ack_text_is_parsed_from_error_and_done_messages() {
-        let text_attribute = [8, 0, 1, 0, b'n', b'o', b'!', 0];
-        let error_body = [&(-1i32).to_ne_bytes()[..], &[0; 16], &text_attribute].concat();
-        let done_body = [&(-1i32).to_ne_bytes()[..], &text_attribute].concat();
-        let error_text = |kind, flags, body| {
-            let sequence = 1;
-            let message = RawMessage {
-                kind,
-                flags,
-                sequence,
-                body,
-            };
-            message.parse_ack_or_error().unwrap_err().text
-        };
-
-        let capped = NLM_F_ACK_TLVS | NLM_F_CAPPED;
-        assert_eq!(
-            error_text(NLMSG_ERROR, capped, &error_body),
-            Some("no!".into())
-        );
-        assert_eq!(error_text(NLMSG_ERROR, capped, &error_body[..22]), None);
-        assert_eq!(error_text(NLMSG_ERROR, 0, &error_body), None);
-        assert_eq!(
-            error_text(NLMSG_DONE, NLM_F_ACK_TLVS, &done_body),
-            Some("no!".into())
-        );
     }
 }

@@ -23,6 +23,7 @@
 //! netpipe tells the user what to allow in that table.
 
 mod advice;
+mod allow_command;
 mod chain_walk;
 mod conntrack_need;
 mod flow;
