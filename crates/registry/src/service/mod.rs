@@ -15,6 +15,7 @@
 
 mod catalog;
 mod port_claims;
+mod republish;
 mod store;
 
 pub use crate::query::may_be_service_backend;
