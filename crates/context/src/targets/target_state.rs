@@ -21,18 +21,22 @@
 //! The query may run in an OCI *hook*, where the engine has called netpipe during a container's
 //! start and is waiting for it.
 //!
-//! Two uses of the result follow at the end: `query_and_lock_attachment` and
-//! `may_reclaim_addresses_and_ports`.
+//! Two uses of the result have their own modules: `locking` and `reclaim`.
+
+mod locking;
+mod reclaim;
+
+pub use locking::{LockedAttachment, query_and_lock_attachment, query_both_ends_before_locking};
+pub use reclaim::{may_plugin_reuse_gone_targets_ips, may_reclaim_addresses_and_ports};
 
 use std::path::Path;
 
-use crate::locks::TargetLock;
 use crate::{Context, links};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_containers::{Container, EngineClient, starting};
 use netpipe_lookup::{ContainerWaitOptions, ResolvedTarget};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
-use netpipe_spec::{LinkKind, Target};
+use netpipe_spec::Target;
 use netpipe_sys::netns::Netns;
 
 /// The length of a container ID as `docker ps` prints it.
@@ -572,156 +576,4 @@ pub fn reject_if_container_exists(ctx: &Context, record: &AttachmentRecord) -> R
         "`{target}` is recorded for container {id}, which still exists under another name"
     ))
     .with_hint(format!("detach that one first: netpipe detach {id} --all")))
-}
-
-/// A record and its target's state, with the locks of the record's *ends* held: its target and, for
-/// a veth pair between two targets, its peer.
-pub struct LockedAttachment {
-    pub record: AttachmentRecord,
-    pub target_state: TargetState,
-    pub locks: Vec<TargetLock>,
-}
-
-/// Queries the state of a record's target, before the caller locks the record's ends. Also queries
-/// the peer of a veth pair. The engines' responses are cached for use under the locks.
-///
-/// A query under the locks could deadlock: an engine that is starting a container responds only
-/// after the hook has ended, and the hook waits for the same lock.
-pub fn query_both_ends_before_locking(
-    ctx: &Context,
-    record: &AttachmentRecord,
-) -> Result<TargetState> {
-    // `peer_view` describes the same veth pair from the peer's side. The peer is queried only to
-    // cache the engine's answer.
-    if let Some(peer) = record.peer_view() {
-        query_for_record(ctx, &peer)?;
-    }
-    query_for_record(ctx, record)
-}
-
-/// Queries the target's state and locks the record's ends, retrying if the target's namespace or
-/// the record's ends changed meanwhile. Returns `None` if the record was deleted.
-pub fn query_and_lock_attachment(
-    ctx: &Context,
-    expected: &AttachmentRecord,
-) -> Result<Option<LockedAttachment>> {
-    let mut expected = expected.clone();
-    loop {
-        let target_state = query_both_ends_before_locking(ctx, &expected)?;
-        let locks = ctx.lock_target_and_peer(&expected)?;
-        // Read the record again under the locks, because another process may have changed it during
-        // the wait.
-        let Some(record) = ctx.registry()?.attachment(&expected.owner)? else {
-            return Ok(None);
-        };
-
-        // The state was queried before locking. It is outdated if the target has changed its
-        // namespace since, as a restarting container does.
-        let is_state_current = match &target_state {
-            TargetState::Here(resolved_target)
-            | TargetState::Renewed(resolved_target)
-            | TargetState::Recreated(resolved_target) => resolved_target.still_has_same_netns(),
-            TargetState::Stopped | TargetState::Gone(_) => true,
-        };
-        if is_state_current && has_same_ends(&record, &expected) {
-            return Ok(Some(LockedAttachment {
-                record,
-                target_state,
-                locks,
-            }));
-        }
-
-        ctx.interrupt.fail_if_interrupted()?;
-        expected = record;
-    }
-}
-
-/// Returns whether two records name the same container, network namespace and veth peer.
-fn has_same_ends(a: &AttachmentRecord, b: &AttachmentRecord) -> bool {
-    let a_peer = a.peer.as_ref().map(|peer| &peer.target);
-    let b_peer = b.peer.as_ref().map(|peer| &peer.target);
-    a.container == b.container
-        && a.boot_id == b.boot_id
-        && a.netns_cookie == b.netns_cookie
-        && a_peer == b_peer
-}
-
-/// Returns whether other attachments may take a record's addresses and ports.
-///
-/// A namespace that cannot be found by name may still exist: a process may hold it, or an engine
-/// may call netpipe in another mount namespace. So a proof of its deletion may be required: the
-/// link's host end has disappeared, or no path leads to a namespace with the recorded cookie. See
-/// `is_target_provably_gone`.
-pub fn may_reclaim_addresses_and_ports(
-    ctx: &Context,
-    record: &AttachmentRecord,
-    state: &TargetState,
-) -> Result<bool> {
-    let requester = if ctx.origin.is_from_engine() {
-        ReclaimRequester::Engine
-    } else {
-        ReclaimRequester::Other
-    };
-    is_target_provably_gone(ctx, record, state, requester)
-}
-
-/// Returns whether a plugin call from an engine could reuse a record's addresses now. The caller
-/// itself need not be such a call.
-pub fn may_plugin_reuse_gone_targets_ips(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
-    let state = query_for_record(ctx, record)?;
-    is_target_provably_gone(ctx, record, &state, ReclaimRequester::Engine)
-}
-
-/// The kind of caller that wants to reuse the addresses and ports of a target that seems to no
-/// longer exist.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum ReclaimRequester {
-    /// A container engine, which may call netpipe in another mount namespace.
-    Engine,
-    Other,
-}
-
-/// Returns whether a target in the state `Gone` has certainly lost its namespace. See
-/// `may_reclaim_addresses_and_ports`.
-///
-/// Within one boot, the proof depends on the target:
-///
-/// - A container: `is_removed_containers_netns_gone` decides.
-/// - Another target that is not found by a PID, in an engine's call: its host end has disappeared.
-/// - Anything else: no path leads to a namespace with the recorded cookie.
-fn is_target_provably_gone(
-    ctx: &Context,
-    record: &AttachmentRecord,
-    state: &TargetState,
-    requester: ReclaimRequester,
-) -> Result<bool> {
-    let TargetState::Gone(_) = state else {
-        return Ok(false);
-    };
-    // No namespace survives a reboot.
-    if record.boot_id != ctx.boot_id()? {
-        return Ok(true);
-    }
-
-    match &record.owner.target {
-        Target::Container(_) => is_removed_containers_netns_gone(ctx, record),
-        target if requester == ReclaimRequester::Engine && !target.is_pid_based() => {
-            // An engine's call may not see the namespace's path, so the only proof is that the host
-            // end has disappeared. That proof is accepted only for a port of a bridge.
-            let is_bridge_port = matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs);
-            Ok(is_bridge_port && !host_end_exists(ctx, record)?)
-        }
-        _ => Ok(ctx.find_netns_path(record.netns_cookie).is_none()),
-    }
-}
-
-/// Returns whether a container that seems to be removed has certainly lost its namespace.
-fn is_removed_containers_netns_gone(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
-    // A hook may not see the sandbox of another engine's container, so require that the host end
-    // has disappeared.
-    let is_in_hook = ctx.origin.blocks_engine_api();
-    if record.sandbox.is_some() && is_in_hook {
-        return Ok(!host_end_exists(ctx, record)?);
-    }
-    Ok(true)
 }
