@@ -15,6 +15,7 @@ mod directory;
 mod endpoint_files;
 mod host_liveness;
 mod hosts_file;
+mod inspect;
 mod joined_endpoints;
 pub mod lookup_report;
 mod message;
@@ -28,6 +29,7 @@ mod persistent_line_set;
 mod query_history;
 pub mod quota;
 mod reserved_names;
+mod resource_record;
 mod response;
 mod segment_id;
 pub mod server;
@@ -50,6 +52,10 @@ use std::net::IpAddr;
 use bounded_map::BoundedMap;
 use container::{AttachmentsByNetns, ContainerDnsAttachments};
 use hosts_file::HostsFileCache;
+use inspect::{
+    DnsQueryKind, classify_query_by_record_type, copy_as_type_a_query, extract_answer_addresses,
+    is_netpipe_detection_query, lowercase_qname,
+};
 use joined_endpoints::{ContainerChangeNotice, JoinedDockerEndpoints};
 use message::{DnsMessage, MAX_EDNS_UDP_BYTES, MAX_PLAIN_UDP_BYTES, UpstreamResponseQuality};
 use multimap::MapEditKind;
@@ -61,10 +67,8 @@ use netpipe_sys::procfile;
 use outbound_policy::{NamePolicyVerdict, OutboundDnsPolicy};
 use query_history::DnsQueryHistory;
 use response::{
-    AnswerOrForwardDecision, DnsQueryKind, QueryAddressesAndTransport, answer_from_local_names,
+    AnswerOrForwardDecision, QueryAddressesAndTransport, answer_from_local_names,
     build_blocked_name_response, build_hosts_file_response, build_servfail_response,
-    classify_query_by_record_type, copy_as_type_a_query, extract_answer_addresses,
-    is_netpipe_detection_query, lowercase_qname,
 };
 use service_tasks::ExcludedBackendHosts;
 use throttled_cache::CpuCostBasedTtlCache;

@@ -17,8 +17,8 @@
 
 use std::path::PathBuf;
 
+use crate::inspect::strip_netpipe_domain;
 use crate::persistent_line_set::PersistentLineSet;
-use crate::response::strip_netpipe_domain;
 use crate::{NameTable, NamesVisibleToClient};
 use netpipe_exec::dns::resolv_conf::INTERNAL_DOMAIN;
 

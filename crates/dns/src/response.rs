@@ -16,18 +16,22 @@
 //! which nothing is forwarded. `tasks.api` resolves to the containers behind the load-balanced
 //! service `api`. The *probe* is a special query by which netpipe recognises its own server.
 //!
-//! Start at `answer_from_local_names`. The other response builders follow it, and then the
-//! functions that inspect queries and responses.
+//! Start at `answer_from_local_names`. The other response builders follow it.
 
 use std::hash::{BuildHasher as _, RandomState};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
+use crate::inspect::{parse_reverse_dns_name, strip_netpipe_domain};
 use crate::message::{self, DnsMessage, flag, rcode};
+use crate::resource_record::{
+    ANY_TYPE_OR_CLASS, CLASS_IN, QNAME_POINTER, ROOT_NAME, TYPE_A, TYPE_AAAA, TYPE_AXFR, TYPE_IXFR,
+    TYPE_MX, TYPE_PTR, TYPE_SOA, TypeAndRdata, address_to_rdata, build_ptr_rdata,
+    encode_records_of_type, encode_soa_record,
+};
 use crate::{HostsFileCache, NamesVisibleToClient};
-use netpipe_exec::dns::resolv_conf::INTERNAL_DOMAIN;
-use netpipe_host::dns::server::{PROBE_QUERY_NAME, build_probe_query};
+use netpipe_host::dns::server::PROBE_QUERY_NAME;
 
 /// The TTL of an answer. It is short, because a replaced container may get another address.
 const DEFAULT_TTL_SECS: u32 = 5;
@@ -36,29 +40,10 @@ const DEFAULT_TTL_SECS: u32 = 5;
 /// short, because a stopping backend accepts connections only for a moment longer.
 const SHORT_TTL_SECS: u32 = 1;
 
-/// The maximum number of records in an answer, chosen so that the answer fits in one TCP message.
-const MAX_ANSWER_RECORDS: usize = 2000;
-
-/// The record type A. This constant and those below it are the record types, query types and
-/// classes of RFC 1035 section 3.2, plus AAAA (RFC 3596) and IXFR (RFC 1995).
-const TYPE_A: u16 = 1;
-const TYPE_SOA: u16 = 6;
-const TYPE_PTR: u16 = 12;
-const TYPE_MX: u16 = 15;
-const TYPE_AAAA: u16 = 28;
-const TYPE_IXFR: u16 = 251;
-const TYPE_AXFR: u16 = 252;
-const ANY_TYPE_OR_CLASS: u16 = 255;
-const CLASS_IN: u16 = 1;
-
 /// The EDNS option code of an extended DNS error (RFC 8914).
 const EDNS_OPTION_EXTENDED_ERROR: u16 = 15;
 /// The extended DNS error code "Prohibited" (RFC 8914).
 const EXTENDED_ERROR_PROHIBITED: u16 = 18;
-
-/// A record's owner name, as a compression pointer to the question's name.
-const QNAME_POINTER: &[u8] = &[0xc0, message::HEADER_BYTES as u8];
-const ROOT_NAME: &[u8] = &[0];
 
 /// The header flags of a response that needs none beyond the usual ones.
 const NO_EXTRA_FLAGS: u16 = 0;
@@ -439,187 +424,13 @@ fn build_authoritative_response(
     query.adapt_response_to_query(&response, client.by_tcp)
 }
 
-/// The type and the encoded data (RDATA) of a record.
-struct TypeAndRdata {
-    record_type: u16,
-    data: Vec<u8>,
-}
-
-impl TypeAndRdata {
-    fn new(record_type: u16, data: Vec<u8>) -> Self {
-        Self { record_type, data }
-    }
-}
-
-fn address_to_rdata(address: IpAddr) -> TypeAndRdata {
-    match address {
-        IpAddr::V4(ip) => TypeAndRdata::new(TYPE_A, ip.octets().into()),
-        IpAddr::V6(ip) => TypeAndRdata::new(TYPE_AAAA, ip.octets().into()),
-    }
-}
-
-/// Encodes the PTR data `NAME.NETWORK`, or just `NAME` if the former is not a valid DNS name.
-/// Returns `None` if `NAME` is invalid too, as a 64-digit container ID is.
-fn build_ptr_rdata(name: &str, network: Option<&str>) -> Option<TypeAndRdata> {
-    if let Some(network) = network
-        && let Some(data) = message::encode_name(&format!("{name}.{network}"))
-    {
-        return Some(TypeAndRdata::new(TYPE_PTR, data));
-    }
-    Some(TypeAndRdata::new(TYPE_PTR, message::encode_name(name)?))
-}
-
-/// Encodes those `records` that a query of type `qtype` asks for, under the query's name.
-fn encode_records_of_type(records: &[TypeAndRdata], qtype: u16, ttl: u32) -> Vec<Vec<u8>> {
-    records
-        .iter()
-        .filter(|record| qtype == record.record_type || qtype == ANY_TYPE_OR_CLASS)
-        .take(MAX_ANSWER_RECORDS)
-        .map(|record| encode_resource_record(QNAME_POINTER, record.record_type, &record.data, ttl))
-        .collect()
-}
-
-/// Encodes the SOA record that tells caches how long an empty answer is valid (RFC 2308 section 3).
-/// Each name is treated as a separate zone.
-fn encode_soa_record(zone: &[u8], ttl: u32) -> Vec<u8> {
-    let server = message::encode_name(PROBE_QUERY_NAME).unwrap_or_default();
-    let mailbox = ROOT_NAME;
-    let serial = 1;
-    // The four times are the refresh, retry, expiry and minimum fields.
-    let serial_and_times = [serial, ttl, ttl, ttl, ttl].map(u32::to_be_bytes).concat();
-
-    let data = [server.as_slice(), mailbox, serial_and_times.as_slice()].concat();
-    encode_resource_record(zone, TYPE_SOA, &data, ttl)
-}
-
-/// Encodes a record of class IN. `owner` is its name in wire format, or a compression pointer.
-fn encode_resource_record(owner: &[u8], record_type: u16, data: &[u8], ttl: u32) -> Vec<u8> {
-    let record_type = record_type.to_be_bytes();
-    let class = CLASS_IN.to_be_bytes();
-    let length = u16::try_from(data.len()).unwrap_or_default().to_be_bytes();
-    [
-        owner,
-        &record_type,
-        &class,
-        &ttl.to_be_bytes(),
-        &length,
-        data,
-    ]
-    .concat()
-}
-
-/// The kind of record that a query asks for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DnsQueryKind {
-    Ipv4,
-    Ipv6,
-    /// A PTR query for the name of this address.
-    Reverse(IpAddr),
-    Other,
-}
-
-/// Returns what a query asks for. A PTR query whose name is not an address counts as `Other`.
-pub fn classify_query_by_record_type(query: &DnsMessage<'_>) -> DnsQueryKind {
-    match query.qtype() {
-        TYPE_A => DnsQueryKind::Ipv4,
-        TYPE_AAAA => DnsQueryKind::Ipv6,
-        TYPE_PTR => {
-            let address = query.qname().and_then(|name| parse_reverse_dns_name(&name));
-            address.map_or(DnsQueryKind::Other, DnsQueryKind::Reverse)
-        }
-        _ => DnsQueryKind::Other,
-    }
-}
-
-/// Returns whether a query is the probe that detects netpipe's DNS server.
-pub fn is_netpipe_detection_query(query_bytes: &[u8]) -> bool {
-    query_bytes == build_probe_query()
-}
-
-/// Returns a query's name in lower case, or an empty string if it cannot be written as text.
-pub fn lowercase_qname(query_bytes: &[u8]) -> String {
-    let name = DnsMessage::parse(query_bytes).and_then(|query| query.qname());
-    name.unwrap_or_default().to_ascii_lowercase()
-}
-
-/// Returns a copy of the query with type A, or `None` if it already has that type.
-pub fn copy_as_type_a_query(query: &DnsMessage<'_>) -> Option<Vec<u8>> {
-    (query.qtype() != TYPE_A).then(|| query.copy_with_qtype(TYPE_A))
-}
-
-/// Strips netpipe's own domain from a name. Returns `None` if the name is not in that domain.
-pub fn strip_netpipe_domain(name: &str) -> Option<&str> {
-    let domain_start = name.len().checked_sub(INTERNAL_DOMAIN.len())?;
-    let (bare_name, domain) = name.split_at_checked(domain_start)?;
-    if !domain.eq_ignore_ascii_case(INTERNAL_DOMAIN) {
-        return None;
-    }
-    bare_name.strip_suffix('.')
-}
-
-/// Parses the address from a name under `in-addr.arpa` or `ip6.arpa`.
-fn parse_reverse_dns_name(name: &str) -> Option<IpAddr> {
-    const IPV6_HEX_DIGITS: usize = 32;
-
-    let name = name.trim_end_matches('.').to_ascii_lowercase();
-    // A reverse name lists the address backwards: `5.0.0.10.in-addr.arpa` stands for `10.0.0.5`.
-    if let Some(numbers) = name.strip_suffix(".in-addr.arpa") {
-        let [d, c, b, a] = numbers.parse::<Ipv4Addr>().ok()?.octets();
-        return Some(Ipv4Addr::new(a, b, c, d).into());
-    }
-
-    // For IPv6, each label is one hexadecimal digit, again from last to first.
-    let digits = name.strip_suffix(".ip6.arpa")?.split('.').rev();
-    let mut value: u128 = 0;
-    let mut digit_count = 0;
-    for digit in digits {
-        if digit.len() != 1 {
-            return None;
-        }
-        value = value << 4 | u128::from_str_radix(digit, 16).ok()?;
-        digit_count += 1;
-    }
-    (digit_count == IPV6_HEX_DIGITS).then(|| Ipv6Addr::from(value).into())
-}
-
-/// Returns the names to which a response's CNAME, SRV, MX, SVCB and HTTPS records lead the client.
-pub fn extract_cname_srv_mx_targets(response: &[u8]) -> Vec<String> {
-    let Some(response) = DnsMessage::parse(response) else {
-        return Vec::new();
-    };
-    // `TYPE_A` only selects which record data is returned too, and that data is not needed here.
-    let (targets, _rdata) = response.answer_targets_and_rdata(TYPE_A);
-    targets
-}
-
-/// Returns the addresses that a response gives for the question's name, or for one of the names
-/// from [`extract_cname_srv_mx_targets`].
-pub fn extract_answer_addresses(response: &[u8]) -> Vec<IpAddr> {
-    let Some(response) = DnsMessage::parse(response) else {
-        return Vec::new();
-    };
-
-    let (_targets, a_data) = response.answer_targets_and_rdata(TYPE_A);
-    let (_targets, aaaa_data) = response.answer_targets_and_rdata(TYPE_AAAA);
-    let ipv4 = a_data
-        .into_iter()
-        .filter_map(|data| <[u8; 4]>::try_from(data).ok().map(IpAddr::from));
-    let ipv6 = aaaa_data
-        .into_iter()
-        .filter_map(|data| <[u8; 16]>::try_from(data).ok().map(IpAddr::from));
-    // An IPv4-mapped address in an AAAA record counts as the IPv4 address.
-    ipv4.chain(ipv6.map(|ip| ip.to_canonical())).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::message::tests::build_query;
     use super::super::message::{HEADER_BYTES, rcode};
     use super::super::{MapEditKind, NameRecord, NameTable, NamesVisibleToClient};
-    use super::{
-        AnswerOrForwardDecision, TYPE_A, TYPE_AAAA, TYPE_AXFR, TYPE_PTR, TYPE_SOA,
-        build_probe_query, parse_reverse_dns_name,
-    };
+    use super::{AnswerOrForwardDecision, TYPE_A, TYPE_AAAA, TYPE_AXFR, TYPE_PTR, TYPE_SOA};
+    use netpipe_host::dns::server::build_probe_query;
     use simple_dns::rdata::RData;
     use simple_dns::{Packet, PacketFlag};
 
@@ -652,25 +463,6 @@ mod tests {
         assert_eq!(refusal.rcode(), simple_dns::RCODE::NameError);
         let option = &refusal.opt().unwrap().opt_codes[0];
         assert_eq!((option.code, &*option.data), (15, &[0, 18][..]));
-    }
-
-    #[test]
-    fn reverse_names_are_parsed_into_addresses() {
-        let ip = |text: &str| Some(text.parse().unwrap());
-        assert_eq!(
-            parse_reverse_dns_name("5.0.0.10.in-addr.arpa."),
-            ip("10.0.0.5")
-        );
-        let v6 = "6.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa";
-        assert_eq!(parse_reverse_dns_name(v6), ip("fd00::6"));
-        for invalid in [
-            "5.0.0.in-addr.arpa",
-            "x.0.0.10.in-addr.arpa",
-            "6.ip6.arpa",
-            "web",
-        ] {
-            assert_eq!(parse_reverse_dns_name(invalid), None, "{invalid}");
-        }
     }
 
     /// Returns a response's code, as far as the header holds it.

@@ -25,8 +25,8 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::DnsServer;
+use super::cached_names::CachedNamesAndAttachments;
 use super::forward::ClientUpstreamRoute;
-use super::name_cache::CachedNamesAndAttachments;
 use super::query_histories::read_host_search_domains;
 use super::restricted_query::OutboundFilteredQuery;
 use super::serve::{ListenerNetns, ListenerNetnsAndAddress};

@@ -10,7 +10,7 @@
 //! A client waits no longer for netpipe than the host would wait for one server, so the servers
 //! cannot simply be asked one after the other. Each gets a head start of up to a second, and then
 //! the next is asked too. A later server's "no such name" is held back for a while, because a slow
-//! first server may be the only one that knows the name.
+//! first server may be the only one that knows the name. `attempt` runs that race.
 //!
 //! An upstream server may pass the query straight back to netpipe. Each query is therefore sent
 //! with a new random ID. One that comes in with that ID and the same question has *looped back*,
@@ -21,22 +21,24 @@
 //! traffic must use, the host's servers are queried from that router. Start at
 //! `DnsForwarder::forward`.
 
+mod attempt;
+
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 use tokio::sync::OnceCell;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 
 use super::limits;
 use super::upstream_query::{UpstreamResponse, UpstreamServer};
 use crate::netns_upstreams::ServersQueriedInsideNetns;
 use crate::quota::PerClientQuota;
 use crate::{ClientQuotaKey, DnsMessage, UpstreamDnsConfig, UpstreamResponseQuality};
+use attempt::{ForwardingAttempt, UnresponsiveServers};
 use netpipe_base::lock_ignoring_poison;
 
 const DNS_PORT: u16 = 53;
@@ -49,14 +51,6 @@ const DOCKER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// is short because, if the name exists only on other hosts, Docker forwards the query to external
 /// servers.
 const SHORT_DOCKER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// The maximum time to wait for one upstream server before also querying the next.
-const MAX_DELAY_BEFORE_NEXT_SERVER: Duration = Duration::from_secs(1);
-
-/// How long an upstream server counts as unresponsive after a timeout. During that time, the next
-/// server is queried after waiting only [`UNRESPONSIVE_SERVER_WAIT`] for this one.
-const UNRESPONSIVE_MARK_TTL: Duration = Duration::from_secs(30);
-const UNRESPONSIVE_SERVER_WAIT: Duration = Duration::from_millis(200);
 
 /// A client whose query is forwarded, and the upstream servers that may be used for it.
 #[derive(Clone)]
@@ -487,239 +481,5 @@ impl Drop for InFlightWaiter<'_> {
                 in_flight.remove(&self.key);
             }
         }
-    }
-}
-
-/// The host's DNS servers that have recently timed out. Servers queried inside a namespace are not
-/// tracked, because each container has a separate Docker server.
-#[derive(Default)]
-struct UnresponsiveServers {
-    marked_at: Mutex<HashMap<SocketAddr, Instant>>,
-}
-
-impl UnresponsiveServers {
-    /// Removes all expired marks, and returns whether `server` is still marked.
-    fn expire_and_check(&self, server: UpstreamServer<'_>) -> bool {
-        let mut marked_at = lock_ignoring_poison(&self.marked_at);
-        marked_at.retain(|_, since| since.elapsed() < UNRESPONSIVE_MARK_TTL);
-        server.netns.is_none() && marked_at.contains_key(&server.address)
-    }
-
-    /// Marks `server` as unresponsive. An existing mark is not renewed.
-    fn mark(&self, server: UpstreamServer<'_>) {
-        let mut marked_at = lock_ignoring_poison(&self.marked_at);
-        if server.netns.is_none() {
-            marked_at.entry(server.address).or_insert_with(Instant::now);
-        }
-    }
-
-    fn unmark(&self, server: UpstreamServer<'_>) {
-        let mut marked_at = lock_ignoring_poison(&self.marked_at);
-        if server.netns.is_none() {
-            marked_at.remove(&server.address);
-        }
-    }
-}
-
-/// The state for forwarding one query through a list of upstream servers.
-struct ForwardingAttempt<'r> {
-    forwarder: &'r DnsForwarder,
-    quota_key: ClientQuotaKey,
-    query: DnsMessage<'r>,
-    options: UpstreamDnsConfig,
-    /// The time shortly before a client that uses the host's resolver options gives up.
-    deadline: Instant,
-    /// Whether Docker's DNS server cannot reach its upstream, and so times out for all names but
-    /// its own.
-    is_docker_cut_off: bool,
-    /// Whether the query must leave through a tenant's exit, from which the host's first DNS server
-    /// may be unreachable.
-    uses_exit: bool,
-}
-
-/// How long to wait for one upstream server.
-struct ServerWaits {
-    /// The time after which the next server is queried too.
-    head_start: Duration,
-    /// When to give up on this server, if a later server has responded without finding the name.
-    deadline: Instant,
-}
-
-/// Which of two overlapping lookups has ended first, with its result.
-enum RaceWinner {
-    FirstServer(Option<UpstreamResponse>),
-    LaterServers(Option<UpstreamResponse>),
-}
-
-type ResponseFuture<'a> = Pin<Box<dyn Future<Output = Option<UpstreamResponse>> + Send + 'a>>;
-
-impl ForwardingAttempt<'_> {
-    /// Queries the first server, and the later servers once the first has failed or used up its
-    /// head start.
-    ///
-    /// The waits must overlap, because a client waits no longer for netpipe than the host waits for
-    /// one server. The future is boxed because the function is recursive.
-    fn query_servers_staggered<'a>(
-        &'a self,
-        servers: &'a [UpstreamServer<'a>],
-    ) -> ResponseFuture<'a> {
-        Box::pin(async move {
-            let (&first, later_servers) = servers.split_first()?;
-            let waits = self.choose_waits(first);
-            let mut first_query = pin!(self.query_server(first));
-            // This future sends nothing until it is polled.
-            let mut later_query = self.query_servers_staggered(later_servers);
-
-            // Give the first server its head start alone. After that, let it race against all later
-            // servers. `biased` makes the first server win a tie.
-            let winner = match timeout(waits.head_start, &mut first_query).await {
-                Ok(response) => RaceWinner::FirstServer(response),
-                Err(_elapsed) => tokio::select! {
-                    biased;
-                    response = &mut first_query => RaceWinner::FirstServer(response),
-                    response = &mut later_query => RaceWinner::LaterServers(response),
-                },
-            };
-
-            // A definitive response from the first server ends the lookup. After a failure, the
-            // later servers are awaited. If those have finished first, the first server may still
-            // be worth waiting for.
-            match winner {
-                RaceWinner::FirstServer(response) if is_definitive_response(response.as_ref()) => {
-                    response
-                }
-                RaceWinner::FirstServer(response) => {
-                    choose_better_response(response, later_query.await)
-                }
-                RaceWinner::LaterServers(response) => {
-                    self.wait_for_overtaken_server(first, first_query, waits.deadline, response)
-                        .await
-                }
-            }
-        })
-    }
-
-    /// Chooses how long to wait for `server`. A server that probably will not answer gets only a
-    /// short head start, and is not waited for once a later server has responded.
-    fn choose_waits(&self, server: UpstreamServer<'_>) -> ServerWaits {
-        // A server is cut off if queries to it are probably dropped: any server behind a tenant's
-        // exit, or a netns server while Docker cannot reach its own upstream.
-        let is_cut_off = self.uses_exit || (self.is_docker_cut_off && server.netns.is_some());
-        if is_cut_off || self.forwarder.unresponsive.expire_and_check(server) {
-            let already_expired = Instant::now();
-            return ServerWaits {
-                head_start: UNRESPONSIVE_SERVER_WAIT,
-                deadline: already_expired,
-            };
-        }
-
-        let fifth_of_client_timeout = self.options.timeout / 5;
-        ServerWaits {
-            head_start: MAX_DELAY_BEFORE_NEXT_SERVER.min(fifth_of_client_timeout),
-            deadline: self.deadline,
-        }
-    }
-
-    /// Returns the best response when the later servers have finished before `server`, whose query
-    /// is still running.
-    async fn wait_for_overtaken_server(
-        &self,
-        server: UpstreamServer<'_>,
-        running_query: impl Future<Output = Option<UpstreamResponse>>,
-        deadline: Instant,
-        later_response: Option<UpstreamResponse>,
-    ) -> Option<UpstreamResponse> {
-        // If a later server has found the name, use its response at once. If none has responded at
-        // all, wait for the running query, because nothing else can answer.
-        if has_found_name(later_response.as_ref()) {
-            return later_response;
-        }
-        if later_response.is_none() {
-            return running_query.await;
-        }
-
-        // Keep waiting: the server may be slow, but the only one that knows the name.
-        let Ok(response) = timeout_at(deadline, running_query).await else {
-            self.forwarder.unresponsive.mark(server);
-            return later_response;
-        };
-        choose_better_response(response, later_response)
-    }
-
-    /// Queries one server within the client's socket quota. Returns `None` if the server does not
-    /// respond, or if the quota evicts the query.
-    async fn query_server(&self, server: UpstreamServer<'_>) -> Option<UpstreamResponse> {
-        let permit = self.forwarder.sockets.acquire(self.quota_key).await;
-        let response = permit
-            .run_until_evicted(server.query(&self.query, &self.options))
-            .await??;
-        self.forwarder.unresponsive.unmark(server);
-        Some(response)
-    }
-
-    /// Falls back to another DNS server on port 53 of `bridge_address`, if the `response` of the
-    /// host's servers did not find the name.
-    ///
-    /// Without netpipe, the client would have queried that server. The wait is short, because that
-    /// server answers for its own names at once.
-    async fn fall_back_to_colocated_server(
-        &self,
-        response: Option<UpstreamResponse>,
-        bridge_address: IpAddr,
-    ) -> Option<UpstreamResponse> {
-        if has_found_name(response.as_ref()) || !crate::is_port_53_bound_on_host(bridge_address) {
-            return response;
-        }
-
-        let server = UpstreamServer {
-            address: SocketAddr::new(bridge_address, DNS_PORT),
-            netns: None,
-        };
-        // Wait just briefly if there is already a definitive "no such name" to send, and longer if
-        // there is nothing usable.
-        let wait = if is_definitive_response(response.as_ref()) {
-            UNRESPONSIVE_SERVER_WAIT
-        } else {
-            MAX_DELAY_BEFORE_NEXT_SERVER
-        };
-        let colocated_response = timeout(wait, self.query_server(server))
-            .await
-            .ok()
-            .flatten();
-
-        // A found name wins even over a definitive "no such name", which `choose_better_response`
-        // would keep.
-        if has_found_name(colocated_response.as_ref()) {
-            return colocated_response;
-        }
-        choose_better_response(response, colocated_response)
-    }
-}
-
-/// Returns the quality of a response. `None`, for no response, is less than any quality.
-fn quality_of(response: Option<&UpstreamResponse>) -> Option<UpstreamResponseQuality> {
-    response.map(|(quality, _answer)| *quality)
-}
-
-fn has_found_name(response: Option<&UpstreamResponse>) -> bool {
-    quality_of(response) == Some(UpstreamResponseQuality::Found)
-}
-
-/// Returns whether libc would accept this response without trying another server.
-fn is_definitive_response(response: Option<&UpstreamResponse>) -> bool {
-    quality_of(response) >= Some(UpstreamResponseQuality::Absent)
-}
-
-/// Returns the earlier server's response, unless it is inconclusive and the later server's response
-/// is better.
-fn choose_better_response(
-    earlier: Option<UpstreamResponse>,
-    later: Option<UpstreamResponse>,
-) -> Option<UpstreamResponse> {
-    let is_later_better = quality_of(later.as_ref()) > quality_of(earlier.as_ref());
-    if is_later_better && !is_definitive_response(earlier.as_ref()) {
-        later
-    } else {
-        earlier
     }
 }

@@ -14,7 +14,8 @@
 //! The other modules are:
 //!
 //! - `sockets`, `serve` and `limits` receive queries, and `answer` decides how to answer each.
-//! - `name_cache` has netpipe's own names, from the *store*, netpipe's key-value database.
+//! - `cached_names` has netpipe's own names, and `name_cache` keeps them in step with the *store*,
+//!   netpipe's key-value database.
 //! - `forward` and `upstream_query` resolve all other names.
 //! - `restricted_query`, `resolved_ips_writer` and `query_histories` handle the containers whose
 //!   outbound traffic is limited by an access list.
@@ -23,6 +24,7 @@
 //!   host. `lifecycle` decides when the server is no longer needed.
 
 mod answer;
+mod cached_names;
 mod container_listeners;
 mod control_socket;
 mod forward;
@@ -54,10 +56,11 @@ use crate::netns_upstreams::ServersQueriedInsideNetns;
 use crate::quota::PerClientQuota;
 use crate::reserved_names::NeverForwardedNames;
 use crate::{DockerEndpointFiles, JoinedDockerEndpoints};
+use cached_names::CachedNamesAndAttachments;
 use container_listeners::ContainerListeners;
 use forward::DnsForwarder;
 use host_listeners::HostListeners;
-use name_cache::{CachedNamesAndAttachments, NameCache};
+use name_cache::NameCache;
 use netpipe_base::{Error, Result, ResultExt as _, lock_ignoring_poison};
 use netpipe_context::agent::{self, DnsControlRequest};
 use netpipe_context::{Context, ResolvedHostOptions, StoreAccessMode};

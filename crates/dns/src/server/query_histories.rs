@@ -19,7 +19,7 @@ use std::sync::Mutex;
 
 use ipnetwork::IpNetwork;
 
-use super::name_cache::CachedNamesAndAttachments;
+use super::cached_names::CachedNamesAndAttachments;
 use crate::lookup_report::ClientResolvedAndRefusedNames;
 use crate::outbound_policy::{build_allowed_answer_set_elements, domain_matches_query};
 use crate::{DnsQueryHistory, NamePolicyVerdict, OutboundDnsPolicy};

@@ -323,7 +323,7 @@ impl AnswerContents {
     fn extract(answer: &[u8]) -> Self {
         Self {
             addresses: crate::extract_answer_addresses(answer),
-            targets: crate::response::extract_cname_srv_mx_targets(answer),
+            targets: crate::inspect::extract_cname_srv_mx_targets(answer),
         }
     }
 
