@@ -13,6 +13,7 @@
 //! - Otherwise the subcommand goes to etcdctl's default endpoint, `127.0.0.1:2379`.
 
 mod alarm;
+mod announced_address;
 mod auth;
 mod barrier;
 mod check;
@@ -38,6 +39,8 @@ mod queue;
 mod remote;
 mod role;
 mod service;
+mod service_discovery;
+mod service_list;
 mod session;
 mod snapshot;
 mod status;
@@ -46,6 +49,7 @@ mod txn;
 mod user;
 pub(super) mod value_format;
 mod watch;
+mod watch_render;
 
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -60,7 +64,8 @@ use netpipe_store::local::takeover::is_taken_over_by_member;
 use netpipe_store::local_member;
 use print::ResponsePrinter;
 use remote::KvServerConnector;
-pub use service::{ServiceSubcommand, TenantServiceListOutput, TenantServiceLister};
+pub use service::ServiceSubcommand;
+pub use service_list::{TenantServiceListOutput, TenantServiceLister};
 use store::{LocalOrRemoteStore, StoreReadOrWriteMode};
 
 /// The names that every subcommand's module imports.
