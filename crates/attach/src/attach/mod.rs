@@ -10,10 +10,10 @@
 //! `create_update_or_replace` then chooses a path:
 //!
 //! - There is none, as on the first run. `create_attachment` makes one.
-//! - The request matches it or merely adds to it, say a second address. `update_in_place` keeps the
-//!   link, and repairs it if needed.
+//! - The request matches it or merely adds to it, say a second address. The module `update` keeps
+//!   the link, and repairs it if needed.
 //! - The request contradicts it, say with another VLAN. The command fails, unless it may replace
-//!   the attachment, which `replace_attachment` does.
+//!   the attachment, which the module `replace` does.
 //!
 //! Other processes choose addresses at the same time, so an attempt can lose its address and be
 //! repeated. An address may also have a *reservation*, as from `netpipe ip reserve`, which sets it
@@ -40,48 +40,43 @@ pub mod omitted_options;
 pub mod open;
 pub mod pipework;
 mod previous_container_links;
+mod replace;
 mod request;
 mod surplus_warnings;
 #[cfg(test)]
 mod tests;
+mod update;
 
 pub use dry_run::{ExistingAttachmentPolicy, dry_run_attach, dry_run_with_given_networks};
 pub use exact::{attach_dropping_omitted_settings, dry_run_exact_attach};
+pub use replace::restore_torn_down_attachment;
 pub use request::{build_request, resolve_link_arg_as_network};
 
 use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 
-use crate::change::transaction::{self, PendingRecordAndNewIps};
-use crate::change::{recover, remove, repair};
-use crate::inspect::self_managed::has_container_moved_default_route;
+use crate::change::{recover, remove, transaction};
 use crate::link::veth;
-use crate::services::{backend, service_labels};
 use crate::{access, dhcp};
 use compare::{AttachRequestDiff, already_attached_error, find_matching_attachment};
-use extend::plan_address_additions;
 use group::{AttachBatchMode, OpenTargetWithRequests, ReplacedRecord};
-use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_base::{Error, Result};
 use netpipe_context::messages::with_error_context;
 use netpipe_context::targets::open_target::OpenTarget;
-use netpipe_context::targets::target_state::TargetPresence;
 use netpipe_context::{Context, RequestOrigin};
 use netpipe_host::address::neighbour_probe;
 use netpipe_host::bridge::repair as bridge_repair;
 use netpipe_host::firewall_check;
-use netpipe_lookup::ResolvedTarget;
 use netpipe_registry::ReservationOutcome;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::{AddressConflict, MAX_CAS_ATTEMPTS};
-use netpipe_spec::{AccessLists, AttachRequest, ServiceName};
-use netpipe_tenants::{ConvergeScope, services};
+use netpipe_spec::AttachRequest;
+use netpipe_tenants::ConvergeScope;
 use open::open_target_for_requests;
 use previous_container_links::run_with_inherited_links_removed;
-
-/// The maximum number of retries when restoring the old attachment after a failed replacement,
-/// while the store is unreachable.
-const MAX_RESTORE_RETRIES: u32 = 5;
+use replace::replace_attachment;
+use update::update_in_place;
 
 const ACCESS_LABEL_HINT: &str = "give the container the label netpipe.in or netpipe.out, or change the network's default: \
      netpipe network add NAME --in LIST";
@@ -491,429 +486,4 @@ fn fail_unless_conflict_is_retryable(
     Err(Error::from(conflict).with_hint(
         "to use the reserved address, pass --reserved, or `reserved: true` in a topology",
     ))
-}
-
-/// Stores what a repeated request says about an attachment without changing its link. Returns the
-/// new record, or `None` if nothing changed.
-fn write_request_flags_to_store(
-    ctx: &Context,
-    open_target: &OpenTarget<'_>,
-    request: &AttachRequest,
-    record: &AttachmentRecord,
-) -> Result<Option<AttachmentRecord>> {
-    let mut updated = record.clone();
-    // Mark the interface name as chosen by the user, but only if the record is from an earlier
-    // network namespace or boot.
-    if request.ifname.is_some()
-        && !record.is_in_netns(ctx.boot_id()?, open_target.netns_state.cookie)
-    {
-        updated.named = Some(true);
-    }
-
-    // Remember the container for which the `pipework` command ran last.
-    if request.is_from_pipework && updated.pipework_for.is_some() {
-        let container = open_target.resolved_target.container.clone();
-        updated.pipework_for = Some(container.unwrap_or_default());
-    }
-
-    updated.leasing.no_probe |= request.no_probe;
-    // Remember that the request itself asked for port security, which then no longer depends on the
-    // network's default.
-    if let Some(inherited) = &mut updated.inherited {
-        inherited.own_port_security |= request.port_security;
-    }
-
-    if updated == *record {
-        return Ok(None);
-    }
-    ctx.registry()?.update_attachment(record, &updated)?;
-    Ok(Some(updated))
-}
-
-/// Updates an attachment that does not conflict with the request. Access lists and services are set
-/// first, so that a repaired or extended link never runs with the old ones.
-fn update_in_place(
-    ctx: &Context,
-    open_target: &mut OpenTarget<'_>,
-    request: &AttachRequest,
-    record: &AttachmentRecord,
-    records: &[AttachmentRecord],
-    mut difference: AttachRequestDiff,
-) -> Result<AttachOutcome> {
-    if !difference.changes_lists_or_services() {
-        return repair_and_add_addresses(ctx, open_target, request, record, records, &difference);
-    }
-
-    // Remove the lists and services from `difference`, which leaves the changes to the link.
-    let lists = difference.lists.take();
-    let services = difference.services.take();
-    // Check that the network can have services, and note which ones are about to be created, so
-    // that a failure can remove them again.
-    let network = record.network.as_ref();
-    let service_names = services.as_deref().unwrap_or_default();
-    services::allocate::check_named_network_allows_backends(ctx, service_names, network)?;
-    let new_services = services::allocate::find_missing_services(ctx, network, service_names)?;
-
-    // Set the lists and services, and then repair and extend the link. `applied` follows the stored
-    // record from step to step.
-    let mut applied = record.clone();
-    let result = set_lists_and_services(
-        ctx,
-        open_target,
-        record,
-        lists,
-        services.as_deref(),
-        &mut applied,
-    )
-    .and_then(|()| {
-        let records = with_record_replaced(records, &applied);
-        repair_and_add_addresses(ctx, open_target, request, &applied, &records, &difference)
-    });
-
-    match result {
-        Ok(mut outcome) => {
-            // The link needed nothing, but its lists or services have changed.
-            if outcome.change == AttachChangeKind::Unchanged {
-                outcome.change = AttachChangeKind::Updated;
-            }
-            Ok(outcome)
-        }
-        Err(error) => {
-            let error = roll_back_lists_and_services(ctx, record, &applied, error);
-            new_services.remove_if_unused(ctx);
-            Err(error)
-        }
-    }
-}
-
-/// Sets the access lists and then the services of `original`; `None` keeps them. Leaves in `applied`
-/// the record after the last successful change, so that a rollback knows what to undo.
-fn set_lists_and_services(
-    ctx: &Context,
-    open_target: &mut OpenTarget<'_>,
-    original: &AttachmentRecord,
-    lists: Option<AccessLists>,
-    services: Option<&[ServiceName]>,
-    applied: &mut AttachmentRecord,
-) -> Result<()> {
-    if let Some(lists) = lists {
-        *applied = set_access_lists(ctx, original, lists)?;
-    }
-    if let Some(services) = services {
-        *applied =
-            service_labels::set_services_and_reply_routes(ctx, open_target, original, services)?;
-    }
-    Ok(())
-}
-
-/// Sets an attachment's access lists and keeps its names. Returns the new record.
-fn set_access_lists(
-    ctx: &Context,
-    record: &AttachmentRecord,
-    lists: AccessLists,
-) -> Result<AttachmentRecord> {
-    let keep_names = |_: &mut AttachmentRecord| {};
-    access::set_access_lists_and_names(ctx, record, lists, keep_names)
-}
-
-/// Returns a copy of `records` in which `replacement` takes the place of its older version.
-fn with_record_replaced(
-    records: &[AttachmentRecord],
-    replacement: &AttachmentRecord,
-) -> Vec<AttachmentRecord> {
-    let mut records = records.to_vec();
-    for record in &mut records {
-        if record.owner == replacement.owner {
-            record.clone_from(replacement);
-        }
-    }
-    records
-}
-
-/// Restores the access lists and services of `original` after a failed update. Returns `error`,
-/// with a hint for each part that could not be restored.
-fn roll_back_lists_and_services(
-    ctx: &Context,
-    original: &AttachmentRecord,
-    updated: &AttachmentRecord,
-    mut error: Error,
-) -> Error {
-    // The failure may have been a Ctrl-C, which must not stop the rollback as well.
-    ctx.interrupt.clear_received_signal();
-
-    if updated.backend != original.backend
-        && let Err(rollback_error) = backend::roll_back_services_and_health(ctx, original)
-    {
-        error = error.with_hint(format!(
-            "the new services remain in effect: {rollback_error}"
-        ));
-    }
-
-    let original_lists = original.own_access_lists();
-    if let Err(rollback_error) = set_access_lists(ctx, original, original_lists) {
-        error = error.with_hint(format!(
-            "the new access lists remain in effect: {rollback_error}"
-        ));
-    }
-    error
-}
-
-/// Repairs an existing attachment that does not conflict with the request, and adds the requested
-/// addresses and DHCP leases that the attachment lacks.
-fn repair_and_add_addresses(
-    ctx: &Context,
-    open_target: &mut OpenTarget<'_>,
-    request: &AttachRequest,
-    record: &AttachmentRecord,
-    records: &[AttachmentRecord],
-    difference: &AttachRequestDiff,
-) -> Result<AttachOutcome> {
-    let updated = write_request_flags_to_store(ctx, open_target, request, record)?;
-    let record = updated.as_ref().unwrap_or(record);
-
-    // Repair first, so that the additions are planned for an intact link.
-    let repaired = repair::repair_attachment(
-        ctx,
-        open_target,
-        record,
-        records,
-        repair::NetAdminRepairMode::Skip,
-    )?;
-    let record = repaired.as_ref().unwrap_or(record);
-
-    if difference.is_satisfied() {
-        let change = match repaired {
-            Some(_) => AttachChangeKind::Repaired,
-            None => AttachChangeKind::Unchanged,
-        };
-        return Ok(AttachOutcome::new(change, record.clone()));
-    }
-
-    // Add the missing addresses and leases.
-    retry_on_address_conflict(ctx, open_target, request, |open_target| {
-        let extension = plan_address_additions(ctx, open_target, request, record, difference)?;
-        ctx.probes.fail_and_schedule_if_pending()?;
-        let reservation = PendingRecordAndNewIps {
-            pending: &extension.pending,
-            previous: Some(record),
-            new_ips: extension.pending.adding.iter().map(|ip| ip.ip()).collect(),
-        };
-
-        let result = transaction::reserve_apply_and_commit_one(
-            ctx,
-            open_target,
-            &extension.steps,
-            reservation,
-            None,
-        )?;
-        Ok(result.map(|record| AttachOutcome {
-            warnings: extension.warnings,
-            ..AttachOutcome::new(AttachChangeKind::Extended, record)
-        }))
-    })
-    .map_err(|error| {
-        add_was_repaired_hint(
-            error,
-            repaired.is_some(),
-            &format!("`{}`", record.owner.ifname),
-        )
-    })
-}
-
-/// Tears down the old attachment and creates the new one. On failure, tries to restore the old
-/// attachment.
-///
-/// The store always has a record of one of the two, and the old addresses stay reserved until the
-/// new attachment is complete.
-fn replace_attachment(
-    ctx: &Context,
-    open_target: OpenTarget<'_>,
-    request: &AttachRequest,
-    old_record: &AttachmentRecord,
-) -> Result<AttachOutcome> {
-    validate_replacement_request(ctx, request, old_record)?;
-
-    // Look at the default route now, while the old link still exists.
-    let keeps_container_default_route =
-        has_container_moved_default_route(ctx, &open_target, old_record)?;
-    let resolved_target = open_target.resolved_target;
-    let peer = open_target.peer.map(|peer| peer.resolved_target);
-    // Lock the old attachment's veth peer too, because it may be in a third target.
-    let _locks = ctx.lock_target_and_peer(old_record)?;
-
-    let result = release_leases_and_tear_down(ctx, resolved_target, request, old_record).and_then(
-        |torn_down| {
-            let replaced = ReplacedRecord {
-                original: old_record,
-                torn_down: &torn_down,
-            };
-            create_replacement(
-                ctx,
-                resolved_target,
-                peer,
-                request,
-                replaced,
-                keeps_container_default_route,
-            )
-        },
-    );
-    let outcome =
-        result.map_err(|error| restore_and_add_hint(ctx, resolved_target, old_record, error))?;
-
-    // The old link may have been the container's way to netpipe's DNS server.
-    crate::change::resolv_conf::remove_netpipe_dns_if_unreachable(ctx, old_record);
-    Ok(AttachOutcome {
-        change: AttachChangeKind::Replaced,
-        freed: list_freed_addresses(old_record, &outcome.record),
-        ..outcome
-    })
-}
-
-/// Releases the leases that `request` does not keep, while the link can still send, and then removes
-/// the link. Returns the record that stays in the store meanwhile.
-fn release_leases_and_tear_down(
-    ctx: &Context,
-    resolved_target: &ResolvedTarget,
-    request: &AttachRequest,
-    record: &AttachmentRecord,
-) -> Result<AttachmentRecord> {
-    let leases = dhcp::find_leases_to_release(record, request);
-    let presence = TargetPresence::Here(resolved_target);
-    let mut failed_steps = remove::release_dhcp_leases_best_effort(ctx, presence, record, &leases);
-    // A lease that could not be released stops the replacement, before the link is touched.
-    if let Some((_step, error)) = failed_steps.pop() {
-        return Err(error);
-    }
-
-    remove::tear_down_for_replacement(ctx, resolved_target, record)
-}
-
-/// Opens the target again, as the teardown left it, and creates the new attachment there.
-fn create_replacement(
-    ctx: &Context,
-    resolved_target: &ResolvedTarget,
-    peer: Option<ResolvedTarget>,
-    request: &AttachRequest,
-    replaced: ReplacedRecord<'_>,
-    keeps_container_default_route: bool,
-) -> Result<AttachOutcome> {
-    let mut other_records = ctx
-        .registry()?
-        .attachments_of_target(&resolved_target.target)?;
-    other_records.retain(|other| other.owner != replaced.original.owner);
-
-    let mut open_target =
-        open_target_for_requests(ctx, resolved_target, peer, &[request], &other_records)?;
-    // If the container itself has moved its default route to another link, mark the container as
-    // self-managed. The plan then leaves its routes alone.
-    open_target.netns_state.is_self_managed = keeps_container_default_route;
-    create_attachment(
-        ctx,
-        &mut open_target,
-        request,
-        &other_records,
-        Some(replaced),
-    )
-}
-
-/// Restores the old attachment after a failed replacement. Returns `error` with a hint that says
-/// whether that worked.
-fn restore_and_add_hint(
-    ctx: &Context,
-    resolved_target: &ResolvedTarget,
-    record: &AttachmentRecord,
-    error: Error,
-) -> Error {
-    match restore_with_retries(ctx, resolved_target, record) {
-        Ok(()) => error.with_hint("the previous attachment has been restored"),
-        Err(restore_error) => error.with_hint(format!(
-            "the previous attachment could not be restored ({restore_error}); repair it: \
-                 netpipe check {} --repair",
-            resolved_target.target
-        )),
-    }
-}
-
-/// Checks the access lists and services of the request that replaces `record`. They may have been
-/// copied from `record`, so the error explains how to drop them.
-fn validate_replacement_request(
-    ctx: &Context,
-    request: &AttachRequest,
-    record: &AttachmentRecord,
-) -> Result<()> {
-    let network = request.network.as_ref();
-    if let Err(error) = access::validate_access_lists(ctx, &request.access_lists(), network) {
-        if record.own_access_lists().is_empty() {
-            return Err(error);
-        }
-        return Err(error.with_hint("to drop the access lists, omit them and pass --exact"));
-    }
-
-    services::allocate::check_named_network_allows_backends(ctx, &request.services, network)
-        .map_err(|error| {
-            // The hint applies if the services are those of the old attachment.
-            if request.services == record.service_names() {
-                error
-                    .with_hint("a replacement keeps the services; to leave them, pass --no-service")
-            } else {
-                error
-            }
-        })
-}
-
-/// Returns the addresses of `old` that `new` does not have with any prefix length.
-fn list_freed_addresses(old: &AttachmentRecord, new: &AttachmentRecord) -> Vec<IpNetwork> {
-    let kept_ips: Vec<_> = new.all_addresses().map(IpNetwork::ip).collect();
-    old.all_addresses()
-        .filter(|address| !kept_ips.contains(&address.ip()))
-        .copied()
-        .collect()
-}
-
-/// Restores the old attachment, retrying while the store is unreachable.
-fn restore_with_retries(
-    ctx: &Context,
-    resolved_target: &ResolvedTarget,
-    record: &AttachmentRecord,
-) -> Result<()> {
-    // The replacement may have failed because of a Ctrl-C, which must not stop the restore as well.
-    ctx.interrupt.clear_received_signal();
-
-    let mut result = restore_torn_down_attachment(ctx, resolved_target, record);
-    for _ in 0..MAX_RESTORE_RETRIES {
-        let is_store_unreachable =
-            matches!(&result, Err(error) if error.kind() == ErrorKind::Unreachable);
-        // Stop on success, on any other error, or on an interrupt during the pause.
-        if !is_store_unreachable || ctx.interrupt.sleep_for(Duration::from_secs(1)).is_err() {
-            break;
-        }
-        result = restore_torn_down_attachment(ctx, resolved_target, record);
-    }
-    result
-}
-
-/// Restores an attachment that has been partly or completely torn down.
-pub fn restore_torn_down_attachment(
-    ctx: &Context,
-    resolved_target: &ResolvedTarget,
-    record: &AttachmentRecord,
-) -> Result<()> {
-    let registry = ctx.registry()?;
-    let Some(stored_record) = registry.attachment(&record.owner)? else {
-        return Err(Error::failed("its record no longer exists"));
-    };
-
-    // The record describes the old link, so an ordinary repair rebuilds whatever the teardown has
-    // removed.
-    let mut open_target = OpenTarget::open_for_record(ctx, resolved_target, &stored_record)?;
-    let records = registry.attachments_of_target(&resolved_target.target)?;
-    let mode = repair::NetAdminRepairMode::Restore;
-    let repaired =
-        repair::repair_attachment(ctx, &mut open_target, &stored_record, &records, mode)?;
-    // The link was still intact, so the repair had nothing to do, and has left the record marked as
-    // unfinished.
-    if repaired.is_none() && stored_record.is_unfinished() {
-        registry.activate_attachment(&stored_record)?;
-    }
-    Ok(())
 }

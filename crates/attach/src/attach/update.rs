@@ -1,0 +1,243 @@
+//! Brings an existing attachment in line with a request that does not contradict it: sets its
+//! access lists and services, repairs its link, and adds the addresses that it lacks.
+
+use super::compare::AttachRequestDiff;
+use super::extend::plan_address_additions;
+use super::{AttachChangeKind, AttachOutcome, add_was_repaired_hint, retry_on_address_conflict};
+use crate::access;
+use crate::change::repair;
+use crate::change::transaction::{self, PendingRecordAndNewIps};
+use crate::services::{backend, service_labels};
+use netpipe_base::{Error, Result};
+use netpipe_context::Context;
+use netpipe_context::targets::open_target::OpenTarget;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::{AccessLists, AttachRequest, ServiceName};
+use netpipe_tenants::services;
+
+/// Stores what a repeated request says about an attachment without changing its link. Returns the
+/// new record, or `None` if nothing changed.
+fn write_request_flags_to_store(
+    ctx: &Context,
+    open_target: &OpenTarget<'_>,
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+) -> Result<Option<AttachmentRecord>> {
+    let mut updated = record.clone();
+    // Mark the interface name as chosen by the user, but only if the record is from an earlier
+    // network namespace or boot.
+    if request.ifname.is_some()
+        && !record.is_in_netns(ctx.boot_id()?, open_target.netns_state.cookie)
+    {
+        updated.named = Some(true);
+    }
+
+    // Remember the container for which the `pipework` command ran last.
+    if request.is_from_pipework && updated.pipework_for.is_some() {
+        let container = open_target.resolved_target.container.clone();
+        updated.pipework_for = Some(container.unwrap_or_default());
+    }
+
+    updated.leasing.no_probe |= request.no_probe;
+    // Remember that the request itself asked for port security, which then no longer depends on the
+    // network's default.
+    if let Some(inherited) = &mut updated.inherited {
+        inherited.own_port_security |= request.port_security;
+    }
+
+    if updated == *record {
+        return Ok(None);
+    }
+    ctx.registry()?.update_attachment(record, &updated)?;
+    Ok(Some(updated))
+}
+
+/// Updates an attachment that does not conflict with the request. Access lists and services are set
+/// first, so that a repaired or extended link never runs with the old ones.
+pub(super) fn update_in_place(
+    ctx: &Context,
+    open_target: &mut OpenTarget<'_>,
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+    records: &[AttachmentRecord],
+    mut difference: AttachRequestDiff,
+) -> Result<AttachOutcome> {
+    if !difference.changes_lists_or_services() {
+        return repair_and_add_addresses(ctx, open_target, request, record, records, &difference);
+    }
+
+    // Remove the lists and services from `difference`, which leaves the changes to the link.
+    let lists = difference.lists.take();
+    let services = difference.services.take();
+    // Check that the network can have services, and note which ones are about to be created, so
+    // that a failure can remove them again.
+    let network = record.network.as_ref();
+    let service_names = services.as_deref().unwrap_or_default();
+    services::allocate::check_named_network_allows_backends(ctx, service_names, network)?;
+    let new_services = services::allocate::find_missing_services(ctx, network, service_names)?;
+
+    // Set the lists and services, and then repair and extend the link. `applied` follows the stored
+    // record from step to step.
+    let mut applied = record.clone();
+    let result = set_lists_and_services(
+        ctx,
+        open_target,
+        record,
+        lists,
+        services.as_deref(),
+        &mut applied,
+    )
+    .and_then(|()| {
+        let records = with_record_replaced(records, &applied);
+        repair_and_add_addresses(ctx, open_target, request, &applied, &records, &difference)
+    });
+
+    match result {
+        Ok(mut outcome) => {
+            // The link needed nothing, but its lists or services have changed.
+            if outcome.change == AttachChangeKind::Unchanged {
+                outcome.change = AttachChangeKind::Updated;
+            }
+            Ok(outcome)
+        }
+        Err(error) => {
+            let error = roll_back_lists_and_services(ctx, record, &applied, error);
+            new_services.remove_if_unused(ctx);
+            Err(error)
+        }
+    }
+}
+
+/// Sets the access lists and then the services of `original`; `None` keeps them. Leaves in `applied`
+/// the record after the last successful change, so that a rollback knows what to undo.
+fn set_lists_and_services(
+    ctx: &Context,
+    open_target: &mut OpenTarget<'_>,
+    original: &AttachmentRecord,
+    lists: Option<AccessLists>,
+    services: Option<&[ServiceName]>,
+    applied: &mut AttachmentRecord,
+) -> Result<()> {
+    if let Some(lists) = lists {
+        *applied = set_access_lists(ctx, original, lists)?;
+    }
+    if let Some(services) = services {
+        *applied =
+            service_labels::set_services_and_reply_routes(ctx, open_target, original, services)?;
+    }
+    Ok(())
+}
+
+/// Sets an attachment's access lists and keeps its names. Returns the new record.
+fn set_access_lists(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    lists: AccessLists,
+) -> Result<AttachmentRecord> {
+    let keep_names = |_: &mut AttachmentRecord| {};
+    access::set_access_lists_and_names(ctx, record, lists, keep_names)
+}
+
+/// Returns a copy of `records` in which `replacement` takes the place of its older version.
+fn with_record_replaced(
+    records: &[AttachmentRecord],
+    replacement: &AttachmentRecord,
+) -> Vec<AttachmentRecord> {
+    let mut records = records.to_vec();
+    for record in &mut records {
+        if record.owner == replacement.owner {
+            record.clone_from(replacement);
+        }
+    }
+    records
+}
+
+/// Restores the access lists and services of `original` after a failed update. Returns `error`,
+/// with a hint for each part that could not be restored.
+fn roll_back_lists_and_services(
+    ctx: &Context,
+    original: &AttachmentRecord,
+    updated: &AttachmentRecord,
+    mut error: Error,
+) -> Error {
+    // The failure may have been a Ctrl-C, which must not stop the rollback as well.
+    ctx.interrupt.clear_received_signal();
+
+    if updated.backend != original.backend
+        && let Err(rollback_error) = backend::roll_back_services_and_health(ctx, original)
+    {
+        error = error.with_hint(format!(
+            "the new services remain in effect: {rollback_error}"
+        ));
+    }
+
+    let original_lists = original.own_access_lists();
+    if let Err(rollback_error) = set_access_lists(ctx, original, original_lists) {
+        error = error.with_hint(format!(
+            "the new access lists remain in effect: {rollback_error}"
+        ));
+    }
+    error
+}
+
+/// Repairs an existing attachment that does not conflict with the request, and adds the requested
+/// addresses and DHCP leases that the attachment lacks.
+fn repair_and_add_addresses(
+    ctx: &Context,
+    open_target: &mut OpenTarget<'_>,
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+    records: &[AttachmentRecord],
+    difference: &AttachRequestDiff,
+) -> Result<AttachOutcome> {
+    let updated = write_request_flags_to_store(ctx, open_target, request, record)?;
+    let record = updated.as_ref().unwrap_or(record);
+
+    // Repair first, so that the additions are planned for an intact link.
+    let repaired = repair::repair_attachment(
+        ctx,
+        open_target,
+        record,
+        records,
+        repair::NetAdminRepairMode::Skip,
+    )?;
+    let record = repaired.as_ref().unwrap_or(record);
+
+    if difference.is_satisfied() {
+        let change = match repaired {
+            Some(_) => AttachChangeKind::Repaired,
+            None => AttachChangeKind::Unchanged,
+        };
+        return Ok(AttachOutcome::new(change, record.clone()));
+    }
+
+    // Add the missing addresses and leases.
+    retry_on_address_conflict(ctx, open_target, request, |open_target| {
+        let extension = plan_address_additions(ctx, open_target, request, record, difference)?;
+        ctx.probes.fail_and_schedule_if_pending()?;
+        let reservation = PendingRecordAndNewIps {
+            pending: &extension.pending,
+            previous: Some(record),
+            new_ips: extension.pending.adding.iter().map(|ip| ip.ip()).collect(),
+        };
+
+        let result = transaction::reserve_apply_and_commit_one(
+            ctx,
+            open_target,
+            &extension.steps,
+            reservation,
+            None,
+        )?;
+        Ok(result.map(|record| AttachOutcome {
+            warnings: extension.warnings,
+            ..AttachOutcome::new(AttachChangeKind::Extended, record)
+        }))
+    })
+    .map_err(|error| {
+        add_was_repaired_hint(
+            error,
+            repaired.is_some(),
+            &format!("`{}`", record.owner.ifname),
+        )
+    })
+}
