@@ -18,7 +18,10 @@
 //! Start reading at `apply`; `plan` is its dry run.
 
 mod attachment_apply;
+mod attachment_decision;
+mod attachment_matching;
 mod attachment_plan;
+mod attachment_task;
 mod bridges;
 mod exact;
 mod host_objects;
@@ -28,6 +31,7 @@ mod ownership;
 mod preflight;
 mod preview;
 mod prune;
+mod reassigned_ports;
 pub(crate) mod repairs;
 mod services;
 mod snapshot;

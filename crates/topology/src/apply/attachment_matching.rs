@@ -1,0 +1,171 @@
+//! Pairs the attachments that a topology file lists for a target with the records of that target.
+
+use ipnetwork::IpNetwork;
+
+use super::attachment_decision::may_replace;
+use super::snapshot::HostRecordsSnapshot;
+use netpipe_attach::attach::compare::{self, diff_request_against_record};
+use netpipe_attach::attach::omitted_options;
+use netpipe_base::Result;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::AttachRequest;
+
+/// A criterion by which a request is paired with a record.
+#[derive(Clone, Copy)]
+enum MatchingPass {
+    /// Pairs a request with the record whose interface name the request specifies.
+    Ifname,
+    /// Pairs a request with a record that already satisfies the request.
+    Satisfied,
+    /// Pairs a request with a record that differs only in the prefix lengths of its addresses.
+    PrefixLength,
+    /// Pairs a request with a record that would otherwise be pruned, and that can be changed in
+    /// place to match.
+    Reuse,
+}
+
+impl MatchingPass {
+    /// The passes, from the strictest to the loosest.
+    const ALL: [Self; 4] = [
+        Self::Ifname,
+        Self::Satisfied,
+        Self::PrefixLength,
+        Self::Reuse,
+    ];
+
+    fn accepts(
+        self,
+        host_records: &HostRecordsSnapshot<'_>,
+        request: &AttachRequest,
+        record: &AttachmentRecord,
+    ) -> bool {
+        // A request that names its interface takes part in the first pass alone, and a request
+        // without a name in the other three.
+        match (self, &request.ifname) {
+            (Self::Ifname, Some(ifname)) => record.owner.ifname == *ifname,
+            (Self::Satisfied, None) => compare::link_satisfies_request(request, record),
+            (Self::PrefixLength, None) => {
+                diff_request_against_record(request, record).only_prefix_lengths_conflict()
+            }
+            (Self::Reuse, None) => can_reuse_pruned_attachment(host_records, request, record),
+            _ => false,
+        }
+    }
+}
+
+/// Decides which existing attachment of a target each request is about. Returns each request's
+/// index in `records`, or `None` if it has no partner.
+///
+/// Each record is used at most once. All requests go through the strictest pass before the next is
+/// tried, so that a loose match cannot take a record that another request fits better.
+pub(super) fn match_requests_to_records(
+    host_records: &HostRecordsSnapshot<'_>,
+    requests: &[Result<AttachRequest>],
+    records: &[AttachmentRecord],
+) -> Vec<Option<usize>> {
+    let mut is_matched = vec![false; records.len()];
+    let mut record_indexes = vec![None; requests.len()];
+
+    for pass in MatchingPass::ALL {
+        for (request, record_index) in requests.iter().zip(&mut record_indexes) {
+            let Ok(request) = request else { continue };
+            if record_index.is_some() {
+                continue;
+            }
+
+            *record_index = (0..records.len()).find(|&index| {
+                !is_matched[index] && pass.accepts(host_records, request, &records[index])
+            });
+            if let Some(index) = *record_index {
+                is_matched[index] = true;
+            }
+        }
+    }
+    record_indexes
+}
+
+/// Returns whether an attachment that would be pruned can instead be changed in place to match the
+/// request.
+///
+/// This spares the container a new interface when the file just changes an address. It is
+/// impossible if another attachment needs the old addresses, or if the attachment's network
+/// changes. The attachment must then be removed first, and only pruning runs early enough for that.
+fn can_reuse_pruned_attachment(
+    host_records: &HostRecordsSnapshot<'_>,
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+) -> bool {
+    // The attachment would be pruned if left unpaired, and this apply is allowed to change it.
+    host_records.should_prune_settings_of(record.topology.as_ref())
+        && may_replace(host_records, request, record)
+        && !blocks_other_attachment(host_records, request, record)
+        && is_network_left_unchanged(host_records, record)
+        && omitted_options::can_change_in_place(
+            request,
+            record,
+            &host_records.networks_after_apply(),
+        )
+}
+
+/// Returns whether another attachment in the file needs an address that `record` has now and
+/// `request` gives up. For an attachment of the same target, needing any address in the same subnet
+/// counts too.
+fn blocks_other_attachment(
+    host_records: &HostRecordsSnapshot<'_>,
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+) -> bool {
+    let mut freed_addresses = record.addresses.clone();
+    freed_addresses.retain(|freed_address| {
+        request
+            .static_addresses()
+            .all(|address| address.ip != *freed_address)
+    });
+    let mut other_requests = host_records
+        .topology
+        .attachments
+        .iter()
+        .map(|item| &item.request);
+    other_requests.any(|other| needs_freed_address(other, request, &freed_addresses))
+}
+
+/// Returns whether the request `other` needs one of the addresses that `request` frees.
+fn needs_freed_address(
+    other: &AttachRequest,
+    request: &AttachRequest,
+    freed_addresses: &[IpNetwork],
+) -> bool {
+    // A sibling is another request for the same target. `other` may be `request` itself, which is
+    // told apart by having the same addresses.
+    let is_sibling = other.target == request.target && other.addresses != request.addresses;
+    for ip in other.static_ips_of_both_ends() {
+        for freed in freed_addresses {
+            if ip == freed.ip() || (is_sibling && freed.contains(ip)) {
+                return true;
+            }
+        }
+    }
+    false
+}
+
+/// Returns whether the apply neither creates, changes nor prunes the attachment's network.
+fn is_network_left_unchanged(
+    host_records: &HostRecordsSnapshot<'_>,
+    record: &AttachmentRecord,
+) -> bool {
+    let Some(name) = &record.network else {
+        return true;
+    };
+
+    let networks = &host_records.topology.networks;
+    let declared = networks.iter().find(|network| network.name == *name);
+    match (host_records.find_network(name), declared) {
+        (Some(registered), Some(declared)) => registered.spec == declared.request.spec,
+        // The file does not list the network, so it stays as it is unless it is pruned.
+        (Some(registered), None) => {
+            !host_records.should_prune_settings_of(registered.topology.as_ref())
+        }
+        // The network has no record yet, so a declaration in the file would create it.
+        (None, declared) => declared.is_none(),
+    }
+}

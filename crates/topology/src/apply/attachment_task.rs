@@ -1,0 +1,402 @@
+//! Carries out the planned change to one attachment, and notes the steps that undo it.
+
+use super::attachment_plan::{AttachmentAction, AttachmentTask};
+use super::{ApplyOptions, repairs};
+use netpipe_attach::attach::{self, AttachChangeKind, AttachOutcome};
+use netpipe_attach::change::{recover, remove, update};
+use netpipe_attach::detach::{self, InterfaceSelector};
+use netpipe_attach::services::backend;
+use netpipe_attach::{access, shape};
+use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_context::Context;
+use netpipe_context::locks::TargetLock;
+use netpipe_context::targets::target_state::{self, TargetPresence};
+use netpipe_lookup::ResolvedTarget;
+use netpipe_reconcile::ObjectId;
+use netpipe_registry::keys;
+use netpipe_registry::record::{AttachmentRecord, RecordState};
+use netpipe_spec::{AccessLists, IfName, Target, TrafficShape};
+use netpipe_tenants::services;
+use netpipe_tenants::services::allocate::CreatedServiceIds;
+
+/// Applies one attachment task, and pushes the matching undo steps onto `undos`.
+///
+/// The order is: access lists, the task's action on the link, and then traffic shaping. A rollback
+/// runs `undos` backwards.
+pub(super) fn apply_one_attachment_change(
+    ctx: &Context,
+    task: &AttachmentTask,
+    options: &ApplyOptions,
+    undos: &mut Vec<AttachmentUndo>,
+) -> Result<AttachOutcome> {
+    // The file may name load-balanced services that do not exist yet. The attach creates them, so a
+    // rollback must remove them.
+    let new_services = services::allocate::find_missing_services(
+        ctx,
+        task.request.network.as_ref(),
+        &task.request.services,
+    )?;
+    if !new_services.is_empty() {
+        undos.push(AttachmentUndo::Unclaim(new_services));
+    }
+
+    let current_record = apply_access_lists(ctx, task, undos)?;
+    let outcome = run_task_action(ctx, task, current_record, options, undos)?;
+    undos.extend(AttachmentUndo::from_outcome(&outcome, task.record.as_ref()));
+    apply_traffic_shaping(ctx, task, outcome, undos)
+}
+
+/// Sets the task's new access lists, if it has any. Returns the attachment's record as it is
+/// afterwards, or `None` for a new attachment.
+fn apply_access_lists(
+    ctx: &Context,
+    task: &AttachmentTask,
+    undos: &mut Vec<AttachmentUndo>,
+) -> Result<Option<AttachmentRecord>> {
+    let (Some(before), Some(lists)) = (&task.record, &task.lists) else {
+        return Ok(task.record.clone());
+    };
+
+    let updated = set_access_lists(ctx, before, lists.clone())?;
+    undos.push(AttachmentUndo::Relist(Box::new(before.clone())));
+    Ok(Some(updated))
+}
+
+/// Sets an attachment's access lists, and leaves its DNS names as they are.
+fn set_access_lists(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    lists: AccessLists,
+) -> Result<AttachmentRecord> {
+    // The empty closure makes no further change to the record.
+    access::set_access_lists_and_names(ctx, record, lists, |_| {})
+}
+
+/// Attaches, replaces or repairs the interface, as the task's action says.
+fn run_task_action(
+    ctx: &Context,
+    task: &AttachmentTask,
+    current_record: Option<AttachmentRecord>,
+    options: &ApplyOptions,
+    undos: &mut Vec<AttachmentUndo>,
+) -> Result<AttachOutcome> {
+    // `Repair`, `Reshape`, `Update` and `Unchanged` apply to an existing attachment, and fail
+    // without its record.
+    let require_record = || current_record.ok_or_else(|| Error::failed("there is no record of it"));
+
+    match &task.action {
+        AttachmentAction::Rejected(error) => Err(clone_error(error)),
+        AttachmentAction::New => attach::attach_target(ctx, &task.request, options.wait),
+        AttachmentAction::Reattach => rerun_attach_and_update_services(ctx, task, options, undos),
+        // A change of services needs an attach, whichever of the actions below was planned.
+        _ if task.services.is_some() => rerun_attach_and_update_services(ctx, task, options, undos),
+        AttachmentAction::Replace => replace_attachment(ctx, task, options),
+        AttachmentAction::Repair => repair_attachment(ctx, &require_record()?),
+        // For `Reshape`, `Update` and `Unchanged`, the link itself needs no work. The caller sets
+        // access lists before this function, and traffic shaping after it.
+        AttachmentAction::Reshape => Ok(AttachOutcome::new(
+            AttachChangeKind::Reshaped,
+            require_record()?,
+        )),
+        AttachmentAction::Update => Ok(AttachOutcome::new(
+            AttachChangeKind::Updated,
+            require_record()?,
+        )),
+        AttachmentAction::Unchanged => Ok(AttachOutcome::new(
+            AttachChangeKind::Unchanged,
+            require_record()?,
+        )),
+    }
+}
+
+/// Gives the task's attachment exactly the request's settings, under its existing name.
+fn replace_attachment(
+    ctx: &Context,
+    task: &AttachmentTask,
+    options: &ApplyOptions,
+) -> Result<AttachOutcome> {
+    let mut request = task.request.clone();
+    request.replace = true;
+    if let Some(record) = &task.record {
+        request.ifname = Some(record.owner.ifname.clone());
+    }
+    attach::attach_dropping_omitted_settings(ctx, &request, options.wait)
+}
+
+/// Attaches an existing attachment again, with its new services if they change.
+///
+/// The attach first recovers any interrupted replacement, and then compares the record with the
+/// request. Changing services needs an attach, because a container that starts to serve one needs
+/// its health state, and routes for its replies.
+fn rerun_attach_and_update_services(
+    ctx: &Context,
+    task: &AttachmentTask,
+    options: &ApplyOptions,
+    undos: &mut Vec<AttachmentUndo>,
+) -> Result<AttachOutcome> {
+    let record = task.record.as_ref();
+    let record_topology = record.and_then(|record| record.topology.as_ref());
+    let mut request = task.request.clone();
+    // The record says which named file, or *topology*, created the attachment. A file may recreate
+    // its own attachments even without `--replace`.
+    let is_owned = record_topology.is_some() && record_topology == ctx.origin.topology_name();
+    if options.replace || is_owned {
+        request.replace = true;
+    }
+
+    if let Some((before, services)) = record.zip(task.services.as_ref()) {
+        request.ifname = Some(before.owner.ifname.clone());
+        request.services.clone_from(services);
+        // An empty list of services alone would not ask for anything. `no_service` says that the
+        // attachment is to leave its services.
+        request.no_service = services.is_empty();
+        undos.push(AttachmentUndo::Rejoin(Box::new(before.clone())));
+    }
+
+    attach::attach_target(ctx, &request, options.wait)
+}
+
+/// Makes the kernel match the attachment's record, and returns the record as it is afterwards.
+fn repair_attachment(ctx: &Context, old_record: &AttachmentRecord) -> Result<AttachOutcome> {
+    let kind = netpipe_reconcile::ObjectKind::Attachment;
+    let key = keys::attachment_key(&old_record.owner);
+    let change = if repairs::reconcile_object_with_record(ctx, &ObjectId { kind, key })? {
+        AttachChangeKind::Repaired
+    } else {
+        AttachChangeKind::Unchanged
+    };
+
+    // Read the record again, because the repair may have changed it. If the container has restarted
+    // and something else has taken the recorded interface name, the link now has a new name, and is
+    // found by its MAC.
+    let records = ctx
+        .registry()?
+        .attachment_list_of_target(&old_record.owner.target)?
+        .records;
+    let by_name = records
+        .iter()
+        .rfind(|record| record.owner == old_record.owner);
+    let by_mac = records.iter().rfind(|record| record.mac == old_record.mac);
+    let record = by_name
+        .or(by_mac)
+        .ok_or_else(|| Error::failed("it was detached in the meantime"))?;
+    Ok(AttachOutcome::new(change, record.clone()))
+}
+
+/// Applies the requested traffic shaping to both ends of an attachment, unless the attachment was
+/// just created with that shaping.
+fn apply_traffic_shaping(
+    ctx: &Context,
+    task: &AttachmentTask,
+    mut outcome: AttachOutcome,
+    undos: &mut Vec<AttachmentUndo>,
+) -> Result<AttachOutcome> {
+    // A link that was just created already has the request's shaping. If a replacement changed the
+    // old link in place, the shaping still has to be applied.
+    let has_new_link = matches!(
+        outcome.change,
+        AttachChangeKind::Attached | AttachChangeKind::Replaced
+    ) && outcome.changed_in_place.is_none();
+    if has_new_link {
+        return Ok(outcome);
+    }
+
+    let owner = outcome.record.owner.clone();
+    // If the file gives no `shape`, clear the existing traffic shaping only when reshaping or
+    // replacing the attachment.
+    let may_clear = matches!(
+        task.action,
+        AttachmentAction::Reshape | AttachmentAction::Replace
+    );
+    let needs_change = |actual: Option<TrafficShape>, desired: Option<TrafficShape>| {
+        actual != desired && (desired.is_some() || may_clear)
+    };
+
+    let desired_shape = task.request.shape;
+    if needs_change(outcome.record.shape, desired_shape) {
+        let before = outcome.record.shape;
+        shape::set_or_clear_shaping(ctx, &owner.target, &owner.ifname, desired_shape)?;
+        undos.push(AttachmentUndo::Reshape(owner.target, owner.ifname, before));
+        outcome.record.shape = desired_shape;
+    }
+
+    // The attachment may be a veth pair between two targets, whose other end has shaping of its
+    // own.
+    let peers = (outcome.record.peer.clone(), task.request.peer.as_ref());
+    if let (Some(actual_peer), Some(requested_peer)) = peers
+        && needs_change(actual_peer.shape, requested_peer.shape)
+    {
+        shape::set_or_clear_shaping(
+            ctx,
+            &actual_peer.target,
+            &actual_peer.ifname,
+            requested_peer.shape,
+        )?;
+        undos.push(AttachmentUndo::Reshape(
+            actual_peer.target,
+            actual_peer.ifname,
+            actual_peer.shape,
+        ));
+    }
+    Ok(outcome)
+}
+
+/// Copies an error's message, hints and kind. An error of a kind other than usage, conflict and not
+/// found becomes a plain failure.
+fn clone_error(error: &Error) -> Error {
+    let text = error.to_string();
+    let copy = match error.kind() {
+        ErrorKind::Usage => Error::usage(text),
+        ErrorKind::Conflict => Error::conflict(text),
+        ErrorKind::NotFound => Error::not_found(text),
+        _ => Error::failed(text),
+    };
+    error.hints().iter().fold(copy, Error::with_hint)
+}
+
+/// A step that undoes part of an applied attachment task.
+#[derive(Debug)]
+pub(super) enum AttachmentUndo {
+    /// Removes an interface that was newly attached.
+    Detach(Target, IfName),
+    /// Removes the addresses that were added to an attachment. Holds the records from before and
+    /// after the addition.
+    Shorten(Box<AttachmentRecord>, Box<AttachmentRecord>),
+    /// Restores this attachment, which was replaced.
+    PutBack(Box<AttachmentRecord>),
+    /// Changes the link in place, back to the settings in this record.
+    Revert(Box<AttachmentRecord>),
+    /// Restores an interface's earlier traffic shaping. `None` clears the shaping.
+    Reshape(Target, IfName, Option<TrafficShape>),
+    /// Restores the access lists that this record has.
+    Relist(Box<AttachmentRecord>),
+    /// Restores the services that this record has.
+    Rejoin(Box<AttachmentRecord>),
+    /// Removes the services that were created for the attachment.
+    Unclaim(CreatedServiceIds),
+}
+
+impl AttachmentUndo {
+    /// Returns the step that undoes an attach outcome, or `None` if nothing needs undoing, as after
+    /// a mere repair.
+    ///
+    /// `before` is the attachment's record from before the attach, if it had one.
+    pub fn from_outcome(
+        outcome: &AttachOutcome,
+        before: Option<&AttachmentRecord>,
+    ) -> Option<Self> {
+        // If the link was changed in place, the outcome itself has the earlier record.
+        if let Some(record_before_change) = &outcome.changed_in_place {
+            return Some(Self::Revert(record_before_change.clone()));
+        }
+
+        let record = &outcome.record;
+        match (outcome.change, before) {
+            (AttachChangeKind::Attached, _) => Some(Self::Detach(
+                record.owner.target.clone(),
+                record.owner.ifname.clone(),
+            )),
+            (AttachChangeKind::Extended, Some(before)) => Some(Self::Shorten(
+                Box::new(before.clone()),
+                Box::new(record.clone()),
+            )),
+            (AttachChangeKind::Replaced, Some(before)) => {
+                Some(Self::PutBack(Box::new(before.clone())))
+            }
+            _ => None,
+        }
+    }
+
+    pub fn run(self, ctx: &Context) -> Result<()> {
+        match self {
+            Self::Detach(target, ifname) => {
+                detach::detach_interfaces(ctx, &target, &InterfaceSelector::Named(ifname)).map(drop)
+            }
+            Self::Shorten(before, after) => roll_back_added_addresses(ctx, &before, &after),
+            Self::PutBack(before) => restore_replaced_attachment(ctx, &before),
+            Self::Revert(before) => {
+                update::lock_and_update_attachment(ctx, &before.owner, |record| {
+                    // Keep the current leases, which may have been renewed meanwhile.
+                    let leases = std::mem::take(&mut record.leasing.leases);
+                    record.clone_from(&before);
+                    record.leasing.leases = leases;
+                    Ok(())
+                })
+                .map(drop)
+            }
+            Self::Relist(before) => {
+                set_access_lists(ctx, &before, before.own_access_lists()).map(drop)
+            }
+            Self::Rejoin(before) => backend::roll_back_services_and_health(ctx, &before).map(drop),
+            Self::Unclaim(new_services) => {
+                new_services.remove_if_unused(ctx);
+                Ok(())
+            }
+            Self::Reshape(target, ifname, before) => {
+                shape::set_or_clear_shaping(ctx, &target, &ifname, before).map(drop)
+            }
+        }
+    }
+}
+
+/// Finds and locks the target of `record` for an undo step, along with the other end of a veth
+/// pair. Fails if the target no longer runs.
+fn resolve_and_lock_target(
+    ctx: &Context,
+    record: &AttachmentRecord,
+) -> Result<(Box<ResolvedTarget>, Vec<TargetLock>)> {
+    let resolved_target = target_state::query_both_ends_before_locking(ctx, record)?
+        .into_resolved_or_error(&record.owner.target)?;
+    let locks = ctx.lock_target_and_peer(record)?;
+    resolved_target.require_alive()?;
+    Ok((resolved_target, locks))
+}
+
+/// Removes the addresses and leases that `after` added to `before`, using the same code as crash
+/// recovery.
+fn roll_back_added_addresses(
+    ctx: &Context,
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+) -> Result<()> {
+    let (resolved_target, _locks) = resolve_and_lock_target(ctx, after)?;
+
+    // Rewrite the record as if the addition had been interrupted halfway, with the new addresses
+    // and leases marked as being added. Recovery then takes them away.
+    let mut pending_record = after.clone();
+    pending_record.state = RecordState::Pending;
+    pending_record.adding = after
+        .addresses
+        .iter()
+        .filter(|ip| !before.addresses.contains(ip))
+        .copied()
+        .collect();
+    pending_record.leasing.adding = after
+        .leasing
+        .requested_kinds
+        .iter()
+        .filter(|kind| !before.leasing.requested_kinds.contains(kind))
+        .copied()
+        .collect();
+
+    ctx.registry()?.update_attachment(after, &pending_record)?;
+    recover::roll_back_even_if_complete(ctx, &resolved_target, &pending_record)
+}
+
+/// Restores an attachment that was replaced.
+fn restore_replaced_attachment(ctx: &Context, before: &AttachmentRecord) -> Result<()> {
+    let (resolved_target, _locks) = resolve_and_lock_target(ctx, before)?;
+    let current = ctx.registry()?.attachment(&before.owner)?;
+    let Some(current) = current else {
+        return Err(Error::failed("its record no longer exists"));
+    };
+
+    // Take the new attachment away, and then set up the old one again from its record.
+    remove::roll_back_replacement(
+        ctx,
+        TargetPresence::Here(&resolved_target),
+        &current,
+        before,
+    )?;
+    attach::restore_torn_down_attachment(ctx, &resolved_target, before)
+}

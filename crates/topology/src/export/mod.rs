@@ -1,0 +1,301 @@
+//! Implements `netpipe export`, which writes this host's setup as a *topology* file for
+//! `netpipe apply`.
+//!
+//! The file has the host's networks, bridges, tunnels and *attachments*, which are the interfaces
+//! that netpipe gave to containers. The aim is that applying it on this host changes nothing, and
+//! that applying it on an empty host reproduces the objects.
+//!
+//! The hard part is what to leave out. After `netpipe attach web br0 10.0.0.5/24`, netpipe's record
+//! also has a MAC, an MTU and a name for the host's veth end, none of which the user chose. Writing
+//! them down would clutter the file and pin them. So each is compared with what netpipe would
+//! choose again, and omitted if it is the same. `br0` itself gets no entry if it is an *automatic*
+//! bridge, one that an attachment or tunnel created on demand. Links that a container engine
+//! manages are left out too.
+//!
+//! Objects that came from a topology remember its name, and `--name` exports just those of one
+//! topology. Start at `host_state_to_topology_yaml`. This file selects the objects, and
+//! `attachments`, `bridges` and `tunnels` write their entries.
+
+mod attachments;
+mod bridges;
+mod tunnels;
+
+use std::collections::{BTreeMap, HashMap};
+
+use attachments::{attachment_to_yaml, read_inheritable_mtus, target_to_yaml_key};
+use bridges::{linux_bridge_to_yaml, needs_bridge_entry, ovs_bridge_to_yaml, port_vlans_to_yaml};
+use netpipe_base::{Error, Result};
+use netpipe_context::Context;
+use netpipe_host::bridge::ovs_port_owner::is_netpipe_bridge;
+use netpipe_host::bridge::{self, ovs_bridge};
+use netpipe_host::tunnel::ovs_tunnel;
+use netpipe_registry::bridge::BridgeRecord;
+use netpipe_registry::keys;
+use netpipe_registry::record::PERMANENT_BRIDGE_OWNER_MARK;
+use netpipe_spec::topology::{MappingBuilder, YamlOutputNode};
+use netpipe_spec::{IfName, NetworkAddOptions, TopologyName};
+use tunnels::tunnel_to_yaml;
+
+/// The MTU that a new link has by default.
+const DEFAULT_MTU: u32 = 1500;
+
+/// Builds the file's sections, and keeps track of the topologies to which the exported objects
+/// belong.
+struct Exporter<'a> {
+    ctx: &'a Context,
+    /// The only topology to export. `None` exports all objects.
+    topology_filter: Option<&'a TopologyName>,
+    /// The topology of each object exported so far, or `None` for an object without a topology.
+    exported_topologies: Vec<Option<TopologyName>>,
+}
+
+/// Exports all objects, or only the objects of the topology `topology_filter`.
+pub fn host_state_to_topology_yaml(
+    ctx: &Context,
+    topology_filter: Option<&TopologyName>,
+) -> Result<YamlOutputNode> {
+    let mut exporter = Exporter {
+        ctx,
+        topology_filter,
+        exported_topologies: Vec::new(),
+    };
+
+    let networks = exporter.networks_section()?;
+    let bridges = exporter.bridges_section()?;
+    let mut vlans = exporter.vlans_section()?;
+    let tunnels = exporter.tunnels_section(&mut vlans)?;
+    let attachments = exporter.attachments_section()?;
+
+    let is_empty = [&networks, &bridges, &tunnels, &vlans, &attachments]
+        .iter()
+        .all(|section| section.is_empty());
+    if let Some(name) = topology_filter
+        && is_empty
+    {
+        return Err(
+            Error::not_found(format!("no object belongs to the topology `{name}`"))
+                .with_hint("without --name, export writes all objects"),
+        );
+    }
+
+    let mut file = MappingBuilder::new();
+    file.add_value("version", 1);
+
+    // If all exported objects came from one topology, the file gets that name even without
+    // `--name`.
+    let name = topology_filter.or_else(|| exporter.common_topology());
+    file.add_optional("name", name);
+
+    file.add_section("networks", networks);
+    file.add_section("bridges", bridges);
+    file.add_section("tunnels", tunnels);
+    file.add_section("vlans", vlans);
+    file.add_section("attachments", attachments);
+    Ok(file.into())
+}
+
+impl Exporter<'_> {
+    /// Counts an object that belongs to `topology` as exported, if the filter admits it. Returns
+    /// whether it did.
+    fn try_select_object(&mut self, topology: Option<&TopologyName>) -> bool {
+        let is_selected = self.topology_filter.is_none() || self.topology_filter == topology;
+        if is_selected {
+            self.exported_topologies.push(topology.cloned());
+        }
+        is_selected
+    }
+
+    /// Returns the topology to which all exported objects belong, if there is such a topology.
+    fn common_topology(&self) -> Option<&TopologyName> {
+        let (first, others) = self.exported_topologies.split_first()?;
+        if others.iter().all(|other| other == first) {
+            first.as_ref()
+        } else {
+            None
+        }
+    }
+
+    fn networks_section(&mut self) -> Result<MappingBuilder> {
+        let mut section = MappingBuilder::new();
+        for (name, record) in self.ctx.registry()?.network_records()? {
+            if !self.try_select_object(record.topology.as_ref()) {
+                continue;
+            }
+            let mut network = MappingBuilder::new();
+            network.add_options(&NetworkAddOptions::from(record.spec));
+            section.add_node(name, network.into());
+        }
+        Ok(section)
+    }
+
+    fn bridges_section(&mut self) -> Result<MappingBuilder> {
+        let ctx = self.ctx;
+        let mut section = MappingBuilder::new();
+        // The bridges are listed from the kernel below. Their records only add which topology each
+        // belongs to. Records that cannot be read are skipped.
+        let topology_by_bridge: HashMap<IfName, TopologyName> = ctx
+            .registry()?
+            .list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?
+            .into_iter()
+            .flatten()
+            .filter_map(|record| Some((record.name, record.topology?)))
+            .collect();
+
+        // Add the Linux bridges.
+        for linux_bridge in bridge::list(ctx)? {
+            // A bridge whose name netpipe would reject must belong to another program.
+            let Ok(name) = linux_bridge.link.name.parse::<IfName>() else {
+                continue;
+            };
+            if !needs_bridge_entry(ctx, &name, &linux_bridge)? {
+                continue;
+            }
+            if self.try_select_object(topology_by_bridge.get(&name)) {
+                let entry = linux_bridge_to_yaml(ctx, &name, &linux_bridge)?;
+                section.add_node(&name, entry.into());
+            }
+        }
+
+        // Add the Open vSwitch bridges that netpipe has created as permanent ones, rather than
+        // automatically.
+        if ctx.has_ovs() {
+            for state in ovs_bridge::list(ctx)? {
+                let Ok(name) = state.bridge.name.parse::<IfName>() else {
+                    continue;
+                };
+                let is_permanent = state.bridge.owner_mark() == Some(PERMANENT_BRIDGE_OWNER_MARK);
+                if !is_netpipe_bridge(&state.bridge) || !is_permanent {
+                    continue;
+                }
+                if self.try_select_object(topology_by_bridge.get(&name)) {
+                    section.add_node(&name, ovs_bridge_to_yaml(ctx, &name, &state)?.into());
+                }
+            }
+        }
+        Ok(section)
+    }
+
+    /// Builds the `vlans` section from the recorded VLANs of bridge ports. Warns about VLANs that
+    /// are left out because they have no record, or their port has left the bridge.
+    fn vlans_section(&mut self) -> Result<MappingBuilder> {
+        let ctx = self.ctx;
+        let mut section = MappingBuilder::new();
+        let records = ctx
+            .registry()?
+            .list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?;
+
+        for (_, port, vlans) in netpipe_host::vlan::list_unrecorded_port_vlans(ctx)? {
+            ctx.warn(format!(
+                "left out: VLANs of `{port}` that no `vlan add` has recorded: {vlans}"
+            ));
+        }
+
+        for record in records.into_iter().flatten() {
+            if !record.port_vlans.is_empty() {
+                self.add_port_vlans_of_bridge(&mut section, &record)?;
+            }
+        }
+        Ok(section)
+    }
+
+    /// Adds the recorded VLANs of a bridge's ports, and of the bridge's own link, to `section`.
+    fn add_port_vlans_of_bridge(
+        &mut self,
+        section: &mut MappingBuilder,
+        record: &BridgeRecord,
+    ) -> Result<()> {
+        // Collect the links that can have VLANs in this bridge now: its ports, and the bridge's own
+        // link.
+        let mut link_names = Vec::new();
+        if let Some(linux_bridge) = bridge::find(self.ctx, &record.name)? {
+            link_names.extend(linux_bridge.ports.into_iter().map(|port| port.name));
+            link_names.push(linux_bridge.link.name);
+        }
+
+        for port_vlans in &record.port_vlans {
+            if !link_names
+                .iter()
+                .any(|name| name == port_vlans.port.as_str())
+            {
+                self.ctx.warn(format!(
+                    "left out: the VLANs of `{}`, which is no longer a port of `{}`",
+                    port_vlans.port, record.name
+                ));
+                continue;
+            }
+            if self.try_select_object(port_vlans.topology.as_ref()) {
+                section.add_node(
+                    &port_vlans.port,
+                    port_vlans_to_yaml(&record.name, &port_vlans.edits),
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Builds the `tunnels` section. VLAN settings that a tunnel's `trunk` key cannot express are
+    /// added to `vlans_section` instead.
+    fn tunnels_section(&mut self, vlans_section: &mut MappingBuilder) -> Result<MappingBuilder> {
+        let ctx = self.ctx;
+        let mut section = MappingBuilder::new();
+        let unrecorded_ovs_tunnels = ovs_tunnel::list_unrecorded(ctx)?.into_iter().map(Ok);
+        let records = ctx.registry()?.tunnel_record_results()?;
+
+        for result in records.into_iter().chain(unrecorded_ovs_tunnels) {
+            let record = match result {
+                Ok(record) if record.removing => continue,
+                Ok(record) => record,
+                Err((_, error)) => {
+                    ctx.warn(format!("left out: {error}"));
+                    continue;
+                }
+            };
+            if !self.try_select_object(record.topology.as_ref()) {
+                continue;
+            }
+
+            section.add_node(&record.name, tunnel_to_yaml(&record).into());
+            let needs_vlans_entry = !record.vlans.is_empty() && record.vlans.as_trunk().is_none();
+            if needs_vlans_entry && let Some(bridge) = &record.bridge {
+                vlans_section.add_node(&record.name, port_vlans_to_yaml(bridge, &record.vlans));
+            }
+        }
+        Ok(section)
+    }
+
+    /// Builds the `attachments` section, which lists each target's attachments. Leaves out those
+    /// that are being detached, and those that a container engine manages.
+    fn attachments_section(&mut self) -> Result<MappingBuilder> {
+        let ctx = self.ctx;
+        let registry = ctx.registry()?;
+        let attachments = registry.attachments()?;
+        for unreadable in &attachments.unreadable {
+            ctx.warn(format!("left out: {unreadable}"));
+        }
+
+        let networks = registry.networks()?;
+        let mtus = read_inheritable_mtus(ctx)?;
+
+        let mut attachments_by_target: BTreeMap<String, Vec<YamlOutputNode>> = BTreeMap::new();
+        for record in attachments.records {
+            let is_engine_link = record.engine_network.is_some();
+            if record.detaching || is_engine_link {
+                continue;
+            }
+            if !self.try_select_object(record.topology.as_ref()) {
+                continue;
+            }
+
+            let attachment = attachment_to_yaml(ctx, &record, &networks, &mtus)?;
+            let target_entry =
+                attachments_by_target.entry(target_to_yaml_key(ctx, &record.owner.target)?);
+            target_entry.or_default().push(attachment.into());
+        }
+
+        let mut section = MappingBuilder::new();
+        for (target_entry, list) in attachments_by_target {
+            section.add_node(target_entry, YamlOutputNode::List(list));
+        }
+        Ok(section)
+    }
+}

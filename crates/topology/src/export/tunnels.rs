@@ -1,0 +1,64 @@
+//! Writes a tunnel's record as an entry of an exported file.
+
+use std::net::IpAddr;
+
+use netpipe_registry::tunnel::TunnelRecord;
+use netpipe_spec::topology::MappingBuilder;
+use netpipe_spec::{
+    Mtu, TunnelBridgeAndIpOptions, TunnelEncapOptions, TunnelKey, TunnelKind, TunnelTos, TunnelTtl,
+    UdpPort, Vni,
+};
+
+pub(super) fn tunnel_to_yaml(record: &TunnelRecord) -> MappingBuilder {
+    let encap = &record.encap;
+    // A mesh has one link per remote host, and exports all of those hosts as `remote`. Any other
+    // tunnel exports its further hosts as `peer`, below.
+    let remotes = record
+        .per_link_records()
+        .into_iter()
+        .filter_map(|link| link.encap.remote);
+    let has_default_port = encap.port == encap.kind.default_udp_port();
+    let port = if has_default_port { None } else { encap.port };
+    // A tunnel's ID is called `key` for GRE, and `vni` for the other kinds.
+    let (key, vni) = if encap.kind.is_gre() {
+        (encap.id.map(TunnelKey), None)
+    } else {
+        (None, encap.id.map(Vni))
+    };
+    // Omit a local address that netpipe chose, because the file would otherwise pin it.
+    let local = if record.chosen_local.is_some() {
+        None
+    } else {
+        encap.local
+    };
+
+    let mut out = MappingBuilder::new();
+    out.add_value("kind", encap.kind);
+    out.add_options(&TunnelEncapOptions {
+        local,
+        // A multicast destination is written as `group`, and any other as `remote`.
+        remote: remotes.filter(|ip| !ip.is_multicast()).collect(),
+        group: encap.remote.filter(IpAddr::is_multicast),
+        key,
+        vni,
+        dev: record.dev.clone(),
+        ttl: TunnelTtl(encap.ttl),
+        tos: TunnelTos(encap.tos),
+        port: port.map(UdpPort),
+        mtu: (!record.ovs).then_some(Mtu(record.mtu)),
+    });
+    out.sort_keys("kind local remote group key vni ttl tos port");
+
+    out.add_options(&TunnelBridgeAndIpOptions {
+        no_learning: encap.kind == TunnelKind::Vxlan && !encap.learning,
+        bridge: record.bridge.clone(),
+        vlan: record.vlan,
+        trunk: record.vlans.as_trunk(),
+        addresses: record.addresses.iter().copied().map(Into::into).collect(),
+        routes: record.routes.clone(),
+    });
+    if !record.is_mesh() {
+        out.add_values("peer", &record.peers);
+    }
+    out
+}
