@@ -1,0 +1,221 @@
+//! Holds what the user asked of `netpipe attach`. The module `validate` checks that the parts fit
+//! together.
+//!
+//! Take `netpipe attach web br0 10.0.0.5/24 --gateway 10.1.0.1`. The container `web` is the
+//! *target*, which gets a new interface, and the bridge `br0` is the *link* that this interface is
+//! plugged into. Each word has already been parsed, and each is fine by itself. Yet the request
+//! cannot work, because the gateway is outside `10.0.0.0/24`. `AttachRequest::validated` finds such
+//! contradictions without looking at the host, and is the place to start reading.
+//!
+//! An ADDRESS argument is one of these:
+//!
+//! - A *static* address, such as `10.0.0.5/24`, which can be checked right away.
+//! - `auto`, for which netpipe later picks a free address of the network.
+//! - `dhcp`, `dhcp6` or `slaac`, for which a server or router later supplies an address. This
+//!   module calls that a *lease*.
+//! - `none`, for an interface without an address.
+//!
+//! With `auto` or a lease the subnet is not known yet, so checks that depend on the subnet give the
+//! request the benefit of the doubt.
+//!
+//! A link such as `veth:db` connects two targets directly with a veth pair. The second target is
+//! called the *peer*, and its end has addresses and a MAC of its own to check.
+
+mod validate;
+
+use std::net::IpAddr;
+use std::ops::{Deref, DerefMut};
+
+use crate::{
+    AddressRange, AddressSpec, AttachLinkOptions, BridgeOrPortFlag, LinkKind, LinkSpec, RouteSpec,
+    StaticAddress, Target, TrafficShape,
+};
+
+/// The arguments and options of `netpipe attach`. Each field is well-formed, but only `validated`
+/// checks the fields against each other.
+#[derive(Debug, Clone)]
+pub struct AttachRequest {
+    /// The container, process or network namespace that gets the new interface.
+    pub target: Target,
+    /// What the new interface is plugged into, such as a bridge or a NIC of the host.
+    pub link: LinkSpec,
+    /// The ADDRESS arguments for the new interface, in the order in which the user gave them.
+    pub addresses: Vec<AddressSpec>,
+    /// The link options. Through `Deref`, they are also accessible as fields of the request.
+    pub config: AttachLinkOptions,
+    /// Whether the host's veth end gets a pipework-style name, such as `veth1pl4242` for `eth1` of
+    /// process 4242. Applies only if the user gave no name and the pipework-style name is free.
+    pub pid_names: bool,
+    /// Whether the request comes from a command line in the syntax of the older tool `pipework`.
+    pub is_from_pipework: bool,
+    /// The bridge and port flags that the attachment needs on its Linux bridge.
+    pub bridge_flags: Vec<BridgeOrPortFlag>,
+    /// The other end of the veth pair, if the link connects two targets directly.
+    pub peer: Option<VethPeerSpec>,
+    /// Whether the caller, usually a container engine, specifies all routes, so that netpipe must
+    /// not add a default route through the network's gateway.
+    pub engine_sets_routes: bool,
+    /// The ranges from which `auto` allocates addresses. If empty, the network's ranges apply.
+    pub ranges: Vec<AddressRange>,
+    /// The addresses that `auto` must not allocate, in addition to the network's own exclusions.
+    pub exclude: Vec<AddressRange>,
+    /// The traffic shaping for packets that a newly created link sends.
+    pub shape: Option<TrafficShape>,
+    /// The attach arguments, if the container itself declares this attachment so that it is created
+    /// at each container start. `None` for any other request.
+    pub at_start: Option<String>,
+    /// Whether to remove an existing link from its services. Without this flag, a request that
+    /// names no service leaves the link's services unchanged.
+    pub no_service: bool,
+}
+
+/// The other end of a veth pair between two targets. Its remaining settings are the `peer_*` fields
+/// of `AttachLinkOptions`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VethPeerSpec {
+    pub target: Target,
+    /// The traffic shaping for packets that the peer sends.
+    pub shape: Option<TrafficShape>,
+}
+
+impl VethPeerSpec {
+    pub fn new(target: Target) -> Self {
+        Self {
+            target,
+            shape: None,
+        }
+    }
+}
+
+impl Deref for AttachRequest {
+    type Target = AttachLinkOptions;
+
+    fn deref(&self) -> &AttachLinkOptions {
+        &self.config
+    }
+}
+
+impl DerefMut for AttachRequest {
+    fn deref_mut(&mut self) -> &mut AttachLinkOptions {
+        &mut self.config
+    }
+}
+
+impl AttachRequest {
+    /// Creates a request with default options.
+    pub fn new(target: Target, link: LinkSpec, addresses: Vec<AddressSpec>) -> Self {
+        Self {
+            target,
+            link,
+            addresses,
+            config: AttachLinkOptions::default(),
+            pid_names: false,
+            is_from_pipework: false,
+            bridge_flags: Vec::new(),
+            peer: None,
+            engine_sets_routes: false,
+            ranges: Vec::new(),
+            exclude: Vec::new(),
+            shape: None,
+            at_start: None,
+            no_service: false,
+        }
+    }
+
+    /// Formats the request's link in the syntax of the LINK argument. A veth peer is shown as
+    /// `veth:TARGET`, and a routed link as `net:NAME`.
+    pub fn format_link_arg(&self) -> String {
+        match (&self.peer, self.link.kind, &self.config.network) {
+            (Some(peer), ..) => format!("{}:{}", LinkKind::Veth, peer.target),
+            (_, Some(LinkKind::Routed), Some(network)) => format!("net:{network}"),
+            _ => self.link.to_string(),
+        }
+    }
+
+    /// Returns whether the request affects more than its target and link: a router, published host
+    /// ports, a second target, a host NIC, or a server or router that assigns addresses.
+    pub fn touches_shared_resources(&self) -> bool {
+        self.link.kind == Some(LinkKind::Routed)
+            || !self.config.publish.is_empty()
+            || self.needs_peer_nic_or_lease()
+    }
+
+    /// Returns whether the request needs a second target, a physical NIC of the host, or an address
+    /// from DHCP or SLAAC.
+    pub fn needs_peer_nic_or_lease(&self) -> bool {
+        self.peer.is_some() || self.link.kind == Some(LinkKind::Phys) || self.wants_lease()
+    }
+
+    /// Returns the static addresses, skipping keywords such as `auto` and `dhcp`.
+    pub fn static_addresses(&self) -> impl Iterator<Item = &StaticAddress> {
+        self.addresses.iter().filter_map(|address| match address {
+            AddressSpec::Static(address) => Some(address),
+            _ => None,
+        })
+    }
+
+    /// Returns the static IP addresses of the target, followed by the addresses of the veth peer.
+    pub fn static_ips_of_both_ends(&self) -> impl Iterator<Item = IpAddr> {
+        self.static_addresses()
+            .chain(&self.config.peer_addresses)
+            .map(|address| address.ip.ip())
+    }
+
+    /// Returns the IP addresses that the request may use even if they are reserved: the static
+    /// addresses of both ends with `--reserved`, and none without.
+    pub fn requested_reserved_ips(&self) -> Vec<IpAddr> {
+        if self.config.reserved {
+            self.static_ips_of_both_ends().collect()
+        } else {
+            Vec::new()
+        }
+    }
+
+    /// Returns whether any address is to come from DHCP, DHCPv6 or SLAAC.
+    pub fn wants_lease(&self) -> bool {
+        self.wants_ipv4_lease() || self.wants_ipv6_lease()
+    }
+
+    /// Returns whether an IPv4 address is to come from DHCP.
+    pub fn wants_ipv4_lease(&self) -> bool {
+        self.addresses.contains(&AddressSpec::Dhcp)
+    }
+
+    /// Returns whether an IPv6 address is to come from DHCPv6 or SLAAC.
+    pub fn wants_ipv6_lease(&self) -> bool {
+        self.addresses.contains(&AddressSpec::Dhcp6) || self.addresses.contains(&AddressSpec::Slaac)
+    }
+
+    /// Returns whether an IPv4 address (if `is_ipv4`) or an IPv6 address is to come from DHCP,
+    /// DHCPv6 or SLAAC.
+    pub fn wants_lease_for_family(&self, is_ipv4: bool) -> bool {
+        if is_ipv4 {
+            self.wants_ipv4_lease()
+        } else {
+            self.wants_ipv6_lease()
+        }
+    }
+
+    /// Returns whether the addresses include `auto`, which makes netpipe allocate an address.
+    pub fn wants_auto_address(&self) -> bool {
+        self.addresses.contains(&AddressSpec::Auto)
+    }
+
+    /// Returns the default gateways: first from `ADDRESS@GATEWAY`, then from `--gateway`.
+    pub fn all_gateways(&self) -> Vec<IpAddr> {
+        self.static_addresses()
+            .filter_map(|address| address.gateway)
+            .chain(self.config.gateways.iter().copied())
+            .collect()
+    }
+}
+
+/// Returns whether a route in the main table makes `gateway` reachable directly on the link, even
+/// if the gateway is outside all of the link's subnets.
+pub fn has_onlink_route_to(routes: &[RouteSpec], gateway: IpAddr) -> bool {
+    routes
+        .iter()
+        // `via` is a route's next hop, so a route without one leads directly onto the link.
+        .filter(|route| route.table.is_none() && route.via.is_none())
+        .any(|route| route.destination.contains(gateway))
+}
