@@ -1,0 +1,318 @@
+//! Plans how `netpipe attach --exact` changes a container's interface (an *attachment*) in place,
+//! from the stored record `before` to `after`.
+//!
+//! The container keeps running, so its connections should survive. That takes care, because the
+//! kernel ties addresses and routes together. Changing `10.0.0.5/24` to `10.0.0.7/24` adds the new
+//! address first, since a link without an address loses its routes. The kernel would then delete
+//! `10.0.0.7` along with `10.0.0.5`, the subnet's *primary* address, so `promote_secondaries` is
+//! switched on meanwhile. Where an address or route must be missing for a moment, a temporary
+//! *placeholder* carries its traffic.
+//!
+//! The plan has parts for the host (`host_side_update_steps`), for the router of a tenant's network
+//! (`router_port_update_steps`), and for the container itself, the *target*
+//! (the modules `stale_routes` and `addresses`). The last functions deal with *displaced* routes
+//! and sysctls, which the attachment has replaced and must restore once it no longer overrides
+//! them.
+//!
+//! The steps are correct for any state between the two records. The same plan therefore finishes an
+//! interrupted change, and undoes a change if the records are swapped.
+
+mod addresses;
+mod stale_routes;
+
+pub use addresses::{AddressUpdateSteps, address_update_steps, promote_secondaries_sysctl_key};
+pub use stale_routes::find_routes_to_delete_first;
+
+use ipnetwork::IpNetwork;
+
+use crate::port_security::{self, SecuredPort};
+use crate::router::{NetnsConfigObject, desired_objects_for_container_port};
+use crate::{HostOrRouterNetns, NetnsSide, RouterStep, Step, default_routes, teardown};
+use netpipe_base::Result;
+use netpipe_lookup::router::RouterAttachPoint;
+use netpipe_registry::record::{AttachmentRecord, SavedRoutesAndSysctls};
+use netpipe_spec::IfName;
+use netpipe_sys::route::Route;
+
+/// Plans the host-side steps of an attachment change, which run before the steps in the target. If
+/// `before` is `None`, the state of the port security filter is unknown, and the only step rewrites
+/// that filter.
+pub fn host_side_update_steps(
+    before: Option<&AttachmentRecord>,
+    after: &AttachmentRecord,
+) -> Result<Vec<Step>> {
+    let mut steps = Vec::from_iter(port_security::write_nft_table_step(after, before));
+    let Some(before) = before else {
+        return Ok(steps);
+    };
+
+    // Port security is being switched off, so delete the filter that the port had.
+    if !after.has_port_security() {
+        steps.extend(SecuredPort::from_record(before).map(Step::UnsecurePort));
+    }
+    if let Some(port) = &after.host_ifname {
+        if before.port_mtu() != after.port_mtu() {
+            steps.push(Step::new_set_mtu(
+                NetnsSide::Host,
+                port,
+                after.port_mtu(),
+                before.port_mtu(),
+            ));
+        }
+        // Set or clear each port flag that only one of the two records has.
+        for &flag in before.bridge_flags.iter().chain(&after.bridge_flags) {
+            let on = after.bridge_flags.contains(&flag);
+            if flag.is_port_flag() && on != before.bridge_flags.contains(&flag) {
+                let name = port.clone();
+                steps.push(Step::SetFlag { name, flag, on });
+            }
+        }
+    }
+
+    // Delete the host's routes to the addresses that the container gives up.
+    steps.extend(teardown::delete_host_route_steps(
+        before,
+        &find_freed_addresses(before, after),
+    )?);
+    Ok(steps)
+}
+
+/// Returns the static addresses of `before` that `after` does not have with any prefix length.
+pub fn find_freed_addresses(before: &AttachmentRecord, after: &AttachmentRecord) -> Vec<IpNetwork> {
+    let mut freed = before.addresses.clone();
+    freed.retain(|old| after.all_addresses().all(|new| new.ip() != old.ip()));
+    freed
+}
+
+/// The changes to a container's port on a router. They are split into the steps before and after
+/// the update of the container's access lists, so that no address is ever reachable without its
+/// list.
+#[derive(Debug, Default)]
+pub struct RouterPortUpdateSteps {
+    pub before_lists: Vec<Step>,
+    pub after_lists: Vec<Step>,
+}
+
+/// Plans changing the addresses, routes and MTU that the router has for a container's `port`.
+pub fn router_port_update_steps(
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+    port: &IfName,
+    router: &RouterAttachPoint,
+) -> RouterPortUpdateSteps {
+    let router_netns = HostOrRouterNetns::Router(router.netns.clone());
+    // List what the router needs for the port under each record. The differences between the two
+    // sets become the steps.
+    let [old_objects, new_objects] = [before, after].map(|record| {
+        let addresses = record.routed_addresses();
+        let mut objects = desired_objects_for_container_port(
+            port,
+            &addresses,
+            &router.addresses,
+            router.bridge.as_ref(),
+        );
+        objects.insert(NetnsConfigObject::Mtu(port.clone(), record.mtu));
+        objects
+    });
+
+    let mut steps = RouterPortUpdateSteps::default();
+    // Whatever is new is added once the access lists cover it.
+    for object in &new_objects - &old_objects {
+        steps
+            .after_lists
+            .push(router_netns.wrap_step(RouterStep::Add(object)));
+    }
+    for object in &old_objects - &new_objects {
+        // Delete a route to an old address before the access lists are updated, and an old gateway
+        // address afterwards. Other old items, such as the MTU, are not deleted.
+        let step_list = match object {
+            NetnsConfigObject::Route(_) => &mut steps.before_lists,
+            NetnsConfigObject::Address(..) => &mut steps.after_lists,
+            _ => continue,
+        };
+        step_list.push(router_netns.wrap_step(RouterStep::Del(object)));
+    }
+    steps
+}
+
+/// Returns the default routes that netpipe sets for an attachment.
+pub fn default_routes_from_record(record: &AttachmentRecord) -> Vec<Route> {
+    if record.is_routed_by_docker() {
+        return Vec::new();
+    }
+    let metrics = default_routes::metrics_for_attachment(record);
+    let defaults = default_routes::list_in_attachment_record(record).into_iter();
+    defaults
+        .flat_map(|next_hop| next_hop.to_route(metrics))
+        .collect()
+}
+
+fn main_table_routes_from_record(record: &AttachmentRecord) -> Vec<Route> {
+    record
+        .routes
+        .iter()
+        .filter(|spec| spec.table.is_none())
+        .copied()
+        .map(Route::from)
+        .chain(default_routes_from_record(record))
+        .collect()
+}
+
+/// Returns the saved routes and sysctls that stay saved when an attachment changes from `before` to
+/// `after`. Leaves out those that `before` overrode but `after` does not, because they must be
+/// restored now.
+pub fn routes_and_sysctls_still_displaced(
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+) -> SavedRoutesAndSysctls {
+    let mut saved = before.saved.clone();
+    // Drop a saved route if a default route of `before` replaced it and none of `after` does. Any
+    // other saved route stays, such as one that a DHCP lease's default route has replaced.
+    saved.routes.retain(|saved_route| {
+        let is_released =
+            displaces(before, &saved_route.route) && !displaces(after, &saved_route.route);
+        !is_released
+    });
+    // Keep a saved sysctl unless `before` set it and `after` does not.
+    saved.sysctls.retain(|setting| {
+        let is_released = before.required_sysctl_value(&setting.key).is_some()
+            && after.required_sysctl_value(&setting.key).is_none();
+        !is_released
+    });
+    saved
+}
+
+/// Returns whether a default route of `record` takes the place of `other`. It replaces a route with
+/// the same metric, and unless the user requested a metric, also one that would take precedence.
+fn displaces(record: &AttachmentRecord, other: &Route) -> bool {
+    default_routes_from_record(record).iter().any(|own_route| {
+        let must_outrank_other = record.metric.is_none() && other.metric < own_route.metric;
+        own_route.destination == other.destination
+            && (own_route.metric == other.metric || must_outrank_other)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::RouteWithIfName;
+    use netpipe_lookup::NetnsSnapshot;
+    use netpipe_sys::addr::InterfaceAddress;
+    use netpipe_sys::link::Link;
+
+    fn build_record(addresses: &str) -> AttachmentRecord {
+        let text = r#"{"version":1,"host":"h","target":"db","ifname":"eth1","state":"active","boot_id":"b",
+            "netns_cookie":1,"kind":"bridge","link":"br0","mac":"02:00:00:00:00:02","mtu":1500}"#;
+        let mut record: AttachmentRecord = serde_json::from_str(text).unwrap();
+        record.addresses = addresses
+            .split(' ')
+            .map(|address| address.parse().unwrap())
+            .collect();
+        record
+    }
+
+    fn build_netns_snapshot(record: &AttachmentRecord) -> NetnsSnapshot {
+        let links = [(1, "lo"), (2, "eth1")].map(|(index, name)| Link {
+            index,
+            name: name.into(),
+            up: true,
+            carrier: true,
+            ..Link::default()
+        });
+        let addresses = record.addresses.iter().map(|&ip| InterfaceAddress {
+            link: 2,
+            ip,
+            tentative: false,
+            duplicate: false,
+            prefix_route: true,
+            link_scope: false,
+            temporary: false,
+            lifetimes: (u32::MAX, u32::MAX),
+        });
+        NetnsSnapshot {
+            links: links.into(),
+            addresses: addresses.collect(),
+            ..NetnsSnapshot::default()
+        }
+    }
+
+    #[test]
+    fn only_an_address_that_the_kernel_rebuilds_gets_a_stand_in() {
+        for (old, new, expected) in [
+            ("10.0.0.5/24", "10.0.0.7/24", ""),
+            ("10.0.0.5/24", "10.0.0.5/23", ""),
+            ("10.0.0.5/24 10.0.0.7/24", "10.0.0.5/24", ""),
+            (
+                "10.0.0.5/24 10.0.0.7/24",
+                "10.0.0.7/24",
+                "eth1 10.0.0.7, 10.0.0.0/24",
+            ),
+            (
+                "10.0.0.5/24",
+                "10.0.0.7/24 10.0.0.5/24",
+                "eth1 10.0.0.5, 10.0.0.0/24",
+            ),
+            ("fd00::5/64", "fd00::5/60", "lo fd00::5, fd00::/64"),
+            ("fd00::5/60", "fd00::5/64", "lo fd00::5, fd00::/64"),
+        ] {
+            let [before, after] = [old, new].map(build_record);
+            let mut missing = after.addresses.clone();
+            missing.retain(|ip| !before.addresses.contains(ip));
+
+            let steps =
+                address_update_steps(&before, &after, &missing, &build_netns_snapshot(&before));
+            let added = Vec::from_iter(steps.add_placeholders.iter().map(|step| match step {
+                Step::AddStandIn { dev, ip } => format!("{dev} {ip}"),
+                Step::AddRoute(route) => route.route.destination.to_string(),
+                other => panic!("{other:?}"),
+            }));
+            assert_eq!(added.join(", "), expected, "{old} to {new}");
+            assert_eq!(steps.delete_placeholders.len(), added.len());
+        }
+    }
+
+    #[test]
+    fn a_foreign_route_is_stale_only_if_it_loses_its_gateway_or_source() {
+        let before = build_record("10.0.0.5/24");
+        let mut netns_state = build_netns_snapshot(&before);
+        let route = Route::new(
+            "10.7.0.0/24".parse().unwrap(),
+            "10.0.0.1".parse().ok(),
+            2,
+            None,
+        );
+        netns_state.routes.push(route.clone());
+        netns_state.routes.push(Route {
+            source: "10.0.0.5".parse().ok(),
+            metric: 1,
+            ..route
+        });
+
+        for (new, count) in [("10.0.0.5/23", 0), ("10.0.0.7/24", 1), ("10.1.0.5/24", 2)] {
+            assert_eq!(
+                find_routes_to_delete_first(&before, &build_record(new), &netns_state).len(),
+                count,
+                "{new}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_displaced_default_route_returns_when_the_gateway_goes() {
+        let mut before = build_record("10.0.0.5/24");
+        before.gateways.push("10.0.0.1".parse().unwrap());
+        before.saved.routes.push(RouteWithIfName {
+            dev: IfName::eth_numbered(0),
+            route: Route::new("0.0.0.0/0".parse().unwrap(), None, 3, None),
+        });
+
+        assert_eq!(
+            routes_and_sysctls_still_displaced(&before, &before),
+            before.saved
+        );
+        assert_eq!(
+            routes_and_sysctls_still_displaced(&before, &build_record("10.0.0.5/24")),
+            SavedRoutesAndSysctls::default()
+        );
+    }
+}
