@@ -29,6 +29,7 @@ pub mod exit;
 mod firewall_bypass;
 pub mod firewall_check;
 pub mod flow_cleanup_journal;
+mod gateway_update;
 pub mod guarded_host_tunnel;
 pub mod host_member;
 pub mod hub;

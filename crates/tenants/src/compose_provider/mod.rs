@@ -27,6 +27,7 @@
 //! One lock per host, the claims lock, covers every change that this module makes, so services that
 //! Compose starts in parallel see each other's complete records.
 
+mod address_selection;
 mod down;
 mod edit;
 mod up;

@@ -5,5 +5,6 @@ pub mod connection_limit;
 pub mod desired;
 pub mod proxy_arp_mac_rewrite;
 pub mod rules;
+mod uplink;
 pub mod veth_pair;
 pub mod vlan_link;
