@@ -9,8 +9,8 @@
 //!
 //! The difficulty is that Docker before 29 does not say for which container it requests an address.
 //! netpipe then looks for the runc processes of containers that are just starting, and has to guess
-//! if there are several. Much of this file is about making that guess, and about recovering from a
-//! wrong one.
+//! if there are several. The module `requesting_container` makes that guess, and this file has to
+//! recover from a wrong one.
 //!
 //! The code describes a container in several ways:
 //! - The `requester` is what Docker's request says: a MAC, and perhaps a name or a fixed address.
@@ -38,12 +38,11 @@ use serde_json::{Value, json};
 
 use super::address_owner::{self, ContainerIpReservation};
 use super::pool::DockerPool;
+use super::requesting_container::{RequestingContainer, build_holder_for_request};
 use super::tenant::pending;
 use super::{DockerCleanupTask, DockerDriver, parse_ip};
 use crate::builtin_driver_options::first_usable_ip_of_subnet;
 use netpipe_base::{Error, ErrorKind, Result, lock_ignoring_poison};
-use netpipe_containers::Container;
-use netpipe_containers::ListedContainer;
 use netpipe_containers::runc_init;
 use netpipe_context::Context;
 use netpipe_host::ipam_warning;
@@ -51,7 +50,7 @@ use netpipe_registry::MAX_CAS_ATTEMPTS;
 use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_registry::reservation_note::DockerContainerReservation;
 use netpipe_registry::segment::Segment;
-use netpipe_spec::{AddressRange, IfName, LinkArg, LinkKind, Mac, NetworkName, NetworkSpec};
+use netpipe_spec::{AddressRange, IfName, LinkArg, LinkKind, NetworkName, NetworkSpec};
 use netpipe_tenants::ipam::{self, address_with_subnet_prefix, container_addresses, network};
 
 /// The `RequestAddress` option that says what kind of address is requested.
@@ -84,26 +83,11 @@ impl IpamAddressRequest {
     }
 }
 
-/// A container's short ID and name. Each is empty if it is unknown.
-#[derive(Default)]
-struct ContainerIdentity {
-    id: String,
-    name: String,
-}
-
 /// An existing reservation that the requesting container may take over.
 struct ReusableReservation<'a> {
     reservation: &'a ContainerIpReservation,
     /// The container to record in the reservation.
     new_holder: DockerContainerReservation,
-}
-
-/// What Docker says about the container in an address request.
-struct RequestingContainer<'a> {
-    /// The fixed address (`--ip`).
-    ip: Option<IpAddr>,
-    name: Option<&'a str>,
-    mac: Option<Mac>,
 }
 
 /// Handles `RequestAddress`, for a gateway, an auxiliary address or a container.
@@ -246,28 +230,6 @@ fn allocate_container_address(
         }
     }
     Err(Error::failed("the network's addresses keep changing").with_hint("try again"))
-}
-
-/// Identifies the requesting container as far as possible, and describes it in the form that a
-/// reservation stores.
-fn build_holder_for_request(
-    driver: &DockerDriver,
-    ctx: &Context,
-    pool: &DockerPool,
-    reservations: &[ContainerIpReservation],
-    requester: &RequestingContainer<'_>,
-) -> DockerContainerReservation {
-    let candidate_ids = list_candidate_container_ids(reservations, requester);
-    let ContainerIdentity { id, name } =
-        identify_requesting_container(driver, ctx, &candidate_ids, reservations, requester);
-    DockerContainerReservation {
-        in_use: true,
-        fixed: requester.ip.is_some(),
-        id,
-        name,
-        token: pool.token.clone(),
-        mac: requester.mac,
-    }
 }
 
 /// Allocates an address for a container that has no reservation on this host.
@@ -420,164 +382,6 @@ fn probe_retained_ip_and_free_if_taken(
     ctx.warn(format!("container `{name}` gets a new address: {error}"));
     transferred_reservation.free(ctx)?;
     Ok(false)
-}
-
-/// Returns the short IDs of the starting containers that may have made this request.
-fn list_candidate_container_ids(
-    reservations: &[ContainerIpReservation],
-    requester: &RequestingContainer<'_>,
-) -> Vec<String> {
-    // A container that already has its address is not the one that is asking. Neither is a
-    // container with a fixed address, if the request names neither an address nor a container.
-    let is_anonymous_request = requester.ip.is_none() && requester.name.is_none();
-    let is_ruled_out = |holder: &DockerContainerReservation| {
-        holder.in_use || (holder.fixed && is_anonymous_request)
-    };
-
-    let mut ids = runc_init::list_starting_container_ids();
-    let holders = || reservations.iter().map(|reservation| &reservation.holder);
-    ids.retain(|id| !holders().any(|holder| holder.id == *id && is_ruled_out(holder)));
-    ids
-}
-
-/// Identifies the container that Docker is starting. `ids` are the short IDs of the candidates.
-///
-/// Docker 29 and later send the name. Otherwise the result is certain only if a single container is
-/// starting. Among several, a container that was in this network before is preferred. If the
-/// container remains unknown, both fields of the result are empty.
-fn identify_requesting_container(
-    driver: &DockerDriver,
-    ctx: &Context,
-    ids: &[String],
-    reservations: &[ContainerIpReservation],
-    requester: &RequestingContainer<'_>,
-) -> ContainerIdentity {
-    // A starting container that already holds a reservation can be identified without asking
-    // Docker.
-    if let Some(known) = find_candidate_among_holders(ids, reservations, requester) {
-        return known;
-    }
-    if let Some(name) = requester.name {
-        let id = query_short_id(driver, ctx, name).unwrap_or_default();
-        return ContainerIdentity {
-            id,
-            name: name.to_owned(),
-        };
-    }
-
-    // Docker has sent no name, so ask it for the candidates' names.
-    if let Some(listed) = list_containers_or_mark_api_down(driver, ctx, "id", ids) {
-        return pick_likeliest_container(&listed, ids, reservations, requester).unwrap_or_default();
-    }
-    // Without Docker's list, only a single candidate is accepted, and its name stays unknown.
-    match ids {
-        [only_id] => ContainerIdentity {
-            id: only_id.clone(),
-            name: String::new(),
-        },
-        _ => ContainerIdentity::default(),
-    }
-}
-
-/// Returns the first of the starting containers `ids` that has a reservation. If the request has a
-/// name, the reservation must have that name too.
-fn find_candidate_among_holders(
-    ids: &[String],
-    reservations: &[ContainerIpReservation],
-    requester: &RequestingContainer<'_>,
-) -> Option<ContainerIdentity> {
-    for id in ids {
-        for ContainerIpReservation { holder, .. } in reservations {
-            if holder.id == *id && requester.name.is_none_or(|name| holder.name == name) {
-                return Some(ContainerIdentity {
-                    id: holder.id.clone(),
-                    name: holder.name.clone(),
-                });
-            }
-        }
-    }
-    None
-}
-
-/// Asks Docker for the short ID of the container `name`.
-fn query_short_id(driver: &DockerDriver, ctx: &Context, name: &str) -> Option<String> {
-    let listed = list_containers_or_mark_api_down(driver, ctx, "name", &[name.to_owned()])?;
-    let container = listed.iter().find(|container| container.name == name)?;
-    container
-        .id
-        .get(..runc_init::SHORT_ID_LEN)
-        .map(str::to_owned)
-}
-
-/// Lists the containers that match one of `values` in Docker's filter `key`. Docker serves this
-/// list even while it starts a container.
-///
-/// Returns `None` if there are no values, or if the API does not respond. After a failure, the API
-/// counts as not responding, so that later requests do not wait for it.
-fn list_containers_or_mark_api_down(
-    driver: &DockerDriver,
-    ctx: &Context,
-    key: &str,
-    values: &[String],
-) -> Option<Vec<ListedContainer>> {
-    let api_responds = || driver.api_responds.load(Ordering::Relaxed);
-    if values.is_empty() || !api_responds() {
-        return None;
-    }
-
-    let result =
-        address_owner::list_containers_with_retries(ctx, Some((key, values)), api_responds);
-    if result.is_err() {
-        driver.api_responds.store(false, Ordering::Relaxed);
-    }
-    result.ok()
-}
-
-/// Returns the only one of `ids` that Docker has `listed`, or else the first for whose name an
-/// address was kept while it was stopped.
-///
-/// Docker may not list all of `ids`, because Podman, Kubernetes and other daemons use runc too.
-/// `None` means that no candidate stands out.
-fn pick_likeliest_container(
-    listed: &[ListedContainer],
-    ids: &[String],
-    reservations: &[ContainerIpReservation],
-    requester: &RequestingContainer<'_>,
-) -> Option<ContainerIdentity> {
-    let mut candidates = Vec::new();
-    for id in ids {
-        if let Some(container) = listed.iter().find(|container| container.id.starts_with(id)) {
-            candidates.push(ContainerIdentity {
-                id: id.clone(),
-                name: container.name.clone(),
-            });
-        }
-    }
-
-    if candidates.len() == 1 {
-        return candidates.pop();
-    }
-    candidates
-        .into_iter()
-        .find(|candidate| has_retained_address(&candidate.name, reservations, requester.ip))
-}
-
-/// Returns whether the container `name` has a retained address that suits the request:
-/// `requested_ip`, or without one, any address that is not fixed.
-fn has_retained_address(
-    name: &str,
-    reservations: &[ContainerIpReservation],
-    requested_ip: Option<IpAddr>,
-) -> bool {
-    reservations
-        .iter()
-        .any(|ContainerIpReservation { ip, holder, .. }| {
-            let suits_request = match requested_ip {
-                Some(requested_ip) => requested_ip == *ip,
-                None => !holder.fixed,
-            };
-            holder.name == name && !holder.in_use && suits_request
-        })
 }
 
 /// Finds the address that was kept reserved for the starting container while it was stopped.
@@ -865,49 +669,6 @@ pub fn handle_release_address(driver: &DockerDriver, request: &IpamAddressReques
     });
     // Docker does not repeat a failed release, so the daemon is asked to clean up later.
     released.inspect_err(|_| (driver.queue_cleanup)(DockerCleanupTask::Addresses))
-}
-
-impl DockerDriver {
-    /// Returns whether any recently allocated address may still lack its container's name.
-    pub fn has_addresses_without_owner(&self) -> bool {
-        !lock_ignoring_poison(&self.recent_allocations).is_empty()
-    }
-
-    /// Writes a container's name into its address reservations that still lack a name. If another
-    /// network driver creates the link, nothing else shows who owns the address.
-    pub fn record_address_owners(&self, ctx: &Context, container: &str) -> Result<()> {
-        let recent = lock_ignoring_poison(&self.recent_allocations).clone();
-        let mut cached_inspection = None;
-        for (network, ip) in recent {
-            // An ID without a name is only a guess, made while Docker's API did not respond.
-            if address_owner::find_owner_of_unattached_address(ctx, &network, ip)?
-                .is_some_and(|holder| holder.name.is_empty())
-            {
-                // Inspect the container instead of listing it: Docker sends the connect event
-                // before its list shows the address, whereas an inspect call waits.
-                let inspected: &Container = match &cached_inspection {
-                    Some(inspected) => inspected,
-                    None => cached_inspection.insert(
-                        ctx.connect_engine()?
-                            .inspect_container(container, &ctx.interrupt)?,
-                    ),
-                };
-                // The address belongs to another container, so keep its entry for a later call.
-                if !inspected.addresses.contains(&ip) {
-                    continue;
-                }
-                address_owner::record_container_as_owner(ctx, &network, ip, inspected)?;
-            }
-
-            // Remove only one entry, since the address may have been allocated again meanwhile.
-            let mut remaining = lock_ignoring_poison(&self.recent_allocations);
-            let handled = (network, ip);
-            if let Some(index) = remaining.iter().position(|entry| *entry == handled) {
-                remaining.remove(index);
-            }
-        }
-        Ok(())
-    }
 }
 
 #[cfg(test)]

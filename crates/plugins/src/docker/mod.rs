@@ -39,6 +39,7 @@ mod port_bindings;
 mod ports;
 mod reboot;
 mod records;
+mod requesting_container;
 pub mod server;
 mod service_labels;
 pub mod sync;

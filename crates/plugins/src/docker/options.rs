@@ -1,5 +1,5 @@
-//! Parses the `-o` options of `docker network create -d netpipe`, and the options of a container's
-//! endpoint. Start at `DockerNetworkOptions::parse`.
+//! Parses the `-o` options of `docker network create -d netpipe`. Start at
+//! `DockerNetworkOptions::parse`.
 //!
 //! The options are a mix of three vocabularies. There are those of Docker's built-in drivers, such
 //! as `com.docker.network.bridge.name` (moby, libnetwork/netlabel and libnetwork/drivers), so that
@@ -44,8 +44,6 @@ const MASQUERADE_OPTION: &str = "com.docker.network.bridge.enable_ip_masquerade"
 const INHIBIT_IPV4_OPTION: &str = "com.docker.network.bridge.inhibit_ipv4";
 const GATEWAY_MODE_IPV4_OPTION: &str = "com.docker.network.bridge.gateway_mode_ipv4";
 const GATEWAY_MODE_IPV6_OPTION: &str = "com.docker.network.bridge.gateway_mode_ipv6";
-const ENDPOINT_IFNAME_OPTION: &str = "com.docker.network.endpoint.ifname";
-const ENDPOINT_SYSCTLS_OPTION: &str = "com.docker.network.endpoint.sysctls";
 
 /// Options that Docker implements itself, for any driver.
 const OPTIONS_HANDLED_BY_DOCKER: [&str; 4] = [
@@ -553,50 +551,13 @@ fn reject_agent_or_docker_owned_options(options: &DriverOptions) -> Result<()> {
     }
 }
 
-/// The endpoint options that concern the driver. Docker implements its other endpoint options
-/// itself.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct EndpointOptions {
-    /// The interface name that the container requests (`interface_name`).
-    pub ifname: Option<IfName>,
-    /// Whether Docker is about to disable IPv6 on the interface, and release its IPv6 address.
-    pub lacks_ipv6: bool,
-}
-
-impl EndpointOptions {
-    /// Fails on an option that is not one of Docker's own, whose keys start with `com.docker.`.
-    pub fn reject_unknown(options: &DriverOptionMap) -> Result<()> {
-        if let Some(key) = options.keys().find(|key| !key.starts_with("com.docker.")) {
-            let message = format!("`{}` is not an endpoint option", escape_and_truncate(key));
-            return Err(Error::usage(message).with_hint("netpipe's options apply to the network"));
-        }
-        Ok(())
-    }
-
-    pub fn parse(options: &DriverOptionMap) -> Result<Self> {
-        let get_text = |key: &str| options.get(key).and_then(Value::as_str).unwrap_or_default();
-        // `IFNAME` is literal text here: Docker replaces it with the interface's name.
-        let disables_ipv6 =
-            |sysctl: &str| sysctl.eq_ignore_ascii_case("net.ipv6.conf.IFNAME.disable_ipv6=1");
-        let name = Some(get_text(ENDPOINT_IFNAME_OPTION)).filter(|name| !name.is_empty());
-        let ifname = name.map(str::parse::<IfName>).transpose();
-
-        Ok(Self {
-            ifname: ifname.map_err(|error| error.with_prefix("option `interface_name`"))?,
-            lacks_ipv6: get_text(ENDPOINT_SYSCTLS_OPTION)
-                .split(',')
-                .any(disables_ipv6),
-        })
-    }
-}
-
 #[cfg(test)]
-mod tests {
-    use super::{DockerNetworkOptions, DriverOptionMap, EndpointOptions};
+pub(super) mod tests {
+    use super::{DockerNetworkOptions, DriverOptionMap};
     use crate::format_error_line;
 
     /// Parses space-separated `KEY=VALUE` options, in which `~` abbreviates `com.docker.network.`.
-    fn options_from_text(line: &str) -> DriverOptionMap {
+    pub fn options_from_text(line: &str) -> DriverOptionMap {
         let line = line.replace('~', "com.docker.network.");
         let pairs = line
             .split_whitespace()
@@ -702,25 +663,5 @@ mod tests {
                 .unwrap();
             assert!(message.contains(key), "{option}: {message}");
         }
-    }
-
-    #[test]
-    fn endpoint_options_give_the_interface_name_and_disabled_ipv6() {
-        let parse = |line: &str| {
-            EndpointOptions::parse(&options_from_text(line))
-                .map_err(|error| format_error_line(&error))
-        };
-        let disable_ipv6 = "~endpoint.sysctls=net.ipv6.conf.IFNAME.disable_ipv6=1";
-
-        let options = parse(&format!("~endpoint.ifname=wan {disable_ipv6}")).unwrap();
-        assert_eq!(
-            (options.ifname, options.lacks_ipv6),
-            ("wan".parse().ok(), true)
-        );
-        assert!(
-            parse("~endpoint.ifname=a/b")
-                .unwrap_err()
-                .contains("interface_name")
-        );
     }
 }

@@ -1,0 +1,90 @@
+//! Handles Docker's calls for an *endpoint*, which is one network interface of a container. The
+//! handlers are in `create`, `join` and `delete`, and this file has the request that they share.
+//!
+//! When the user runs `docker run --network lan`, Docker first calls `CreateEndpoint`, and netpipe
+//! creates a link on the host. In reply to `Join`, netpipe names that link and its gateways. Docker
+//! then moves the link into the container, and renames it. It calls `EndpointOperInfo` before the
+//! container's process starts, which gives netpipe the chance to do what `Join` cannot express.
+//! `DeleteEndpoint` follows when the container stops.
+//!
+//! None of these calls says which container the endpoint is for, and before Docker 28 the
+//! container's namespace does not even exist yet. So netpipe's record of the link, the
+//! `AttachmentRecord`, starts with a placeholder for the container's name. The module `sync` later
+//! learns from Docker's events where the link went.
+//!
+//! The handlers differ for a *managed* network, whose gateway netpipe provides. That includes the
+//! networks of a *tenant*, an isolated group of networks with its own router. A Docker network can
+//! define a tenant's network with `-o tenant=acme`, and its record then has a `declaration`.
+//!
+//! An endpoint's addresses come about in one of three ways:
+//! - The Docker network uses netpipe's IPAM driver too (`gives_addresses`): they are reserved
+//!   already, and are used as they are.
+//! - It defines a tenant's network, but uses another IPAM driver: Docker offers addresses without
+//!   knowing which ones other hosts use, so netpipe may have to replace them.
+//! - Otherwise Docker's addresses are used as they are, and a conflict is an error.
+//!
+//! In the code, `network` is usually netpipe's record of the Docker network, and `spec` or
+//! `managed_network` is the netpipe network behind it. `sandbox` is Docker's word for the path of
+//! the container's network namespace, and the *agent* is netpipe's daemon.
+
+mod create;
+mod delete;
+mod join;
+mod options;
+
+use std::collections::BTreeMap;
+
+use ipnetwork::IpNetwork;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::pool;
+use netpipe_base::Result;
+use netpipe_spec::{Mac, StaticAddress};
+
+pub use create::create;
+pub use delete::{delete, retry_after_deleting_stale};
+pub(super) use join::find_accessible_netns_path;
+pub use join::{finish_join_on_oper_info, handle_join};
+
+/// The body of a Docker call that concerns a network or one of its endpoints.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct NetworkOrEndpointRequest {
+    #[serde(rename = "NetworkID")]
+    pub network: String,
+    #[serde(rename = "EndpointID", default)]
+    pub endpoint: String,
+    /// For `CreateEndpoint`: the addresses and MAC that Docker has already chosen.
+    interface: Option<EndpointInterface>,
+    /// The path of the container's network namespace file.
+    #[serde(default)]
+    pub sandbox_key: String,
+    pub options: Option<BTreeMap<String, Value>>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct EndpointInterface {
+    address: String,
+    #[serde(rename = "AddressIPv6")]
+    address_v6: String,
+    mac_address: String,
+}
+
+impl EndpointInterface {
+    fn mac(&self) -> Result<Option<Mac>> {
+        if self.mac_address.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(self.mac_address.parse()?))
+    }
+
+    fn addresses(&self) -> Result<Vec<IpNetwork>> {
+        [&self.address, &self.address_v6]
+            .into_iter()
+            .filter(|text| !text.is_empty())
+            .map(|text| Ok(text.parse::<StaticAddress>()?.ip))
+            .collect()
+    }
+}
