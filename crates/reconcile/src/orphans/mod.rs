@@ -1,5 +1,6 @@
-//! The part of `netpipe gc` that removes *orphans*: links, bridges, firewall rules and addresses
-//! that netpipe has created, but that no record accounts for.
+//! The part of `netpipe gc` that removes *orphans*: objects that netpipe has created, but that no
+//! record accounts for. This file handles links and bridges, and the submodules handle tunnels,
+//! firewall rules and addresses.
 //!
 //! netpipe recognises its own links by the *owner mark* in their alias. The mark tells what a link
 //! is:
@@ -19,9 +20,12 @@
 //! may be lost while the container still runs. Such a *stray* link, whose other end is in a live
 //! namespace, is kept unless the user passes `--force`. Start at `remove_orphan_links`.
 
+mod addresses;
+mod firewall_rules;
+mod tunnels;
+
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, HashSet};
-use std::net::IpAddr;
+use std::collections::HashSet;
 
 use crate::object::PruneReport;
 use netpipe_attach::stray_links;
@@ -30,25 +34,23 @@ use netpipe_context::locks::TargetLock;
 use netpipe_context::undo::first_failed_step_error;
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
-use netpipe_host::bridge::{bridge_record, linux_bridge};
-use netpipe_host::tunnel;
+use netpipe_host::bridge::bridge_record;
 use netpipe_plan::step::nic_subinterface_step::NicSubinterfaceStep;
 use netpipe_plan::{NetnsSide, NicMovedIntoTarget, PhysicalNicStep, Step};
-use netpipe_registry::Registry;
-use netpipe_registry::host_address::{HostAddress, HostLinkId};
 use netpipe_registry::link_ends::{OLD_NAME_SEPARATOR, OriginalNicState, parse_original_nic_name};
 use netpipe_registry::nic_link::{auto_vlan_owner_mark, host_shim_owner_mark};
 use netpipe_registry::record::{
-    AttachmentId, AttachmentRecord, auto_bridge_owner_mark, format_owner_mark,
-    mark_may_be_truncated,
+    AttachmentRecord, auto_bridge_owner_mark, format_owner_mark, mark_may_be_truncated,
 };
 use netpipe_registry::tunnel::parse_name_from_mark;
-use netpipe_spec::{IfName, LinkKind, NetworkName, StoreId, Target, escape_and_truncate};
-use netpipe_sys::firewall;
+use netpipe_spec::{IfName, LinkKind, StoreId, Target, escape_and_truncate};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::lock::FileLock;
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::netns::other_netns;
+
+pub use addresses::free_orphan_addresses;
+pub use firewall_rules::remove_orphan_firewall_rules;
+pub use tunnels::remove_orphan_tunnels;
 
 /// Removes the links that have netpipe's owner mark but no record, and unused automatic bridges,
 /// VLANs and shims. Without `force`, keeps a veth whose other end is in another namespace.
@@ -542,173 +544,6 @@ fn warn_orphan_kept_while_in_use(ctx: &Context, label: &str) {
     ctx.warn(format!(
         "{label} has no record, and stays because it is in use: `netpipe check --repair` records it"
     ));
-}
-
-/// Returns whether containers are attached to a host link, or to the bridge of which it is a port.
-fn is_link_used_by_containers(ctx: &Context, name: &str) -> Result<bool> {
-    let host_links = links::list(&mut ctx.open_host_netlink()?)?;
-    let Some(host_link) = host_links.iter().find(|link| link.name == name) else {
-        return Ok(false);
-    };
-
-    // A container is attached if the link's bridge also has a veth into another namespace, or if a
-    // link in another namespace sits on this one.
-    let mut sibling_ports = host_links
-        .iter()
-        .filter(|link| link.master == host_link.master);
-    let has_container_sibling =
-        host_link.master.is_some() && sibling_ports.any(stray_links::is_cross_netns_veth);
-    Ok(has_container_sibling || !other_netns::find_upper_links(host_link.index)?.is_empty())
-}
-
-/// Removes the tunnels that have netpipe's owner mark but no record.
-pub fn remove_orphan_tunnels(ctx: &Context, force: bool, report: &mut PruneReport) -> Result<()> {
-    for name in tunnel::list_unrecorded(ctx)? {
-        ctx.interrupt.fail_if_interrupted()?;
-        if !force && is_link_used_by_containers(ctx, &name)? {
-            warn_orphan_kept_while_in_use(ctx, &format!("tunnel {}", escape_and_truncate(&name)));
-            continue;
-        }
-
-        let removed = name
-            .parse()
-            .and_then(|name| tunnel::delete_own_unrecorded_tunnel(ctx, &name));
-        report.add_outcome(format!("link {name}: removed, it has no record"), removed);
-    }
-    Ok(())
-}
-
-/// Removes firewall rules of bridges that no attachment uses.
-pub fn remove_orphan_firewall_rules(ctx: &Context, report: &mut PruneReport) -> Result<()> {
-    let mut netlink = ctx.open_host_netlink()?;
-    // `None` lists the rules of all bridges.
-    let rules = firewall::list_own_bridge_accept_rules(None)?;
-    let bridges: BTreeSet<_> = rules.into_iter().map(|rule| rule.bridge).collect();
-
-    for bridge in bridges {
-        ctx.interrupt.fail_if_interrupted()?;
-        match remove_accept_rules_of_unused_bridge(ctx, &mut netlink, bridge.as_str()) {
-            Ok(count) => {
-                for _ in 0..count {
-                    report.actions.push(format!("rule for {bridge}: removed"));
-                }
-            }
-            Err(error) => report.errors.push(error),
-        }
-    }
-    Ok(())
-}
-
-/// Removes the firewall rules of a bridge that no attachment uses, and returns how many were
-/// removed.
-fn remove_accept_rules_of_unused_bridge(
-    ctx: &Context,
-    netlink: &mut NetlinkSocket,
-    bridge: &str,
-) -> Result<usize> {
-    let name: IfName = bridge.parse()?;
-    let Some(_lock) =
-        lock_link_if_unused(ctx, &name, || bridge_has_attachments(ctx, netlink, &name))?
-    else {
-        return Ok(0);
-    };
-
-    let rules = firewall::list_own_bridge_accept_rules(Some(bridge))?;
-    let count = rules.len();
-    run_step_without_rollback(ctx, netlink, Step::DelRules(rules)).map(|()| count)
-}
-
-/// Returns whether an attachment needs the bridge's firewall rules. The rules' mark names no store,
-/// so the bridge's ports are checked for attachments of other stores.
-fn bridge_has_attachments(
-    ctx: &Context,
-    netlink: &mut NetlinkSocket,
-    name: &IfName,
-) -> Result<bool> {
-    Ok(ctx.registry()?.link_is_used_on_machine(name)?
-        || linux_bridge::has_attachment_ports(netlink, name.as_str())?)
-}
-
-/// Frees this host's addresses whose attachment has no record. Keeps the addresses of attachments
-/// whose record is unreadable, and of unrecorded links that are in use.
-pub fn free_orphan_addresses(ctx: &Context, report: &mut PruneReport) -> Result<()> {
-    let registry = ctx.registry()?;
-    let kept_owners = list_owners_to_keep_and_warn(ctx, &registry)?;
-
-    let in_any_network = None;
-    for result in registry.used_address_results(in_any_network)? {
-        ctx.interrupt.fail_if_interrupted()?;
-        let (network, ip, address_record) = match result {
-            Ok(entry) => entry,
-            Err(error) => {
-                report.errors.push(error);
-                continue;
-            }
-        };
-
-        // An address belongs either to one of the host's own links, or to an attachment.
-        if let Some(link_id) = address_record.host_link
-            && link_id.host == ctx.host
-        {
-            free_stale_host_link_address(&registry, link_id, ip, report);
-        }
-        if let Some(attachment_id) = address_record.owner
-            && attachment_id.host == ctx.host
-            && !kept_owners.contains(&attachment_id)
-        {
-            let description =
-                format!("address {ip} of {network}: freed, its attachment no longer exists");
-            let freed =
-                free_address_of_missing_attachment(ctx, &registry, &network, ip, &attachment_id);
-            report.add_outcome(description, freed);
-        }
-    }
-    Ok(())
-}
-
-/// Returns the attachments that keep their addresses without a readable record: those whose record
-/// is unreadable, and those of stray links. Warns about each stray link.
-fn list_owners_to_keep_and_warn(
-    ctx: &Context,
-    registry: &Registry<'_>,
-) -> Result<HashSet<AttachmentId>> {
-    let unreadable = registry.attachments()?.unreadable.into_iter();
-    let mut kept_owners: HashSet<AttachmentId> =
-        unreadable.filter_map(|record| record.owner).collect();
-    for stray in stray_links::find_all(ctx)? {
-        warn_orphan_kept_while_in_use(ctx, &stray.display_name());
-        if let Some(attachment_id) = stray.owner {
-            kept_owners.insert(attachment_id);
-        }
-    }
-    Ok(kept_owners)
-}
-
-/// Frees an address of one of this host's own links, if the link's record no longer has it.
-fn free_stale_host_link_address(
-    registry: &Registry<'_>,
-    link_id: HostLinkId,
-    ip: IpAddr,
-    report: &mut PruneReport,
-) {
-    let description = format!("address {ip} of {}: freed, no record has it", link_id.name);
-    let address = HostAddress { owner: link_id, ip };
-    let free_if_stale = true;
-    let freed = registry.find_or_free_stale_address(&address, free_if_stale);
-    report.add_outcome(description, freed);
-}
-
-/// Frees an attachment's address under its target's lock, unless the attachment has a record that
-/// lists the address. Returns whether it was freed.
-fn free_address_of_missing_attachment(
-    ctx: &Context,
-    registry: &Registry<'_>,
-    network: &NetworkName,
-    ip: IpAddr,
-    attachment_id: &AttachmentId,
-) -> Result<bool> {
-    let _target_lock = ctx.lock_target(&attachment_id.target)?;
-    registry.free_orphan_address(network, ip, attachment_id)
 }
 
 #[cfg(test)]
