@@ -19,9 +19,10 @@
 //! - `trace_and_probe_path` handles the whole command. Start reading there.
 //! - `Tracer::trace_destination` handles one address of the destination, and finds what blocks it
 //!   by design.
-//! - `PathWalker::walk_and_probe` runs the two phases for one route.
+//! - `PathWalker::walk_and_probe`, in `walk`, runs the two phases for one route.
 
 mod access_lists;
+mod blockage_report;
 mod bridged;
 mod dns_client;
 mod drop_counters;
@@ -41,6 +42,7 @@ mod service;
 mod tenant_exit;
 mod tenant_router;
 mod tunnels;
+mod walk;
 
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
@@ -51,13 +53,11 @@ use crate::tunnels::probe::TunnelProber;
 use access_lists::AccessListsOnPath;
 use endpoint::{EgressRoute, TraceEndpointNetns};
 use host_topology::HostTopology;
-use netpipe_attach::check;
-use netpipe_attach::inspect::drift::Drift;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{Target, TargetArg};
-use netpipe_sys::firewall::{FlowProtocol, SimulatedFlow};
+use netpipe_sys::firewall::SimulatedFlow;
 
 pub use access_lists::MissingAccessEntry;
 
@@ -278,6 +278,17 @@ impl<'a> PathWalker<'a> {
             .flatten()
     }
 
+    /// Returns the name in `to` if the destination is not on this host. Such a name may be a DNS
+    /// name, which an outbound access list can match.
+    fn destination_dns_name<'t>(&self, to: &'t TraceEndpointArg) -> Option<&'t str> {
+        match to {
+            TraceEndpointArg::Target(Target::Container(name)) if self.to.is_none() => {
+                Some(name.as_str())
+            }
+            _ => None,
+        }
+    }
+
     fn add_first_hop(&mut self, egress: &EgressRoute) {
         let source = egress.source.map(|ip| ip.to_string()).unwrap_or_default();
         self.add_hop(&self.from.name, &egress.link.name, source);
@@ -474,306 +485,6 @@ impl Tracer<'_> {
             access: access_lists.find_missing_entry(is_reached),
             notes: access_lists.explanatory_notes(topology.ctx, is_reached),
             ..walker.into_trace(&destination, source, blockage)
-        })
-    }
-}
-
-/// The probes with which a path is tested.
-enum ProbePlan {
-    /// The path is known to be blocked, so only confirm that nothing passes.
-    ConfirmIntended(Blockage),
-    /// The access lists allow no pings, so probe only this TCP port.
-    TcpOnly(u16),
-    /// Send all probes, and explain any loss. Holds the blockage that the walk has predicted.
-    Full(Option<Blockage>),
-}
-
-impl PathWalker<'_> {
-    /// Returns the name in `to` if the destination is not on this host. Such a name may be a DNS
-    /// name, which an outbound access list can match.
-    fn destination_dns_name<'t>(&self, to: &'t TraceEndpointArg) -> Option<&'t str> {
-        match to {
-            TraceEndpointArg::Target(Target::Container(name)) if self.to.is_none() => {
-                Some(name.as_str())
-            }
-            _ => None,
-        }
-    }
-
-    /// Traces along the source's `route` to the destination. Returns the packets' source address, if
-    /// they are sent at all, and the blockage.
-    fn trace_route(
-        &mut self,
-        route: std::result::Result<EgressRoute, Blockage>,
-        access_lists: &AccessListsOnPath<'_>,
-        port: Option<u16>,
-    ) -> Result<(Option<IpAddr>, Option<Blockage>)> {
-        let from = self.from;
-        // The source is tracing to one of its own addresses, so the packets stay inside its
-        // namespace.
-        if let Some(link) = from.link_by_address(self.address) {
-            return Ok((Some(self.address), self.trace_to_own_address(link, port)?));
-        }
-        match route {
-            Ok(egress) => Ok((
-                egress.source,
-                self.walk_and_probe(&egress, access_lists, port)?,
-            )),
-            Err(no_route) => Ok((None, Some(self.blame_missing_router(no_route)))),
-        }
-    }
-
-    /// Improves the blockage's explanation and hint, and drops the hops that the packets do not reach.
-    fn finish_blockage(
-        &mut self,
-        blockage: Blockage,
-        destination_name: &str,
-        access_lists: &AccessListsOnPath<'_>,
-    ) -> Blockage {
-        let blockage = self.with_other_tenant_explanation(self.suggest_repair_if_drifted(blockage));
-        let is_denied = access_lists.first_denial().is_some();
-        self.truncate_hops_at_blockage(&blockage, destination_name, is_denied);
-        blockage
-    }
-
-    /// Chooses the probes from the blockage that the walk has predicted, and from the `denial` of
-    /// an access list.
-    ///
-    /// If both exist, the denial is the one to report, unless the predicted blockage is by design
-    /// or is in the source itself.
-    fn choose_probes(
-        &self,
-        predicted: Option<Blockage>,
-        denial: Option<Blockage>,
-        port: Option<u16>,
-    ) -> ProbePlan {
-        // The walk found nothing wrong, so just the access lists can limit the probes.
-        let Some(blockage) = predicted else {
-            if let Some(denial) = denial {
-                return ProbePlan::ConfirmIntended(denial);
-            }
-            return match port {
-                Some(port) if !self.may_ping => ProbePlan::TcpOnly(port),
-                _ => ProbePlan::Full(None),
-            };
-        };
-
-        if self.is_blocked_by_design {
-            return ProbePlan::ConfirmIntended(blockage);
-        }
-        // An access list matters only if the packets get out of the source.
-        let leaves_source = blockage.at != self.from.name;
-        if leaves_source && let Some(denial) = denial {
-            return ProbePlan::ConfirmIntended(denial);
-        }
-        // Explaining a loss takes pings. If an access list forbids them, the predicted blockage is
-        // only confirmed.
-        if self.may_ping {
-            ProbePlan::Full(Some(blockage))
-        } else {
-            ProbePlan::ConfirmIntended(blockage)
-        }
-    }
-
-    /// Follows the path, and then tests it with the probes that its access lists permit.
-    fn walk_and_probe(
-        &mut self,
-        egress: &EgressRoute,
-        access_lists: &AccessListsOnPath<'_>,
-        port: Option<u16>,
-    ) -> Result<Option<Blockage>> {
-        let predicted_blockage = self.walk_configured_path(egress)?;
-        // A loop in the bridge outweighs whatever the walk has predicted.
-        if let Some(blockage) = self.probe_for_bridge_loop(egress) {
-            return Ok(Some(blockage));
-        }
-
-        self.may_ping = access_lists.allow_pings();
-        let blockage =
-            match self.choose_probes(predicted_blockage, access_lists.first_denial(), port) {
-                ProbePlan::ConfirmIntended(blockage) => {
-                    self.probe_intended_blockage(blockage, port)?
-                }
-                ProbePlan::TcpOnly(port) => {
-                    probing::probe_tcp_port_for_blockage(self, Some(egress), port)?
-                }
-                ProbePlan::Full(predicted) => {
-                    probing::probe_path_and_explain_loss(self, egress, predicted, port)?
-                }
-            };
-
-        // A walk may stop short of the destination, as at another machine's gateway. The probes
-        // have arrived, so the displayed path is completed.
-        if blockage.is_none() && !self.has_destination_hop() {
-            self.add_destination_hop();
-        }
-        Ok(blockage)
-    }
-
-    /// Removes the hops that the packets do not reach: all hops behind an access list that denies
-    /// the traffic (`is_denied`), and otherwise only the destination's hop.
-    fn truncate_hops_at_blockage(
-        &mut self,
-        blockage: &Blockage,
-        destination_name: &str,
-        is_denied: bool,
-    ) {
-        let blocking_hop = self.hops.iter().rposition(|hop| hop.at == blockage.at);
-        if is_denied && let Some(blocking_hop) = blocking_hop {
-            self.hops.truncate(blocking_hop + 1);
-            return;
-        }
-
-        // With fewer than two hops, there is only the source's, which stays.
-        let [_, .., last] = &self.hops[..] else {
-            return;
-        };
-        let ends_at_destination = last.at == destination_name
-            || self
-                .remote_attachment
-                .is_some_and(|remote| last.at == remote.owner.host);
-        // The destination's hop stays if the packets stop in the destination itself.
-        if ends_at_destination && blockage.at != last.at {
-            self.hops.pop();
-        }
-    }
-
-    /// Replaces a "no route" blockage with the missing tenant router, if that is the cause:
-    /// deleting a router also deletes the source's link.
-    fn blame_missing_router(&self, blockage: Blockage) -> Blockage {
-        let tenant = self.topology.tenant_on_route_to(self.from, self.address);
-        let missing = tenant.and_then(|tenant| self.topology.check_router_exists(tenant));
-        missing.unwrap_or(blockage)
-    }
-
-    /// Adds to the blockage's explanation that another tenant uses the destination address, if no
-    /// endpoint of the source's tenant has that address.
-    fn with_other_tenant_explanation(&self, mut blockage: Blockage) -> Blockage {
-        if self.to.is_none() && self.remote_attachment.is_none() {
-            let source_tenant = self.topology.tenant_on_route_to(self.from, self.address);
-            blockage
-                .why
-                .extend(self.describe_address_owner(|tenant| Some(tenant) != source_tenant));
-        }
-        blockage
-    }
-
-    /// Replaces the hint with a repair command if an endpoint differs from its record in a way that
-    /// may explain the blockage. A blockage with `keeps_own_hint` is returned unchanged.
-    fn suggest_repair_if_drifted(&self, blockage: Blockage) -> Blockage {
-        if blockage.keeps_own_hint {
-            return blockage;
-        }
-        for endpoint in [Some(self.from), self.to].into_iter().flatten() {
-            if self.has_drift_that_may_explain(endpoint, &blockage) {
-                return Blockage {
-                    hint: format!("netpipe check {} --repair", endpoint.name),
-                    ..blockage
-                };
-            }
-        }
-        blockage
-    }
-
-    /// Returns whether an interface of `endpoint` differs from its record in a way that could cause
-    /// `blockage`. A failure to find out counts as no.
-    fn has_drift_that_may_explain(
-        &self,
-        endpoint: &TraceEndpointNetns,
-        blockage: &Blockage,
-    ) -> bool {
-        if endpoint.is_host {
-            return false;
-        }
-        let Ok(target) = endpoint.name.parse::<Target>() else {
-            return false;
-        };
-        let any_ifname = None;
-        let Ok(attachments) = check::list_attachments_with_drift(self.ctx, &target, any_ifname)
-        else {
-            return false;
-        };
-
-        // A missing firewall accept rule for the bridge can explain only a drop by the firewall. A
-        // drop by a default-deny firewall has `is_certain`. A drop by a rule with conditions does
-        // not, and so is not blamed on the missing rule.
-        let may_be_firewall_drop = blockage.is_certain;
-        let mut drifts = attachments.iter().flat_map(|attachment| &attachment.drift);
-        drifts.any(|drift| may_be_firewall_drop || !matches!(drift, Drift::NoRule(_)))
-    }
-
-    /// Follows the configured path without sending packets, and returns the first blockage that
-    /// would stop every packet.
-    fn walk_configured_path(&mut self, egress: &EgressRoute) -> Result<Option<Blockage>> {
-        let from = self.from;
-        self.add_first_hop(egress);
-        if let Some(blockage) = from
-            .check_link_usable(&egress.link)
-            .or_else(|| self.check_source_port_security(egress))
-        {
-            return Ok(Some(blockage));
-        }
-
-        // Packets that go to a tenant's router take a walk of their own. In a routed network that
-        // is every packet, and in a VLAN those for the gateway.
-        if let Some(attachment) = self.source_attachment_via_router(egress) {
-            return self.walk_through_router(egress, attachment);
-        }
-
-        let blockage = if from.is_host {
-            self.walk_from_host(egress)?
-        } else if let Some(gateway) = egress.gateway {
-            self.walk_via_gateway(egress, gateway)?
-        } else {
-            self.walk_across_bridge(egress, self.address)?
-        };
-        if blockage.is_none() {
-            self.add_destination_hop();
-        }
-
-        // The path to the destination has been checked. If it has no blockage, check the path of
-        // the replies and the destination's own firewall.
-        Ok(blockage
-            .or_else(|| self.check_return_route(egress))
-            .or_else(|| self.check_reply_port_security(egress))
-            .or_else(|| self.check_destination_firewall(egress, FlowProtocol::Ping)))
-    }
-
-    /// Returns whether the last hop, after the source's, is the destination. The destination's hop
-    /// is the one whose detail is the destination address.
-    fn has_destination_hop(&self) -> bool {
-        match &self.hops[..] {
-            [_, .., last] => last.detail == self.address.to_string(),
-            _ => false,
-        }
-    }
-
-    fn add_destination_hop(&mut self) {
-        if let Some(to) = self.to {
-            let link = to
-                .link_by_address(self.address)
-                .map(|link| link.name.clone());
-            self.add_hop(
-                &to.name,
-                &link.unwrap_or_default(),
-                self.address.to_string(),
-            );
-        } else if let Some(remote) = self.remote_attachment {
-            self.add_hop(&remote.owner.host, "", self.address.to_string());
-        }
-    }
-
-    /// Checks that the destination has a route back to the source.
-    fn check_return_route(&self, egress: &EgressRoute) -> Option<Blockage> {
-        let to = self.to?;
-        let source = egress.source?;
-        let blockage = to
-            .look_up_route(source, Some(self.from), self.topology)
-            .err()?;
-        let reason = format!("replies do not come back: {}", blockage.why);
-        Some(Blockage {
-            why: reason,
-            ..blockage
         })
     }
 }
