@@ -371,7 +371,8 @@ mod tests {
         let lock = |file| InstallLock::lock_opened_file(file, &path);
 
         let first_holder = lock(open()).unwrap().unwrap();
-        let (removed_file, replaced_file) = (open(), open());
+        let removed_file = open();
+        let replaced_file = open();
         drop(first_holder);
         assert!(lock(removed_file).unwrap().is_none());
 
