@@ -658,11 +658,6 @@ pub fn one_host_tunnels_prefix(host: &str) -> Vec<u8> {
     build_key(["tunnels", host, ""])
 }
 
-/// Another name for `every_host_tunnels_prefix`.
-pub fn all_hosts_tunnels_prefix() -> Vec<u8> {
-    every_host_tunnels_prefix()
-}
-
 pub fn tunnel_key(host: &str, name: &IfName) -> Vec<u8> {
     build_key(["tunnels", host, name.as_str()])
 }

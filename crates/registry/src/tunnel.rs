@@ -323,7 +323,7 @@ impl Registry<'_> {
 
     /// Returns the readable tunnel records of all hosts in the store.
     pub fn tunnels_of_all_hosts(&self) -> Result<Vec<TunnelRecord>> {
-        let pairs = self.kv.get_prefix(&keys::all_hosts_tunnels_prefix())?;
+        let pairs = self.kv.get_prefix(&keys::every_host_tunnels_prefix())?;
         Ok(pairs
             .iter()
             .filter_map(|pair| decode_and_verify_key(pair).ok())
