@@ -130,6 +130,9 @@ fn a_port_that_is_gone_does_not_hold_up_the_rest() {
     host.sh("ip link add port0 mtu 1400 type veth peer name port1");
     host.netpipe("check --repair").status(0);
     host.sh("ip link del port0");
+    host.netpipe("bridge port del lan0 port0 --dry-run")
+        .status(0)
+        .stdout("");
     host.netpipe("bridge port del lan0 port0").status(0);
     host.netpipe("check").status(0);
 }

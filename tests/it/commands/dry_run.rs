@@ -210,6 +210,18 @@ fn no_store_is_made_for_it() {
 }
 
 #[test]
+fn a_refused_bridge_has_the_error_of_the_real_command() {
+    let host = Host::new();
+    let add = "bridge add br0 --port missing0";
+
+    let dry_run = host.netpipe(format!("{add} --dry-run"));
+    let real = host.netpipe(add);
+
+    assert!(real.err.contains("cannot add bridge `br0`"), "{}", real.err);
+    assert_eq!(dry_run.err, real.err);
+}
+
+#[test]
 fn a_repair_is_announced() {
     let host = Host::new();
     let blue = host.add_container("blue");

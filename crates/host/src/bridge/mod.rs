@@ -235,17 +235,17 @@ pub fn is_existing_permanent_bridge(ctx: &Context, desired: &DesiredBridgeConfig
 
 /// Returns the shell commands that [`add`] would run. Changes nothing.
 pub fn dry_run_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<Vec<String>> {
-    let steps = plan_add(ctx, desired)?.steps;
     with_error_context(&format!("cannot add bridge `{}`", desired.name), || {
+        let steps = plan_add(ctx, desired)?.steps;
         let new_addresses = addresses::find_new_addresses(ctx, desired, &steps)?;
         addresses::reclaim_and_check_addresses(
             ctx,
             desired,
             &new_addresses,
             HostLinkIpAssignmentStage::Planned,
-        )
-    })?;
-    Ok(steps_to_shell_commands(&steps, NO_NETNS_PREFIX))
+        )?;
+        Ok(steps_to_shell_commands(&steps, NO_NETNS_PREFIX))
+    })
 }
 
 /// The steps that [`add`] runs, and what planning found out about the bridge.

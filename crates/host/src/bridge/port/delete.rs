@@ -97,9 +97,14 @@ pub fn dry_run_delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Ve
         }
 
         let listed_ports = list_ports_in_bridge_record(ctx, bridge)?;
-        match plan_listed_ovs_port_removal(ctx, bridge, nic, &listed_ports)? {
-            Some(steps) => Ok(steps),
-            None => plan_unrecorded_port_removal(&snapshot, bridge, nic, &listed_ports),
+        if let Some(steps) = plan_listed_ovs_port_removal(ctx, bridge, nic, &listed_ports)? {
+            return Ok(steps);
+        }
+
+        match plan_unrecorded_port_removal(&snapshot, bridge, nic, &listed_ports) {
+            // `delete` changes only the bridge's record in this case, which needs no command.
+            Err(_) if listed_ports.contains(nic) => Ok(Vec::new()),
+            result => result,
         }
     })
 }
