@@ -165,15 +165,9 @@ impl BridgeAndPortMtus {
     ) -> Result<()> {
         let mut to_resize = self.list_attachments_to_resize(ctx, old_limit)?;
         to_resize.retain(|(record, _)| selects_mtu(record.mtu));
-        // An attachment that cannot have the new MTU, because it uses IPv6, gets a warning and does
-        // not stop the others.
         for (record, mtu) in to_resize {
-            match check_attachment_accepts_mtu(&record, mtu) {
-                Ok(()) => set_attachment_mtu(ctx, &record, mtu)?,
-                Err(error) => ctx.warn(format!(
-                    "`{}` of `{}` keeps its MTU of {}: {error}",
-                    record.owner.ifname, record.owner.target, record.mtu
-                )),
+            if accepts_mtu_or_warn(ctx, &record, mtu) {
+                set_attachment_mtu(ctx, &record, mtu)?;
             }
         }
 
@@ -224,6 +218,9 @@ impl BridgeAndPortMtus {
         // Each attachment takes one command inside the container, and one for the host's end of its
         // veth pair.
         for (record, mtu) in self.list_attachments_to_resize(ctx, old_limit)? {
+            if !accepts_mtu_or_warn(ctx, &record, mtu) {
+                continue;
+            }
             let owner = &record.owner;
             commands.push(format!(
                 "netpipe exec {} ip link set {} mtu {mtu}",
@@ -451,6 +448,19 @@ fn attachment_mtu_after_bridge_change(
         Some(original_mtu) => original_mtu.min(limit),
         None => current_mtu,
     }
+}
+
+/// Returns whether the attachment can have `mtu`. An attachment that cannot, because it uses IPv6,
+/// gets a warning and does not stop the others.
+fn accepts_mtu_or_warn(ctx: &Context, record: &AttachmentRecord, mtu: u32) -> bool {
+    let result = check_attachment_accepts_mtu(record, mtu);
+    if let Err(error) = &result {
+        ctx.warn(format!(
+            "`{}` of `{}` keeps its MTU of {}: {error}",
+            record.owner.ifname, record.owner.target, record.mtu
+        ));
+    }
+    result.is_ok()
 }
 
 /// Fails if `mtu` is too small for the attachment's IPv6 addresses or sysctls.
