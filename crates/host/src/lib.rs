@@ -12,6 +12,7 @@ pub mod dns;
 pub mod firewall_check;
 pub mod ipam_warning;
 pub mod lifecycle;
+mod lifecycle_plan;
 pub mod nat_undo;
 pub mod netns;
 pub mod network_manager;

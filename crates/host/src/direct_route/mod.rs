@@ -26,12 +26,11 @@ use ipnetwork::IpNetwork;
 use preconditions::HostRoutingSnapshot;
 
 use crate::lifecycle::{self, RecordedPortRouteOrTunnel, install_port_route_or_tunnel};
+use crate::lifecycle_plan::{self, PlannedRecovery};
 use crate::nat_undo::NatUndoState;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_context::messages::{
-    plan_to_shell_commands, steps_to_shell_commands, with_error_context,
-};
+use netpipe_context::messages::{plan_to_shell_commands, with_error_context};
 use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_exec::{Executor, FailedSteps};
 use netpipe_plan::{HostIpConfigStep, Step};
@@ -167,9 +166,10 @@ fn check_matches_request(request: &DirectRouteRequest, existing: &DirectRouteRec
 /// Returns the shell commands that adding the route would run. Changes nothing.
 pub fn dry_run_add(ctx: &Context, request: &DirectRouteRequest) -> Result<Vec<String>> {
     plan_to_shell_commands(&cannot_route_error_prefix(request), || {
-        let snapshot = HostRoutingSnapshot::read(ctx, &mut ctx.open_host_netlink()?)?;
+        let netlink = &mut ctx.open_host_netlink()?;
+        let snapshot = HostRoutingSnapshot::read(ctx, netlink)?;
         if let Some(existing) = find_record(ctx, request.subnet)?
-            && lifecycle::is_record_active_in_this_boot(ctx, &existing)?
+            && let PlannedRecovery::Keep = lifecycle_plan::plan_recovery(ctx, netlink, &existing)?
         {
             check_matches_request(request, &existing)?;
             return plan_add(&existing, &snapshot);
@@ -243,7 +243,7 @@ fn try_enable_forwarding_on_link(ctx: &Context, link: &IfName) -> Result<()> {
 /// # Errors
 /// A step failed. Repeating the command continues the removal.
 pub fn delete_route_to_host_subnet(ctx: &Context, subnet: IpNetwork) -> Result<bool> {
-    with_error_context(&format!("cannot remove the route to {subnet}"), || {
+    with_error_context(&cannot_remove_error_prefix(subnet), || {
         let _lock = ctx.lock_routes()?;
         let Some(record) = find_record(ctx, subnet)? else {
             return Ok(false);
@@ -254,18 +254,18 @@ pub fn delete_route_to_host_subnet(ctx: &Context, subnet: IpNetwork) -> Result<b
     })
 }
 
+fn cannot_remove_error_prefix(subnet: IpNetwork) -> String {
+    format!("cannot remove the route to {subnet}")
+}
+
 /// Returns the shell commands that removing the route would run. Empty if there is no such route.
 pub fn dry_run_delete(ctx: &Context, subnet: IpNetwork) -> Result<Vec<String>> {
-    let Some(record) = find_record(ctx, subnet)? else {
-        return Ok(Vec::new());
-    };
-    let steps = plan_delete(
-        ctx,
-        &record,
-        &HostRoutingSnapshot::read(ctx, &mut ctx.open_host_netlink()?)?,
-    )?;
-    // The empty prefix means that the commands run on the host, and enter no namespace.
-    Ok(steps_to_shell_commands(&steps, ""))
+    plan_to_shell_commands(&cannot_remove_error_prefix(subnet), || {
+        let Some(record) = find_record(ctx, subnet)? else {
+            return Ok(Vec::new());
+        };
+        lifecycle_plan::plan_removal(ctx, &mut ctx.open_host_netlink()?, &record)
+    })
 }
 
 /// Plans removing whatever is left of a direct route: the route, its firewall rules and its

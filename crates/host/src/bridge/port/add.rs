@@ -9,10 +9,12 @@ use super::{
     plan_address_announcement, preconditions,
 };
 use crate::address::host_link::{self, HostLinkIpAssignmentStage};
+use crate::bridge::NO_NETNS_PREFIX;
 use crate::lifecycle::{self, install_port_route_or_tunnel};
+use crate::lifecycle_plan::{self, PlannedRecovery};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_context::messages::plan_to_shell_commands;
+use netpipe_context::messages::{steps_to_shell_commands, with_error_context};
 use netpipe_plan::bridge_port::{BridgeAndNicSnapshot, add_nic_to_bridge_steps};
 use netpipe_plan::{HostIpConfigStep, Step};
 use netpipe_registry::keyed_record::KeyedRecord as _;
@@ -317,16 +319,25 @@ pub fn dry_run_add(ctx: &Context, request: &NicPortAddRequest) -> Result<Vec<Str
     let bridge = &request.bridge;
     let nic = &request.nic;
     let error_prefix = format!("cannot add `{nic}` to `{bridge}`");
-    plan_to_shell_commands(&error_prefix, || {
-        let snapshot =
-            preconditions::read_bridge_and_nic(ctx, &mut ctx.open_host_netlink()?, bridge, nic)?;
-        // A port that is already recorded needs no commands.
+    with_error_context(&error_prefix, || {
+        let netlink = &mut ctx.open_host_netlink()?;
+        let snapshot = preconditions::read_bridge_and_nic(ctx, netlink, bridge, nic)?;
         let previous = find_record(ctx, bridge, nic)?;
-        if let Some(record) = &previous
-            && lifecycle::is_record_active_in_this_boot(ctx, record)?
-        {
-            return check_existing_port_matches_request(record, request, &snapshot)
-                .map(|()| Vec::new());
+        if let Some(record) = &previous {
+            match lifecycle_plan::plan_recovery(ctx, netlink, record)? {
+                // A port that is already recorded needs no commands.
+                PlannedRecovery::Keep => {
+                    check_existing_port_matches_request(record, request, &snapshot)?;
+                    return Ok(Vec::new());
+                }
+                PlannedRecovery::Remove(steps) if steps.is_empty() => {}
+                // The new move depends on what the NIC gets back, so its steps are not known yet.
+                PlannedRecovery::Remove(steps) => {
+                    let mut commands = steps_to_shell_commands(&steps, NO_NETNS_PREFIX);
+                    commands.push(request.to_shell_command());
+                    return Ok(commands);
+                }
+            }
         }
 
         // Run the checks of `add`.
@@ -358,6 +369,7 @@ pub fn dry_run_add(ctx: &Context, request: &NicPortAddRequest) -> Result<Vec<Str
             let queries = preconditions::build_gateway_probes(moved, &snapshot);
             gateway_check = GatewayCheck::new(queries, seconds);
         }
-        Ok(plan_enslave_nic(&record, &snapshot, gateway_check))
+        let steps = plan_enslave_nic(&record, &snapshot, gateway_check);
+        Ok(steps_to_shell_commands(&steps, NO_NETNS_PREFIX))
     })
 }

@@ -4,7 +4,7 @@
 use super::{find_record, network_managers, plan_address_announcement, preconditions};
 use crate::bridge::ovs_port_owner::PORT_OWNER_MARK;
 use crate::bridge::{bridge_record, ovs_bridge};
-use crate::lifecycle;
+use crate::{lifecycle, lifecycle_plan};
 use netpipe_base::{Error, Result};
 use netpipe_context::messages::{plan_to_shell_commands, with_error_context};
 use netpipe_context::undo::run_steps_or_roll_back;
@@ -89,13 +89,12 @@ pub fn dry_run_delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Ve
     let error_prefix = format!("cannot remove `{nic}` from `{bridge}`");
     plan_to_shell_commands(&error_prefix, || {
         let mut netlink = ctx.open_host_netlink()?;
-        let snapshot = preconditions::read_bridge_and_nic(ctx, &mut netlink, bridge, nic)?;
         if let Some(record) = find_record(ctx, bridge, nic)? {
             check_addresses_can_move_back(ctx, &record)?;
-            let leave_bridge = true;
-            return Ok(plan_nic_restore(&record, &snapshot, leave_bridge));
+            return lifecycle_plan::plan_removal(ctx, &mut netlink, &record);
         }
 
+        let snapshot = preconditions::read_bridge_and_nic(ctx, &mut netlink, bridge, nic)?;
         let listed_ports = list_ports_in_bridge_record(ctx, bridge)?;
         if let Some(steps) = plan_listed_ovs_port_removal(ctx, bridge, nic, &listed_ports)? {
             return Ok(steps);

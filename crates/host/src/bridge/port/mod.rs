@@ -56,6 +56,19 @@ pub struct NicPortAddRequest {
     pub check_firewall: bool,
 }
 
+impl NicPortAddRequest {
+    /// Returns the `netpipe` command that adds the port, for a dry run that cannot plan its steps.
+    pub fn to_shell_command(&self) -> String {
+        let Self { bridge, nic, .. } = self;
+        let option = if self.take_addresses {
+            " --take-address"
+        } else {
+            ""
+        };
+        format!("netpipe bridge port add {bridge} {nic}{option}")
+    }
+}
+
 /// One port of a bridge, with its record if `bridge port add` added it.
 #[derive(Debug)]
 pub struct PortLinkWithOptionalRecord {
