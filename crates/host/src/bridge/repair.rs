@@ -30,11 +30,12 @@ use crate::{address_drift, bridge};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::messages::{describe_drift_fixed_by_step, steps_to_shell_commands};
 use netpipe_context::{Context, links};
+use netpipe_plan::link_kind::DEFAULT_MTU;
 use netpipe_plan::{HostIpConfigStep, NetnsSide, OvsStep, Step};
 use netpipe_registry::bridge::{BridgeRecord, RecordedBridgeConfig};
 use netpipe_registry::host_address::{HostLinkId, HostLinkKind};
 use netpipe_registry::record::{PERMANENT_BRIDGE_OWNER_MARK, is_auto_bridge_mark};
-use netpipe_spec::IfName;
+use netpipe_spec::{IfName, VlanId};
 use netpipe_sys::link::Link;
 
 /// The steps that restore the missing parts of a bridge, and the problems that cannot be repaired.
@@ -92,28 +93,106 @@ pub(super) fn restore_bridge_from_record(ctx: &Context, name: &IfName) -> Result
     }
 
     // Whatever could be restored is in place by now, so report the first problem that remains.
-    match repair_plan.unrepairable.first() {
-        None => Ok(()),
-        Some(problem) => Err(Error::failed(problem.clone())),
+    repair_plan.reject_unrepairable()
+}
+
+/// Fails if a repair would end with a problem that is known in advance. Disregards the recorded
+/// ports for which `ignores_port` returns true.
+pub fn check_repairable(
+    ctx: &Context,
+    name: &IfName,
+    ignores_port: impl Fn(&IfName) -> bool,
+) -> Result<()> {
+    let Some(mut record) = bridge_record::find(ctx, name)? else {
+        return Ok(());
+    };
+    // A repair finishes a killed change first, which may solve the problems.
+    if change_steps::is_change_in_progress(&record) {
+        return Ok(());
     }
+
+    if let Some(config) = &mut record.config {
+        config.ports.retain(|port| !ignores_port(port));
+    }
+    plan_repair(ctx, &record)?.reject_unrepairable()
 }
 
 /// Recreates a recorded bridge if it is missing, before the caller uses it. Returns whether the
 /// bridge was recreated and fully restored; a failure to restore it is only a warning.
 pub fn recreate_if_missing(ctx: &Context, name: &IfName) -> Result<bool> {
-    if links::find(&mut ctx.open_host_netlink()?, name)?.is_some() {
-        return Ok(false);
-    }
-    // Without recorded options, there is nothing to recreate the bridge from.
-    if bridge_record::find(ctx, name)?.is_none_or(|record| record.config.is_none()) {
+    if find_record_to_recreate(ctx, name)?.is_none() {
         return Ok(false);
     }
 
     let result = restore_bridge_from_record(ctx, name);
     if let Err(error) = &result {
-        ctx.warn(format!("bridge `{name}` is not fully restored: {error}"));
+        warn_not_fully_restored(ctx, name, error);
     }
     Ok(result.is_ok())
+}
+
+/// The steps that recreate a missing Linux bridge, and the link that they would leave.
+pub struct PlannedBridgeRecreation {
+    pub steps: Vec<Step>,
+    pub link: Link,
+}
+
+/// Plans what [`recreate_if_missing`] does for a Linux bridge, with the same warning. Returns `None`
+/// if no such bridge would be recreated.
+pub fn plan_linux_recreation_if_missing(
+    ctx: &Context,
+    name: &IfName,
+) -> Result<Option<PlannedBridgeRecreation>> {
+    let Some(record) = find_record_to_recreate(ctx, name)? else {
+        return Ok(None);
+    };
+    let Some(config) = record.config.as_ref().filter(|config| !config.ovs) else {
+        return Ok(None);
+    };
+
+    let repair_plan = match plan_repair(ctx, &record) {
+        Ok(repair_plan) => repair_plan,
+        Err(error) => {
+            warn_not_fully_restored(ctx, name, &error);
+            return Ok(None);
+        }
+    };
+    if let Err(error) = repair_plan.reject_unrepairable() {
+        warn_not_fully_restored(ctx, name, &error);
+    }
+
+    // A bridge without a recorded MTU takes that of its smallest port.
+    let mut port_mtus = Vec::new();
+    for port in find_restorable_ports(ctx, name, config)?.ports {
+        port_mtus.push(links::require_link(&mut ctx.open_host_netlink()?, &port)?.mtu);
+    }
+    let min_port_mtu = port_mtus.into_iter().min();
+
+    let link = Link {
+        name: name.to_string(),
+        kind: Some("bridge".into()),
+        mtu: config.mtu.or(min_port_mtu).unwrap_or(DEFAULT_MTU),
+        up: true,
+        alias: Some(PERMANENT_BRIDGE_OWNER_MARK.into()),
+        vlan_filtering: config.vlans.is_some(),
+        default_pvid: Some(VlanId::DEFAULT),
+        ..Link::default()
+    };
+    let steps = repair_plan.steps;
+    Ok(Some(PlannedBridgeRecreation { steps, link }))
+}
+
+/// Returns the record of a bridge that is missing and can be recreated.
+fn find_record_to_recreate(ctx: &Context, name: &IfName) -> Result<Option<BridgeRecord>> {
+    if links::find(&mut ctx.open_host_netlink()?, name)?.is_some() {
+        return Ok(None);
+    }
+    // Without recorded options, there is nothing to recreate the bridge from.
+    Ok(bridge_record::find(ctx, name)?.filter(|record| record.config.is_some()))
+}
+
+fn warn_not_fully_restored(ctx: &Context, name: &IfName, error: &Error) {
+    ctx.warn(format!("bridge `{name}` is not fully restored: {error}"));
 }
 
 /// Describes how the kernel's bridge differs from its record. The list is empty if they match.
@@ -150,7 +229,8 @@ fn plan_recorded_vlans(ctx: &Context, record: &BridgeRecord) -> Result<Vec<Step>
 }
 
 /// Returns the shell commands that [`repair_bridge`] would run. For an unfinished change, returns
-/// only the commands that finish the bridge itself.
+/// only the commands that finish the bridge itself. A problem that no command repairs is no error
+/// here, but in [`check_repairable`].
 pub fn dry_run(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
     // `replaces` lists what an unfinished change has yet to remove.
     if let Some(config) = &record.config
@@ -200,6 +280,14 @@ impl BridgeRepairPlan {
             }
         }
         Ok(())
+    }
+
+    /// Fails with the first problem that no step repairs.
+    fn reject_unrepairable(&self) -> Result<()> {
+        match self.unrepairable.first() {
+            None => Ok(()),
+            Some(problem) => Err(Error::failed(problem.clone())),
+        }
     }
 
     /// Returns whether the bridge itself is missing.

@@ -467,7 +467,7 @@ fn dry_run_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
             Ok(port_commands) => follow_up_commands.extend(port_commands),
             // Planning the port can fail because the bridge's other changes have not been applied yet.
             Err(_) if changes_bridge => {
-                follow_up_commands.push(port_add_command(&task.name, request));
+                follow_up_commands.push(request.to_shell_command());
             }
             Err(error) => return Err(error),
         }
@@ -505,14 +505,24 @@ fn bridge_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
     Ok(commands)
 }
 
-/// Returns the `netpipe` command that adds a NIC port to the bridge `name`.
-fn port_add_command(name: &IfName, request: &port::NicPortAddRequest) -> String {
-    let option = if request.take_addresses {
-        " --take-address"
-    } else {
-        ""
+/// Fails if the task's repair of the bridge would fail.
+///
+/// This check is for a dry run alone: a real apply repairs what it can before it fails.
+pub(super) fn check_repairable(
+    host_records: &HostRecordsSnapshot<'_>,
+    task: &BridgeTask,
+) -> Result<()> {
+    if !task.repairs.has_object_of_kind(ObjectKind::Bridge) {
+        return Ok(());
+    }
+
+    // Before the repair, the apply removes the vanished ports, and may create a port that is itself
+    // a bridge.
+    let ignores_port = |port: &IfName| {
+        task.vanished_ports.contains(port) || host_records.is_bridge_to_be_created(port)
     };
-    format!("netpipe bridge port add {name} {}{option}", request.nic)
+    bridge::repair::check_repairable(host_records.ctx, &task.name, ignores_port)
+        .map_err(|error| error.with_prefix(&format!("cannot repair bridge {}", task.name)))
 }
 
 /// Returns the commands that add the addresses which attachments must release first.

@@ -14,10 +14,11 @@
 use std::collections::HashMap;
 
 use super::attachment_plan::{self, AttachmentAction, AttachmentTask, TargetChangePlan};
+use super::host_objects::{self, HostObjectTask};
 use super::snapshot::HostRecordsSnapshot;
 use super::{
     ApplyOptions, ApplyPlan, ApplyReport, ChangeAction, ChangeWithCommands, PruneMode,
-    ResourceKind, host_objects, prune,
+    ResourceKind, bridges, prune,
 };
 use netpipe_attach::attach::draft::{
     AttachPointAndMissingRules, AttachmentDraft, HostLinksAndNetworks,
@@ -58,11 +59,19 @@ pub(super) fn build_plan(
     for plan_section in host_objects::SECTION_PLANNERS {
         let (tasks, unchanged_count) = plan_section(&host_records);
         plan.unchanged += unchanged_count;
-        plan.changes.extend(tasks.into_iter().map(|(change, task)| {
-            let commands =
-                task.and_then(|task| host_objects::dry_run_commands(&host_records, &task));
-            (change, commands)
-        }));
+        for (change, task) in tasks {
+            // With pruning, an earlier change may release a port that a bridge's repair lacks now.
+            let may_follow_removal = options.prune != PruneMode::No && !plan.changes.is_empty();
+            let commands = task.and_then(|task| {
+                if let HostObjectTask::Bridge(bridge_task) = &task
+                    && !may_follow_removal
+                {
+                    bridges::check_repairable(&host_records, bridge_task)?;
+                }
+                host_objects::dry_run_commands(&host_records, &task)
+            });
+            plan.changes.push((change, commands));
+        }
     }
 
     // Plan the attachments as if the pruned ones were detached and the new bridges existed.

@@ -45,6 +45,10 @@ impl PendingRepairs {
         self.objects.is_empty()
     }
 
+    pub fn has_object_of_kind(&self, kind: ObjectKind) -> bool {
+        self.objects.iter().any(|id| id.kind == kind)
+    }
+
     pub fn dry_run_commands(&self, ctx: &Context) -> Result<Vec<String>> {
         let mut commands = Vec::new();
         for id in &self.objects {
