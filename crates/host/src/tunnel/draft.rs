@@ -44,7 +44,8 @@ pub struct TunnelDraft {
 }
 
 /// Builds the record and steps for a new tunnel, and releases its IP addresses from stale records.
-/// `ovs` says whether the tunnel's bridge is an Open vSwitch bridge.
+/// `ovs` says whether the tunnel's bridge is an Open vSwitch bridge. A dry run passes
+/// `planned_bridge` for a Linux bridge that would have been recreated by now.
 ///
 /// # Errors
 /// Fails like [`underlay::resolve_for_tunnel_spec`], or with a conflict if the name, key or VNI is
@@ -55,6 +56,7 @@ pub fn reclaim_ips_and_plan_tunnel(
     spec: &TunnelSpec,
     ovs: bool,
     existing_policy: ExistingTunnelPolicy,
+    planned_bridge: Option<Link>,
 ) -> Result<TunnelDraft> {
     // The name must not be that of one of the per-peer links of another tunnel.
     super::reject_mesh_peer_link(ctx, &spec.name)?;
@@ -66,7 +68,10 @@ pub fn reclaim_ips_and_plan_tunnel(
 
     // Look up the bridge, and the interface through which the tunnel will send.
     let linux_bridge_name = if ovs { None } else { spec.bridge.as_ref() };
-    let bridge = find_requested_bridge(netlink, linux_bridge_name)?;
+    let bridge = match planned_bridge {
+        Some(link) => Some(link),
+        None => find_requested_bridge(netlink, linux_bridge_name)?,
+    };
     let underlay_interface = underlay::resolve_for_tunnel_spec(netlink, spec)?;
 
     let mut record = build_pending_record(ctx, spec, ovs, underlay_interface.local)?;

@@ -185,12 +185,14 @@ pub fn build_new_record_if_options_differ(
     // Build the record that a new tunnel would get, to compare it with the existing record.
     // `Ignore` lets the draft reuse the existing tunnel's name.
     let netlink = &mut ctx.open_host_netlink()?;
+    let planned_bridge = None;
     let draft_result = draft::reclaim_ips_and_plan_tunnel(
         &super::context_with_tunnel_ovs_db(ctx, before),
         netlink,
         &spec,
         is_ovs,
         ExistingTunnelPolicy::Ignore,
+        planned_bridge,
     );
     // Planning fails without a route to the peers. Ignore a failure if the tunnel would not
     // change anyway.

@@ -23,6 +23,7 @@
 
 pub mod amend;
 mod draft;
+mod dry_run;
 pub mod exact;
 mod key_conflict;
 mod link_changes;
@@ -34,6 +35,7 @@ mod reconcile;
 mod transition;
 mod validate;
 
+pub use dry_run::{dry_run_add, dry_run_delete};
 pub use peer::{
     PeerRemovalCommandLine, add as add_peer, delete as delete_peer,
     format_peer_removals_for_other_hosts, list as list_peers,
@@ -43,9 +45,7 @@ pub use reconcile::{adopt_unrecorded, delete_own_unrecorded_tunnel, find_drift, 
 use crate::bridge::{self, ovs_bridge};
 use crate::lifecycle::{self, RecordedPortRouteOrTunnel as _, WriteFirewallGuardsFn};
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_context::messages::{
-    plan_to_shell_commands, steps_to_shell_commands, with_error_context,
-};
+use netpipe_context::messages::with_error_context;
 use netpipe_context::{Context, links};
 use netpipe_registry::record::{RECORD_VERSION, RecordState};
 use netpipe_registry::tunnel::TunnelRecord;
@@ -166,12 +166,14 @@ fn lock_and_add(
     }
 
     // Otherwise, plan and create a new tunnel.
+    let planned_bridge = None;
     let tunnel_draft = draft::reclaim_ips_and_plan_tunnel(
         ctx,
         &mut netlink,
         spec,
         is_ovs,
         ExistingTunnelPolicy::Respect,
+        planned_bridge,
     )?;
     let previous_record = None;
     let record = lifecycle::install_with_firewall_guards(
@@ -230,44 +232,6 @@ fn warn_of_firewall_and_networkd(ctx: &Context, spec: &TunnelSpec, record: &Tunn
         }
         Ok(())
     });
-}
-
-/// Returns the shell commands that [`add`] would run.
-pub fn dry_run_add(
-    ctx: &Context,
-    spec: &TunnelSpec,
-    existing_policy: ExistingTunnelPolicy,
-) -> Result<Vec<String>> {
-    let ValidatedRequest { spec, is_ovs } = &normalise_and_validate(ctx, spec)?;
-
-    plan_to_shell_commands(&cannot_add_tunnel_error_prefix(spec), || {
-        // Follow the same two paths as `lock_and_add`. `find` also sees an unrecorded Open vSwitch
-        // tunnel, without giving it a record.
-        let existing_record = if *is_ovs {
-            find(ctx, &spec.name)?
-        } else {
-            ctx.registry()?.tunnel(&spec.name)?
-        };
-        if let Some(record) = existing_record
-            && existing_policy == ExistingTunnelPolicy::Respect
-        {
-            draft::check_matches_request(&record, spec)?;
-            let after = amend::with_requested_peers_and_vlans(&record, spec);
-            return amend::PeerAndVlanChange::new(ctx, &record, after)?.plan_steps(ctx);
-        }
-
-        let tunnel_draft = draft::reclaim_ips_and_plan_tunnel(
-            ctx,
-            &mut ctx.open_host_netlink()?,
-            spec,
-            *is_ovs,
-            existing_policy,
-        )?;
-        for warning in tunnel_draft.warnings {
-            ctx.warn(warning);
-        }
-        Ok(tunnel_draft.steps)
-    })
 }
 
 /// A tunnel request whose options have been checked against each other and the kind of bridge.
@@ -343,7 +307,7 @@ pub fn reject_tagged_only_trunk(ctx: &Context, spec: &TunnelSpec) -> Result<()> 
 /// Returns a conflict if netpipe did not create the tunnel, or else the error of the step that
 /// failed.
 pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
-    with_error_context(&format!("cannot remove tunnel `{name}`"), || {
+    with_error_context(&cannot_remove_tunnel_error_prefix(name), || {
         let _link_changes_lock = ctx.lock_link_changes()?;
         let Some(record) = mark_for_removal(ctx, name)? else {
             return Ok(false);
@@ -418,15 +382,8 @@ fn restore_bridge_after_removal(
     Ok(())
 }
 
-/// Returns the shell commands that would remove the tunnel's links. Empty if there is no such
-/// tunnel.
-pub fn dry_run_delete(ctx: &Context, name: &IfName) -> Result<Vec<String>> {
-    let Some(record) = find(ctx, name)? else {
-        reject_foreign_tunnel(ctx, name)?;
-        return Ok(Vec::new());
-    };
-    let steps = reconcile::plan_teardown_of_old_and_new_links(ctx, &record)?;
-    Ok(steps_to_shell_commands(&steps, NO_NETNS_PREFIX))
+fn cannot_remove_tunnel_error_prefix(name: &IfName) -> String {
+    format!("cannot remove tunnel `{name}`")
 }
 
 /// Fails if `name`, which has no record, is a tunnel that `tunnel del` must not remove.
