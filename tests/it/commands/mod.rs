@@ -19,6 +19,7 @@ mod detach;
 mod docker_syntax;
 mod doctor;
 mod dry_run;
+mod dry_run_parity;
 mod exec;
 mod firewall;
 mod gc;
