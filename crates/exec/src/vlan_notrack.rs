@@ -39,6 +39,14 @@ pub(crate) fn sync_nft_table_after_vlan_steps(host: &mut NetlinkSocket, steps: &
     }
 }
 
+/// Updates the notrack table if `bridge` filters VLANs. A command that finds no step left to run
+/// calls this, because an earlier attempt may have been killed between its last step and the update.
+pub fn sync_nft_table_for_bridge(host: &mut NetlinkSocket, bridge: &IfName) {
+    if filters_vlans(host, bridge) {
+        sync_nft_table_or_warn(host);
+    }
+}
+
 /// Updates the notrack table. A failure is only logged, because VLANs work without the table.
 pub fn sync_nft_table_or_warn(host: &mut NetlinkSocket) {
     if let Err(error) = sync_nft_table_with_bridges(host) {
@@ -125,12 +133,14 @@ pub fn sync_nft_table_with_bridges(host: &mut NetlinkSocket) -> Result<()> {
     )))
 }
 
+fn filters_vlans(host: &mut NetlinkSocket, bridge: &IfName) -> bool {
+    let bridge_link = link::find(host, bridge.as_str());
+    matches!(bridge_link, Ok(Some(link)) if link.vlan_filtering)
+}
+
 /// Returns whether the step may have outdated the table. May query the kernel to find out.
 fn step_may_change_vlan_ports(host: &mut NetlinkSocket, step: &Step) -> bool {
-    let mut has_vlans = |bridge: &IfName| {
-        let bridge_link = link::find(host, bridge.as_str());
-        matches!(bridge_link, Ok(Some(link)) if link.vlan_filtering)
-    };
+    let mut has_vlans = |bridge| filters_vlans(host, bridge);
     match step {
         Step::Vlan(_) | Step::Tunnel(TunnelStep::Mark { .. } | TunnelStep::Rename { .. }) => true,
         Step::AddVeth(pair) => pair.bridge.as_ref().is_some_and(has_vlans),

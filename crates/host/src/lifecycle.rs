@@ -25,7 +25,7 @@ use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_context::messages::steps_to_shell_commands;
 use netpipe_context::undo::add_failed_undo_hints;
-use netpipe_exec::{Executor, FailedSteps, fault_injection};
+use netpipe_exec::{Executor, FailedSteps, fault_injection, vlan_notrack};
 use netpipe_plan::Step;
 use netpipe_registry::host_address::HostAddress;
 use netpipe_registry::keyed_record::KeyedRecord;
@@ -424,8 +424,10 @@ pub fn finish_or_undo_interrupted_record<T: RecordedPortRouteOrTunnel>(
     }
 
     // The creating command was interrupted during this boot. If it got as far as its last step,
-    // only the record is behind. Otherwise, the parts that it created are removed.
+    // only the table of VLAN ports and the record are behind. Otherwise, the parts that it created
+    // are removed.
     if is_complete_in_kernel(ctx, netlink, record)? {
+        vlan_notrack::sync_nft_table_or_warn(netlink);
         return Ok(CrashRecoveryOutcome::Completed(mark_record_active(
             ctx, record,
         )?));
@@ -436,7 +438,7 @@ pub fn finish_or_undo_interrupted_record<T: RecordedPortRouteOrTunnel>(
 }
 
 /// Returns whether the kernel has every part of the object, so that creating it would take no step.
-fn is_complete_in_kernel(
+pub(crate) fn is_complete_in_kernel(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &impl RecordedPortRouteOrTunnel,
@@ -475,6 +477,21 @@ pub fn remove_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
     delete_from_kernel_and_store(ctx, netlink, &leaving_record)
 }
 
+/// Plans deleting the object. The plan is empty for a port or route that a reboot has removed,
+/// because whatever now has its name belongs to someone else. A tunnel is recognised by its owner
+/// mark, so its deletion is always planned.
+pub(crate) fn plan_deletion_if_valid<T: RecordedPortRouteOrTunnel>(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    record: &T,
+) -> Result<Vec<Step>> {
+    if is_valid_in_this_boot(ctx, record)? {
+        record.plan_deletion(ctx, netlink)
+    } else {
+        Ok(Vec::new())
+    }
+}
+
 /// Deletes the object and its record. A record that was being restored after a reboot is reverted
 /// instead of deleted.
 fn delete_from_kernel_and_store<T: RecordedPortRouteOrTunnel>(
@@ -482,14 +499,7 @@ fn delete_from_kernel_and_store<T: RecordedPortRouteOrTunnel>(
     netlink: &mut NetlinkSocket,
     record: &T,
 ) -> Result<()> {
-    // If a reboot removed a port or route, whatever now has its name belongs to someone else and
-    // must not be deleted. A tunnel is recognised by its owner mark, so its deletion is always
-    // planned.
-    let steps = if is_valid_in_this_boot(ctx, record)? {
-        record.plan_deletion(ctx, netlink)?
-    } else {
-        Vec::new()
-    };
+    let steps = plan_deletion_if_valid(ctx, netlink, record)?;
 
     // Run every step, even after one has failed. The first failure becomes the error and the others
     // its hints, and the record stays for another attempt.

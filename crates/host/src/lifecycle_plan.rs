@@ -1,8 +1,11 @@
 //! Predicts for a dry run what `lifecycle` does with the record of a port, direct route or tunnel.
 //! Changes nothing.
 
-use crate::lifecycle::{RecordedPortRouteOrTunnel, reject_record_of_other_netns};
-use netpipe_base::{ErrorKind, Result};
+use crate::lifecycle::{
+    RecordedPortRouteOrTunnel, is_complete_in_kernel, plan_deletion_if_valid,
+    reject_record_of_other_netns,
+};
+use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_plan::Step;
 use netpipe_registry::lifecycle::LifecyclePhase;
@@ -46,35 +49,4 @@ pub(crate) fn plan_removal<T: RecordedPortRouteOrTunnel>(
     reject_record_of_other_netns(ctx, record)?;
     let leaving_record = record.with_lifecycle(record.lifecycle().to_leaving());
     plan_deletion_if_valid(ctx, netlink, &leaving_record)
-}
-
-/// Plans deleting the object. The plan is empty for a port or route that a reboot has removed,
-/// because whatever now has its name belongs to someone else.
-fn plan_deletion_if_valid<T: RecordedPortRouteOrTunnel>(
-    ctx: &Context,
-    netlink: &mut NetlinkSocket,
-    record: &T,
-) -> Result<Vec<Step>> {
-    if T::REUSES_RECORD_AFTER_REBOOT || record.lifecycle().boot_id == ctx.boot_id()? {
-        record.plan_deletion(ctx, netlink)
-    } else {
-        Ok(Vec::new())
-    }
-}
-
-/// Returns whether the kernel has every part of the object, so that creating it would take no step.
-fn is_complete_in_kernel(
-    ctx: &Context,
-    netlink: &mut NetlinkSocket,
-    record: &impl RecordedPortRouteOrTunnel,
-) -> Result<bool> {
-    match record.plan_creation(ctx, netlink) {
-        Ok(steps) => Ok(steps.is_empty()),
-        Err(error) => match error.kind() {
-            // Something blocks the creation, such as another link with the same name, so the object
-            // is not complete.
-            ErrorKind::Conflict | ErrorKind::NotFound | ErrorKind::Usage => Ok(false),
-            _ => Err(error),
-        },
-    }
 }

@@ -65,6 +65,46 @@ fn the_table_follows_the_ports_and_goes_with_the_last() {
 }
 
 #[test]
+fn a_repeated_command_lists_the_port_that_a_killed_one_has_missed() {
+    if !needs("vlan_filtering") || !needs("vxlan") {
+        return;
+    }
+    let host = Host::new();
+    host.sh("ip link add nic0 up type veth peer name nic1; ip address add 192.0.2.1/24 dev nic0");
+    host.sh("ip link add lan0 up type veth peer name lan1");
+    host.netpipe("bridge add br0 --vlan-filtering --port lan0")
+        .status(0);
+    host.netpipe("tunnel add vxlan old --vni 6 --remote 192.0.2.2 --bridge br0")
+        .status(0);
+    let list_table = || host.try_sh(&format!("nft list table {TABLE}")).out;
+
+    for (command, reset) in [
+        ("vlan add br0 lan0 10", "vlan del br0 lan0 10"),
+        ("vlan add br0 old 10", "vlan del br0 old 10"),
+        (
+            "tunnel add vxlan wan --vni 7 --remote 192.0.2.2 --bridge br0 --vlan 10",
+            "tunnel del wan",
+        ),
+    ] {
+        let before = list_table();
+        host.netpipe(command).status(0);
+        let after = list_table();
+        assert_ne!(before, after, "{command}");
+
+        for nth in 1.. {
+            host.netpipe(reset).status(0);
+            let run = host.command(command).inject_fault(&format!("kill:{nth}"));
+            if run.run().code() == Some(0) {
+                break;
+            }
+            host.netpipe(command).status(0);
+            assert_eq!(list_table(), after, "{command}, killed at {nth}");
+        }
+        host.netpipe(reset).status(0);
+    }
+}
+
+#[test]
 fn the_agent_restores_the_table_and_adds_foreign_ports() {
     if !needs("vlan_filtering") {
         return;

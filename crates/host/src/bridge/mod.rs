@@ -54,7 +54,7 @@ use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::messages::{steps_to_shell_commands, with_error_context};
 use netpipe_context::undo::keep_or_roll_back_steps;
-use netpipe_exec::Executor;
+use netpipe_exec::{Executor, vlan_notrack};
 use netpipe_plan::{NetnsSide, Step};
 use netpipe_registry::record::is_auto_bridge_mark;
 use netpipe_spec::topology::BridgeItem;
@@ -189,6 +189,10 @@ pub(crate) fn run_steps_and_restore_port_vlans(
     loop_check: LoopCheck,
 ) -> Result<()> {
     let mut netlink = ctx.open_host_netlink()?;
+    if steps.is_empty() {
+        vlan_notrack::sync_nft_table_for_bridge(&mut netlink, bridge);
+    }
+
     let target_netns = None;
     let mut executor = Executor::new(&mut netlink, target_netns, &ctx.interrupt);
     // Without a step, nothing new has been connected that could close a loop.

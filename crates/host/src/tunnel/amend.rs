@@ -28,7 +28,7 @@ use crate::lifecycle::WriteFirewallGuardsFn;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::undo::{keep_or_roll_back_steps, run_steps_or_roll_back};
-use netpipe_exec::{Executor, fault_injection};
+use netpipe_exec::{Executor, fault_injection, vlan_notrack};
 use netpipe_plan::{Step, TunnelStep, tunnel as plan};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, TunnelSpec, VlanEdits};
@@ -220,6 +220,12 @@ impl PeerAndVlanChange {
         let steps = self.plan_phases(ctx)?;
 
         let mut netlink = ctx.open_host_netlink()?;
+        if let Some(bridge) = &after.bridge
+            && steps.is_empty()
+        {
+            vlan_notrack::sync_nft_table_for_bridge(&mut netlink, bridge);
+        }
+
         let target_netns = None;
         let mut executor = Executor::new(&mut netlink, target_netns, &ctx.interrupt);
 
