@@ -31,6 +31,7 @@ use netpipe_observe::health::HealthReport;
 use netpipe_reconcile::{DriftRemedy, ObjectKind, ObjectReconcileOutcome, ReconcileScope};
 use netpipe_spec::TargetArg;
 use netpipe_tenants::exit::diagnose;
+use netpipe_topology::hooks::{self, SyncReport};
 
 /// Check that the host's networks match netpipe's records, and optionally repair them
 ///
@@ -93,19 +94,22 @@ impl RunCommand for CheckDriftCommand {
             None => ReconcileScope::All,
         };
 
-        let mut outcomes = self.check_until_containers_settle(ctx, scope, out)?;
+        let mut outcomes = Vec::new();
+        let result = self.check_until_containers_settle(ctx, scope, out, &mut outcomes);
         outcomes.retain(|outcome| should_show(outcome, scope));
         outcomes.sort_by_key(|outcome| display_rank(outcome.kind));
 
-        let rows: Vec<Value> = outcomes
-            .iter()
-            .map(|outcome| self.object_drift_to_json(ctx, outcome))
-            .collect();
-        out.print_json(&rows);
-        for outcome in &outcomes {
-            print_object_drift(outcome, out);
+        if let Err(error) = result {
+            // Finished repairs are not undone, so the user must learn of them.
+            outcomes.retain(is_repaired);
+            if outcomes.is_empty() {
+                return Err(error);
+            }
+            self.print_outcomes(ctx, &outcomes, out);
+            return Err(error.with_hint("the listed repairs stay; repeat the command for the rest"));
         }
 
+        self.print_outcomes(ctx, &outcomes, out);
         self.warn_of_net_admin_targets(ctx, &outcomes, out);
         self.warn_of_other_problems(ctx, scope, out);
 
@@ -133,7 +137,8 @@ impl CheckDriftCommand {
         ctx: &Context,
         scope: ReconcileScope<'_>,
         out: &ConsolePrinter,
-    ) -> Result<Vec<ObjectReconcileOutcome>> {
+        outcomes: &mut Vec<ObjectReconcileOutcome>,
+    ) -> Result<()> {
         // The progress bar is created at the first callback, when the total is known.
         let progress_bar = std::cell::OnceCell::new();
         let progress = |position, total| {
@@ -141,21 +146,44 @@ impl CheckDriftCommand {
             progress_bar.set_position(position as u64);
         };
         let check_ctx = ctx.for_origin(RequestOrigin::Check);
-        let run_check =
-            || netpipe_reconcile::check_or_repair_scope(&check_ctx, scope, self.repair, progress);
+        let run_check = |outcomes: &mut _| {
+            netpipe_reconcile::check_or_repair_scope(
+                &check_ctx,
+                scope,
+                self.repair,
+                progress,
+                outcomes,
+            )
+        };
 
-        let mut outcomes = run_check();
+        let mut result = run_check(outcomes);
         let retry_timer = ctx
             .interrupt
             .retry_timer(SETTLE_TIMEOUT, SETTLE_RETRY_INTERVAL);
-        while outcomes.as_deref().is_ok_and(should_retry) && retry_timer.sleep_before_retry()? {
-            outcomes = run_check();
+        while result.is_ok() && should_retry(outcomes) && retry_timer.sleep_before_retry()? {
+            result = run_check(outcomes);
         }
 
         if let Some(progress_bar) = progress_bar.get() {
             progress_bar.finish_and_clear();
         }
-        outcomes
+        result
+    }
+
+    fn print_outcomes(
+        &self,
+        ctx: &Context,
+        outcomes: &[ObjectReconcileOutcome],
+        out: &ConsolePrinter,
+    ) {
+        let rows: Vec<Value> = outcomes
+            .iter()
+            .map(|outcome| self.object_drift_to_json(ctx, outcome))
+            .collect();
+        out.print_json(&rows);
+        for outcome in outcomes {
+            print_object_drift(outcome, out);
+        }
     }
 
     /// Warns of problems that are not differences from the records, and that do not change the exit
@@ -183,7 +211,12 @@ impl CheckDriftCommand {
         // Warn of the other problems that `netpipe status` shows, such as a closed firewall or
         // another host that is down.
         if matches!(scope, ReconcileScope::All) {
-            for message in HealthReport::collect_problem_messages(ctx) {
+            let messages = HealthReport::collect_problem_messages(ctx);
+            // After a signal, the messages only say which checks it has stopped.
+            if ctx.interrupt.fail_if_interrupted().is_err() {
+                return;
+            }
+            for message in messages {
                 out.print_warning(&message);
             }
         }
@@ -375,10 +408,12 @@ fn display_rank(kind: ObjectKind) -> u8 {
 /// Applies the recorded Compose hooks to containers that started after their project's hooks ran,
 /// as the agent would.
 fn rerun_recorded_compose_hooks(ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-    let report = netpipe_topology::hooks::apply_hooks_of_all_compose_projects(ctx)?;
+    let mut report = SyncReport::default();
+    let applied = hooks::apply_hooks_of_all_compose_projects(ctx, &mut report);
     for change in &report.changes {
         out.print_line(change);
     }
+    applied?;
 
     if report.errors.is_empty() {
         Ok(())

@@ -16,6 +16,8 @@ use netpipe_console::output::ConsolePrinter;
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_exec::dry_run;
 use netpipe_plugins::docker::address_owner;
+use netpipe_reconcile::PruneReport;
+use netpipe_topology::hooks::{self, SyncReport};
 
 /// Clean up after crashed commands and removed containers
 ///
@@ -44,27 +46,14 @@ impl RunCommand for GcCommand {
             dry_run::enable();
         }
 
-        // The total is not known yet: the progress callback sets it.
-        let progress_bar = out.progress_bar(usize::MAX, "collecting");
-        // The first callback frees the addresses of removed Docker containers.
-        let mut outcome = netpipe_reconcile::prune_objects_and_remove_orphans(
-            ctx,
-            self.force,
-            address_owner::gc_removed_container_addresses,
-            |position, total| {
-                progress_bar.set_length(total as u64);
-                progress_bar.set_position(position as u64);
-            },
-        )?;
-        progress_bar.finish_and_clear();
-
-        if !self.dry_run {
-            // Undo the hooks of removed Compose projects, and then adapt NAT to the links and
-            // routes that remain.
-            let report = netpipe_topology::hooks::clean_up_removed_projects(ctx)?;
-            outcome.actions.extend(report.changes);
-            outcome.errors.extend(report.errors);
-            netpipe_tenants::sync_nat_with_host_routing(ctx);
+        let mut outcome = PruneReport::default();
+        if let Err(error) = self.collect_garbage(ctx, out, &mut outcome) {
+            // Finished removals are not undone, so the user must learn of them.
+            if self.dry_run || outcome.actions.is_empty() {
+                return Err(error);
+            }
+            print_done_actions(&outcome.actions, &outcome.errors, out);
+            return Err(error.with_hint("the listed changes stay; repeat the command for the rest"));
         }
 
         if self.dry_run {
@@ -81,6 +70,45 @@ impl RunCommand for GcCommand {
         } else {
             Err(detach::first_error_with_rest_as_hints(outcome.errors))
         }
+    }
+}
+
+impl GcCommand {
+    /// Removes the leftovers, and adds each action and each item's error to `report`.
+    fn collect_garbage(
+        &self,
+        ctx: &Context,
+        out: &ConsolePrinter,
+        report: &mut PruneReport,
+    ) -> Result<()> {
+        // The total is not known yet: the progress callback sets it.
+        let progress_bar = out.progress_bar(usize::MAX, "collecting");
+        // The first callback frees the addresses of removed Docker containers.
+        let pruned = netpipe_reconcile::prune_objects_and_remove_orphans(
+            ctx,
+            self.force,
+            address_owner::gc_removed_container_addresses,
+            |position, total| {
+                progress_bar.set_length(total as u64);
+                progress_bar.set_position(position as u64);
+            },
+            report,
+        );
+        progress_bar.finish_and_clear();
+        pruned?;
+        if self.dry_run {
+            return Ok(());
+        }
+
+        // Undo the hooks of removed Compose projects, and then adapt NAT to the links and routes
+        // that remain.
+        let mut hook_report = SyncReport::default();
+        let cleaned_up = hooks::clean_up_removed_projects(ctx, &mut hook_report);
+        report.actions.extend(hook_report.changes);
+        report.errors.extend(hook_report.errors);
+        cleaned_up?;
+        netpipe_tenants::sync_nat_with_host_routing(ctx);
+        Ok(())
     }
 }
 

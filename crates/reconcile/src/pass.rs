@@ -78,12 +78,18 @@ struct ObjectWithKind {
 
 /// Compares the objects in `scope` with the host, and repairs them if `should_repair` is set. Calls
 /// `progress` with the number of finished objects and the total.
+///
+/// Replaces the contents of `outcomes`. After an error or a signal, it has those of the objects that
+/// were finished, whose repairs stay.
 pub fn check_or_repair_scope(
     ctx: &Context,
     scope: ReconcileScope<'_>,
     should_repair: bool,
     progress: impl Fn(usize, usize),
-) -> Result<Vec<ObjectReconcileOutcome>> {
+    outcomes: &mut Vec<ObjectReconcileOutcome>,
+) -> Result<()> {
+    outcomes.clear();
+
     // First add the ownership entries that earlier releases did not write for the addresses of the
     // host's links.
     migration::backfill_host_addresses(ctx)?;
@@ -100,14 +106,13 @@ pub fn check_or_repair_scope(
     objects.extend(with_kind(ObjectKind::Records, conflicts));
 
     let total = objects.len();
-    let mut outcomes = Vec::with_capacity(total);
     for (index, ObjectWithKind { kind, object }) in objects.into_iter().enumerate() {
         ctx.interrupt.fail_if_interrupted()?;
         progress(index, total);
         let outcome = check_or_repair_object(ctx, &mut checker, kind, object, should_repair)?;
         outcomes.push(outcome);
     }
-    repair_ports_and_bridges_again(ctx, &mut checker, &mut outcomes)?;
+    repair_ports_and_bridges_again(ctx, &mut checker, outcomes)?;
 
     // The bridges' settings come last, because they depend on the other repairs. A signal is not
     // checked for here: all objects are done, and their outcomes must be reported.
@@ -118,7 +123,7 @@ pub fn check_or_repair_scope(
             should_repair,
         )?);
     }
-    Ok(outcomes)
+    Ok(())
 }
 
 /// Compares one object, and repairs it if it differs and `should_repair` is set. An unreadable
@@ -367,15 +372,15 @@ fn check_or_repair_bridge_settings(
 /// orphans that containers still use are kept too.
 ///
 /// `free_engine_reservations` frees the addresses that container engines' drivers still reserve,
-/// and adds a report line for each.
+/// and adds a report line for each. After an error or a signal, `report` has what was done so far.
 pub fn prune_objects_and_remove_orphans(
     ctx: &Context,
     force: bool,
     free_engine_reservations: impl Fn(&Context, &mut Vec<String>) -> Result<()>,
     progress: impl Fn(usize, usize),
-) -> Result<PruneReport> {
+    report: &mut PruneReport,
+) -> Result<()> {
     migration::backfill_host_addresses(ctx)?;
-    let mut report = PruneReport::default();
 
     for kind in ObjectKind::ALL.into_iter().rev() {
         // Free the reserved addresses before pruning the records of Compose services, because an
@@ -385,9 +390,9 @@ pub fn prune_objects_and_remove_orphans(
             ctx.interrupt.fail_if_interrupted()?;
             report.errors.extend(freed.err());
         }
-        clean_up_kind(ctx, kind, force, &progress, &mut report)?;
+        clean_up_kind(ctx, kind, force, &progress, report)?;
     }
-    Ok(report)
+    Ok(())
 }
 
 /// Prunes the objects of one kind, and then removes its orphans.

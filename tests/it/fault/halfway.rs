@@ -100,6 +100,59 @@ fn a_repair_that_was_killed_leaves_the_target_a_default_route() {
 }
 
 #[test]
+fn an_interrupted_repair_lists_what_stays_repaired() {
+    let host = Host::new();
+    let blue = host.add_container("blue");
+    let red = host.add_container("red");
+    host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
+    host.netpipe("attach netns:red br0 10.0.0.6/24").status(0);
+
+    let mut partial_runs = 0;
+    for nth in 1.. {
+        blue.sh("ip address flush dev eth1");
+        red.sh("ip address flush dev eth1");
+        let call = host.command("check --repair");
+        let run = call.inject_fault(&format!("int:{nth}")).run();
+        if run.code() == Some(0) {
+            break;
+        }
+
+        let run = run.status(130);
+        for (name, container) in [("blue", &blue), ("red", &red)] {
+            let is_repaired = container.sh("ip -4 address show eth1").contains("10.0.0.");
+            let is_listed = run.out.contains(&format!("netns:{name} eth1: repaired"));
+            assert_eq!(is_listed, is_repaired, "{name}: {run:?}");
+        }
+        if !run.out.is_empty() {
+            run.stderr_has("the listed repairs stay");
+            partial_runs += 1;
+        }
+    }
+    assert!(partial_runs > 0);
+}
+
+#[test]
+fn an_interrupted_gc_lists_what_stays_removed() {
+    let host = Host::new();
+    for (name, address) in [("blue", "10.0.0.5/24"), ("red", "10.0.0.6/24")] {
+        let container = host.add_container(name);
+        host.netpipe(format!("attach netns:{name} br0 {address}"))
+            .status(0);
+        host.remove_container(container);
+    }
+
+    let run = host.command("gc").inject_fault("int:1").run();
+
+    run.status(130)
+        .stdout_has("netns:blue")
+        .stdout_lacks("netns:red")
+        .stderr_has("the listed changes stay");
+    host.netpipe("list")
+        .stdout_lacks("netns:blue")
+        .stdout_has("netns:red");
+}
+
+#[test]
 fn a_replacement_may_take_over_the_only_address() {
     let host = Host::new();
     host.add_container("blue");

@@ -241,8 +241,15 @@ fn disconnect_from_podman_network(
 pub(super) fn remove_orphans(ctx: &Context) -> Result<()> {
     // With `force` set, orphans that containers still use are removed too.
     let force = true;
-    let pruned =
-        netpipe_reconcile::prune_objects_and_remove_orphans(ctx, force, |_, _| Ok(()), |_, _| {})?;
+    let mut pruned = netpipe_reconcile::PruneReport::default();
+    netpipe_reconcile::prune_objects_and_remove_orphans(
+        ctx,
+        force,
+        |_, _| Ok(()),
+        |_, _| {},
+        &mut pruned,
+    )?;
+
     // Only warn about errors, so that an unreadable record does not prevent the uninstall forever.
     for error in &pruned.errors {
         ctx.warn(error.to_string());

@@ -181,7 +181,8 @@ fn check_records_against_kernel(
 ) -> Result<Vec<Finding>> {
     let repair = false;
     let ignore_progress = |_, _| {};
-    let outcomes = netpipe_reconcile::check_or_repair_scope(ctx, scope, repair, ignore_progress)?;
+    let mut outcomes = Vec::new();
+    netpipe_reconcile::check_or_repair_scope(ctx, scope, repair, ignore_progress, &mut outcomes)?;
 
     let mut drift_by_kind = BTreeMap::<_, Vec<_>>::new();
     for outcome in &outcomes {

@@ -54,15 +54,16 @@ pub fn reconcile_compose_project_hooks(ctx: &Context, name: &ComposeName) -> Res
     Ok(report)
 }
 
-/// Runs [`reconcile_compose_project_hooks`] for all projects on this host.
-pub fn apply_hooks_of_all_compose_projects(ctx: &Context) -> Result<SyncReport> {
-    for_each_locked_project(ctx, LockedProjectHooks::sync)
+/// Runs [`reconcile_compose_project_hooks`] for all projects on this host. After an error or a
+/// signal, `report` has what was done so far.
+pub fn apply_hooks_of_all_compose_projects(ctx: &Context, report: &mut SyncReport) -> Result<()> {
+    for_each_locked_project(ctx, report, LockedProjectHooks::sync)
 }
 
 /// Works like [`apply_hooks_of_all_compose_projects`], but only for the projects that have no
 /// containers, as after `docker compose down`.
-pub fn clean_up_removed_projects(ctx: &Context) -> Result<SyncReport> {
-    for_each_locked_project(ctx, |project, report| {
+pub fn clean_up_removed_projects(ctx: &Context, report: &mut SyncReport) -> Result<()> {
+    for_each_locked_project(ctx, report, |project, report| {
         if project.containers.is_empty() {
             project.sync(report)
         } else {
@@ -75,12 +76,12 @@ pub fn clean_up_removed_projects(ctx: &Context) -> Result<SyncReport> {
 /// into the report, and does not stop the others.
 fn for_each_locked_project(
     ctx: &Context,
+    report: &mut SyncReport,
     visit: impl Fn(&mut LockedProjectHooks, &mut SyncReport) -> Result<()>,
-) -> Result<SyncReport> {
-    let mut report = SyncReport::default();
+) -> Result<()> {
     for record in ctx.registry()?.list_hooks()? {
         let result = match record.and_then(|record| lock_and_load_project(ctx, &record.project)) {
-            Ok(Some(mut project)) => visit(&mut project, &mut report),
+            Ok(Some(mut project)) => visit(&mut project, report),
             // Skip a project whose engine is down: its attachments report that error themselves.
             Err(error) if error.kind() == ErrorKind::Unreachable => Ok(()),
             // The project's record has gone meanwhile, or cannot be loaded.
@@ -91,7 +92,7 @@ fn for_each_locked_project(
             report.errors.push(error);
         }
     }
-    Ok(report)
+    Ok(())
 }
 
 /// Locks a recorded project, and lists its containers from the engine in its record. Returns `None`
