@@ -82,6 +82,19 @@ an_empty_bridge_is_open_on_a_host_without_docker() {
   eventually shows '^vm ' ask_udp 10.9.0.2 99 here ip netns exec guest
 }
 
+an_empty_bridge_is_open_beside_a_docker_with_rules() {
+  create_outside
+  host_without_docker h1 192.0.2.1/24
+  start_docker h1
+  here ip route add default via 192.0.2.254
+  here ip link add vms up txqueuelen 0 type bridge
+  here ip address add 10.9.0.1/24 dev vms
+  add_tenant_with_guest
+
+  add_answering_vm
+  eventually shows '^vm ' ask_udp 10.9.0.2 99 here ip netns exec guest
+}
+
 docker_28_decides_what_its_own_networks_allow() {
   local mode
   create_connected_host

@@ -87,33 +87,36 @@ impl EngineBridgeFilter {
         let nat_bridges = Vec::from_iter(nat.gateways.iter().map(|(_, link, _)| link.to_string()));
         let bridge_links =
             link::list_bridges(&mut host).or_fail_with(|| "cannot list the bridges".into())?;
-        let has_docker = Path::new("/run/docker.sock").exists()
-            || bridge_links.iter().any(|link| link.name == "docker0");
         let mut bridges = Vec::new();
-        for link in bridge_links {
+        for link in &bridge_links {
             let sample_ips = host_subnets.sample_ips_on_link(link.index);
-            let mut bridge = HostBridge {
+            bridges.push(HostBridge {
                 name: link.name.clone(),
                 owner: identify_bridge_owner_by_rules(&mut simulator, &link.name, &sample_ips)?
                     .or_else(|| identify_bridge_owner_by_name(&link.name)),
                 is_shared: host_subnets.default_route_links.contains(&link.index)
                     || nat_bridges.contains(&link.name),
                 has_subnets: !sample_ips.is_empty(),
-            };
+            });
+        }
 
-            // If rules and name reveal no engine, and netpipe has not marked the bridge as its own,
-            // look at the bridge itself and at Podman's files.
-            if bridge.may_have_unknown_engine() && !links::has_owner_mark(&link) {
-                let ports = list_ports(&mut host, &link)?;
-                if ports.iter().any(|port| is_docker_veth_name(&port.name))
-                    || (has_docker && looks_like_empty_docker_bridge(&link, &ports))
-                {
-                    bridge.owner = Some(BridgeOwner::UnguardedDocker);
-                } else if podman_bridges.contains(&link.name) {
-                    bridge.owner = Some(BridgeOwner::OtherEngine);
-                }
+        // If rules and name reveal no engine, and netpipe has not marked the bridge as its own,
+        // look at the bridge itself and at Podman's files.
+        let owners = Vec::from_iter(bridges.iter().filter_map(|bridge| bridge.owner));
+        let suspects_docker = may_run_unguarded_docker(&owners, Path::new("/run"));
+        for (bridge, link) in bridges.iter_mut().zip(&bridge_links) {
+            if !bridge.may_have_unknown_engine() || links::has_owner_mark(link) {
+                continue;
             }
-            bridges.push(bridge);
+
+            let ports = list_ports(&mut host, link)?;
+            if ports.iter().any(|port| is_docker_veth_name(&port.name))
+                || (suspects_docker && looks_like_empty_docker_bridge(link, &ports))
+            {
+                bridge.owner = Some(BridgeOwner::UnguardedDocker);
+            } else if podman_bridges.contains(&link.name) {
+                bridge.owner = Some(BridgeOwner::OtherEngine);
+            }
         }
         Ok(Self::from_identified_bridges(nat_bridges, bridges))
     }
@@ -391,13 +394,27 @@ fn is_docker_veth_name(name: &str) -> bool {
     digits.len() == 7 && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
+/// Returns whether the host may run a Docker that does not protect its bridges. `owners` are those
+/// of the bridges that rules and names have identified, and `run_dir` is `/run`.
+fn may_run_unguarded_docker(owners: &[BridgeOwner], run_dir: &Path) -> bool {
+    if owners.contains(&BridgeOwner::GuardedDocker) {
+        return false;
+    }
+
+    // The package podman-docker makes Docker's socket a link to Podman's.
+    let socket = run_dir.join("docker.sock").canonicalize();
+    owners.contains(&BridgeOwner::UnguardedDocker)
+        || run_dir.join("docker.pid").exists()
+        || socket.is_ok_and(|path| !path.ends_with("podman.sock"))
+}
+
 /// Returns whether a bridge with these `ports` looks like one that Docker has created, but has not
 /// put a container on.
 ///
 /// Such a bridge must be recognised, or its first container would be reachable until the filter is
 /// next updated. Docker creates bridges with a queue length of 0, whereas `ip`, libvirt and network
 /// managers leave the kernel's default of 1000. Other Go programs may use 0 as well, so that clue
-/// counts only while the bridge has no port, and only on a host with Docker.
+/// counts only while the bridge has no port, and only beside a Docker that may be unguarded.
 fn looks_like_empty_docker_bridge(bridge: &Link, ports: &[Link]) -> bool {
     ports.is_empty() && bridge.tx_queue_len == 0
 }
@@ -419,7 +436,38 @@ pub fn has_non_engine_non_netpipe_bridge(ctx: &Context) -> Result<bool> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Link, looks_like_empty_docker_bridge};
+    use std::fs::File;
+    use std::os::unix::fs::symlink;
+
+    use super::BridgeOwner::{GuardedDocker, OtherEngine, UnguardedDocker};
+    use super::{Link, looks_like_empty_docker_bridge, may_run_unguarded_docker};
+
+    #[test]
+    fn a_bridge_or_a_file_reveals_docker_unless_it_is_guarded() {
+        let empty_dir = tempfile::tempdir().unwrap();
+        assert!(!may_run_unguarded_docker(&[OtherEngine], empty_dir.path()));
+        assert!(may_run_unguarded_docker(
+            &[UnguardedDocker],
+            empty_dir.path()
+        ));
+
+        for name in ["docker.sock", "docker.pid"] {
+            let run_dir = tempfile::tempdir().unwrap();
+            File::create(run_dir.path().join(name)).unwrap();
+            assert!(may_run_unguarded_docker(&[], run_dir.path()), "{name}");
+            assert!(!may_run_unguarded_docker(&[GuardedDocker], run_dir.path()));
+        }
+    }
+
+    #[test]
+    fn a_link_from_dockers_socket_counts_unless_it_leads_to_podman() {
+        for (socket, is_docker) in [("podman.sock", false), ("moby.sock", true)] {
+            let run_dir = tempfile::tempdir().unwrap();
+            File::create(run_dir.path().join(socket)).unwrap();
+            symlink(socket, run_dir.path().join("docker.sock")).unwrap();
+            assert_eq!(may_run_unguarded_docker(&[], run_dir.path()), is_docker);
+        }
+    }
 
     #[test]
     fn the_queue_length_counts_only_for_an_empty_bridge() {
