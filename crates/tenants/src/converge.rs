@@ -183,7 +183,7 @@ pub fn plan_convergence_to_depth(
 }
 
 /// Makes the kernel match the records within `scope`, first creating whatever the scope depends on.
-/// Returns whether anything changed.
+/// Returns whether anything in the scope changed.
 ///
 /// To undo a call, restore the earlier records and converge again. The caller may hold the locks of
 /// targets (the containers or namespaces being attached), but may hold link locks only with
@@ -191,13 +191,8 @@ pub fn plan_convergence_to_depth(
 pub fn converge(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
     // Finish abandoned conntrack cleanups first, so that no freed address or port is reused while
     // old flows still lead to it.
-    let has_cleaned_up = flow_cleanup_journal::finish_abandoned_cleanups(ctx)?;
-    Ok(converge_without_journal_recovery(ctx, scope)? || has_cleaned_up)
-}
+    flow_cleanup_journal::finish_abandoned_cleanups(ctx)?;
 
-/// Does the work of `converge` after the journal is dealt with, by choosing the function for
-/// `scope`.
-fn converge_without_journal_recovery(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
     match scope {
         ConvergeScope::Host => converge_whole_host(ctx),
         ConvergeScope::Component(ConvergeComponentId::Hub) => {

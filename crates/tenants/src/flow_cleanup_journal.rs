@@ -141,11 +141,10 @@ pub(crate) fn has_entries_of_dead_processes(ctx: &Context) -> bool {
     !read_entries_of_dead_processes(&journal_dir(&ctx.state_dir)).is_empty()
 }
 
-/// Deletes the stale flows that killed processes have journalled. Returns whether there were any
-/// journal entries.
-pub fn finish_abandoned_cleanups(ctx: &Context) -> Result<bool> {
+/// Deletes the stale flows that killed processes have journalled.
+pub fn finish_abandoned_cleanups(ctx: &Context) -> Result<()> {
     if dry_run::is_enabled() {
-        return Ok(false);
+        return Ok(());
     }
 
     let entries = read_entries_of_dead_processes(&journal_dir(&ctx.state_dir));
@@ -156,7 +155,7 @@ pub fn finish_abandoned_cleanups(ctx: &Context) -> Result<bool> {
         delete_stale_flows(ctx, &cleanups)?;
         file::remove_if_exists(path)?;
     }
-    Ok(!entries.is_empty())
+    Ok(())
 }
 
 /// Creates the journal's directory, so that the agent can watch it, and returns its path.

@@ -46,6 +46,17 @@ fn a_tenant_is_added() {
 }
 
 #[test]
+fn gc_after_a_killed_command_claims_no_removal_of_another_router() {
+    let host = Host::new();
+    with_lan(&host);
+    add(&host);
+    let call = host.command("network add other");
+    call.inject_fault("kill:5").run().assert_killed();
+
+    host.netpipe("gc").status(0).stdout_lacks("removed");
+}
+
+#[test]
 fn a_tenant_is_removed() {
     Plan {
         setup: |host| {
