@@ -357,6 +357,10 @@ fn link_step_error(step: &Step, error: KernelError) -> Error {
              --host-ifname or --ifname",
             pair.host_ifname, pair.ifname
         )),
+        (libc::EADDRINUSE, Step::SetUp { .. } | Step::SetMac { .. }) => wrapped.with_hint(
+            "the parent interface, or another macvlan on it, has this MAC address; remove that \
+             macvlan, or specify another address with --mac",
+        ),
         (libc::EOPNOTSUPP, Step::AddBridge { .. }) => {
             wrapped.with_hint("kernel has no bridge support: modprobe bridge")
         }

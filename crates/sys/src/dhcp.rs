@@ -340,7 +340,8 @@ fn no_lease_error(
         ),
         None => Error::failed(format!("no DHCP server answered on `{dev}` in {seconds} s"))
             .with_hint(
-                "check that there is a server on that link, or pass --dhcp-timeout to wait longer",
+                "check that there is a server on that link and that no firewall blocks it, or pass \
+                 --dhcp-timeout to wait longer",
             ),
     }
 }

@@ -130,7 +130,10 @@ fn no_lease_error(client_config: &Dhcp6ClientConfig<'_>, timeout: Duration) -> E
         client_config.dev,
         timeout.as_secs()
     ))
-    .with_hint("check that there is a server on that link, or pass --dhcp-timeout to wait longer")
+    .with_hint(
+        "check that there is a server on that link and that no firewall blocks it, or pass \
+         --dhcp-timeout to wait longer",
+    )
 }
 
 async fn request_lease_async(client_config: &Dhcp6ClientConfig<'_>) -> Result<Dhcp6Lease> {

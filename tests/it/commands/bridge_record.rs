@@ -125,7 +125,8 @@ fn a_port_that_is_gone_does_not_hold_up_the_rest() {
     host.sh("ip link del port0; ip address del 10.0.0.1/24 dev lan0");
     host.netpipe("check --repair")
         .status(1)
-        .stdout_has("its port `port0` no longer exists");
+        .stdout_has("its port `port0` no longer exists")
+        .stdout_has("netpipe bridge port del lan0 port0");
     assert!(host.sh("ip -br address show lan0").contains("10.0.0.1/24"));
     host.sh("ip link add port0 mtu 1400 type veth peer name port1");
     host.netpipe("check --repair").status(0);

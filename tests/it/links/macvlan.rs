@@ -37,6 +37,24 @@ fn a_nic_gives_a_link_of_its_own() {
 }
 
 #[test]
+fn a_mac_that_a_foreign_macvlan_holds_is_named_as_the_cause() {
+    if !needs("macvlan") {
+        return;
+    }
+    let (host, _lan) = setup_host_with_nic();
+    host.add_container("blue");
+    host.add_container("red");
+    host.sh(
+        "ip link add old link nic0 netns red address 02:00:00:00:00:55 type macvlan mode bridge",
+    );
+    host.sh("ip -n red link set old up");
+
+    host.netpipe("attach netns:blue nic0 10.0.0.5/24 --mac 02:00:00:00:00:55")
+        .status(1)
+        .stderr_has("another macvlan on it, has this MAC address");
+}
+
+#[test]
 fn a_nic_may_be_in_a_vrf() {
     if !needs("macvlan") || !needs("vrf") {
         return;

@@ -428,7 +428,10 @@ fn find_restorable_ports(
             !config.ovs && link.master.is_some() && link.master != bridge_index
         };
         match links::find(&mut netlink, port)? {
-            None => problems.push(format!("its port `{port}` no longer exists")),
+            None => problems.push(format!(
+                "its port `{port}` no longer exists; to do without it, run `netpipe bridge port del \
+                 {name} {port}`"
+            )),
             Some(link) if has_other_master(&link) => {
                 problems.push(format!("`{port}` is a port of another device"));
             }

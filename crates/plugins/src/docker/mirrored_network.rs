@@ -310,11 +310,20 @@ fn create_mirror(
 
 fn report_name_conflict(name: &NetworkName) -> UnrepairedProblemReport {
     let detail = format!("Docker's network `{name}` is not netpipe's network of that name");
-    let hint = format!(
+    UnrepairedProblemReport::new("network", name, detail, &format_name_conflict_hint(name))
+}
+
+fn format_name_conflict_hint(name: &NetworkName) -> String {
+    const RENAME_HINT: &str = "give netpipe's network another name";
+
+    // Docker refuses to remove its predefined networks.
+    if ["bridge", "host", "none"].contains(&name.as_str()) {
+        return RENAME_HINT.into();
+    }
+    format!(
         "disconnect any containers from it, run `docker network rm {name}`, and connect them \
-         again when the agent has recreated it; or give netpipe's network another name"
-    );
-    UnrepairedProblemReport::new("network", name, detail, &hint)
+         again when the agent has recreated it; or {RENAME_HINT}"
+    )
 }
 
 /// Reconnects the stopped containers of the removed Docker network `old_id` to the network named
@@ -459,5 +468,18 @@ fn warn_not_mirrored(ctx: &Context, names: &[NetworkName], reason: &str) {
         ctx.warn_once(format!(
             "`docker run --network` does not work yet, because {reason}"
         ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::format_name_conflict_hint;
+
+    #[test]
+    fn the_hint_never_removes_a_predefined_network() {
+        let hint_for = |name: &str| format_name_conflict_hint(&name.parse().unwrap());
+
+        assert!(hint_for("shop").contains("docker network rm shop"));
+        assert_eq!(hint_for("bridge"), "give netpipe's network another name");
     }
 }
