@@ -79,8 +79,8 @@ fn a_repeated_command_lists_the_port_that_a_killed_one_has_missed() {
     let list_table = || host.try_sh(&format!("nft list table {TABLE}")).out;
 
     for (command, reset) in [
-        ("vlan add br0 lan0 10", "vlan del br0 lan0 10"),
-        ("vlan add br0 old 10", "vlan del br0 old 10"),
+        ("vlan add br0 lan0 10 --pvid", "vlan del br0 lan0 10"),
+        ("vlan add br0 old 10 --pvid", "vlan del br0 old 10"),
         (
             "tunnel add vxlan wan --vni 7 --remote 192.0.2.2 --bridge br0 --vlan 10",
             "tunnel del wan",
