@@ -357,7 +357,15 @@ fn link_step_error(step: &Step, error: KernelError) -> Error {
              --host-ifname or --ifname",
             pair.host_ifname, pair.ifname
         )),
-        (libc::EADDRINUSE, Step::SetUp { .. } | Step::SetMac { .. }) => wrapped.with_hint(
+        // On the host, the link may be a tunnel, for which this error means that its UDP port is taken.
+        (
+            libc::EADDRINUSE,
+            Step::SetUp {
+                side: NetnsSide::Target,
+                ..
+            }
+            | Step::SetMac { .. },
+        ) => wrapped.with_hint(
             "the parent interface, or another macvlan on it, has this MAC address; remove that \
              macvlan, or specify another address with --mac",
         ),

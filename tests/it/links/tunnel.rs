@@ -300,6 +300,21 @@ fn the_holder_of_a_vni_is_found_in_a_container_too() {
 }
 
 #[test]
+fn a_udp_port_that_a_program_holds_is_no_conflict_of_macs() {
+    let Some(wan) = scene() else { return };
+    let site = &wan.hosts[0];
+    let bind = || std::net::UdpSocket::bind("0.0.0.0:4789").unwrap();
+    let _socket = site.host.namespaces().run(bind);
+
+    let run = site
+        .netpipe(VXLAN)
+        .status(1)
+        .stderr_has("Address already in use");
+
+    assert!(!run.err.contains("MAC address"), "{run:?}");
+}
+
+#[test]
 fn others_tunnels_are_listed_and_left_alone() {
     let Some(wan) = scene() else { return };
     let site = &wan.hosts[0];
