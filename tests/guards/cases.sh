@@ -95,6 +95,21 @@ an_empty_bridge_is_open_beside_a_docker_with_rules() {
   eventually shows '^vm ' ask_udp 10.9.0.2 99 here ip netns exec guest
 }
 
+an_empty_bridge_of_docker_without_ipv4_and_ip6tables_is_closed() {
+  create_outside
+  host_without_docker h1 192.0.2.1/24
+  mkdir h1/etc/docker
+  echo '{"ip6tables": false}' >h1/etc/docker/daemon.json
+  start_docker h1
+  here ip route add default via 192.0.2.254
+  here docker network create --ipv4=false --ipv6 --subnet fd00:9::/64 -o com.docker.network.bridge.name=backend named
+  add_tenant_with_guest
+
+  here nft list ruleset >ruleset
+  shows 'chain no_listed_bridges' cat ruleset
+  shows '"backend"' grep -A 3 'set bridges' ruleset
+}
+
 docker_28_decides_what_its_own_networks_allow() {
   local mode
   create_connected_host

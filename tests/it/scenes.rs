@@ -96,6 +96,7 @@ scene_tests! { guards = "tests/guards/cases.sh" needs "nftables" "vxlan":
     an_empty_bridge_of_docker_is_closed_and_the_users_own_is_open,
     an_empty_bridge_is_open_on_a_host_without_docker,
     an_empty_bridge_is_open_beside_a_docker_with_rules,
+    an_empty_bridge_of_docker_without_ipv4_and_ip6tables_is_closed,
     docker_28_decides_what_its_own_networks_allow,
     a_pre_start_hook_has_the_lists_of_its_service with COMPOSE_5_ENV_VAR,
     a_list_that_dockers_bridge_bypasses_is_reported,

@@ -103,11 +103,18 @@ impl EngineBridgeFilter {
         // If rules and name reveal no engine, and netpipe has not marked the bridge as its own,
         // look at the bridge itself and at Podman's files.
         let owners = Vec::from_iter(bridges.iter().filter_map(|bridge| bridge.owner));
-        let suspects_docker = may_run_unguarded_docker(&owners, Path::new("/run"));
+        let has_docker = is_docker_running(&owners, Path::new("/run"));
+        let has_guarded_docker = owners.contains(&BridgeOwner::GuardedDocker);
         for (bridge, link) in bridges.iter_mut().zip(&bridge_links) {
             if !bridge.may_have_unknown_engine() || links::has_owner_mark(link) {
                 continue;
             }
+
+            // A guarded Docker has rules for each of its bridges, except for one without IPv4 under
+            // `"ip6tables": false`.
+            let sample_ips = host_subnets.sample_ips_on_link(link.index);
+            let would_have_rules = has_guarded_docker && sample_ips.iter().any(IpAddr::is_ipv4);
+            let suspects_docker = has_docker && !would_have_rules;
 
             let ports = list_ports(&mut host, link)?;
             if ports.iter().any(|port| is_docker_veth_name(&port.name))
@@ -394,16 +401,14 @@ fn is_docker_veth_name(name: &str) -> bool {
     digits.len() == 7 && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Returns whether the host may run a Docker that does not protect its bridges. `owners` are those
-/// of the bridges that rules and names have identified, and `run_dir` is `/run`.
-fn may_run_unguarded_docker(owners: &[BridgeOwner], run_dir: &Path) -> bool {
-    if owners.contains(&BridgeOwner::GuardedDocker) {
-        return false;
-    }
-
+/// Returns whether the host seems to run Docker. `owners` are those of the bridges that rules and
+/// names have identified, and `run_dir` is `/run`.
+fn is_docker_running(owners: &[BridgeOwner], run_dir: &Path) -> bool {
     // The package podman-docker makes Docker's socket a link to Podman's.
     let socket = run_dir.join("docker.sock").canonicalize();
-    owners.contains(&BridgeOwner::UnguardedDocker)
+    owners
+        .iter()
+        .any(|owner| *owner != BridgeOwner::OtherEngine)
         || run_dir.join("docker.pid").exists()
         || socket.is_ok_and(|path| !path.ends_with("podman.sock"))
 }
@@ -414,7 +419,7 @@ fn may_run_unguarded_docker(owners: &[BridgeOwner], run_dir: &Path) -> bool {
 /// Such a bridge must be recognised, or its first container would be reachable until the filter is
 /// next updated. Docker creates bridges with a queue length of 0, whereas `ip`, libvirt and network
 /// managers leave the kernel's default of 1000. Other Go programs may use 0 as well, so that clue
-/// counts only while the bridge has no port, and only beside a Docker that may be unguarded.
+/// counts only while the bridge has no port, and only if Docker may have left it without rules.
 fn looks_like_empty_docker_bridge(bridge: &Link, ports: &[Link]) -> bool {
     ports.is_empty() && bridge.tx_queue_len == 0
 }
@@ -440,22 +445,19 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::BridgeOwner::{GuardedDocker, OtherEngine, UnguardedDocker};
-    use super::{Link, looks_like_empty_docker_bridge, may_run_unguarded_docker};
+    use super::{Link, is_docker_running, looks_like_empty_docker_bridge};
 
     #[test]
-    fn a_bridge_or_a_file_reveals_docker_unless_it_is_guarded() {
+    fn a_bridge_or_a_file_reveals_docker() {
         let empty_dir = tempfile::tempdir().unwrap();
-        assert!(!may_run_unguarded_docker(&[OtherEngine], empty_dir.path()));
-        assert!(may_run_unguarded_docker(
-            &[UnguardedDocker],
-            empty_dir.path()
-        ));
+        assert!(!is_docker_running(&[OtherEngine], empty_dir.path()));
+        assert!(is_docker_running(&[UnguardedDocker], empty_dir.path()));
+        assert!(is_docker_running(&[GuardedDocker], empty_dir.path()));
 
         for name in ["docker.sock", "docker.pid"] {
             let run_dir = tempfile::tempdir().unwrap();
             File::create(run_dir.path().join(name)).unwrap();
-            assert!(may_run_unguarded_docker(&[], run_dir.path()), "{name}");
-            assert!(!may_run_unguarded_docker(&[GuardedDocker], run_dir.path()));
+            assert!(is_docker_running(&[], run_dir.path()), "{name}");
         }
     }
 
@@ -465,7 +467,7 @@ mod tests {
             let run_dir = tempfile::tempdir().unwrap();
             File::create(run_dir.path().join(socket)).unwrap();
             symlink(socket, run_dir.path().join("docker.sock")).unwrap();
-            assert_eq!(may_run_unguarded_docker(&[], run_dir.path()), is_docker);
+            assert_eq!(is_docker_running(&[], run_dir.path()), is_docker);
         }
     }
 
