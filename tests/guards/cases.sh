@@ -105,9 +105,9 @@ an_empty_bridge_of_docker_without_ipv4_and_ip6tables_is_closed() {
   here docker network create --ipv4=false --ipv6 --subnet fd00:9::/64 -o com.docker.network.bridge.name=backend named
   add_tenant_with_guest
 
-  here nft list ruleset >ruleset
-  shows 'chain no_listed_bridges' cat ruleset
-  shows '"backend"' grep -A 3 'set bridges' ruleset
+  here nft list ruleset >rules.nft
+  shows 'chain no_listed_bridges' cat rules.nft
+  shows '"backend"' grep -A 3 'set bridges' rules.nft
 }
 
 docker_28_decides_what_its_own_networks_allow() {
