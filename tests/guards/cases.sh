@@ -70,9 +70,7 @@ an_empty_bridge_of_docker_is_closed_and_the_users_own_is_open() {
 }
 
 # Other Go programs create bridges with a queue length of 0, as Docker does.
-an_empty_bridge_is_open_on_a_host_without_docker() {
-  create_outside
-  host_without_docker h1 192.0.2.1/24
+tenant_reaches_bridge_without_queue() {
   here ip route add default via 192.0.2.254
   here ip link add vms up txqueuelen 0 type bridge
   here ip address add 10.9.0.1/24 dev vms
@@ -82,17 +80,17 @@ an_empty_bridge_is_open_on_a_host_without_docker() {
   eventually shows '^vm ' ask_udp 10.9.0.2 99 here ip netns exec guest
 }
 
+an_empty_bridge_is_open_on_a_host_without_docker() {
+  create_outside
+  host_without_docker h1 192.0.2.1/24
+  tenant_reaches_bridge_without_queue
+}
+
 an_empty_bridge_is_open_beside_a_docker_with_rules() {
   create_outside
   host_without_docker h1 192.0.2.1/24
   start_docker h1
-  here ip route add default via 192.0.2.254
-  here ip link add vms up txqueuelen 0 type bridge
-  here ip address add 10.9.0.1/24 dev vms
-  add_tenant_with_guest
-
-  add_answering_vm
-  eventually shows '^vm ' ask_udp 10.9.0.2 99 here ip netns exec guest
+  tenant_reaches_bridge_without_queue
 }
 
 an_empty_bridge_of_docker_without_ipv4_and_ip6tables_is_closed() {

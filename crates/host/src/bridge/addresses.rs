@@ -63,6 +63,22 @@ pub(super) fn find_new_addresses(
         .collect())
 }
 
+/// Runs [`reclaim_and_check_addresses`] for the addresses that `steps` would add, before anything
+/// is recorded.
+pub(super) fn check_planned_addresses(
+    ctx: &Context,
+    desired: &DesiredBridgeConfig,
+    steps: &[Step],
+) -> Result<()> {
+    let new_addresses = find_new_addresses(ctx, desired, steps)?;
+    reclaim_and_check_addresses(
+        ctx,
+        desired,
+        &new_addresses,
+        HostLinkIpAssignmentStage::Planned,
+    )
+}
+
 /// Fails if one of `ips` is in use on the bridge's segment. May delete (reclaim) the store's
 /// entries for addresses whose owner no longer has them.
 pub(super) fn reclaim_and_check_addresses(

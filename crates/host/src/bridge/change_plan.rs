@@ -8,7 +8,6 @@ use super::option_differences::{describe_differences_from_request, difference};
 use super::{
     DesiredBridgeConfig, addresses, bridge_record, change_steps, loop_detection, ovs_bridge, port,
 };
-use crate::address::host_link::HostLinkIpAssignmentStage;
 use crate::lifecycle::require_same_host_netns;
 use netpipe_base::{Error, Result};
 use netpipe_context::messages::{steps_to_shell_commands, with_error_context};
@@ -77,13 +76,7 @@ fn plan_change(
     // Plan the steps, and check the new settings and addresses before anything is changed.
     let steps = change_steps::plan_bridge_reconfiguration(ctx, name, &after)?;
     validate_new_settings(ctx, name, &current, &after)?;
-    let new_addresses = addresses::find_new_addresses(ctx, desired, &steps)?;
-    addresses::reclaim_and_check_addresses(
-        ctx,
-        desired,
-        &new_addresses,
-        HostLinkIpAssignmentStage::Planned,
-    )?;
+    addresses::check_planned_addresses(ctx, desired, &steps)?;
 
     let commands = list_shell_commands(ctx, name, &after, &steps)?;
     Ok(Some(PlannedBridgeChange {

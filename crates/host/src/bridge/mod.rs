@@ -241,13 +241,7 @@ pub fn is_existing_permanent_bridge(ctx: &Context, desired: &DesiredBridgeConfig
 pub fn dry_run_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<Vec<String>> {
     with_error_context(&format!("cannot add bridge `{}`", desired.name), || {
         let steps = plan_add(ctx, desired)?.steps;
-        let new_addresses = addresses::find_new_addresses(ctx, desired, &steps)?;
-        addresses::reclaim_and_check_addresses(
-            ctx,
-            desired,
-            &new_addresses,
-            HostLinkIpAssignmentStage::Planned,
-        )?;
+        addresses::check_planned_addresses(ctx, desired, &steps)?;
         Ok(steps_to_shell_commands(&steps, NO_NETNS_PREFIX))
     })
 }

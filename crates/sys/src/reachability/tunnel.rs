@@ -147,7 +147,8 @@ fn parse_tunnel_probe_icmp_error(
         return None;
     }
 
-    let (icmp_type, code) = (icmp[0], icmp[1]);
+    let icmp_type = icmp[0];
+    let code = icmp[1];
     match destination {
         IpAddr::V4(_) => classify_icmpv4_error(icmp_type, code),
         IpAddr::V6(_) => classify_icmpv6_error(icmp_type, code),

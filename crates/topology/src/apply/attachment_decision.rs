@@ -273,7 +273,7 @@ fn decide_for_unfinished_record(
 }
 
 /// Returns whether the attachment is to have the file's settings and no others.
-fn gets_exact_settings(
+pub(super) fn gets_exact_settings(
     host_records: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,

@@ -2,7 +2,7 @@
 
 use ipnetwork::IpNetwork;
 
-use super::attachment_decision::may_replace;
+use super::attachment_decision::gets_exact_settings;
 use super::snapshot::HostRecordsSnapshot;
 use netpipe_attach::attach::compare::{self, diff_request_against_record};
 use netpipe_attach::attach::omitted_options;
@@ -96,8 +96,7 @@ fn can_reuse_pruned_attachment(
     record: &AttachmentRecord,
 ) -> bool {
     // The attachment would be pruned if left unpaired, and this apply is allowed to change it.
-    host_records.should_prune_settings_of(record.topology.as_ref())
-        && may_replace(host_records, request, record)
+    gets_exact_settings(host_records, request, record)
         && !blocks_other_attachment(host_records, request, record)
         && is_network_left_unchanged(host_records, record)
         && omitted_options::can_change_in_place(

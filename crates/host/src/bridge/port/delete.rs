@@ -117,12 +117,7 @@ fn check_addresses_can_move_back(ctx: &Context, record: &NicPortRecord) -> Resul
         return Ok(());
     }
 
-    let snapshot = preconditions::read_bridge_and_nic(
-        ctx,
-        &mut ctx.open_host_netlink()?,
-        &record.bridge,
-        &record.nic,
-    )?;
+    let snapshot = preconditions::read_links_of_record(ctx, record)?;
     network_managers::check_removal_keeps_host_online(record, &snapshot)?;
     preconditions::reject_if_direct_route_pinned_to_link(ctx, &record.bridge)
 }

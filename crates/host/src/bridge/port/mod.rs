@@ -123,12 +123,7 @@ pub fn build_network_manager_advice(
     ctx: &Context,
     record: &NicPortRecord,
 ) -> Result<Option<NetworkManagerAdvice>> {
-    let snapshot = preconditions::read_bridge_and_nic(
-        ctx,
-        &mut ctx.open_host_netlink()?,
-        &record.bridge,
-        &record.nic,
-    )?;
+    let snapshot = preconditions::read_links_of_record(ctx, record)?;
     Ok(network_managers::build_manager_reconfig_advice(
         record, &snapshot,
     ))

@@ -35,6 +35,15 @@ use netpipe_sys::sysctl;
 /// The IPv6 sysctls that are copied from a NIC to its bridge when the NIC's addresses move there.
 const COPIED_IPV6_SYSCTLS: [&str; 4] = ["disable_ipv6", "accept_ra", "autoconf", "use_tempaddr"];
 
+/// Runs [`read_bridge_and_nic`] for a recorded port.
+pub(super) fn read_links_of_record(
+    ctx: &Context,
+    record: &NicPortRecord,
+) -> Result<BridgeAndNicSnapshot> {
+    let netlink = &mut ctx.open_host_netlink()?;
+    read_bridge_and_nic(ctx, netlink, &record.bridge, &record.nic)
+}
+
 /// Reads the two links with their addresses, the host's routes, and the bridge's IPv6 sysctls.
 ///
 /// A missing link is not an error, but is `None` in the snapshot.
