@@ -53,7 +53,7 @@ keep_addresses_in_etcd() {
   shows '^10.0.0.5 10.0.0.8$' list_addresses
 }
 
-isolate_a_tenant() {
+create_a_routed_network() {
   run_row 6
   here docker run -d --name cache --network shop nginx
   here docker run --rm --network shop busybox ping -c 1 -W 20 cache
@@ -64,7 +64,7 @@ the_rows_for_bridges_hooks_etcd_and_tenants_work() {
   plug_a_container_into_a_bridge
   attach_in_a_hook
   keep_addresses_in_etcd
-  isolate_a_tenant
+  create_a_routed_network
   is_well
 }
 

@@ -40,6 +40,26 @@ prints() {
   output=$("${@:2}") && echo "$output" && [[ $output == "$1" ]]
 }
 
+# shows_readmes_output: runs the command that README shows for h1, and claims that it prints README's lines. `…` is any text.
+shows_readmes_output() {
+  local shown prompt expected output
+  shown=$(fenced text README.md 'h1# netpipe')
+  prompt=${shown%%$'\n'*} expected=${shown#*$'\n'}
+  output=$(on h1 sh -c "${prompt#h1# }") || return
+  printf '%s\n' "$prompt" "$output"
+  # shellcheck disable=SC2053 # it is a pattern
+  [[ $output == ${expected//…/*} ]] || { echo "README.md shows other lines" >&2; return 1; }
+}
+
+# draws_readmes_picture: claims that `graph` draws examples/site.svg. With NEW_PICTURE, it writes that file instead.
+draws_readmes_picture() {
+  on h1 netpipe graph >"${NEW_PICTURE:-site.svg}" || return
+  [[ ${NEW_PICTURE-} ]] || diff "$ROOT/examples/site.svg" site.svg || {
+    echo "if examples/site.svg is old, run: NETPIPE_DRAW_EXAMPLE=1 scripts/demo --site" >&2
+    return 1
+  }
+}
+
 # downloads_from HOST…: there, each tenant gets the name and a file of megabytes from each of its own servers.
 downloads_from() {
   local name tenant
@@ -125,6 +145,8 @@ prints $'acme-h3\nemca-h3' block docs/site.md 'h1# docker compose exec'
 shows '^1454$' inside h1 acme 'cat /sys/class/net/eth1/mtu; ping -c 1 -s 1426 10.0.0.3'
 retry on h1 netpipe ls --all-hosts
 retry on h1 netpipe status
+retry shows_readmes_output
+retry draws_readmes_picture >/dev/null
 
 say "No tenant reaches the other"
 answered on h1 netpipe netns add printer
