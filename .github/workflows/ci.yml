@@ -43,3 +43,23 @@ jobs:
         run: |
           scripts/test --all --ci
           scripts/test --ci # The quick tests must also pass with only their own downloads.
+
+  # A new advisory needs no commit, so this runs daily. As a job of its own, it neither hides a failed test nor is hidden by one.
+  advisories:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    container:
+      image: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - run: |
+          scripts/deps build
+          deny=$(scripts/fetch cargo-deny)
+          "$deny" --locked check advisories
