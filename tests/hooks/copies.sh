@@ -91,6 +91,28 @@ new_hooks_adopt_the_links_of_old_ones() {
   gets shop-db-1 ''
 }
 
+# pings_from ADDRESS: web pings db from that address.
+pings_from() { inside shop-web-1 ping -c 1 -W 2 -I "$1" 10.0.0.6; }
+
+# Release 0.5.0 had a match with an empty mask, for which nft 1.1 refuses a saved ruleset. The agent rewrites those rules.
+port_security_outlasts_the_upgrade() {
+  local empty_mask='@th,[0-9]+,(0|8 & 0x0) '
+  PROGRAM=$NETPIPE_TEST_RELEASE_0_5 create_host
+  here netpipe network add lab --bridge br0 --subnet 10.0.0.0/24 --port-security
+  sidecar_file=$ROOT/tests/released/0a6f5ee0/sidecar/netpipe.yaml \
+    up 'attach shop-web-1 net:lab 10.0.0.5/24' 'attach shop-db-1 net:lab 10.0.0.6/24'
+  shows "$empty_mask" here nft list ruleset
+  open_connection shop-web-1 shop-db-1
+
+  upgrade_host
+  eventually omits "$empty_mask" here nft list ruleset
+  is_well
+  connection_is_open
+  inside shop-web-1 ip address add 10.0.0.77/32 dev lo
+  pings_from 10.0.0.5
+  fails pings_from 10.0.0.77
+}
+
 # The manager stays at 0.5.0, so h2 has only the permissions that it got when it joined.
 hooks_work_on_a_host_that_joined_a_fabric_earlier() {
   local machine token

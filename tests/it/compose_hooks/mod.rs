@@ -150,6 +150,7 @@ scene_tests! { copies:
     the_examples_files_work_without_setup,
     a_running_project_survives_the_upgrade with RELEASE_0_5,
     new_hooks_adopt_the_links_of_old_ones with RELEASE_0_5,
+    port_security_outlasts_the_upgrade with RELEASE_0_5 needs "nftables",
     hooks_work_on_a_host_that_joined_a_fabric_earlier with RELEASE_0_5 needs "vxlan" "nftables",
 }
 
