@@ -13,6 +13,7 @@
 mod console;
 mod links;
 mod reader;
+mod released;
 pub mod scenes;
 
 use std::collections::BTreeSet;
