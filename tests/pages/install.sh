@@ -57,6 +57,9 @@ mount -o remount,size=2g /mnt
 retry netpipe fabric status
 later/netpipe fabric upgrade
 cmp later/netpipe "/proc/$(agent_pid)/exe"
+block docs/hosts.md 'tar -xzf' 's/netpipe-[0-9.]+-linux/netpipe-*-linux/'
+cmp earlier/bin/netpipe "/proc/$(agent_pid)/exe"
+retry netpipe fabric status
 
 # The image has the programs where the Dockerfile puts them.
 mkdir -p "$WORK/image/bin"

@@ -77,6 +77,23 @@ shows /18 readlink /var/lib/netpipe/uplinks
 serves localhost:8080
 remove_containers shop2 vault
 
+## A database for two tenants
+docker run -d --name web --network shop nginx
+block docs/tenants.md 'netpipe network add blog' 's/IMAGE/busybox httpd -f -p 5432/; s/^docker network/retry &/'
+docker run -d --name wiki --network blog nginx
+for client in web wiki; do retry docker exec "$client" nc -w 2 db 5432; done
+fails docker run --rm --network blog busybox nc -w 2 db 5432
+fails docker exec wiki wget -T 2 -qO- "$(address web shop)"
+
+## Another address, and a capture
+# The block's address is one of this network, which was the first to get a default subnet.
+block docs/changes.md 'docker network disconnect'
+shows ' 10\.64\.0\.50/' docker exec web ip -4 address
+start live.log block docs/troubleshooting.md 'netpipe exec web' '1!d; s/$/ -l -c 1 port 80/'
+start saved.log block docs/troubleshooting.md 'netpipe exec web' '1d; s/ -w / -c 1 -w /'
+retry sh -c 'docker exec web wget -T 2 -qO- 127.0.0.1 && grep "\.80: Flags" live.log && tcpdump -nr web.pcap | grep "\.80"'
+remove_containers
+
 ## Exits
 ip address add 2001:db8::11/64 dev eth0 nodad
 ip link add wg0 up type veth peer name tun0
