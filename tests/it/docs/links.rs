@@ -1,9 +1,12 @@
-//! Every link of the documentation leads to a file that exists, and to a heading that it has.
+//! Every link of the documentation leads to a file that exists, and to a heading that it has. The manual stays short.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::repo_root;
+
+/// The size of docs/ that a reader can still be expected to get through.
+const MAX_MANUAL_WORDS: usize = 54_000;
 
 /// The Markdown files below a directory.
 fn below(directory: &Path) -> Vec<PathBuf> {
@@ -39,7 +42,7 @@ fn targets(markdown: &str) -> Vec<&str> {
         .collect()
 }
 
-/// The anchors that forges give to the headings of a page.
+/// The anchors that forges give to the headings of a page. Those of a repeated heading end in `-1`, `-2` and so on.
 fn anchors(markdown: &str) -> Vec<String> {
     let headings = prose(markdown)
         .into_iter()
@@ -52,7 +55,18 @@ fn anchors(markdown: &str) -> Vec<String> {
             .collect::<String>()
             .replace(' ', "-")
     };
-    headings.map(anchor).collect()
+
+    let mut anchors = Vec::new();
+    for plain in headings.map(anchor) {
+        let mut unique = plain.clone();
+        let mut repeats = 0;
+        while anchors.contains(&unique) {
+            repeats += 1;
+            unique = format!("{plain}-{repeats}");
+        }
+        anchors.push(unique);
+    }
+    anchors
 }
 
 /// Why a link of a file leads nowhere, if it does.
@@ -102,9 +116,23 @@ fn a_link_that_leads_nowhere_is_found() {
     let page = "# Docker's `br0`\n[a](b#c) ![d](e)\n```sh\n# no heading [f](g)\n```\n[h](#i)";
     assert_eq!(targets(page), ["b#c", "e", "#i"]);
     assert_eq!(anchors(page), ["dockers-br0"]);
+    assert_eq!(anchors("# A\n## A\n## A"), ["a", "a-1", "a-2"]);
     let readme = repo_root().join("README.md");
     assert_eq!(fault(&readme, "LICENSE"), None);
     assert_eq!(fault(&readme, "#license"), None);
     assert!(fault(&readme, "no-such-file").is_some());
     assert!(fault(&readme, "#no-such-heading").is_some());
+}
+
+#[test]
+fn the_manual_stays_within_its_word_limit() {
+    let pages = below(&repo_root().join("docs"));
+    let texts = pages.iter().map(|page| fs::read_to_string(page).unwrap());
+    let words: usize = texts.map(|text| text.split_whitespace().count()).sum();
+
+    assert!(pages.len() > 30, "only {} pages found", pages.len());
+    assert!(
+        words <= MAX_MANUAL_WORDS,
+        "docs/ has {words} words, and may have {MAX_MANUAL_WORDS}: delete what is outdated or said twice"
+    );
 }
