@@ -73,6 +73,29 @@ fn the_test_runner_passes_its_own_tests() {
     );
 }
 
+/// Returns whether the section *Scripts* or a section before it names this entry of scripts/.
+fn is_listed(contributing: &str, name: &str) -> bool {
+    let (listing, _) = contributing.split_once("\n## Release").unwrap();
+    let (_, internal) = listing.split_once("\nThe rest serves").unwrap();
+    listing.contains(&format!("`scripts/{name}`"))
+        || listing.contains(&format!("`scripts/{name} "))
+        || internal.contains(&format!("`{name}`"))
+}
+
+#[test]
+fn contributing_lists_every_script() {
+    let contributing = fs::read_to_string(repo_root().join("CONTRIBUTING.md")).unwrap();
+    for entry in fs::read_dir(repo_root().join("scripts")).unwrap() {
+        let name = entry.unwrap().file_name().into_string().unwrap();
+        assert!(
+            is_listed(&contributing, &name),
+            "list scripts/{name} in CONTRIBUTING.md, under Scripts"
+        );
+    }
+
+    assert!(!is_listed(&contributing, "test-etcd"));
+}
+
 /// The shell scripts that have `set -e` and no trap that reports a failure.
 fn silent_scripts(files: &Files) -> Vec<&str> {
     let is_silent = |text: &str| {
