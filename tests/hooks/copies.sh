@@ -56,6 +56,32 @@ old_files_work_with_an_agent() {
   old_project_works
 }
 
+# in_old_example NAME ARGUMENT…: runs Compose on that project.
+in_old_example() { here "$NETPIPE_TEST_COMPOSE" -f "$WORK/examples/compose/provider/$1/compose.yaml" "${@:2}"; }
+
+# The commands are those of each example's README.
+old_examples_work() {
+  git --git-dir "$NETPIPE_TEST_GIT" archive 0a6f5ee0 examples/compose/provider | tar -x
+  create_bare_host
+  in_old_example lamp up -d
+  eventually shows '^row 1 ' here curl -fsS -m 5 10.50.0.10/cgi-bin/index
+  in_old_example lamp restart web
+  eventually shows '^row 1 ' here curl -fsS -m 5 10.50.0.10/cgi-bin/index
+  shows lamp here netpipe compose list
+  in_old_example lamp down
+  has_no_link br-lamp
+
+  ip address add 192.0.2.9/24 dev switch
+  start dhcp.log dnsmasq --keep-in-foreground --conf-file=/dev/null --user=root --pid-file= --port=0 --no-ping \
+    --dhcp-range=192.0.2.100,192.0.2.250,1h --dhcp-leasefile="$WORK/leases"
+  in_old_example macvlan-dhcp up -d
+  eventually shows lan-printer-1 cat leases
+  here netpipe dhcp list --json | jq -e 'map(select(.holder)) | length == 2'
+  in_old_example macvlan-dhcp down
+  eventually omits lan- cat leases
+  shows '^$' list_addresses
+}
+
 the_examples_files_work_without_setup() {
   local sidecar_file=$ROOT/examples/compose/provider/netpipe.yaml
   create_bare_host

@@ -14,6 +14,7 @@ use crate::docker::compose::project::{COMPOSE_2_ENV_VAR, COMPOSE_5_ENV_VAR};
 use crate::support::{Host, RunOutput, TestCommand, needs};
 
 const ETCD: &str = "NETPIPE_TEST_ETCD35";
+const GIT: &str = "NETPIPE_TEST_GIT";
 const RELEASE_0_5: &str = "NETPIPE_TEST_RELEASE_0_5";
 
 const LONGEST_SCENE: Duration = Duration::from_secs(900);
@@ -147,6 +148,7 @@ scene_tests! { host_files:
 scene_tests! { copies:
     old_files_work_without_an_agent,
     old_files_work_with_an_agent,
+    old_examples_work with GIT needs "macvlan",
     the_examples_files_work_without_setup,
     a_running_project_survives_the_upgrade with RELEASE_0_5,
     new_hooks_adopt_the_links_of_old_ones with RELEASE_0_5,
