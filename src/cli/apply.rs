@@ -95,6 +95,7 @@ impl RunCommand for ApplyTopologyCommand {
         // follow the changes that were just made.
         mirrored_network::sync_changed_networks(ctx, &list_changed_networks(&report));
         print_apply_report(&report, out);
+        attach::warn_if_restart_loses_links(ctx, list_attached_records(&report));
         renewer_process::warn_if_leases_will_expire(ctx, list_attached_records(&report));
 
         // A Compose project may have created a bridge or tunnel that this file requests too. That

@@ -28,7 +28,7 @@ use netpipe_attach::dhcp::renewer_process;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::ConsolePrinter;
 use netpipe_console::seconds_parser;
-use netpipe_context::{Context, RequestOrigin, StoreAccessMode};
+use netpipe_context::{Context, RequestOrigin, StoreAccessMode, agent, setup_state};
 use netpipe_registry::compose_hooks::{AttachHook, HookCommand, HookTarget};
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
@@ -177,6 +177,7 @@ impl RunCommand for AttachCommand {
                 return exact_output::print_dry_run(ctx, &exact_request, out);
             }
             let outcome = apply_exact_attachment(ctx, exact_request, out)?;
+            warn_if_restart_loses_links(ctx, [&outcome.record]);
             return start_dhcp_renewer_if_asked(ctx, &outcome, hold, out);
         }
         if dry_run {
@@ -186,7 +187,26 @@ impl RunCommand for AttachCommand {
         let outcome = attach::attach_target(ctx, &request, wait)?;
         out.print_json(&AttachOutcomeView::from(&outcome));
         print_outcome(&outcome, out);
+        warn_if_restart_loses_links(ctx, [&outcome.record]);
         start_dhcp_renewer_if_asked(ctx, &outcome, hold, out)
+    }
+}
+
+/// Warns if one of the attachments is a container's, and nothing on this host would restore it. A
+/// host that is set up gets no warning, because `netpipe status` reports its stopped agent.
+pub fn warn_if_restart_loses_links<'r>(
+    ctx: &Context,
+    records: impl IntoIterator<Item = &'r AttachmentRecord>,
+) {
+    let is_container =
+        |record: &AttachmentRecord| matches!(record.owner.target, Target::Container(_));
+    if records.into_iter().any(is_container)
+        && !setup_state::is_host_set_up(&ctx.state_dir)
+        && agent::running_pid(&ctx.state_dir).is_none()
+    {
+        ctx.warn(
+            "a container loses its link when it restarts, until you run `netpipe setup`".into(),
+        );
     }
 }
 

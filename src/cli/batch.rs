@@ -63,6 +63,7 @@ impl RunCommand for BatchAttachCommand {
         for outcome in &attached {
             attach::print_outcome(outcome, out);
         }
+        attach::warn_if_restart_loses_links(ctx, attached.iter().map(|outcome| &outcome.record));
         renewer_process::warn_if_leases_will_expire(
             ctx,
             attached.iter().map(|outcome| &outcome.record),

@@ -21,8 +21,8 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::RunCommand;
 use super::output_view::AttachmentView;
+use super::{RunCommand, needs_root};
 use netpipe_attach::{access, check};
 use netpipe_base::{Error, Result};
 use netpipe_console::output::{ConsolePrinter, StatusColour};
@@ -107,6 +107,12 @@ impl RunCommand for CheckDriftCommand {
             }
             self.print_outcomes(ctx, &outcomes, out);
             return Err(error.with_hint("the listed repairs stay; repeat the command for the rest"));
+        }
+
+        // What an ordinary user may not read is not drift.
+        let mut lines = outcomes.iter().flat_map(|outcome| &outcome.diff.lines);
+        if let Some(line) = lines.find(|line| needs_root::is_denial_to_ordinary_user(line)) {
+            return Err(Error::failed(line));
         }
 
         self.print_outcomes(ctx, &outcomes, out);

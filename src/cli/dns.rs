@@ -14,7 +14,7 @@ use clap::Args;
 use super::RunCommand;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::ConsolePrinter;
-use netpipe_context::{Context, StoreAccessMode, agent};
+use netpipe_context::{Context, StoreAccessMode, agent, setup_state};
 use netpipe_dns::{
     NameRecord, NameTable, NameTablesByTenant, is_netpipe_dns_at, list_listen_addresses,
 };
@@ -187,7 +187,8 @@ fn probe_and_print_listen_addresses(
 
     if responding.peek().is_none() && !serves_tenants {
         let explanation = if agent::query_status(&ctx.state_dir).is_err() {
-            "DNS is not served: the agent is not running; start it with: netpipe agent"
+            let command = setup_state::choose_agent_start_command(&ctx.state_dir);
+            &format!("DNS is not served: the agent is not running; start it with: {command}")
         } else if listen_addresses.is_empty() {
             "DNS is not served: no bridge has an address; add one with: netpipe bridge add \
                  BRIDGE --address ADDRESS/LENGTH"

@@ -51,6 +51,7 @@ mod iproute;
 mod list;
 mod man;
 mod metrics;
+mod needs_root;
 mod netns;
 mod network;
 mod output_view;
@@ -179,7 +180,12 @@ pub fn main() -> ExitCode {
         // A sidecar container has a file system of its own, so a command in a sidecar may first
         // have to switch to the host's.
         sidecar::enter_host_mount_namespace(&mut cli.global.host)?;
-        cli.command.dispatch(&cli.global, out)
+        // With --verbose, the error names the file or the call that was refused.
+        if cli.command.is_for_any_user() || cli.global.verbose > 0 {
+            return cli.command.dispatch(&cli.global, out);
+        }
+        let outcome = cli.command.dispatch(&cli.global, out);
+        outcome.map_err(needs_root::replace_permission_error)
     })
 }
 
@@ -423,6 +429,17 @@ define_subcommands! {
 }
 
 impl Command {
+    /// Returns whether the subcommand is meant to work without root, so that a refusal concerns a
+    /// file that the user has named.
+    fn is_for_any_user(&self) -> bool {
+        match self {
+            Self::Wait(_) | Self::Completions(_) | Self::Man(_) => true,
+            #[cfg(feature = "etcd")]
+            Self::Kv(_) => true,
+            _ => false,
+        }
+    }
+
     /// Runs the subcommand. Those that need no `Context`, or build their own, are run directly.
     fn dispatch(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         match self {

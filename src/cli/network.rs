@@ -31,7 +31,7 @@ use netpipe_plugins::docker::mirrored_network;
 use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::{
     AccessLists, IfName, NetworkAddOptions, NetworkName, NetworkRequest, NetworkSpec, TenantName,
-    comma_list_or_dash, has_ovs_prefix,
+    comma_list_or_dash, has_ovs_prefix, join_with_commas,
 };
 use netpipe_tenants::exit;
 use netpipe_tenants::ipam::{network, network_defaults};
@@ -157,10 +157,26 @@ impl RunCommand for NetworkCommand {
                     networks.iter().map(NetworkView::from),
                     |view| format_table_row(view, show_tenant_columns),
                 );
+                print_unregistered_networks(ctx, out);
             }
             Self::Show(NetworkNameArg { name }) => print_network_details(ctx, name, out)?,
         }
         Ok(())
+    }
+}
+
+/// Names the networks that `netpipe list` shows and `network list` omits. They get no row, because
+/// scripts rely on each row being a registered network.
+fn print_unregistered_networks(ctx: &Context, out: &ConsolePrinter) {
+    if out.is_json() {
+        return;
+    }
+    let names = network::list_unregistered(ctx).unwrap_or_default();
+    if !names.is_empty() {
+        ConsolePrinter::print_notice(&format!(
+            "in use, but not registered: {}",
+            join_with_commas(&names)
+        ));
     }
 }
 
@@ -510,9 +526,20 @@ fn describe_settings(spec: &NetworkSpec) -> String {
 
 /// Runs `network show`: prints the network, its security settings and its addresses.
 fn print_network_details(ctx: &Context, name: NetworkName, out: &ConsolePrinter) -> Result<()> {
-    let spec = network::find(ctx, &name)?.ok_or_else(|| {
-        Error::not_found(format!("no such network: {name}")).with_hint("see `netpipe network list`")
-    })?;
+    let spec = match network::find(ctx, &name)? {
+        Some(spec) => spec,
+        None if network::list_unregistered(ctx)?.contains(&name) => {
+            ConsolePrinter::print_notice(&format!(
+                "network `{name}` is not registered, so it has no settings, and ends with its last \
+                 attachment; to register it: netpipe network add {name} --subnet SUBNET"
+            ));
+            NetworkSpec::default()
+        }
+        None => {
+            let error = Error::not_found(format!("no such network: {name}"));
+            return Err(error.with_hint("see `netpipe network list`"));
+        }
+    };
     let allocations = ip::read_allocated_ips_with_owners(ctx, Some(&name))?;
     let addresses: Vec<_> = allocations
         .iter()

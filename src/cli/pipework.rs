@@ -82,7 +82,7 @@ impl PipeworkCompatCommand {
     /// script, except after a signal or if a program cannot be run.
     pub fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         self.parse_and_run(global, out)
-            .map_err(|error| with_interface_conflict_hint(error).into_generic_failure())
+            .map_err(|error| with_pipework_option_hint(error).into_generic_failure())
     }
 
     fn parse_and_run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
@@ -122,17 +122,28 @@ impl PipeworkCompatCommand {
     }
 }
 
-/// Adds a hint in pipework's syntax if `error` is a conflict. The error's existing hints name
-/// options of `netpipe attach`, not of pipework.
-fn with_interface_conflict_hint(error: Error) -> Error {
-    if error.kind() != ErrorKind::Conflict {
+/// Adds a hint in pipework's syntax to a conflict whose hints name options of `netpipe attach`.
+fn with_pipework_option_hint(error: Error) -> Error {
+    // A hint with a whole command can be pasted as it is.
+    let names_option = |option: &str| {
+        let mut hints = error.hints().iter();
+        hints.any(|hint| hint.contains(option) && !hint.contains("netpipe "))
+    };
+    if error.kind() != ErrorKind::Conflict || !names_option(" --") {
         return error;
     }
-    error.with_hint(
-        "-i specifies another interface, and `netpipe detach` removes the existing one; options \
-         with two hyphens belong to `netpipe attach`, which accepts the same TARGET, LINK and \
-         ADDRESS",
-    )
+
+    let equivalent = if names_option(" --host-ifname") {
+        "-l specifies the name on the host; "
+    } else if names_option(" --ifname") {
+        "-i specifies another interface; "
+    } else {
+        ""
+    };
+    error.with_hint(format!(
+        "{equivalent}options with two hyphens belong to `netpipe attach`, which accepts the same \
+         TARGET, LINK and ADDRESS"
+    ))
 }
 
 /// Runs `pipework route`, `rule` or `tc` by replacing this process with the program, in the guest's

@@ -456,7 +456,9 @@ fn nothing_attached_error(ctx: &Context, target: &Target, ifname: Option<&IfName
     let error = Error::not_found(format!("nothing is attached to `{target}`{ifname_suffix}"));
 
     // Choose the hint. A name that is no target may be a network's, or a misspelling.
-    let is_unknown = ctx.resolve_target(target, None).is_err();
+    let lookup_error = ctx.resolve_target(target, None).err();
+    let is_unknown = lookup_error.is_some();
+    let is_missing = lookup_error.is_some_and(|error| error.kind() == ErrorKind::NotFound);
     let is_network = is_unknown
         && target.to_string().parse().is_ok_and(|name| {
             matches!(
@@ -470,6 +472,8 @@ fn nothing_attached_error(ctx: &Context, target: &Target, ifname: Option<&IfName
         error.with_hint(format!(
             "to show the network: netpipe network show {target}"
         ))
+    } else if is_missing && let Some(similar) = &similar_target {
+        spelling::misspelled_target_error(target, similar)
     } else if is_unknown && let Some(similar) = similar_target {
         error.with_hint(format!("did you mean `{}`?", escape_and_truncate(&similar)))
     } else {

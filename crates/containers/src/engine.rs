@@ -413,11 +413,16 @@ impl EngineClient {
             )),
             EngineApiError::NoResponse => engine_timeout_error(&self.socket),
             EngineApiError::Broken(cause) => {
-                Error::unreachable(format!("cannot connect to the engine at {socket}"))
-                    .with_cause(cause)
-                    .with_hint(
-                        "is the engine running, and do you have permission to use its socket?",
-                    )
+                let error = Error::unreachable(format!("cannot connect to the engine at {socket}"))
+                    .with_cause(cause);
+                let hint = if error.to_string().contains("Permission denied") {
+                    "run as root, or as a member of the socket's group"
+                } else if socket.to_string().contains("podman") {
+                    "is Podman's socket enabled? Try `systemctl start podman.socket`"
+                } else {
+                    "is Docker running? Try `docker version`"
+                };
+                error.with_hint(hint)
             }
         }
     }

@@ -32,6 +32,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::pause::AgentPause;
 use crate::records::journal;
+use crate::setup_state;
 use netpipe_base::{Error, Result, ResultExt, lock_ignoring_poison, unix_now_secs};
 use netpipe_registry::record::AttachmentId;
 use netpipe_spec::{ComposeName, OutboundList, TenantName};
@@ -266,9 +267,10 @@ fn connect_and_read_lines(
             let denied = Error::unreachable("cannot connect to the agent").with_cause(error);
             return denied.with_hint("run it as root");
         }
+        let command = setup_state::choose_agent_start_command(state_dir);
         Error::unreachable("no agent is running on this host")
             .with_cause(error)
-            .with_hint("start it: systemctl start netpipe-agent, or `netpipe agent`")
+            .with_hint(format!("start it: {command}"))
     })?;
 
     stream

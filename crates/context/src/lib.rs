@@ -26,6 +26,7 @@ pub mod pause;
 pub mod records;
 mod settings;
 pub mod settings_file;
+pub mod setup_state;
 pub mod targets;
 pub mod tenant_snat_range;
 pub mod undo;

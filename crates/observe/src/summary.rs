@@ -12,7 +12,7 @@
 //! `ctx.membership` is set if this host is in one. The hosts that keep a copy of that store are its
 //! managers. Start reading at `StatusSummary::read`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde::Serialize;
@@ -197,13 +197,22 @@ fn summarise_networks(
     registry: &Registry<'_>,
     attachments: &[AttachmentRecord],
 ) -> Vec<NetworkContainerCount> {
-    let mut networks = Vec::new();
+    // An attachment's network need not be registered, and then has no tenant.
+    let mut tenants_by_network: BTreeMap<_, _> = attachments
+        .iter()
+        .filter_map(|record| Some((record.network.clone()?, None)))
+        .collect();
     for (name, spec) in registry.readable_networks().unwrap_or_default() {
+        tenants_by_network.insert(name, spec.tenant);
+    }
+
+    let mut networks = Vec::new();
+    for (name, tenant) in tenants_by_network {
         let containers =
             count_containers(attachments, |record| record.network.as_ref() == Some(&name));
         networks.push(NetworkContainerCount {
             name,
-            tenant: spec.tenant,
+            tenant,
             containers,
         });
     }

@@ -202,7 +202,11 @@ impl DriftRemedy {
 }
 
 impl ObjectDiff {
-    pub(super) fn from_lines(lines: Vec<String>) -> Self {
+    /// Drops repeated lines. Tables of one name in several nftables families have the same line.
+    pub(super) fn from_lines(mut lines: Vec<String>) -> Self {
+        let mut seen = std::collections::BTreeSet::new();
+        lines.retain(|line| seen.insert(line.clone()));
+
         let remedy = (!lines.is_empty()).then_some(DriftRemedy::Repair);
         Self {
             lines,

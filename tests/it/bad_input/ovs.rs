@@ -386,8 +386,7 @@ fn a_socket_of_somebody_elses_needs_their_permission() {
     list.with_uid(65534)
         .run()
         .status(1)
-        .stderr_has("Permission denied")
-        .stderr_has("hint: run as root: the socket belongs to root");
+        .stderr_has("error: netpipe needs root\nhint: sudo ");
 }
 
 #[test]

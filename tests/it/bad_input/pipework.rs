@@ -46,7 +46,7 @@ const ROWS: &[BadInputCase<'_>] = &[
     line!(
         ["br1", "-l", "nic0", "netns:blue", "0/0"],
         "`nic0` already exists on the host",
-        "-i specifies another interface"
+        "-l specifies the name on the host"
     ),
     line!(
         ["br1", "-a", "5", "netns:blue", "0/0"],

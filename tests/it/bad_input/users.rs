@@ -2,13 +2,14 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 
 use super::new_test_host;
 use crate::checkout;
-use crate::support::{Host, TestCommand};
+use crate::support::{Host, RunOutput, TestCommand};
 
 /// netpipe as the user `nobody`, with a state directory of its own.
-fn nobody(host: &Host, args: &str) -> crate::support::RunOutput {
+fn nobody(host: &Host, args: &str) -> RunOutput {
     let open = fs::Permissions::from_mode(0o777);
     fs::set_permissions(host.directory(), open).unwrap();
     TestCommand::new(host.namespaces(), checkout::netpipe_binary(), args)
@@ -19,26 +20,35 @@ fn nobody(host: &Host, args: &str) -> crate::support::RunOutput {
         .run()
 }
 
-#[test]
-fn another_user_may_not_attach() {
-    let host = new_test_host();
-    let before = host.snapshot();
-    nobody(&host, "attach netns:blue br0 10.0.0.5/24")
-        .status(1)
-        .stdout("")
-        .stderr_has("error: cannot attach `netns:blue` to `br0`")
-        .stderr_has("hint: run as root");
-    before.assert_same_kernel(&host.snapshot());
+/// Claims that the only output is the error for a missing `sudo`, with the command to paste.
+#[track_caller]
+fn assert_needs_root(host: &Host, args: &str) {
+    let program = Path::new(checkout::netpipe_binary()).display();
+    let run = nobody(host, args).status(1).stdout("");
+    run.stderr(&format!(
+        "error: netpipe needs root\n\
+         hint: sudo --preserve-env=NETPIPE_HOST,NETPIPE_LOG_FORMAT,NETPIPE_STATE_DIR \
+         {program} {args}\n"
+    ));
 }
 
 #[test]
-fn another_user_may_not_make_a_bridge() {
+fn each_refusal_of_the_kernel_is_the_same_error() {
     let host = new_test_host();
     let before = host.snapshot();
-    nobody(&host, "bridge add lan0")
-        .status(1)
-        .stderr_has("cannot create bridge `lan0`")
-        .stderr_has("hint: run as root, or with CAP_NET_ADMIN");
+    for args in [
+        "attach netns:blue br0 10.0.0.5/24",
+        "pipework br0 netns:blue 10.0.0.5/24",
+        "bridge add lan0",
+        "network add shop --tenant acme",
+        "trace netns:blue 10.0.0.1",
+        "exec netns:blue true",
+        "status",
+        "check",
+        "fabric init",
+    ] {
+        assert_needs_root(&host, args);
+    }
     before.assert_same_kernel(&host.snapshot());
 }
 
@@ -47,23 +57,42 @@ fn a_state_directory_of_somebody_elses_is_refused() {
     let host = new_test_host();
     host.netpipe("ip reserve br0 10.0.0.1").status(0);
     let before = host.snapshot();
-    let args = format!(
-        "--state-dir {} ip reserve br0 10.0.0.2",
-        host.state_dir().display()
-    );
-    nobody(&host, &args)
-        .status(1)
-        .stderr_has(&host.state_dir().display().to_string())
-        .stderr_has("ermission denied");
+    let state_dir = host.state_dir().display().to_string();
+    for command in ["ip reserve br0 10.0.0.2", "list", "gc", "agent"] {
+        assert_needs_root(&host, &format!("--state-dir {state_dir} {command}"));
+    }
+    nobody(&host, &format!("-v --state-dir {state_dir} list"))
+        .stderr_has("kv.redb: Permission denied");
     before.assert_same(&host.snapshot());
 }
 
 #[test]
-fn another_user_may_not_add_a_tenant() {
-    nobody(&new_test_host(), "network add shop --tenant acme")
+fn the_command_for_sudo_repeats_no_secret() {
+    let host = new_test_host();
+    nobody(&host, "--kv-user admin:secret status")
         .status(1)
-        .stderr(
-            "error: a network with a tenant or NAT changes the host, which is not permitted\n\
-             hint: run as root, or with CAP_SYS_ADMIN and CAP_NET_ADMIN\n",
-        );
+        .stderr("error: netpipe needs root\nhint: run the same command with sudo\n");
+}
+
+#[test]
+fn what_needs_no_root_works_without_it() {
+    let host = new_test_host();
+    for args in ["ip reserve br0 10.0.0.1", "list", "completions bash"] {
+        nobody(&host, args).status(0).stderr("");
+    }
+    nobody(&host, "network show shop").status(4);
+}
+
+#[test]
+fn a_user_with_a_capability_learns_which_other_is_missing() {
+    let host = new_test_host();
+    fs::set_permissions(host.directory(), fs::Permissions::from_mode(0o777)).unwrap();
+    let line = format!(
+        "--reuid 65534 --inh-caps +net_admin --ambient-caps +net_admin {} --state-dir {}/own \
+         exec netns:blue true",
+        Path::new(checkout::netpipe_binary()).display(),
+        host.directory().display()
+    );
+    let call = host.command_as("setpriv", line).current_dir("/");
+    call.run().status(1).stderr_has("CAP_SYS_");
 }

@@ -135,5 +135,5 @@ fn without_privilege_it_says_what_is_needed() {
     .with_uid(65534)
     .run()
     .status(1)
-    .stderr_has("hint: run as root, or with CAP_SYS_ADMIN");
+    .stderr_has("error: netpipe needs root\nhint: sudo ");
 }

@@ -22,6 +22,7 @@ mod dry_run;
 mod dry_run_parity;
 mod exec;
 mod firewall;
+mod first_errors;
 mod gc;
 pub mod gc_races;
 mod host_name;

@@ -33,6 +33,11 @@ impl ExampleRunner {
             containers,
             names: Vec::new(),
         };
+        // The pages assume a host that is set up, on which `attach` does not warn of restarts.
+        let settings_dir = reader.host.directory().join("etc/netpipe");
+        std::fs::create_dir_all(&settings_dir).unwrap();
+        std::fs::write(settings_dir.join("netpipe.toml"), "").unwrap();
+
         reader.remove_containers();
         reader
     }

@@ -132,7 +132,7 @@ fn on_one_bridge() {
         "true",
         "true",
         "10.0.0.99",
-        "no ARP or NDP reply on `eth1` from 10.0.0.99",
+        "no ARP reply from 10.0.0.99 on `eth1`",
     );
     site.says(
         a,
@@ -333,7 +333,11 @@ fn follow(host: &Host, run: &RunOutput) {
     let hint = run.out.lines().find_map(|line| line.strip_prefix("hint: "));
     let hint = hint.unwrap();
     match hint.split_once("netpipe ") {
-        Some((_, line)) => drop(host.netpipe(line).status(0)),
+        Some((_, lines)) => {
+            for line in lines.split(" && netpipe ") {
+                host.netpipe(line).status(0);
+            }
+        }
         None => drop(host.sh(hint)),
     }
 }
@@ -344,15 +348,16 @@ fn on_the_way_out_of_the_host() {
     let host = &wan.hosts[0].host;
     host.add_container("a");
     host.sh("echo 1 > /proc/sys/net/ipv4/ip_forward");
-    host.netpipe("bridge add br0 --address 10.7.0.1/24")
+    // A public subnet is meant to be routed, so `--nat` is not advised for it.
+    host.netpipe("bridge add br0 --address 203.0.113.1/24")
         .status(0);
-    host.netpipe("attach netns:a br0 10.7.0.2/24").status(0);
+    host.netpipe("attach netns:a br0 203.0.113.2/24").status(0);
     host.sh("iptables -w 10 -P FORWARD DROP");
     let trace = || host.netpipe("trace netns:a 192.0.1.1");
     for why in [
         "it has no route to 192.0.1.1",
         "`FORWARD` of `table ip filter` drops traffic that is routed from `br0` to `up0`",
-        "nothing masquerades 10.7.0.0/24 on `up0`",
+        "nothing masquerades 203.0.113.0/24 on `up0`",
     ] {
         follow(host, &trace().status(1).stdout_has(why));
     }
@@ -366,6 +371,54 @@ fn on_the_way_out_of_the_host() {
         add chain t c { type filter hook input priority 0; }; add rule t c ip ttl < 64 drop'",
     );
     trace().status(1).stdout_lacks("masquerade");
+}
+
+#[test]
+fn a_bridge_without_a_way_out_gets_one_from_the_first_hint() {
+    if !needs("nftables") {
+        return;
+    }
+    let bridge = "bridge add br0 --address 10.7.0.9/24";
+    let network = "network add br0 --bridge br0 --subnet 10.7.0.0/24";
+    let routed = "10.7.0.2/24@10.7.0.9";
+    let forward = "echo 1 > /proc/sys/net/ipv4/ip_forward";
+    let closed = format!("{forward}; iptables -w 10 -P FORWARD DROP");
+    let no_forward = "echo 0 > /proc/sys/net/ipv4/ip_forward";
+    for (prepare, addresses, script, why) in [
+        ("list", "10.7.0.1/24 fd07::1/64", "true", "it has no route"),
+        ("list", routed, "true", "no ARP reply from 10.7.0.9"),
+        (network, routed, "true", "no ARP reply from 10.7.0.9"),
+        (bridge, routed, no_forward, "does not forward"),
+        (bridge, routed, &closed, "by its policy"),
+        (bridge, routed, forward, "nothing masquerades"),
+    ] {
+        let wan = Wan::new(1, 1500);
+        let host = &wan.hosts[0].host;
+        let _container = host.add_container("a");
+        host.sh(script);
+        host.netpipe(prepare).status(0);
+        host.netpipe(format!("attach netns:a br0 {addresses}"))
+            .status(0);
+
+        let trace = || host.netpipe("trace netns:a 192.0.1.1");
+        let run = trace().status(1).stdout_has(why);
+        follow(host, &run.stdout_has("hint: netpipe network add br0 --nat"));
+        trace().status(0);
+        host.netpipe("check").status(0);
+    }
+}
+
+#[test]
+fn nat_is_not_advised_in_the_place_of_another_router() {
+    let wan = Wan::new(1, 1500);
+    let host = &wan.hosts[0].host;
+    let _container = host.add_container("a");
+    host.netpipe("attach netns:a br0 10.7.0.2/24@10.7.0.1")
+        .status(0);
+    host.sh("ip link add lan0 master br0 up type veth peer name lan1");
+    host.netpipe("trace netns:a 192.0.1.1")
+        .status(1)
+        .stdout_has("hint: check that the router is running");
 }
 
 #[test]
@@ -407,6 +460,12 @@ fn in_open_vswitch() {
         &trace().status(1).stdout_has("are in different VLANs"),
     );
     trace().status(0).stdout_has("ovs0");
+
+    host.add_container("c");
+    host.netpipe("attach netns:c ovs0 10.0.0.30/24").status(0);
+    host.netpipe("trace netns:c netns:a")
+        .status(1)
+        .stdout_has("different VLANs: untagged on a trunk, and ");
 }
 
 #[test]

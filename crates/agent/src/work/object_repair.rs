@@ -137,6 +137,12 @@ fn compare_to_depth_and_repair_one(
     if diff.remedy == Some(DriftRemedy::Unknown) && report_hung_engine(shared, &engine_sockets) {
         return Ok(WorkOutcome::Done);
     }
+    // A repair would not help with a difference that the agent only reports.
+    if action == ReconcileAction::Report
+        && let Some(hint) = diff.remedy.as_ref().and_then(DriftRemedy::hint)
+    {
+        subject.hint = hint;
+    }
     // The container is gone. Count the grace period from when that was first seen, and come back
     // when it ends.
     if action == ReconcileAction::PruneAfterGrace {

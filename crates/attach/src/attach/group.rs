@@ -19,7 +19,9 @@
 
 use std::collections::BTreeSet;
 
-use super::compare::{find_matching_attachment, subnet_overlaps_attachment};
+use super::compare::{
+    diff_request_against_record, find_matching_attachment, subnet_overlaps_attachment,
+};
 use super::draft::{AttachmentDraft, HostLinksAndNetworks, PlannedAttachment};
 use super::open::open_target_for_requests;
 use super::{AttachChangeKind, AttachOutcome};
@@ -601,11 +603,19 @@ fn add_extend_existing_link_hint(
     match overlapping {
         Some(record) if error.kind() == ErrorKind::Conflict && request.ifname.is_none() => {
             let ifname = &record.owner.ifname;
-            error
-                .with_hint(format!("to add it to `{ifname}`, pass --ifname {ifname}"))
-                .with_hint(format!(
-                    "to make `{ifname}` match this command, pass --ifname {ifname} --exact"
-                ))
+            let exact_hint =
+                format!("to make `{ifname}` match this command, pass --ifname {ifname} --exact");
+            // `--ifname` alone is refused if a setting differs, such as the MTU.
+            let diff = diff_request_against_record(request, record);
+            if diff.conflicts.is_empty() {
+                error
+                    .with_hint(format!("to add it to `{ifname}`, pass --ifname {ifname}"))
+                    .with_hint(exact_hint)
+            } else if diff.adds_addresses() {
+                error.with_hint(exact_hint)
+            } else {
+                error.replace_hints(exact_hint)
+            }
         }
         _ => error,
     }

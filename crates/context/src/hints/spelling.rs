@@ -88,7 +88,10 @@ pub fn add_similar_netns_hint(ctx: &Context, name: &Target, error: Error) -> Err
     }
 }
 
-fn misspelled_target_error(name: &Target, similar: &str) -> Error {
-    Error::not_found(format!("no such container or namespace: {name}"))
-        .with_hint(format!("did you mean `{}`?", escape_and_truncate(similar)))
+pub fn misspelled_target_error(name: &Target, similar: &str) -> Error {
+    let message = match name {
+        Target::Netns(name) => format!("no such namespace: {name}"),
+        _ => format!("no such container: {name}"),
+    };
+    Error::not_found(message).with_hint(format!("did you mean `{}`?", escape_and_truncate(similar)))
 }

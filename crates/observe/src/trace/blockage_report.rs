@@ -16,6 +16,7 @@ impl PathWalker<'_> {
         destination_name: &str,
         access_lists: &AccessListsOnPath<'_>,
     ) -> Blockage {
+        let blockage = self.suggest_nat_if_it_helps(blockage);
         let blockage = self.with_other_tenant_explanation(self.suggest_repair_if_drifted(blockage));
         let is_denied = access_lists.first_denial().is_some();
         self.truncate_hops_at_blockage(&blockage, destination_name, is_denied);

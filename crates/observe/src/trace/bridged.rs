@@ -248,11 +248,10 @@ impl PathWalker<'_> {
         let source_name = &self.from.name;
         let destination_name = &to.name;
         let source_bridge = &source_segment.link;
-        let format_vlans = |segment: &TracedL2Segment| {
-            segment
-                .vlans
-                .as_ref()
-                .map_or("none".into(), ToString::to_string)
+        let format_vlans = |segment: &TracedL2Segment| match &segment.vlans {
+            Some(vlans) => vlans.to_string(),
+            None if segment.is_ovs_trunk => "untagged on a trunk".into(),
+            None => "none".into(),
         };
         let reason = if *source_bridge == destination_segment.link {
             format!(

@@ -26,7 +26,7 @@ use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_plan::router::names;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{Target, join_with_commas};
+use netpipe_spec::{Target, find_similar_name, join_with_commas};
 use netpipe_sys::firewall::IpFamily;
 
 /// One address to trace to. With neither `netns` nor `remote_attachment`, just the address is
@@ -205,11 +205,33 @@ fn resolve_name_to_destinations(
     if target.to_string() == ctx.host {
         return resolve_destinations(topology, &TraceEndpointArg::Host, from);
     }
+    if let Some(error) = misspelled_service_error(topology, target, from) {
+        return Err(error);
+    }
     if ctx.records.is_shared() {
         return Err(not_found_error
             .with_hint("no other host has it running either: see `netpipe ls --all-hosts`"));
     }
     Err(not_found_error)
+}
+
+/// Returns the error for an unknown name that resembles that of a service in the source's tenants.
+fn misspelled_service_error(
+    topology: &HostTopology<'_>,
+    target: &Target,
+    from: &TraceEndpointNetns,
+) -> Option<Error> {
+    let Target::Container(name) = target else {
+        return None;
+    };
+    let services = topology.services.all.iter().filter(|service| {
+        let mut attachments = topology.attachments_of(from);
+        attachments.any(|record| record.tenant.as_ref() == Some(&service.tenant))
+    });
+    let similar = find_similar_name(name, services.map(|service| service.name.as_str()))?;
+
+    let error = Error::not_found(format!("no such container or service: {target}"));
+    (similar != name).then(|| error.with_hint(format!("did you mean the service `{similar}`?")))
 }
 
 /// Resolves a container's name in the DNS of the source's tenants. Returns `None` if they do not know

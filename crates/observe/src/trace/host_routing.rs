@@ -20,7 +20,7 @@ use std::net::IpAddr;
 
 use super::bridged::build_ping_flow_to_host;
 use super::endpoint::EgressRoute;
-use super::{Blockage, PathWalker};
+use super::{Blockage, PathWalker, describe_missing_reply};
 use netpipe_base::Result;
 use netpipe_host::direct_route;
 use netpipe_host::firewall_check::build_reverse_flow;
@@ -93,11 +93,8 @@ impl PathWalker<'_> {
         }
         let key = forwarding::find_disabled_sysctl(family, &ingress_link.name)?;
         let reason = "this host does not forward packets";
-        Some(Blockage::new(
-            &self.ctx.host,
-            reason,
-            format!("sysctl -w {key}=1"),
-        ))
+        let hint = format!("sysctl -w {key}=1");
+        Some(Blockage::new(&self.ctx.host, reason, hint).with_nat_as_remedy())
     }
 
     /// Returns the name of the host's link that the packets are routed to. The kernel routes the host's
@@ -152,7 +149,12 @@ impl PathWalker<'_> {
         };
         // If the packets leave for another machine, later probes continue along this route.
         self.host_egress = self.to.is_none().then_some(host_route);
-        self.check_host_firewall(flow)
+        let blockage = self.check_host_firewall(flow)?;
+        // NAT opens a firewall that denies by default, but overrides no rule for this traffic.
+        Ok(blockage.map(|blockage| Blockage {
+            may_need_nat: blockage.is_certain,
+            ..blockage
+        }))
     }
 
     /// Describes the packets that the host forwards, for the simulation of its firewall.
@@ -333,7 +335,7 @@ impl PathWalker<'_> {
         let probe_result = probe_interface.map(probe).transpose()?;
         let reason = if probe_result.is_some_and(|probe_result| probe_result.responders.is_empty())
         {
-            format!("no ARP or NDP reply on `{}` from {next_hop}", link.name)
+            format!("{} on `{}`", describe_missing_reply(next_hop), link.name)
         } else {
             format!(
                 "packets leave by `{}`, and {destination_ip} does not respond to this host either",
@@ -397,6 +399,7 @@ impl PathWalker<'_> {
                 host_route.gateway.unwrap_or(destination_ip)
             ),
         };
-        Some(Blockage::new(&self.ctx.host, reason, hint).with_final_hint())
+        let blockage = Blockage::new(&self.ctx.host, reason, hint);
+        Some(blockage.with_final_hint().with_nat_as_remedy())
     }
 }

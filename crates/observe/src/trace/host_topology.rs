@@ -77,6 +77,9 @@ pub(super) struct TracedBridgePort {
 pub(super) struct TracedL2Segment {
     pub link: String,
     pub vlans: Option<PortVlans>,
+    /// Whether the port is an Open vSwitch trunk that passes untagged frames outside any VLAN, as
+    /// a port without VLAN settings does. `vlans` cannot express that, and is `None`.
+    pub is_ovs_trunk: bool,
 }
 
 impl TracedL2Segment {
@@ -252,7 +255,11 @@ impl<'a> HostTopology<'a> {
         Ok(TracedBridgePort {
             host_end: host_end.clone(),
             bridge: bridge.clone(),
-            segment: TracedL2Segment { link, vlans },
+            segment: TracedL2Segment {
+                link,
+                vlans,
+                is_ovs_trunk: false,
+            },
             is_ovs: false,
         })
     }
@@ -287,7 +294,7 @@ impl<'a> HostTopology<'a> {
         Err(Blockage::new(&self.ctx.host, reason, hint))
     }
 
-    fn find_record_by_host_ifname(&self, name: &str) -> Option<&AttachmentRecord> {
+    pub fn find_record_by_host_ifname(&self, name: &str) -> Option<&AttachmentRecord> {
         self.records.iter().find(|record| {
             record
                 .host_ifname
@@ -323,12 +330,14 @@ impl<'a> HostTopology<'a> {
                 ..Link::default()
             },
         };
+        let vlans = port.to_linux_bridge_vlans();
         Ok(TracedBridgePort {
             host_end: host_end.clone(),
             bridge: bridge_link,
             segment: TracedL2Segment {
                 link: bridge.name.clone(),
-                vlans: port.to_linux_bridge_vlans(),
+                is_ovs_trunk: vlans.is_none(),
+                vlans,
             },
             is_ovs: true,
         })
@@ -365,6 +374,7 @@ impl<'a> HostTopology<'a> {
             Some(parent) => Some(TracedL2Segment {
                 link: parent.name.clone(),
                 vlans: None,
+                is_ovs_trunk: false,
             }),
             None => {
                 let port = self.find_bridge_port(inner)?;

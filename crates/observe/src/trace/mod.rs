@@ -33,6 +33,7 @@ mod host_routing;
 mod host_topology;
 mod isolation;
 mod name_lookup;
+mod nat_hint;
 mod own_address;
 mod port_security;
 mod probing;
@@ -143,6 +144,9 @@ pub struct Blockage {
     /// tunnel port.
     #[serde(skip)]
     is_certain: bool,
+    /// Whether a network with `--nat` would remove the blockage, if the destination is outside.
+    #[serde(skip)]
+    may_need_nat: bool,
 }
 
 impl Blockage {
@@ -154,6 +158,15 @@ impl Blockage {
             hint: hint.into(),
             keeps_own_hint: false,
             is_certain: false,
+            may_need_nat: false,
+        }
+    }
+
+    /// Marks this blockage as one that a network with `--nat` may remove.
+    fn with_nat_as_remedy(self) -> Self {
+        Self {
+            may_need_nat: true,
+            ..self
         }
     }
 
@@ -178,6 +191,12 @@ impl Blockage {
             ..self
         }
     }
+}
+
+/// Says that the neighbour `ip` does not answer, in the protocol of its IP family.
+fn describe_missing_reply(ip: IpAddr) -> String {
+    let protocol = if ip.is_ipv4() { "ARP" } else { "NDP" };
+    format!("no {protocol} reply from {ip}")
 }
 
 /// Follows one path hop by hop, and collects the hops and facts found so far.

@@ -308,9 +308,10 @@ fn describe_bad_dns_answer(
 /// Returns what to do about a failed lookup: start netpipe's daemon if it is not running, and
 /// otherwise where to look.
 fn dns_failure_hint(topology: &HostTopology<'_>, from: &TraceEndpointNetns) -> String {
-    if netpipe_context::agent::running_pid(&topology.ctx.state_dir).is_none() {
-        return "start the agent, which starts the DNS server: systemctl start netpipe-agent"
-            .into();
+    let state_dir = &topology.ctx.state_dir;
+    if netpipe_context::agent::running_pid(state_dir).is_none() {
+        let command = netpipe_context::setup_state::choose_agent_start_command(state_dir);
+        return format!("start the agent, which starts the DNS server: {command}");
     }
     format!(
         "see the firewall rules and /etc/resolv.conf in {}, this host's /etc/resolv.conf, and \

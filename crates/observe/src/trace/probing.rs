@@ -22,7 +22,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::drop_counters::DropCounters;
 use super::endpoint::{EgressRoute, TraceEndpointNetns};
-use super::{Blockage, PathWalker};
+use super::{Blockage, PathWalker, describe_missing_reply};
 use crate::conntrack_usage;
 use crate::tunnels::compare::format_network_bridge_and_vlan;
 use netpipe_base::Result;
@@ -406,14 +406,18 @@ fn probe_for_silent_next_hop(
             .or_else(|| walker.if_unanswered.clone()));
     }
     let reason = format!(
-        "no ARP or NDP reply on `{}` from {next_hop}",
+        "{} on `{}`",
+        describe_missing_reply(next_hop),
         egress.link.name
     );
     let hint = match egress.gateway {
         Some(_) => "check that the router is running and on this segment".to_owned(),
         None => format!("check that the machine with {next_hop} is running and on this segment"),
     };
-    Ok(Some(Blockage::new(&walker.from.name, reason, hint)))
+    Ok(Some(Blockage {
+        may_need_nat: egress.gateway.is_some(),
+        ..Blockage::new(&walker.from.name, reason, hint)
+    }))
 }
 
 /// Detects that the source's ARP or neighbour entry for the next hop has a MAC that no longer

@@ -127,7 +127,7 @@ impl TraceEndpointNetns {
         }
 
         let hint = self.missing_route_hint("default", address, topology);
-        Blockage::new(name, format!("it has no route to {to}"), hint)
+        Blockage::new(name, format!("it has no route to {to}"), hint).with_nat_as_remedy()
     }
 
     /// Returns the interface in the subnet of `to` if it is down, in which case the kernel has

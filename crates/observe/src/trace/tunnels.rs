@@ -23,7 +23,7 @@ use super::endpoint::EgressRoute;
 use super::firewall_check::firewall_blocker_to_blockage;
 use super::host_topology::TracedBridgePort;
 use super::isolation::attachment_has_address;
-use super::{Blockage, PathWalker};
+use super::{Blockage, PathWalker, describe_missing_reply};
 use crate::tunnels::compare::{
     TunnelFault, attachments_likely_share_network, format_add_remote_end_command,
     format_network_bridge_and_vlan, missing_peer_fault, missing_remote_end_fault,
@@ -257,8 +257,9 @@ impl<'a> PathWalker<'a> {
     fn no_answer_fault(&self, prober: &TunnelProber<'_>) -> TunnelFault {
         let record = &prober.local_end.record;
         let detail = format!(
-            "no ARP or NDP reply from {}, here or behind tunnel `{}`",
-            self.address, record.name
+            "{}, here or behind tunnel `{}`",
+            describe_missing_reply(self.address),
+            record.name
         );
         let hint = format!(
             "check that it is running, that its host has this one as a peer with the same key \

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use netpipe_base::{ErrorKind, Result};
 use netpipe_containers::networks::ListedNetwork;
 use netpipe_containers::{EngineClient, engine_socket, engine_status};
-use netpipe_context::{Context, agent, agent::UnrepairedProblemReport};
+use netpipe_context::{Context, agent, agent::UnrepairedProblemReport, setup_state};
 use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::labels::{COMPOSE_HASH_LABEL, COMPOSE_PROJECT_LABEL};
@@ -427,7 +427,9 @@ pub fn sync_changed_networks(ctx: &Context, names: &[NetworkName]) {
             return warn_not_mirrored(ctx, names, reason);
         }
         Err(_) => {
-            return warn_not_mirrored(ctx, names, "no agent is running: start `netpipe agent`");
+            let command = setup_state::choose_agent_start_command(&ctx.state_dir);
+            let reason = format!("no agent is running: run `{command}`");
+            return warn_not_mirrored(ctx, names, &reason);
         }
     };
 

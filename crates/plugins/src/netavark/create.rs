@@ -563,8 +563,8 @@ fn warn_of_missing_nat_dns_or_ipv6(
     }
     if link_choice == LinkChoice::OwnBridge && network.dns_enabled {
         ctx.warn(
-            "DNS names of containers resolve in this network only while `netpipe agent` \
-             runs"
+            "DNS names of containers resolve in this network only while netpipe's agent runs, \
+             which `netpipe setup` starts"
                 .into(),
         );
     }

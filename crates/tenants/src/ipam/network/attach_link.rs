@@ -1,7 +1,7 @@
 //! Finds the link and the network that an attach request means: `net:lan` becomes the bridge of the
 //! network `lan`, and a bridge leads to the network that is registered for it.
 
-use super::find;
+use super::{find, list_unregistered};
 use crate::lookup;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -63,9 +63,14 @@ pub fn resolve_attach_link_arg(ctx: &Context, arg: LinkArg) -> Result<ResolvedAt
 
 /// Resolves a network's name to its bridge and VLAN, or to its router if the network is routed.
 fn resolve_network_to_link(ctx: &Context, name: NetworkName) -> Result<ResolvedAttachLinkArg> {
-    let spec = find(ctx, &name)?.ok_or_else(|| {
-        Error::not_found(format!("no such network: {name}")).with_hint("see `netpipe network list`")
-    })?;
+    let Some(spec) = find(ctx, &name)? else {
+        if list_unregistered(ctx).is_ok_and(|names| names.contains(&name)) {
+            let error = Error::not_found(format!("network `{name}` is not registered"));
+            return Err(error.with_hint("specify its link instead, which `netpipe list` shows"));
+        }
+        let error = Error::not_found(format!("no such network: {name}"));
+        return Err(error.with_hint("see `netpipe network list`"));
+    };
 
     let (kind, link) = match &spec.bridge {
         Some(bridge) => {

@@ -19,6 +19,7 @@
 mod addresses;
 mod attach_link;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::network_records::{self, NetworkWriteOutcome};
@@ -172,8 +173,12 @@ fn require_same_definition(
         return Ok(requested);
     }
 
-    let differences = existing.describe_differences(&requested).join("; ");
-    let message = format!("network `{name}` already exists with other settings: {differences}");
+    let message = if existing.tenant.is_none() && requested.tenant.is_some() {
+        format!("network `{name}` already exists without a tenant")
+    } else {
+        let differences = existing.describe_differences(&requested).join("; ");
+        format!("network `{name}` already exists with other settings: {differences}")
+    };
     let hint = format!(
         "to change it: {} --exact",
         requested.format_add_command(name)
@@ -375,4 +380,19 @@ pub fn list(ctx: &Context) -> Result<Vec<(NetworkName, NetworkSpec)>> {
 
 pub fn find(ctx: &Context, name: &NetworkName) -> Result<Option<NetworkSpec>> {
     ctx.registry()?.network(name)
+}
+
+/// Returns the networks that attachments are in, but that nobody has registered. An attachment that
+/// specifies no network is in one that is named after its link, such as `br0`.
+pub fn list_unregistered(ctx: &Context) -> Result<BTreeSet<NetworkName>> {
+    let registry = ctx.registry()?;
+    let attachments = registry.read_all_hosts_records()?.attachments.records;
+    let mut names: BTreeSet<_> = attachments
+        .into_iter()
+        .filter_map(|record| record.network)
+        .collect();
+    for (name, _) in registry.readable_networks()? {
+        names.remove(&name);
+    }
+    Ok(names)
 }

@@ -1,0 +1,178 @@
+//! Builds the `netpipe network add … --nat` command that `netpipe trace` advises for a container on
+//! a bridge without outbound access.
+//!
+//! Such a bridge lacks several things in turn: a default route, a gateway, forwarding, a way through
+//! the firewall, and masquerading. One network with `--nat` provides all but the route, and netpipe
+//! restores it after a reboot. The command is advised only where it would succeed, and would not
+//! take the place of somebody else's router.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use super::{Blockage, PathWalker};
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::{LinkKind, NetworkSpec};
+use netpipe_sys::link::Link;
+
+impl PathWalker<'_> {
+    /// Replaces the hint of a blockage that a network with NAT would remove.
+    pub(super) fn suggest_nat_if_it_helps(&self, blockage: Blockage) -> Blockage {
+        let is_outside = self.to.is_none() && self.remote_attachment.is_none();
+        if !blockage.may_need_nat || !is_outside || self.from.is_host {
+            return blockage;
+        }
+        match self.format_nat_commands() {
+            Some(hint) => Blockage { hint, ..blockage },
+            None => blockage,
+        }
+    }
+
+    fn format_nat_commands(&self) -> Option<String> {
+        let topology = self.topology;
+        let from = self.from;
+        let egress = from.look_up_route(self.address, None, topology).ok();
+        let source = from.global_addresses().find(|address| {
+            address.ip.is_ipv4() == self.address.is_ipv4()
+                && egress
+                    .as_ref()
+                    .is_none_or(|egress| egress.link.index == address.link)
+        })?;
+        let link = from.link_by_index(source.link)?;
+        let record = topology.attachment_of_link(from, link)?;
+        let port = topology.find_bridge_port(link)?.ok()?;
+
+        // A public subnet is routed, and a network on a shared store would change other hosts too.
+        let is_plain_bridge = record.kind == LinkKind::Bridge && port.segment.vlans.is_none();
+        if !is_plain_bridge
+            || !is_private(source.ip.ip())
+            || !self.is_reached_by_default_link_other_than(&port.bridge)
+            || self.ctx.records.has_other_hosts_records()
+        {
+            return None;
+        }
+
+        // A registered network keeps its settings, but cannot get a bridge under its containers.
+        let name = record.network.as_ref()?;
+        let registered = self.ctx.registry().ok()?.network(name).ok()?;
+        let exact_option = if registered.is_some() { " --exact" } else { "" };
+        let mut spec = match registered {
+            Some(spec) if spec.is_managed() || spec.bridge.is_none() => return None,
+            Some(spec) => spec,
+            None => self.build_spec_from_members(record, &port.bridge)?,
+        };
+        spec.nat = true;
+
+        let used_gateway = egress.as_ref().and_then(|egress| egress.gateway);
+        for subnet in spec.subnets.clone() {
+            let registered_gateway = spec.gateways.iter().find(|ip| subnet.contains(**ip));
+            let is_registered = registered_gateway.is_some();
+            let preferred = registered_gateway
+                .copied()
+                .or(used_gateway.filter(|ip| subnet.contains(*ip)));
+            let gateway = self.choose_gateway(record, &port.bridge, subnet, preferred)?;
+            if !is_registered {
+                spec.gateways.push(gateway);
+            }
+        }
+        let gateway = *spec.gateways.iter().find(|ip| source.ip.contains(**ip))?;
+        let command = spec.validated().ok()?.format_add_command(name) + exact_option;
+
+        match used_gateway {
+            Some(used) => (used == gateway).then_some(command),
+            None => Some(format!(
+                "{command} && netpipe route {} add default via {gateway}",
+                from.name
+            )),
+        }
+    }
+
+    /// Returns whether the host sends to the destination on a link with a default route, which is
+    /// not `bridge`. Otherwise the destination is not outside, or the bridge is in the LAN.
+    fn is_reached_by_default_link_other_than(&self, bridge: &Link) -> bool {
+        let host = &self.topology.host;
+        let Ok(outgoing) = host.look_up_route(self.address, None, self.topology) else {
+            return false;
+        };
+        let mut routes = host.netns_state.routes.iter();
+        outgoing.link.index != bridge.index
+            && routes.any(|route| route.is_default() && route.link == outgoing.link.index)
+    }
+
+    /// Returns this host's attachments that share the network of `record`.
+    fn list_members<'r>(
+        &'r self,
+        record: &'r AttachmentRecord,
+    ) -> impl Iterator<Item = &'r AttachmentRecord> {
+        let records = self.topology.records.iter();
+        records.filter(|member| member.network == record.network)
+    }
+
+    /// Describes an unregistered network by the subnets that its containers use.
+    fn build_spec_from_members(
+        &self,
+        record: &AttachmentRecord,
+        bridge: &Link,
+    ) -> Option<NetworkSpec> {
+        let subnets: BTreeSet<_> = self
+            .list_members(record)
+            .flat_map(|member| &member.addresses)
+            .filter_map(|address| IpNetwork::new(address.network(), address.prefix()).ok())
+            .collect();
+        Some(NetworkSpec {
+            bridge: Some(bridge.name.parse().ok()?),
+            subnets: subnets.into_iter().collect(),
+            ..NetworkSpec::default()
+        })
+    }
+
+    /// Chooses the host's address in `subnet`: the `preferred` one, the one that it has, or the first
+    /// free one. Returns `None` if the address may belong to another machine.
+    fn choose_gateway(
+        &self,
+        record: &AttachmentRecord,
+        bridge: &Link,
+        subnet: IpNetwork,
+        preferred: Option<IpAddr>,
+    ) -> Option<IpAddr> {
+        let host_state = &self.topology.host.netns_state;
+        let own_address = host_state
+            .addresses_on_link(bridge.index)
+            .map(|address| address.ip.ip())
+            .find(|ip| subnet.contains(*ip) && preferred.is_none_or(|preferred| preferred == *ip));
+        if own_address.is_some() {
+            return own_address;
+        }
+        if self.has_foreign_port(bridge) {
+            return None;
+        }
+
+        let registry = self.ctx.registry().ok()?;
+        let used = registry.used_addresses(record.network.as_ref()).ok()?;
+        let is_free = |ip: &IpAddr| used.iter().all(|(_, used_ip, _)| used_ip != ip);
+        match preferred {
+            Some(ip) => Some(ip).filter(is_free),
+            // The subnet's first address is that of the subnet itself.
+            None => subnet.iter().skip(1).find(is_free),
+        }
+    }
+
+    /// Returns whether the bridge has a NIC, a tunnel or another port with unknown machines behind it.
+    fn has_foreign_port(&self, bridge: &Link) -> bool {
+        self.topology.host_links().any(|link| {
+            link.master == Some(bridge.index)
+                && self
+                    .topology
+                    .find_record_by_host_ifname(&link.name)
+                    .is_none()
+        })
+    }
+}
+
+fn is_private(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(ip) => ip.is_private(),
+        IpAddr::V6(ip) => ip.is_unique_local(),
+    }
+}

@@ -1,0 +1,99 @@
+//! Gives a user who has forgotten `sudo` one error, whichever file, socket or system call has
+//! refused the command first.
+//!
+//! The failure is translated afterwards, because many commands work without root: those that only
+//! read, use their own `--state-dir`, or run with capabilities or in a user namespace.
+
+use std::env;
+use std::ffi::OsString;
+use std::path::Path;
+
+use netpipe_base::Error;
+use netpipe_context::command_line::shell_quote;
+use netpipe_sys::capability::{self, Capability};
+
+/// The directories in which sudo finds programs by default (`secure_path` in sudoers(5)).
+const SUDO_PATH: [&str; 6] = [
+    "/usr/local/sbin",
+    "/usr/local/bin",
+    "/usr/sbin",
+    "/usr/bin",
+    "/sbin",
+    "/bin",
+];
+
+/// The phrases with which an error or its hint reports missing privileges. Most causes arrive as
+/// text only. The capital letter tells the kernel's `EACCES` from etcd's "permission denied", which
+/// root would get too.
+const DENIAL_PHRASES: [&str; 5] = [
+    "Permission denied",
+    "not permitted",
+    "needs root",
+    "run as root",
+    "run it as root",
+];
+
+/// The words that show that a command line may contain a secret, which must not reach a log.
+const SECRET_MARKERS: [&str; 4] = ["join", "token", "password", "--kv-user"];
+
+/// Replaces `error` if it says that an ordinary user lacks a permission.
+pub(super) fn replace_permission_error(error: Error) -> Error {
+    let text = format!("{error}\n{}", error.hints().join("\n"));
+    // Other exit codes, such as that of a program that `exec` may not run, have other remedies.
+    if error.exit_code() != 1 || !is_denial_to_ordinary_user(&text) {
+        return error;
+    }
+
+    let args: Vec<OsString> = env::args_os().collect();
+    Error::failed("netpipe needs root").with_hint(format_sudo_command(&args))
+}
+
+/// Returns whether `text` reports missing privileges, and this process has none. A process that
+/// was given some capabilities needs to learn which one is missing.
+pub(super) fn is_denial_to_ordinary_user(text: &str) -> bool {
+    DENIAL_PHRASES.iter().any(|phrase| text.contains(phrase))
+        && capability::require_root().is_err()
+        && capability::read_effective_set().is_ok_and(|set| !set.contains(&Capability::NetAdmin))
+}
+
+fn format_sudo_command(args: &[OsString]) -> String {
+    let mut words: Vec<String> = args
+        .iter()
+        .map(|arg| arg.to_string_lossy().into_owned())
+        .collect();
+    let may_have_secret = |word: &String| SECRET_MARKERS.iter().any(|marker| word.contains(marker));
+    if words.iter().skip(1).any(may_have_secret) {
+        return "run the same command with sudo".into();
+    }
+    if let Some(program) = words.first_mut()
+        && let Some(path) = find_program_unknown_to_sudo(program)
+    {
+        *program = path;
+    }
+
+    // sudo would drop the variables that select the store and the engine.
+    let mut variables: Vec<String> = env::vars_os()
+        .filter_map(|(name, _)| name.into_string().ok())
+        .filter(|name| name.starts_with("NETPIPE_") || name == "DOCKER_HOST")
+        .collect();
+    variables.sort();
+    if !variables.is_empty() {
+        words.insert(0, format!("--preserve-env={}", variables.join(",")));
+    }
+
+    let quoted: Vec<_> = words.iter().map(|word| shell_quote(word)).collect();
+    format!("sudo {}", quoted.join(" "))
+}
+
+/// Returns the path of a program that only the user's `PATH` leads to, as in ~/.cargo/bin.
+fn find_program_unknown_to_sudo(program: &str) -> Option<String> {
+    let is_known = |directory| Path::new(directory).join(program).exists();
+    if program.contains('/') || SUDO_PATH.into_iter().any(is_known) {
+        return None;
+    }
+
+    let path = env::split_paths(&env::var_os("PATH")?)
+        .map(|directory| directory.join(program))
+        .find(|path| path.exists())?;
+    Some(path.display().to_string())
+}
