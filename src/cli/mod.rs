@@ -79,7 +79,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use netpipe_base::Result;
 use netpipe_console::output::ConsolePrinter;
@@ -245,7 +245,9 @@ fn parse_args_and_run(
     // Try the fast parser first, which avoids building clap's definition of every subcommand.
     let parsed = match fast_parse::try_parse_args(&args) {
         Some(cli) => Ok(cli),
-        None => Cli::try_parse_from(&args),
+        None => build_clap_command()
+            .try_get_matches_from(&args)
+            .and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches)),
     };
     let cli = match parsed {
         Ok(cli) => cli,
@@ -262,6 +264,7 @@ fn parse_args_and_run(
     match outcome.and_then(|()| out.take_write_error()) {
         Ok(()) => ExitCode::from(out.exit_status()),
         Err(error) => {
+            let error = suggest::add_hint_if_group_was_taken_for_container(&args, error);
             out.print_error(&error);
             let status = u8::try_from(error.exit_code()).unwrap_or(1);
             // The OCI hook can be told to ignore errors. It then logs the error and succeeds.
@@ -512,7 +515,15 @@ fn text_printer() -> ConsolePrinter {
 }
 
 pub fn build_clap_command() -> clap::Command {
-    Cli::command()
+    add_aliases_of_del(Cli::command())
+}
+
+/// Lets every `del` also be written as iproute2 and Docker allow. The help lists only `rm`.
+fn add_aliases_of_del(command: clap::Command) -> clap::Command {
+    if command.get_name() == "del" {
+        return command.aliases(["delete", "remove"]);
+    }
+    command.mut_subcommands(add_aliases_of_del)
 }
 
 /// Escapes control characters in the user input that a clap error quotes, and truncates long input.

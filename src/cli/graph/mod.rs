@@ -67,9 +67,9 @@ Examples:
   netpipe graph --format mermaid
   netpipe graph --access > access.svg")]
 pub struct GraphCommand {
-    /// The output format
-    #[arg(long, value_enum, default_value = "svg")]
-    format: OutputFormat,
+    /// The output format [default: svg, except to a terminal]
+    #[arg(long, value_enum)]
+    format: Option<OutputFormat>,
     /// Draw the connections that access lists allow, and the denied traffic
     #[arg(long)]
     access: bool,
@@ -92,8 +92,9 @@ impl RunCommand for GraphCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
+        let format = self.choose_format(out)?;
         if self.access {
-            return self.print_access_graph(ctx, out);
+            return self.print_access_graph(ctx, format, out);
         }
 
         let network_graph = graph::build_network_graph(ctx)?;
@@ -102,7 +103,7 @@ impl RunCommand for GraphCommand {
             return Ok(());
         }
 
-        let render: fn(&NetworkGraph) -> String = match self.format {
+        let render: fn(&NetworkGraph) -> String = match format {
             OutputFormat::Svg => svg::render,
             OutputFormat::Dot => dot::render,
             OutputFormat::Mermaid => mermaid::render,
@@ -113,7 +114,24 @@ impl RunCommand for GraphCommand {
 }
 
 impl GraphCommand {
-    fn print_access_graph(&self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
+    /// Returns the requested format. The default is refused at a terminal, where an image's source
+    /// would only fill the screen.
+    fn choose_format(&self, out: &ConsolePrinter) -> Result<OutputFormat> {
+        if self.format.is_none() && out.is_interactive() {
+            let options = if self.access { " --access" } else { "" };
+            return Err(Error::usage("a terminal cannot show the SVG image")
+                .with_hint(format!("save it with `netpipe graph{options} > network.svg`, and open that file in a browser"))
+                .with_hint("to print its source anyway, pass --format svg"));
+        }
+        Ok(self.format.unwrap_or(OutputFormat::Svg))
+    }
+
+    fn print_access_graph(
+        &self,
+        ctx: &Context,
+        format: OutputFormat,
+        out: &ConsolePrinter,
+    ) -> Result<()> {
         let deny_logs = CollectedDenyLogs::collect_from_all_hosts(ctx)?;
         let graphs = deny_logs.build_access_graphs(self.tenant.as_ref())?;
         if out.is_json() {
@@ -124,7 +142,7 @@ impl GraphCommand {
         let oversized = graphs
             .iter()
             .find(|graph| graph.edges.len() > MAX_SVG_ARROWS_PER_TENANT);
-        let drawing = match (self.format, oversized) {
+        let drawing = match (format, oversized) {
             (OutputFormat::Svg, Some(graph)) => {
                 let tenant = &graph.tenant;
                 let count = graph.edges.len();

@@ -25,6 +25,7 @@ mod firewall;
 mod first_errors;
 mod gc;
 pub mod gc_races;
+mod guesses;
 mod host_name;
 mod idempotent;
 mod in_place;

@@ -65,6 +65,7 @@ JSON:
 Examples:
   netpipe service list
   netpipe service list --tenant shop")]
+    #[command(visible_alias = "ls")]
     List(ServiceListArgs),
     /// Show a service's addresses and ports, and the host, state and connections of each backend
     ///
@@ -81,6 +82,7 @@ JSON:
 Examples:
   netpipe service show api
   netpipe service show api --tenant shop --json")]
+    #[command(visible_alias = "inspect")]
     Show {
         /// The name of the service, or NAME.TENANT
         #[arg(value_parser = validate_service_name_chars)]

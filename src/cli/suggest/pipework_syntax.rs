@@ -1,0 +1,63 @@
+//! Recognises the argument order of the shell script pipework, such as `br0 web 10.0.0.5/24`.
+
+use netpipe_spec::pipework::{self, PipeworkAction};
+
+/// Returns tips if `words`, a command line without the program name, would attach a container in
+/// pipework's syntax.
+pub(super) fn tips_for_pipework_syntax(words: &[&str]) -> Vec<String> {
+    let args: Vec<std::ffi::OsString> = words.iter().map(Into::into).collect();
+    let is_pipework_attach = pipework::parse_command_line(args)
+        .is_ok_and(|parsed| matches!(parsed.action, PipeworkAction::Attach(_)));
+    if !is_pipework_attach {
+        return Vec::new();
+    }
+
+    // pipework takes the link first and netpipe the container, so a name that looks like a bridge
+    // tells which order the user had in mind.
+    let is_bridge = |name: &str| name.starts_with("br") || name.starts_with("ovs");
+    match words {
+        // The arguments are in netpipe's order, and only the word `attach` is missing.
+        [target, link, address] if is_bridge(link) && !is_bridge(target) => {
+            vec![format!("write `netpipe attach {target} {link} {address}`")]
+        }
+        [link, target, address] => vec![
+            format!("write `netpipe attach {target} {link} {address}`"),
+            format!("as with pipework: `netpipe pipework {link} {target} {address}`"),
+        ],
+        words => match shlex::try_join(words.iter().copied()) {
+            Ok(line) => vec![format!("write `netpipe pipework {line}`")],
+            Err(_) => Vec::new(),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::tips_for_pipework_syntax;
+
+    #[test]
+    fn pipeworks_words_are_known() {
+        for (text, first) in [
+            (
+                "br0 web 10.0.0.5/24",
+                "write `netpipe attach web br0 10.0.0.5/24`",
+            ),
+            (
+                "web br0 10.0.0.5/24",
+                "write `netpipe attach web br0 10.0.0.5/24`",
+            ),
+            (
+                "br0 -i eth2 web 10.0.0.5/24 @10",
+                "write `netpipe pipework br0 -i eth2 web 10.0.0.5/24 @10`",
+            ),
+        ] {
+            let words: Vec<_> = text.split(' ').collect();
+            assert_eq!(tips_for_pipework_syntax(&words)[0], first);
+        }
+
+        for text in ["lists", "attch web br0 10.0.0.5/24", "route web show"] {
+            let words: Vec<_> = text.split(' ').collect();
+            assert!(tips_for_pipework_syntax(&words).is_empty(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! Splits a command line that clap has refused into its command, known options and other words.
+
+use std::ffi::OsString;
+
+use clap::{Arg, Command};
+
+use netpipe_spec::escape_and_truncate;
+
+/// A command line as the user typed it.
+pub(super) struct TypedLine<'a> {
+    /// All arguments after the program name. Empty if a tip must not repeat them.
+    pub words: Vec<&'a str>,
+    /// The last subcommand that exists, or the root.
+    pub command: &'a Command,
+    /// The names that lead to `command`, such as `network add`. Aliases are resolved.
+    pub path: String,
+    /// The options of `command` with their values.
+    pub known_options: Vec<&'a str>,
+    /// The positional arguments, an unknown subcommand, and the values of unknown options.
+    pub operands: Vec<&'a str>,
+}
+
+impl<'a> TypedLine<'a> {
+    /// Returns `None` if an argument is not UTF-8. `root` must have been built.
+    pub fn scan(root: &'a Command, args: &'a [OsString]) -> Option<Self> {
+        let words = args.get(1..)?.iter().map(|arg| arg.to_str());
+        let words: Vec<&str> = words.collect::<Option<_>>()?;
+        let mut line = Self {
+            words: words.clone(),
+            command: root,
+            path: String::new(),
+            known_options: Vec::new(),
+            operands: Vec::new(),
+        };
+
+        let mut remaining = words.into_iter();
+        while let Some(word) = remaining.next() {
+            if word.starts_with('-') {
+                line.add_option(word, &mut remaining);
+            } else if line.operands.is_empty()
+                && let Some(subcommand) = line.command.find_subcommand(word)
+            {
+                line.enter_subcommand(subcommand);
+            } else {
+                line.operands.push(word);
+            }
+        }
+
+        if !line.words.iter().all(|word| is_safe_to_repeat(word)) {
+            line.words.clear();
+            line.known_options.clear();
+            line.operands.clear();
+        }
+        Some(line)
+    }
+
+    fn enter_subcommand(&mut self, subcommand: &'a Command) {
+        self.command = subcommand;
+        if !self.path.is_empty() {
+            self.path.push(' ');
+        }
+        self.path.push_str(subcommand.get_name());
+    }
+
+    fn add_option(&mut self, word: &'a str, remaining: &mut impl Iterator<Item = &'a str>) {
+        let (name, joined_value) = match word.split_once('=') {
+            Some((name, value)) => (name, Some(value)),
+            None => (word, None),
+        };
+        let Some(option) = find_option(self.command, name) else {
+            self.operands.extend(joined_value);
+            return;
+        };
+
+        self.known_options.push(word);
+        let takes_next_word = option.get_action().takes_values()
+            && !option.is_require_equals_set()
+            && joined_value.is_none();
+        if takes_next_word {
+            self.known_options.extend(remaining.next());
+        }
+    }
+}
+
+/// Finds an option by its name as typed, such as `--mtu` or `-i`.
+fn find_option<'c>(command: &'c Command, name: &str) -> Option<&'c Arg> {
+    command.get_arguments().find(|arg| {
+        let is_long = arg
+            .get_long()
+            .is_some_and(|long| name == format!("--{long}"));
+        is_long
+            || arg
+                .get_short()
+                .is_some_and(|short| name == format!("-{short}"))
+    })
+}
+
+/// Returns false for a word with control characters, a very long word, and an option whose value
+/// may have a password.
+fn is_safe_to_repeat(word: &str) -> bool {
+    let names_credentials =
+        word.starts_with("--") && ["user", "password"].iter().any(|part| word.contains(part));
+    !names_credentials && escape_and_truncate(word) == word
+}
