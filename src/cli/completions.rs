@@ -24,6 +24,9 @@ use netpipe_context::hints::completion;
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_dns::NameTablesByTenant;
 use netpipe_host::setup::man_pages::COMPLETION_ENV_VAR;
+use netpipe_spec::{
+    FabricTransport, IpoibMode, NicSubinterfaceMode, OvsDatapath, TunnelKind, VlanProtocol,
+};
 use netpipe_sys::signal::Interrupt;
 
 /// Print a shell completion script
@@ -113,11 +116,47 @@ pub fn print_candidates_if_shell_asks(args: &[OsString]) -> bool {
     }
 
     let current_dir = std::env::current_dir().ok();
-    let completer = CompleteEnv::with_factory(build_completion_command).var(COMPLETION_ENV_VAR);
+    let build_command = || {
+        let root = build_completion_command();
+        if is_completing_an_option(args) {
+            root
+        } else {
+            hide_options(root)
+        }
+    };
+    let completer = CompleteEnv::with_factory(build_command).var(COMPLETION_ENV_VAR);
     // A request that failed was still a request, so its arguments must not be run as a command.
     completer
         .try_complete(args, current_dir.as_deref())
         .unwrap_or(true)
+}
+
+/// Returns whether the word at the cursor starts with a dash. The shell's words follow `--`. Bash
+/// and Zsh pass the word's index in a variable of clap's, and fish ends the line with that word.
+fn is_completing_an_option(args: &[OsString]) -> bool {
+    let mut words = args.iter().skip_while(|arg| *arg != "--").skip(1);
+    let index = std::env::var("_CLAP_COMPLETE_INDEX").ok();
+    let word = match index.and_then(|index| index.parse().ok()) {
+        Some(index) => words.nth(index),
+        None => words.last(),
+    };
+    word.is_some_and(|word| word.as_encoded_bytes().starts_with(b"-"))
+}
+
+/// Hides all options, so that they do not bury the names. clap still offers hidden options where
+/// it has nothing else to offer.
+fn hide_options(mut command: clap::Command) -> clap::Command {
+    // Building adds `--help`, and copies the global options into the subcommands.
+    command.build();
+    command
+        .mut_args(|arg| {
+            if arg.is_positional() {
+                arg
+            } else {
+                arg.hide(true)
+            }
+        })
+        .mut_subcommands(hide_options)
 }
 
 /// Builds the command tree for completion, including `help` and `version`, which clap does not
@@ -160,10 +199,33 @@ fn add_completer_to_arg(arg: clap::Arg, command_name: &str, parent: &str) -> cla
         return arg.add(ArgValueCompleter::new(complete_link_arg));
     }
 
+    if let Some(keywords) = list_keywords_for_arg(command_name, arg.get_id().as_str()) {
+        let candidates = move || keywords.iter().map(CompletionCandidate::new).collect();
+        return arg.add(ArgValueCandidates::new(candidates));
+    }
+
     match name_lister_for_arg(parent, arg.get_id().as_str()) {
         Some(list_names) => arg.add(ArgValueCandidates::new(move || list_candidates(list_names))),
         None => arg,
     }
+}
+
+/// Returns the fixed words that the argument whose clap ID is `argument` accepts. clap does not know
+/// them, because netpipe's own parsers read these values.
+fn list_keywords_for_arg(command_name: &str, argument: &str) -> Option<Vec<&'static str>> {
+    Some(match (command_name, argument) {
+        ("attach", "addresses") => vec!["auto", "dhcp", "dhcp6", "slaac", "none"],
+        ("attach", "mode") => NicSubinterfaceMode::ALL
+            .map(NicSubinterfaceMode::as_str)
+            .into_iter()
+            .chain(IpoibMode::ALL.map(IpoibMode::as_str))
+            .collect(),
+        (_, "kind") => TunnelKind::ALL.map(TunnelKind::as_str).into(),
+        (_, "datapath") => OvsDatapath::ALL.map(OvsDatapath::as_str).into(),
+        (_, "vlan_protocol") => VlanProtocol::ALL.map(VlanProtocol::as_str).into(),
+        (_, "transport") => FabricTransport::ALL.map(FabricTransport::as_str).into(),
+        _ => return None,
+    })
 }
 
 /// Returns the function that lists the candidates for the argument whose clap ID is `argument`.

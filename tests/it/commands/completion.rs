@@ -46,6 +46,11 @@ fn names_of_the_host_are_offered() {
         ("stats netns:", "", "web"),
         ("netns del w", "w", "web"),
         ("bridge port add br0 u", "u", "up0"),
+        ("network show ", "", "lan shop"),
+        ("network show --js", "--js", "--json"),
+        ("attach web br0 ", "", "auto dhcp dhcp6 slaac none"),
+        ("tunnel add g", "g", "gre gretap geneve"),
+        ("bridge add ovs0 --datapath n", "n", "netdev"),
     ] {
         let line = format!("netpipe {line}");
         let words = line.replace(':', " : ").replace('=', " = ");
