@@ -120,7 +120,7 @@ pub(super) fn draw_screen(screen: &mut ScreenState, frame: &mut Frame<'_>) {
     draw_container_table(screen, frame, body);
     frame.render_widget(Paragraph::new(format_shortcut_footer(screen)), footer);
     if let Some(popup) = &screen.popup {
-        draw_trace_popup(popup, frame, body);
+        draw_popup(popup, frame, body);
     }
 }
 
@@ -208,7 +208,7 @@ fn format_shortcut_footer(screen: &ScreenState) -> String {
         "" => String::new(),
         text => format!("  only `{text}`"),
     };
-    format!("by {sort}{filter}  q quit  p path  c m r n sort  t networks  / find")
+    format!("by {sort}{filter}  ? help  q quit  p path  c m r n sort  t networks  / find")
 }
 
 fn draw_container_table(screen: &ScreenState, frame: &mut Frame<'_>, area: Rect) {
@@ -392,7 +392,7 @@ fn format_cpu_sparkline(history: impl Iterator<Item = f64>) -> String {
 }
 
 /// Draws the result of a trace in a bordered box on top of the table.
-fn draw_trace_popup(lines: &[String], frame: &mut Frame<'_>, area: Rect) {
+fn draw_popup(lines: &[String], frame: &mut Frame<'_>, area: Rect) {
     /// Two lines for the border, and two for text that wraps.
     const EXTRA_LINES: usize = 4;
 
@@ -403,7 +403,7 @@ fn draw_trace_popup(lines: &[String], frame: &mut Frame<'_>, area: Rect) {
     frame.render_widget(Clear, box_area);
     let text = Paragraph::new(lines.join("\n")).wrap(Wrap { trim: false });
     frame.render_widget(
-        text.block(Block::bordered().title("path; any key")),
+        text.block(Block::bordered().title("press any key to close")),
         box_area,
     );
 }
@@ -576,6 +576,13 @@ mod tests {
         assert_eq!(action, KeyPressAction::Trace("web\u{1b}[2J".into()));
         let (_, by_name) = press("n");
         assert!(by_name.find("db") < by_name.find("web"), "{by_name}");
+
+        assert!(press("?").1.contains("select a container"));
+        let (action, closed) = press("q");
+        assert!(
+            action == KeyPressAction::Nothing && closed.contains("? help"),
+            "{closed}"
+        );
 
         let (_, grouped) = press("t");
         assert!(grouped.contains("lab VLAN 10 (1)"), "{grouped}");

@@ -30,7 +30,7 @@ use netpipe_observe::health::{HealthCheckScope, HealthReport};
 use netpipe_observe::service::AllServicesStatus;
 use netpipe_observe::stats::{InterfaceStats, StatsSampler};
 use netpipe_observe::trace::{self, TraceEndpointArg, TraceResult};
-use screen_state::{KeyPressAction, ScreenState};
+use screen_state::{KEYS_HELP, KeyPressAction, ScreenState};
 
 /// The pause between health checks. The pause is long because each check makes every host run its
 /// own checks.
@@ -45,19 +45,11 @@ const SIGHUP_EXIT_CODE: i32 = 128 + libc::SIGHUP;
 /// last minute of each container. The view works in any terminal, over SSH and without colours
 /// (NO_COLOR).
 #[derive(Debug, Args)]
-#[command(after_long_help = "\
-Keys:
-  up, down   select a container
-  p, Enter   trace the path from this host to the selected container
-  c m r n    sort by CPU, memory, traffic or name
-  t          group by tenant, network and VLAN
-  /          filter by the name of a container, tenant or service
-  Esc        clear the filter
-  q          quit
+#[command(after_long_help = format!("{KEYS_HELP}
 
 Examples:
   netpipe top
-  netpipe top --interval 5")]
+  netpipe top --interval 5"))]
 pub struct TopCommand {
     /// The refresh interval in seconds
     #[arg(long, alias = "watch", value_name = "SECONDS", default_value = "1", value_parser = seconds_parser::<u32>(1..=3600))]

@@ -15,6 +15,18 @@ use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use netpipe_observe::service::ServiceView;
 use netpipe_observe::stats::{ContainerStats, StatsReport};
 
+/// The list of keys, for both `?` and `--help`.
+pub(super) const KEYS_HELP: &str = "\
+Keys:
+  up, down   select a container
+  p, Enter   trace the path from this host to the selected container
+  c m r n    sort by CPU, memory, traffic or name
+  t          group by tenant, network and VLAN
+  /          filter by the name of a container, tenant or service
+  Esc        clear the filter
+  ?          show these keys
+  q          quit";
+
 /// The number of CPU samples kept for each container's sparkline.
 pub(super) const CPU_HISTORY_SAMPLES: usize = 60;
 
@@ -62,7 +74,7 @@ pub(super) struct ScreenState {
     /// The warning to show on the screen, such as an unresponsive container engine, or `None`. It
     /// is replaced whenever a sample produces a warning or queries the engines again.
     pub warning: Option<String>,
-    /// The lines of the trace popup, which is shown until the next key press.
+    /// The lines of a trace or of the list of keys, which are shown until the next key press.
     pub popup: Option<Vec<String>>,
     /// The recent CPU percentages of each container, oldest first, keyed by target name.
     cpu_samples: HashMap<String, VecDeque<f64>>,
@@ -316,6 +328,9 @@ impl ScreenState {
             KeyCode::Char('n') => self.sort_by(ContainerSortKey::Name),
             KeyCode::Char('t') => {
                 self.update_keeping_selection(|screen| screen.grouped = !screen.grouped);
+            }
+            KeyCode::Char('?' | 'h') => {
+                self.popup = Some(KEYS_HELP.lines().map(Into::into).collect());
             }
             KeyCode::Char('/') => self.is_editing_filter = true,
             KeyCode::Esc => self.filter.clear(),
