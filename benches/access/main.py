@@ -3,12 +3,13 @@
 import functools
 import os
 import shutil
+import statistics
 import sys
 from dataclasses import dataclass
 
 sys.path.insert(1, f"{sys.path[0]}/../attach")
 from agent import Agent
-from report import Result, arguments, conclude, ratio_of
+from report import Result, arguments, duration, ratio_of, write_results
 from run import Engine, in_turn, named_netns, sh, timed
 
 SLOWEST_START = 1.1  # times that without lists
@@ -61,7 +62,10 @@ def starts(host: Host, rounds: int) -> Result:
         host.run("check")
         engine = Engine(url)
         rows = {one: functools.partial(started, engine, one) for one in (GUARDED, PLAIN)}
-        return ratio_of("a start, ms", in_turn(rounds, rows), ("≤", SLOWEST_START))
+        samples = in_turn(rounds, rows)
+    lines, figures = ratio_of("a start, ms", samples, SLOWEST_START)
+    # The ratio does not show that both got slower.
+    return lines, [*figures, duration(f"a start, ms: {PLAIN}", statistics.median(samples[PLAIN]))]
 
 
 def main() -> None:
@@ -69,7 +73,7 @@ def main() -> None:
     host = Host(args.bin, f"{args.dir}/access-state")
     for tenant in (PLAIN, GUARDED):
         host.fill(tenant, int(args.containers))
-    conclude([starts(host, args.rounds)], args.out, f"{args.dir}/access.json")
+    write_results([starts(host, args.rounds)], args.out)
 
 
 if __name__ == "__main__":

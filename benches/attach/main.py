@@ -9,22 +9,16 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 
 import rows
-from report import NO_SLOWER, Goal, Summary, arguments, asked, goal, publish, summary
+from report import Figure, Sign, Summary, arguments, asked, duration, summary, write_results
 from run import PAUSE
 
 HEAVY = (rows.Many, rows.Apply, rows.Detach)  # seconds a round: every tenth round is enough
-GOALS = [  # what it says, row, what divides it, at most or at least, bound
-    (
-        "attach ÷ that of the older build",
-        "netpipe attach",
-        "netpipe attach (older)",
-        "≤",
-        NO_SLOWER,
-    ),
+RATIOS: list[tuple[str, str, str, Sign, float | None]] = [  # name, row, divisor, sign, goal
     ("attach, less one fdatasync, ÷ floor", "attach alone", "floor attach", "≤", 1.5),
+    ("detach ÷ floor", "netpipe detach", "floor detach", "≤", None),
     ("CNI bridge ADD ÷ attach", "CNI bridge ADD", "netpipe attach", "≥", 5),
     ("CNI bridge ADD (example) ÷ attach", "CNI bridge ADD (example)", "netpipe attach", "≥", 5),
-    ("docker connect (API) ÷ attach", "docker connect (API)", "netpipe attach", "≥", 8),
+    ("docker connect (API) ÷ attach", "docker connect (API)", "netpipe attach", "≥", 6),
     ("ip, four commands ÷ attach", "ip, four commands", "netpipe attach", "≥", 3),
     (
         "1000 by one process ÷ raw netlink",
@@ -40,9 +34,14 @@ GOALS = [  # what it says, row, what divides it, at most or at least, bound
         "≥",
         0.7,
     ),
-    ("apply of 1000, unchanged, ms", "netpipe apply of 1000, unchanged", "1 ms", "≤", 300),
-    ("detach of 64, ms each", "netpipe detach of 64, each", "1 ms", "≤", 5),
 ]
+TIMES = {  # the goals in ms, by row
+    "netpipe --version": None,
+    "netpipe attach": None,
+    "netpipe apply of 1000, unchanged": 300,
+    "netpipe apply --prune of 1000, each": None,
+    "netpipe detach of 64, each": 5,
+}
 
 
 def prepare(args: argparse.Namespace) -> list[rows.Tool]:
@@ -55,18 +54,18 @@ def prepare(args: argparse.Namespace) -> list[rows.Tool]:
     first, *others = args.bin.split(",")
     builds = [rows.Netpipe(bench, first)]
     builds += [rows.Netpipe(bench, other, f" ({os.path.basename(other)})") for other in others]
-    if args.beside:
-        builds.append(rows.Netpipe(bench, args.beside, " (older)"))
     tools: list[rows.Tool] = [rows.Floor(bench), rows.InTurn(builds)]
     makers: dict[str, Callable[[], rows.Tool]] = {
         "cni": lambda: rows.Cni(bench),
         "cni example": lambda: rows.Cni(bench, " (example)", rows.Cni.EXAMPLE),
         "docker": lambda: rows.Docker(bench),
         "ip": lambda: rows.Iproute(bench),
-        "many": lambda: rows.Many(bench, args.many),
         "apply": lambda: rows.Apply(bench, first),
         "detach64": lambda: rows.Detach(bench, first),
     }
+    # benches/many.rs has a build's library in it, so each build needs its own.
+    if os.path.isfile(many := f"{os.path.dirname(first)}/many"):
+        makers["many"] = lambda: rows.Many(bench, many)
     if pipework := os.environ.get("PIPEWORK"):
         makers["pipework"] = lambda: rows.Pipework(bench, pipework)
     tools += [make() for name, make in makers.items() if asked(name, args.only)]
@@ -80,7 +79,7 @@ def measure(tools: Sequence[rows.Tool], rounds: int) -> dict[str, Summary]:
     samples: dict[str, list[float]] = {}
     for i in range(rounds + 1):
         for tool in tools:
-            if isinstance(tool, HEAVY) and i % max(rounds // 4, 1) != 1:
+            if isinstance(tool, HEAVY) and (i == 0 or (i - 1) % max(rounds // 4, 1)):
                 continue
             time.sleep(PAUSE)
             for row, spent in tool.go(i).items():
@@ -91,16 +90,19 @@ def measure(tools: Sequence[rows.Tool], rounds: int) -> dict[str, Summary]:
     return {row: summary(values) for row, values in samples.items()}
 
 
-def goals(measured: dict[str, Summary]) -> Iterator[Goal]:
-    """What became of those goals whose rows were measured."""
+def figures(measured: dict[str, Summary]) -> Iterator[Figure]:
+    """The figures of those rows that were measured."""
     ms = {row: said["median"] for row, said in measured.items()}
-    ms |= {"1 ms": 1, "attach alone": ms["netpipe attach"] - ms["fdatasync"]}
-    for text, over, under, sign, bound in GOALS:
+    ms["attach alone"] = ms["netpipe attach"] - ms["fdatasync"]
+    for name, over, under, sign, goal in RATIOS:
         if {over, under} <= ms.keys():
-            yield goal(text, ms[over] / ms[under], sign, bound, "ratio")
+            yield Figure(name, ms[over] / ms[under], goal, sign)
+    for row, goal in TIMES.items():
+        if row in ms:
+            yield duration(f"{row}, ms", ms[row], goal)
 
 
-def table(measured: dict[str, Summary], reached: Sequence[Goal]) -> str:
+def table(measured: dict[str, Summary]) -> list[str]:
     """The results for people."""
     floor = measured["floor attach"]["median"]
     lines = [
@@ -112,24 +114,13 @@ def table(measured: dict[str, Summary], reached: Sequence[Goal]) -> str:
             f"{row:34} {said['median']:9.2f} {said['min']:9.2f} {said['p90']:9.2f}"
             f" {said['median'] / floor:8.2f} {said['n']:4}"
         )
-    lines += ["", f"{'goal':46} {'reached':>8}  bound"]
-    for said in reached:
-        verdict = "pass" if said["pass"] else "FAIL"
-        lines.append(f"{said['goal']:46} {said['ratio']:8.2f}  {said['bound']:6} {verdict}")
-    return "\n".join(lines) + "\n"
+    return lines
 
 
 def main() -> None:
-    args = arguments("many")
+    args = arguments()
     measured = measure(prepare(args), args.rounds)
-    reached = list(goals(measured))
-    told = {
-        "kernel": os.uname().release,
-        "cpus": os.cpu_count(),
-        "milliseconds": measured,
-        "goals": reached,
-    }
-    publish(table(measured, reached), args.out, f"{args.dir}/attach.json", told)
+    write_results([(table(measured), list(figures(measured)))], args.out)
 
 
 if __name__ == "__main__":

@@ -1,19 +1,37 @@
 """What the programs have in common at both ends: the rows asked for, and what is told."""
 
 import argparse
+import dataclasses
 import json
 import statistics
 import sys
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Literal
 
-NO_SLOWER = 1.05  # the bound of a ratio of two medians that should be equal: the rest is noise
+# The share by which two runs of one build may differ.
+AMOUNT_NOISE = 0.1  # memory, bytes, and a ratio of times that were measured in turn
+TIME_NOISE = 0.25  # a time on its own, because the machine's speed drifts
 
+Sign = Literal["≤", "≥"]
 Summary = dict[str, float]
-Goal = dict[str, Any]
-# Lines for people, and the goals that decide the exit status.
-Result = tuple[list[str], list[Goal]]
+
+
+@dataclasses.dataclass(frozen=True)
+class Figure:
+    """One row's result in one run of one build. benches/verdict judges it."""
+
+    name: str
+    value: float
+    goal: float | None = None
+    sign: Sign = "≤"  # "≥" if more is better
+    noise: float = AMOUNT_NOISE
+    slack: float = 0  # further noise in the value's unit, for a value that may be near zero
+    is_invariant: bool = False  # a missed goal is a fault, whatever the last release did
+
+
+# Details for people, and the figures.
+Result = tuple[list[str], list[Figure]]
 
 
 def arguments(*own: str) -> argparse.Namespace:
@@ -22,7 +40,6 @@ def arguments(*own: str) -> argparse.Namespace:
     for name in ("bin", "dir", "out", *own):
         parser.add_argument(f"--{name}", required=True)
     parser.add_argument("--rounds", type=int, required=True)
-    parser.add_argument("--beside")
     parser.add_argument("only", nargs="*")
     return parser.parse_args()
 
@@ -43,35 +60,38 @@ def summary(samples: Iterable[float]) -> Summary:
     }
 
 
-def goal(text: str, reached: float, sign: str, bound: float, key: str = "reached") -> Goal:
-    """One goal: what it says, what was reached, the bound, and if it holds."""
-    holds = {"≤": reached <= bound, "≥": reached >= bound, "<": reached < bound}[sign]
-    return {"goal": text, key: reached, "bound": f"{sign} {bound:g}", "pass": holds}
+def duration(name: str, value: float, goal: float | None = None, slack: float = 0) -> Figure:
+    return Figure(name, value, goal, noise=TIME_NOISE, slack=slack)
 
 
-def ratio_of(row: str, samples: dict[str, list[float]], bound: tuple[str, float]) -> Result:
+def ratio_of(
+    row: str, samples: dict[str, list[float]], goal: float | None, sign: Sign = "≤"
+) -> Result:
     """The ratio is the median of each round's own, because the machine's speed drifts."""
     ratios = sorted(own / peer for own, peer in zip(*samples.values(), strict=True))
     ratio = statistics.median(ratios)
     medians = "  ".join(f"{one:<7} {statistics.median(samples[one]):8.1f}" for one in samples)
-    line = (
-        f"{row:<28} {medians}  {ratio:.2f} "
-        f"({ratios[0]:.2f} to {ratios[-1]:.2f}; goal {bound[0]} {bound[1]:.2f})"
-    )
+    line = f"{row:<28} {medians}  {ratio:.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})"
     print(f"measured: {row}", file=sys.stderr)
-    return [line], [goal(f"{row}: {' ÷ '.join(samples)}", ratio, *bound)]
+    return [line], [Figure(f"{row}: {' ÷ '.join(samples)}", ratio, goal, sign)]
 
 
-def publish(text: str, out: str, path: str | Path, told: object) -> None:
-    """Prints the text and writes it to `out`, and what it was made of to `path`."""
-    Path(path).write_text(json.dumps(told, indent=1, ensure_ascii=False), encoding="utf-8")
-    Path(out).write_text(text, encoding="utf-8")
-    print(text, end="")
+def growth_of(row: str, samples: dict[str, list[float]], most_growth: float) -> Result:
+    """The times of a large case and of a small one, in that order. Their ratio only sets the goal:
+    it would not show that both got slower, and would take a faster small case for a loss."""
+    lines, _ = ratio_of(row, samples, most_growth)
+    large, small = (duration(f"{row}: {one}", statistics.median(samples[one])) for one in samples)
+    return lines, [dataclasses.replace(large, goal=small.value * most_growth), small]
 
 
-def conclude(results: Sequence[Result], out: str, path: str) -> None:
-    """Publishes the results, and ends the program with status 1 if a goal is missed."""
-    text = "".join(f"{line}\n" for lines, _ in results for line in lines)
-    reached = [one for _, goals in results for one in goals]
-    publish(text, out, path, reached)
-    sys.exit(not all(one["pass"] for one in reached))
+def write_results(results: Sequence[Result], path: str) -> None:
+    told = {
+        "lines": [line for lines, _ in results for line in lines],
+        "figures": [dataclasses.asdict(one) for _, figures in results for one in figures],
+    }
+    Path(path).write_text(json.dumps(told), encoding="utf-8")
+
+
+def read_results(path: Path) -> Result:
+    told = json.loads(path.read_text(encoding="utf-8"))
+    return told["lines"], [Figure(**one) for one in told["figures"]]

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 sys.path.insert(1, f"{sys.path[0]}/../attach")
-from report import arguments, asked, goal, publish, summary
+from report import arguments, asked, duration, summary, write_results
 
 BOUND = 2  # seconds that netpipe may add
 PLAIN = "without netpipe"
@@ -65,16 +65,14 @@ def main() -> None:
     lines = [f"{'median, s':<16} {'boot':>8} {'shutdown':>8}"]
     for row, own in told.items():
         lines.append(f"{row:<16} {own['boot']['median']:8.2f} {own['shutdown']['median']:8.2f}")
-    goals = [
-        goal(f"{what} {row}", one["median"] - told[PLAIN][what]["median"], "≤", BOUND)
+    plain = {what: one["median"] for what, one in told[PLAIN].items()}
+    # The difference of two long times has their noise.
+    figures = [
+        duration(f"{what} {row}, s more", one["median"] - plain[what], BOUND, plain[what] / 10)
         for row in rows[1:]
         for what, one in told[row].items()
     ]
-    for one in goals:
-        verdict = "pass" if one["pass"] else "FAIL"
-        lines.append(f"{verdict}  {one['goal']}: {one['reached']:+.2f} s ({one['bound']})")
-    text = "\n".join(lines) + "\n"
-    publish(text, args.out, f"{args.dir}/boot.json", {"rows": told, "goals": goals})
+    write_results([(lines, figures)], args.out)
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ sys.path.insert(2, f"{sys.path[0]}/../fabric")
 from agent import field
 from hosts import PATIENCE
 from machines import Machine, machine
-from report import Result, arguments, conclude, goal, ratio_of
+from report import Figure, Result, arguments, duration, growth_of, write_results
 from run import Engine, enter, fail, in_turn, sh
 
 SLOWEST_NAME = 1000  # ms
@@ -23,6 +23,7 @@ LARGEST = 80  # MB
 DEAREST_START = 1.3  # times that among a tenth of the containers
 REPLICAS = 4
 QUIET = 1.5  # seconds: the agent's last work for a start comes a second after it
+ANSWER_TIMEOUT = 0.1  # seconds that a lost question adds to a wait
 UNITS = {"agent": "netpipe-agent", "DNS server": "netpipe-dns"}
 # For the address of the service `s0`, which Docker's own server does not know.
 QUESTION = b"np\1\0\0\1\0\0\0\0\0\0\2s0\0\0\1\0\1"
@@ -94,8 +95,10 @@ class Crowd:
         samples = [[*map(self.cost_of, commands)] for _ in range(rounds)]
         spent = statistics.median(own for own, _ in samples)
         ratio = statistics.median(own / peer for own, peer in samples)
-        lines, goals = at_most("status, ms of a processor", spent, DEAREST_STATUS)
-        return [*lines, f"  {ratio:.2f} times Docker's client for `docker inspect` of all"], goals
+        return [], [
+            duration("status, ms of a processor", spent, DEAREST_STATUS),
+            Figure("status ÷ Docker's client for `docker inspect` of all", ratio),
+        ]
 
     def wait_for_name(self, pid: str) -> float:
         """The ms until the container with this process has the right answer."""
@@ -106,7 +109,7 @@ class Crowd:
             enter(home.fileno())
         begin = time.monotonic()
         with client:
-            client.settimeout(0.1)
+            client.settimeout(ANSWER_TIMEOUT)
             while time.monotonic() < begin + PATIENCE:
                 with contextlib.suppress(OSError):
                     client.sendto(QUESTION, ("127.0.0.11", 53))
@@ -128,7 +131,8 @@ class Crowd:
         longest += sum(map(self.wait_for_name, clients))
         self.pids = self.find_processes()
         self.settle()
-        return at_most(f"names after a restart of the {name}, ms", longest, SLOWEST_NAME)
+        row = f"names after a restart of the {name}, ms"
+        return [], [duration(row, longest, SLOWEST_NAME, slack=ANSWER_TIMEOUT * 1000)]
 
     def leftovers(self) -> list[object]:
         records = json.loads(self.where.run("netpipe list --json"))
@@ -143,13 +147,8 @@ class Crowd:
         while (left := self.leftovers()) and time.monotonic() < end:
             time.sleep(QUIET)
         self.settle()
-        lines, goals = at_most("left after removing all at once", len(left), 0)
-        return lines + [f"  {one}" for one in left[:10]], goals
-
-
-def at_most(row: str, reached: float, bound: float) -> Result:
-    print(f"measured: {row}", file=sys.stderr)
-    return [f"{row:<48} {reached:6.0f} (goal ≤ {bound})"], [goal(row, reached, "≤", bound)]
+        figure = Figure("left after removing all at once", len(left), 0, is_invariant=True)
+        return [f"left: {one}" for one in left[:10]], [figure]
 
 
 def main() -> None:
@@ -163,10 +162,10 @@ def main() -> None:
         many.settle()
         rows = {f"among {count}": many.cost_of_start, f"among {count // 10}": few.cost_of_start}
         samples = in_turn(args.rounds, rows)
-        results = [ratio_of("a start, ms of a processor", samples, ("≤", DEAREST_START))]
+        results = [growth_of("a start, ms of a processor", samples, DEAREST_START)]
         results += [many.status(args.rounds), *map(many.restart, UNITS), many.remove_all()]
-        results.append(at_most("peak memory of both, MB", many.peak, LARGEST))
-    conclude(results, args.out, f"{args.dir}/crowd.json")
+        results.append(([], [Figure("peak memory of both, MB", many.peak, LARGEST)]))
+    write_results(results, args.out)
 
 
 if __name__ == "__main__":

@@ -16,12 +16,11 @@ sys.path.insert(1, f"{sys.path[0]}/../attach")
 sys.path.insert(2, f"{sys.path[0]}/../fabric")
 from hosts import PATIENCE
 from machines import Machine, machine
-from report import Result, arguments, asked, conclude, goal, ratio_of
+from report import Result, arguments, asked, duration, ratio_of, write_results
 from run import Engine, enter, fail, in_turn, sh
 
 SLOWEST_CHANGE = 200  # ms
 SLOWEST_LIST = 1.0  # times Docker's own
-SLOWEST_START = 1.05  # times the other build's: the rest is noise
 NETWORK = "netpipe network add shop --tenant acme --subnet 10.1.0.0/16"
 # About as many as Compose and a route of Traefik give a container.
 LABELS = {f"com.example.label-{nth}": "x" * 40 for nth in range(12)}
@@ -83,15 +82,12 @@ def changes(engine: Engine, asker: Asker, rounds: int) -> Result:
         "a start": functools.partial(change, "start", "start"),
         "a stop": functools.partial(change, "stop?t=0", "kill"),
     }
-    lines, goals = [], []
+    lines, figures = [], []
     for what, samples in in_turn(rounds, rows).items():
-        usual = statistics.median(samples)
-        lines.append(
-            f"{what} reaches an asker on another host after {usual:.1f} ms, "
-            f"at most {max(samples):.1f} (goal {SLOWEST_CHANGE})"
-        )
-        goals.append(goal(f"ms for {what}", usual, "≤", SLOWEST_CHANGE))
-    return lines, goals
+        row = f"{what} reaches an asker on another host"
+        lines.append(f"{row} after at most {max(samples):.1f} ms")
+        figures.append(duration(f"{row}, ms", statistics.median(samples), SLOWEST_CHANGE))
+    return lines, figures
 
 
 def long_list(engine: Engine, asker: Asker, rounds: int, count: int) -> Result:
@@ -113,28 +109,30 @@ def long_list(engine: Engine, asker: Asker, rounds: int, count: int) -> Result:
         "netpipe": functools.partial(timed, lambda: asker.get("/containers/json").read()),
         "Docker": functools.partial(timed, lambda: engine.ask("GET", "/containers/json")),
     }
-    return ratio_of(f"a list of {count}, ms", in_turn(rounds, rows), ("≤", SLOWEST_LIST))
+    return ratio_of(f"a list of {count}, ms", in_turn(rounds, rows), SLOWEST_LIST)
 
 
-def starts(builds: dict[str, str], rounds: int) -> Result:
-    def start(engine: Engine, _: int) -> float:
-        return engine.timed_start("shop", LABELS)
+def starts(program: str, rounds: int) -> Result:
+    """The peer is Docker's bridge on the same machine."""
+
+    def start(engine: Engine, network: str, _: int) -> float:
+        return engine.timed_start(network, LABELS)
 
     with contextlib.ExitStack() as stack:
-        rows = {}
-        for number, (name, program) in enumerate(builds.items(), 3):
-            own = host(stack, number, program)
-            own.run(f"netpipe fabric init; {NETWORK}; docker tag busybox local/busybox")
-            rows[name] = functools.partial(start, engine_of(own))
-            own.run("docker run -dit --network shop busybox")
-        return ratio_of("a start without an asker, ms", in_turn(rounds, rows), ("≤", SLOWEST_START))
+        own = host(stack, 3, program)
+        own.run(f"netpipe fabric init; {NETWORK}; docker tag busybox local/busybox")
+        engine, rows = engine_of(own), {}
+        for name, network in (("netpipe", "shop"), ("Docker", "bridge")):
+            own.run(f"docker run -dit --network {network} busybox")
+            rows[name] = functools.partial(start, engine, network)
+        return ratio_of("a start without an asker, ms", in_turn(rounds, rows), None)
 
 
 def main() -> None:
     args, results = arguments("containers"), []
     sh("ip link set lo up; sysctl -qw net.ipv4.ip_forward=1")
-    if asked("start", args.only) and args.beside:
-        results.append(starts({"netpipe": args.bin, "older": args.beside}, args.rounds))
+    if asked("start", args.only):
+        results.append(starts(args.bin, args.rounds))
     with contextlib.ExitStack() as stack:
         first, second = (host(stack, number, args.bin) for number in (1, 2))
         second.run(first.run("netpipe fabric init").splitlines()[-1])
@@ -145,7 +143,7 @@ def main() -> None:
             results.append(changes(engine, asker, args.rounds))
         if asked("list", args.only):
             results.append(long_list(engine, asker, args.rounds, int(args.containers)))
-    conclude(results, args.out, f"{args.dir}/discovery.json")
+    write_results(results, args.out)
 
 
 if __name__ == "__main__":

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from agent import read_memory
 from hosts import Host, fabric, until
-from report import Result, goal
+from report import Figure, Result
 from run import sh
 
 MOST_BYTES = 4000  # from the store for a start on another host
@@ -95,14 +95,11 @@ def many(program: str, directory: Path, count: int) -> Result:
         other.netpipe("check")
         full = start_costs(starter, other, trace)
         memory = read_memory(other.agent.pid)
-    lines = [
-        f"{count} hosts: all reach all",
-        f"a start costs another host {few[0]:.0f} bytes and {few[1]:.0f} netlink messages; with "
-        f"{CONTAINERS} containers {full[0]:.0f} (goal {MOST_BYTES}) and {full[1]:.0f}",
-        f"the agent with {CONTAINERS} containers: {memory:.1f} MB (goal {MOST_MEMORY})",
-    ]
-    return lines, [
-        goal("bytes for a start on another host", max(few[0], full[0]), "≤", MOST_BYTES),
-        goal("netlink messages for it, full ÷ few", full[1] / few[1], "≤", 1),
-        goal("MB of the agent", memory, "≤", MOST_MEMORY),
+    size, messages = "a start costs another host, bytes", "the same, netlink messages"
+    return [f"{count} hosts: all reach all"], [
+        Figure(size, few[0], MOST_BYTES),
+        Figure(messages, few[1]),
+        Figure(f"with {CONTAINERS} containers: {size}", full[0], MOST_BYTES),
+        Figure(f"with {CONTAINERS} containers: {messages}", full[1], few[1]),
+        Figure(f"with {CONTAINERS} containers: the agent, MB", memory, MOST_MEMORY),
     ]

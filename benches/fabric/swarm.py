@@ -5,12 +5,11 @@ import functools
 import subprocess
 import time
 from collections import Counter
-from collections.abc import Callable
 from pathlib import Path
 
 from hosts import PATIENCE
 from machines import Machine, machine
-from report import Result, goal
+from report import Figure, Result, duration
 from run import fail, medians
 
 SLOWEST_START = 0.25  # times Swarm's
@@ -43,17 +42,17 @@ def first_answer(host: Machine, before: str, network: str) -> tuple[float, bool]
 
 
 class Site:
-    """Three machines with one build. The third joins and leaves. It has no other container, so each
+    """Of its three machines, the third joins and leaves. It has no other container, so each
     start makes the network on it too."""
 
-    def __init__(self, stack: contextlib.ExitStack, first: int, program: str) -> None:
+    def __init__(self, stack: contextlib.ExitStack, program: str) -> None:
         programs = [program, str(Path(program).with_name("netpipe-member"))]
-        h1, h2, h3 = (stack.enter_context(machine(first + nth, programs)) for nth in range(3))
+        h1, h2, h3 = (stack.enter_context(machine(nth, programs)) for nth in (1, 2, 3))
         self.first, self.second, self.newcomer = h1, h2, h3
-        h1.run(f"docker swarm init --advertise-addr 198.18.{first}.10")
+        h1.run("docker swarm init --advertise-addr 198.18.1.10")
         secret = h1.run("docker swarm join-token -q worker")
         self.joins = {
-            SWARM: f"docker swarm join --token {secret} 198.18.{first}.10:2377",
+            SWARM: f"docker swarm join --token {secret} 198.18.1.10:2377",
             OWN: h1.run("netpipe fabric init --port 4790").splitlines()[-1],
         }
         self.lost: Counter[tuple[str, str]] = Counter()
@@ -91,35 +90,25 @@ class Site:
         return spent
 
 
-def medians_of(
-    sites: dict[str, Site], rounds: int, measure: Callable[[Site, str, int], float]
-) -> dict[str, float]:
-    rows = {"Swarm": functools.partial(measure, sites["netpipe"], SWARM)}
-    rows |= {build: functools.partial(measure, site, OWN) for build, site in sites.items()}
-    return dict(zip(rows, medians(rounds, rows), strict=True))
-
-
-def beside_swarm(program: str, older: str | None, rounds: int) -> Result:
+def beside_swarm(program: str, rounds: int) -> Result:
     with contextlib.ExitStack() as stack:
-        sites = {"netpipe": Site(stack, 1, program)}
-        if older:
-            sites["older"] = Site(stack, 4, older)
-        join = medians_of(sites, rounds, Site.joined)
-        for site in sites.values():
-            site.stay()
-        start = medians_of(sites, rounds, Site.started)
-    lines, goals, lost = [], [], sites["netpipe"].lost
-    for what, times, bound in (("run", start, SLOWEST_START), ("join", join, SLOWEST_JOIN)):
-        swarm = times.pop("Swarm")
-        builds = "; ".join(f"{name} {ms:.0f} ms: {ms / swarm:.2f}" for name, ms in times.items())
+        site = Site(stack, program)
+        join = medians(rounds, {one: functools.partial(site.joined, one) for one in (SWARM, OWN)})
+        site.stay()
+        start = medians(rounds, {one: functools.partial(site.started, one) for one in (SWARM, OWN)})
+    lines, figures = [], []
+    for what, (swarm, own), share in (("run", start, SLOWEST_START), ("join", join, SLOWEST_JOIN)):
+        row = f"from `{what}` to another host's first answer"
         lines.append(
-            f"from `{what}` to another host's first answer (goal {bound}): "
-            f"Swarm {swarm:.0f} ms; {builds}"
+            f"{row}: netpipe {own:.0f} ms, Swarm {swarm:.0f} ms: {own / swarm:.2f}; "
+            f"Swarm lost the first packet in {site.lost[what, SWARM]} of {rounds} rounds"
         )
-        ratio = times["netpipe"] / swarm
-        goals.append(goal(f"first answer after {what} ÷ Swarm's", ratio, "≤", bound))
-        # Swarm's median has a second more if it loses most of them, and so has two usual values.
-        counts = f"Swarm {lost[what, SWARM]}, netpipe {lost[what, OWN]}"
-        lines.append(f"  first packets lost in {rounds} rounds: {counts}")
-        goals.append(goal(f"first packets lost after {what}", lost[what, OWN], "≤", 0))
-    return lines, goals
+        # Swarm's median has a second more if it loses most first packets. With these two usual
+        # values it can set the goal, but a ratio to it cannot be compared between runs.
+        figures += [
+            duration(f"{row}, ms", own, swarm * share),
+            Figure(
+                f"first packets lost after `{what}`", site.lost[what, OWN], 0, is_invariant=True
+            ),
+        ]
+    return lines, figures

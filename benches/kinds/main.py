@@ -1,7 +1,6 @@
 """Each kind of link made by netpipe and by hand, in turn, and what it carries then. See
 scripts/bench."""
 
-import argparse
 import json
 import os
 import shutil
@@ -9,14 +8,14 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable
-from pathlib import Path
 
 sys.path.insert(1, f"{sys.path[0]}/../attach")
 from made import ROWS, Row
-from report import asked, summary
+from report import TIME_NOISE, Figure, arguments, asked, summary, write_results
 from run import fail, timed
 
 NAMESPACES = ("c", "far", "peer")
+SECONDS = 1  # of each transfer
 Samples = dict[str, list[float]]
 
 
@@ -116,19 +115,12 @@ def measure(scene: Scene, rounds: int, seconds: float) -> tuple[Samples, Samples
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--bin", required=True)
-    parser.add_argument("--rounds", type=int, required=True)
-    parser.add_argument("--seconds", type=float, default=1)
-    parser.add_argument("--out", required=True)
-    parser.add_argument("only", nargs="*")
-    args = parser.parse_args()
+    args = arguments()
     head = (
         f"{'kernel ' + os.uname().release:20} {'netpipe ms':>10} {'by hand ms':>10} {'times':>6}"
         f" {'Gbit/s':>8} {'by hand':>8} {'ratio':>6}"
     )
-    lines = [head]
-    print(head, flush=True)
+    lines, figures = [head], []
     for row in ROWS:
         if not asked(row.name, args.only):
             continue
@@ -137,17 +129,20 @@ def main() -> None:
             if not scene.can():
                 line = f"{row.name:20} the kernel has none"
             else:
-                ms, rates = measure(scene, args.rounds, args.seconds)
+                ms, rates = measure(scene, args.rounds, SECONDS)
                 own, hand = (summary(ms[way])["median"] for way in ("netpipe", "hand"))
                 line = f"{row.name:20} {own:10.2f} {hand:10.2f} {hand / own:6.2f}"
+                figures.append(Figure(f"{row.name}: time ÷ that by hand", own / hand))
                 if rates["hand"]:
                     carried, other = (summary(rates[way])["median"] for way in ("netpipe", "hand"))
                     line += f" {carried:8.2f} {other:8.2f} {carried / other:6.2f}"
+                    name = f"{row.name}: rate ÷ that by hand"
+                    figures.append(Figure(name, carried / other, sign="≥", noise=TIME_NOISE))
         finally:
             scene.close()
         lines.append(line)
-        print(line, flush=True)
-    Path(args.out).write_text("\n".join(lines) + "\n")
+        print(f"measured: {row.name}", file=sys.stderr)
+    write_results([(lines, figures)], args.out)
 
 
 if __name__ == "__main__":

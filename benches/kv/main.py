@@ -2,17 +2,16 @@
 
 import argparse
 import json
-import os
 import re
 import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 
 sys.path.insert(1, f"{sys.path[0]}/../attach")
-from report import Goal, asked, goal, publish
+from report import TIME_NOISE, Figure, Sign, arguments, asked, duration, write_results
 from run import fail
 from servers import Cluster
 
@@ -26,47 +25,33 @@ ROWS = [  # name, load, clients, at three members too
     ("linearizable get, 1 client", "get", 1, False),
     ("linearizable get, 64 clients", "get", 64, True),
 ]
-GOALS = [  # row, what of it, at most or at least, bound of netpipe ÷ etcd
-    ("put, 1 client", "p50", "≤", 0.65),
-    ("put, 64 clients", "rate", "≥", 1.5),
-    ("put, 64 clients", "p99", "≤", 1),
-    ("put, 64 clients", "cpu", "≤", 0.6),
-    ("put, 256 clients", "rate", "≥", 1.3),
-    ("put, 256 clients", "p99", "≤", 1),
-    ("serializable get, 1 client", "p50", "≤", 0.7),
-    ("serializable get, 64 clients", "rate", "≥", 1.7),
-    ("linearizable get, 1 client", "p50", "≤", 0.7),
-    ("linearizable get, 64 clients", "rate", "≥", 1.7),
-    ("1000 watchers", "p99", "<", 1),
-    ("100,000 keys", "rss", "<", 0.5),
-    ("cold start to first put", "ms", "<", 1),
-    ("three members to first put", "ms", "≤", 1),
-    ("killed leader to next put", "ms", "≤", 1),
-    ("defragmentation of 100 MB", "ms", "≤", 1),
-    ("defragmentation of 100 MB", "size", "≤", 1.1),
-    ("put, 1 client: time that a proxy adds", "p50", "≤", 0.5),
-    ("get, 1 client: time that a proxy adds", "p50", "≤", 0.5),
-    ("get, 64 clients: time that a proxy adds", "p50", "≤", 0.5),
-    ("put, 64 clients, three members", "rate", "≥", 1.5),
-    ("put, 64 clients, three members", "p99", "≤", 1),
-    ("put, 256 clients, three members", "rate", "≥", 1.5),
-    ("put, 256 clients, three members", "p99", "≤", 1),
-]
-
-
-def arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--load", required=True, help="benches/kv/main.rs, built")
-    parser.add_argument("--netpipe", default="")
-    parser.add_argument("--etcd", required=True)
-    parser.add_argument("--floor", required=True)
-    parser.add_argument("--dir", required=True)
-    parser.add_argument("--rounds", type=int, required=True)
-    parser.add_argument("--seconds", type=float, required=True)
-    parser.add_argument("--revisions", type=int, required=True)
-    parser.add_argument("--out", required=True)
-    parser.add_argument("only", nargs="*")
-    return parser.parse_args()
+GOALS = {  # of netpipe ÷ etcd, by row and what of it: at least for a rate, otherwise at most
+    ("put, 1 client", "p50"): 0.65,
+    ("put, 64 clients", "rate"): 1.5,
+    ("put, 64 clients", "p99"): 1,
+    ("put, 64 clients", "cpu"): 0.6,
+    ("put, 256 clients", "rate"): 1.3,
+    ("put, 256 clients", "p99"): 1,
+    ("serializable get, 1 client", "p50"): 0.7,
+    ("serializable get, 64 clients", "rate"): 1.7,
+    ("linearizable get, 1 client", "p50"): 0.7,
+    ("linearizable get, 64 clients", "rate"): 1.7,
+    ("1000 watchers", "p99"): 1,
+    ("100,000 keys", "rss"): 0.5,
+    ("cold start to first put", "ms"): 1,
+    ("three members to first put", "ms"): 1,
+    ("killed leader to next put", "ms"): 1,
+    ("defragmentation of 100 MB", "ms"): 1,
+    ("defragmentation of 100 MB", "size"): 1.1,
+    ("put, 1 client: time that a proxy adds", "p50"): 0.5,
+    ("get, 1 client: time that a proxy adds", "p50"): 0.5,
+    ("get, 64 clients: time that a proxy adds", "p50"): 0.5,
+    ("put, 64 clients, three members", "rate"): 1.5,
+    ("put, 64 clients, three members", "p99"): 1,
+    ("put, 256 clients, three members", "rate"): 1.5,
+    ("put, 256 clients, three members", "p99"): 1,
+}
+SLOWEST_RESTART = 5000  # ms
 
 
 class Bench:
@@ -75,9 +60,11 @@ class Bench:
     def __init__(self, args: argparse.Namespace) -> None:
         self.args = args
         self.rows: dict[str, dict[str, dict[str, list[float]]]] = {}
-        self.servers = {"etcd": [args.etcd, "--log-level", "error"]}
-        if args.netpipe:
-            self.servers["netpipe"] = [args.netpipe, "kv", "serve"]
+        self.seconds, self.revisions = float(args.seconds), int(args.revisions)
+        self.servers = {
+            "etcd": [args.etcd, "--log-level", "error"],
+            "netpipe": [args.bin, "kv", "serve"],
+        }
 
     def wanted(self, row: str) -> bool:
         """Whether the row was asked for."""
@@ -111,13 +98,13 @@ class Bench:
             self.load("fill", cluster.urls, 10_000, 10_000)  # what is got has to be there
             for name, load, clients, _ in rows:
                 before = cluster.cpu()
-                told = self.load(load, cluster.urls, clients, self.args.seconds)
+                told = self.load(load, cluster.urls, clients, self.seconds)
                 # The load counts nine tenths of its time.
                 cpu = (cluster.cpu() - before) * 0.9 / told["count"] * 1e6
                 timing = {what: told[what] for what in ("rate", "p50", "p99")}
                 self.note(name + suffix, server, **timing, cpu=cpu)
             if self.wanted(watch):
-                told = self.load("watch", cluster.urls, 1000, self.args.seconds)
+                told = self.load("watch", cluster.urls, 1000, self.seconds)
                 self.note(watch, server, rate=told["rate"], p50=told["p50"], p99=told["p99"])
             cluster.alive()
 
@@ -177,9 +164,10 @@ class Bench:
             members = cluster.urls.replace("http://", "")
             # A lone client asks the first one: beside a follower, a proxy would seem to add less.
             direct = ",".join(sorted(cluster.urls.split(","), key=cluster.leads, reverse=True))
-            ways = {"etcd": [self.args.etcd, "grpc-proxy", "start"]}
-            if self.args.netpipe:
-                ways["netpipe"] = [self.args.netpipe, "kv", "proxy"]
+            ways = {
+                "etcd": [self.args.etcd, "grpc-proxy", "start"],
+                "netpipe": [self.args.bin, "kv", "proxy"],
+            }
             for server, words in ways.items():
                 with cluster.proxy([*words, "--endpoints", members]) as url:
                     for (load, clients), row in rows.items():
@@ -187,7 +175,7 @@ class Bench:
                         spent = []
                         for _ in range(3):
                             times = [
-                                self.load(load, way, clients, self.args.seconds / 2)["p50"]
+                                self.load(load, way, clients, self.seconds / 2)["p50"]
                                 for way in (direct, url)
                             ]
                             spent.append(times[1] - times[0])
@@ -195,12 +183,12 @@ class Bench:
 
     def restart(self, server: str, words: list[str]) -> None:
         """A start with many revisions behind it."""
-        row = f"restart with {self.args.revisions:,} revisions"
+        row = f"restart with {self.revisions:,} revisions"
         if not self.wanted(row):
             return
         with Cluster(server, words, self.args.dir) as cluster:
             cluster.since_start(self.args.load)
-            self.load("fill", cluster.urls, self.args.revisions, 1000)
+            self.load("fill", cluster.urls, self.revisions, 1000)
             cluster.stop()
             self.note(row, server, ms=cluster.since_start(self.args.load))
 
@@ -251,18 +239,27 @@ class Bench:
         }
 
 
-def goals(measured: Measured, revisions: int) -> Iterator[Goal]:
-    """What became of those goals whose rows were measured."""
-    for row, what, sign, bound in GOALS:
-        said = measured.get(row, {})
-        if {"netpipe", "etcd"} <= said.keys():
-            ratio = said["netpipe"][what] / said["etcd"][what]
-            yield goal(f"{row}: {what}, ÷ etcd's", ratio, sign, bound)
-    restart = f"restart with {revisions:,} revisions"
-    if again := measured.get(restart, {}).get("netpipe"):
-        yield goal(f"{restart}, s", again["ms"] / 1000, "<", 5)
-    if local := measured.get("local reservation", {}).get("netpipe"):
-        yield goal("local reservation: fsyncs", local["fsyncs"], "≤", 1)
+def figures(measured: Measured) -> Iterator[Figure]:
+    for row, servers in measured.items():
+        if "etcd" not in servers:
+            # The library in the client program makes these, so their time is not that of `--bin`.
+            yield Figure(f"{row}: fsyncs", servers["netpipe"]["fsyncs"], 1, is_invariant=True)
+            continue
+        for what, own in servers["netpipe"].items():
+            name, peer = f"{row}: {UNITS[what]}", servers["etcd"][what]
+            share = GOALS.get((row, what))
+            goal = share and share * peer
+            if what == "ms":
+                # etcd's starts and elections take a random time, and so would a ratio to them.
+                yield duration(name, own, SLOWEST_RESTART if row.startswith("restart") else goal)
+            elif what in ("rss", "size"):
+                yield Figure(name, own, goal)
+            elif "proxy" in row:
+                # A difference of two times may be near zero, or below it.
+                yield duration(name, own, goal, slack=abs(peer) * TIME_NOISE)
+            else:
+                sign: Sign = "≥" if what == "rate" else "≤"
+                yield Figure(f"{name} ÷ etcd's", own / peer, share, sign, TIME_NOISE)
 
 
 UNITS = {
@@ -277,7 +274,7 @@ UNITS = {
 }
 
 
-def table(measured: Measured, reached: Sequence[Goal]) -> str:
+def table(measured: Measured) -> list[str]:
     """The results for people."""
     lines = [f"{'medians of the rounds':44} {'':8} {'netpipe':>10} {'etcd':>10} {'ratio':>6}"]
     for row, servers in measured.items():
@@ -291,32 +288,13 @@ def table(measured: Measured, reached: Sequence[Goal]) -> str:
             lines.append(
                 f"{name:44} {UNITS[what]:8} {shown[0]:>10} {shown[1]:>10} {ratio}".rstrip()
             )
-    if reached:
-        lines += ["", f"{'goal':62} {'reached':>8}  bound"]
-    for said in reached:
-        verdict = "pass" if said["pass"] else "FAIL"
-        lines.append(f"{said['goal']:62} {said['reached']:8.2f}  {said['bound']:7} {verdict}")
-    return "\n".join(lines) + "\n"
+    return lines
 
 
 def main() -> None:
-    args = arguments()
-    bench = Bench(args)
-    begin = time.monotonic()
-    measured = bench.run()
-    reached = list(goals(measured, args.revisions))
-    text = table(measured, reached)
-    if not args.netpipe:
-        text += "this netpipe has no `kv serve`: etcd alone was measured\n"
-    told = {
-        "kernel": os.uname().release,
-        "cpus": os.cpu_count(),
-        "rounds": args.rounds,
-        "seconds": time.monotonic() - begin,
-        "measured": measured,
-        "goals": reached,
-    }
-    publish(text, args.out, Path(args.out).with_name("kv.json"), told)
+    args = arguments("load", "etcd", "floor", "seconds", "revisions")
+    measured = Bench(args).run()
+    write_results([(table(measured), list(figures(measured)))], args.out)
 
 
 if __name__ == "__main__":

@@ -17,6 +17,7 @@ from run import sh
 
 ONE_HOST, BETWEEN, PORT, OUTBOUND = "one host", "between hosts", "published port", "outbound"
 BRIDGE = "attached bridge"
+OWN = "netpipe"  # the label of its plain path, with which its other labels begin
 FAMILIES = ("IPv4", "IPv6")
 NETWORKS, CONTAINERS = 10, 3  # that a populated host has more, and the containers of each
 TEN_NAMES = "80 from " + " ".join([*(f"other{nth}" for nth in range(9)), "guarded-client"])
@@ -148,42 +149,42 @@ class Lab:
         ipv4 = far.addresses[0]
         self.ways[number] = [Way(BETWEEN, "Swarm, IPv4", client, far, (ipv4, ipv4))]
 
-    def netpipe(self, number: int, program: str, build: str) -> None:
+    def netpipe(self, number: int, program: str) -> None:
         host = self.boot(number, program)
         host.run("netpipe setup")
         for nth, name in enumerate(("shop", "twin", "guarded", "balanced", "admin"), 1):
             host.add_tenant(name, nth)
         self.single.append((host, host.add_tenant))
-        ways = host.plain_ways("shop", build, 8080)
-        ways += host.plain_ways("twin", f"{build}, a twin", 8081, build)
+        ways = host.plain_ways("shop", OWN, 8080)
+        ways += host.plain_ways("twin", f"{OWN}, a twin", 8081, OWN)
         client = host.start("guarded", "client")
         near = host.start("guarded", "near", f"-l 'netpipe.in={TEN_NAMES}'")
-        ways.append(Way(ONE_HOST, f"{build}, a list", client, near, near.addresses, base=build))
+        ways.append(Way(ONE_HOST, f"{OWN}, a list", client, near, near.addresses, base=OWN))
         host.run(f"""! docker run --rm --network guarded busybox \
             ping -c 1 -W 1 {near.addresses[0]}""")
         client = host.start("balanced", "client")
         near = host.start("balanced", "near", "-l netpipe.service=api")
         address = host.service("api")
-        ways.append(Way(ONE_HOST, f"{build}, a service", client, near, address, base=build))
+        ways.append(Way(ONE_HOST, f"{OWN}, a service", client, near, address, base=OWN))
         # These containers keep Docker's NAT rules for DNS, and so track their connections.
         client, near = (host.start("admin", it, "--cap-add NET_ADMIN") for it in ("client", "near"))
-        ways.append(Way(ONE_HOST, f"{build}, NET_ADMIN", client, near, near.addresses, base=build))
+        ways.append(Way(ONE_HOST, f"{OWN}, NET_ADMIN", client, near, near.addresses, base=OWN))
         self.ways[number] = ways
 
-    def fabric(self, number: int, program: str, build: str) -> None:
+    def fabric(self, number: int, program: str) -> None:
         first, second = self.boot(number, program), self.boot(number + 1, program)
         second.run(
             first.run(f"netpipe fabric init --advertise {first.addresses[0]}").splitlines()[-1]
         )
         ways = []
-        for nth, (name, label) in enumerate([("wide", build), ("guarded", f"{build}, a list")], 1):
+        for nth, (name, label) in enumerate([("wide", OWN), ("guarded", f"{OWN}, a list")], 1):
             first.add_tenant(name, nth)
-            has_list = label != build
+            has_list = label != OWN
             options = f"-l 'netpipe.in={TEN_NAMES}'" if has_list else ""
             client, far = first.start(name, "client", options), second.start(name, "far", options)
-            ways.append(Way(BETWEEN, label, client, far, far.addresses, base=build * has_list))
+            ways.append(Way(BETWEEN, label, client, far, far.addresses, base=OWN * has_list))
         first.add_tenant("shop", 3)
-        self.ways[number] = ways + first.plain_ways("shop", f"{build} in a fabric", 8080)
+        self.ways[number] = ways + first.plain_ways("shop", f"{OWN} in a fabric", 8080)
 
     def row(self, name: str) -> list[Way]:
         """The peer comes first."""
@@ -202,7 +203,7 @@ class Lab:
 
 
 @contextlib.contextmanager
-def lab(program: str, older: str | None, rows: Collection[str]) -> Iterator[Lab]:
+def lab(program: str, rows: Collection[str]) -> Iterator[Lab]:
     """Boots the machines for these rows."""
     sh(f"""ip link set lo up; sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1
         ip address add {OUTSIDE.addresses[0]} dev lo
@@ -214,9 +215,7 @@ def lab(program: str, older: str | None, rows: Collection[str]) -> Iterator[Lab]
             jobs.append(partial(made.bridges, 10, program))
         if BETWEEN in rows:
             jobs.append(partial(made.swarm, 2))
-        for number, build, path in ((4, "netpipe", program), (7, "older", older)):
-            if path and any(row != BRIDGE for row in rows):
-                jobs.append(partial(made.netpipe, number, path, build))
-                jobs.append(partial(made.fabric, number + 1, path, build))
+        if any(row != BRIDGE for row in rows):
+            jobs += [partial(made.netpipe, 4, program), partial(made.fabric, 5, program)]
         together(*jobs)
         yield made

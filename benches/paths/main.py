@@ -7,23 +7,26 @@ import sys
 sys.path.insert(1, f"{sys.path[0]}/../attach")
 sys.path.insert(2, f"{sys.path[0]}/../fabric")
 from lab import BETWEEN, BRIDGE, FAMILIES, ONE_HOST, OUTBOUND, PORT, Way, lab
-from report import Result, arguments, asked, conclude, goal
+from report import Result, arguments, asked, write_results
 from run import fail, sh
-from table import LEGEND, Costs, rate, table
+from table import LEGEND, Costs, figures, table
 
 MODES = ("kept", "new", "bulk")
 EMPTY, POPULATED = "empty", "populated"
-# For kept connections over IPv4: of the peer's rate, or of the plain path's if the path has one.
-LEAST = {
-    (EMPTY, ONE_HOST, "netpipe"): 0.88,
-    (EMPTY, ONE_HOST, "netpipe, a list"): 0.97,
-    (EMPTY, ONE_HOST, "netpipe, a service"): 0.97,
-    (EMPTY, BRIDGE, "netpipe, port security"): 0.90,
-    (EMPTY, BETWEEN, "netpipe"): 0.85,
-    (EMPTY, PORT, "netpipe"): 0.86,
-    (EMPTY, OUTBOUND, "netpipe"): 0.86,
-    (POPULATED, PORT, "netpipe"): 1.0,
-    (POPULATED, OUTBOUND, "netpipe"): 1.0,
+# For kept connections: of the peer's rate, or of the plain path's if the path has one.
+GOALS = {
+    (ONE_HOST, "IPv4", EMPTY): {
+        "netpipe": 0.88,
+        "netpipe, a list": 0.97,
+        "netpipe, a service": 0.97,
+    },
+    (ONE_HOST, "IPv6", EMPTY): {"netpipe": 0.85},
+    (BRIDGE, "IPv4", EMPTY): {"netpipe, port security": 0.90},
+    (BETWEEN, "IPv4", EMPTY): {"netpipe": 0.85},
+    (PORT, "IPv4", EMPTY): {"netpipe": 0.86},
+    (OUTBOUND, "IPv4", EMPTY): {"netpipe": 0.86},
+    (PORT, "IPv4", POPULATED): {"netpipe": 1.0},
+    (OUTBOUND, "IPv4", POPULATED): {"netpipe": 1.0},
 }
 
 
@@ -44,14 +47,13 @@ def measure(program: str, ways: list[Way], state: str, family: int, rounds: int)
     row = ways[0].row
     title = f"{row}, {FAMILIES[family]}, {state}"
     columns = {mode: exchanges(program, ways, family, mode, rounds) for mode in MODES}
-    goals = [
-        goal(f"{title}: {way.label}", rate(columns["kept"], way, way.base), "≥", least)
-        for way in ways
-        if family == 0 and (least := LEAST.get((state, row, way.label)))
-    ]
+    goals = {"kept": GOALS.get((row, FAMILIES[family], state), {})}
     print(f"measured: {title}", file=sys.stderr)
-    missed = [f"  missed: {it['goal']} {it['bound']}" for it in goals if not it["pass"]]
-    return [*table(title, columns), *missed], goals
+    return table(title, columns), [
+        figure
+        for mode, costs in columns.items()
+        for figure in figures(f"{title}, {mode}", costs, goals.get(mode, {}))
+    ]
 
 
 def main() -> None:
@@ -70,13 +72,13 @@ def main() -> None:
         for family in (0, 1)
         if asked(f"{name}, {FAMILIES[family]}, {state}", args.only)
     ]
-    with lab(args.bin, args.beside, {name for _, name, _ in chosen}) as made:
+    with lab(args.bin, {name for _, name, _ in chosen}) as made:
         for state in rows:
             wanted = [(made.row(name), family) for of, name, family in chosen if of == state]
             if wanted and state == POPULATED:
                 made.populate()
             results += [measure(program, ways, state, family, rounds) for ways, family in wanted]
-    conclude(results, args.out, f"{args.dir}/paths.json")
+    write_results(results, args.out)
 
 
 if __name__ == "__main__":

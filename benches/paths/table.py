@@ -2,9 +2,12 @@
 
 import operator
 import statistics
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from lab import Way
+from report import Figure
+
+NOISE = 0.03  # twice the difference between twins
 
 # The microseconds that each path has cost in each round.
 Costs = Mapping[Way, Sequence[float]]
@@ -37,6 +40,19 @@ def table(title: str, columns: Mapping[str, Costs]) -> list[str]:
     for way in next(iter(columns.values())):
         lines.append(f"  {way.label:<32}" + "".join(cell(one, way) for one in columns.values()))
     return [line.rstrip() for line in lines]
+
+
+def figures(title: str, costs: Costs, goals: Mapping[str, float]) -> Iterator[Figure]:
+    """Each path's rate divided by the peer's. `goals` are by label, and are shares of the plain
+    path's rate for a path that has one."""
+    _, *ways = costs
+    rates = {way.label: rate(costs, way) for way in ways}
+    for way in ways:
+        goal = goals.get(way.label)
+        if goal and way.base:
+            goal *= rates[way.base]
+        if not way.label.endswith("a twin"):
+            yield Figure(f"{title}: {way.label}", rates[way.label], goal, "≥", NOISE)
 
 
 LEGEND = [

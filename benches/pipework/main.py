@@ -6,11 +6,11 @@ import subprocess
 import sys
 
 sys.path.insert(1, f"{sys.path[0]}/../attach")
-from report import arguments, publish, summary
+from report import Figure, arguments, summary, write_results
 from rows import BRIDGE, Bench
 from run import in_turn
 
-BOUND = 100
+LEAST_SPEED = 100  # times the script's
 
 
 def quiet(*argv: str) -> None:
@@ -71,13 +71,8 @@ def main() -> None:
         f"{row['n']} rounds)"
         for name, row in measured.items()
     ]
-    kept = script / own >= BOUND
-    lines.append(
-        f"{script / own:.0f} times as fast, the script {arping} arping; "
-        f"goal {BOUND}: {'reached' if kept else 'NOT reached'}"
-    )
-    publish("\n".join(lines) + "\n", args.out, f"{args.dir}/pipework.json", measured)
-    sys.exit(not kept)
+    name = f"the script {arping} arping ÷ netpipe"
+    write_results([(lines, [Figure(name, script / own, LEAST_SPEED, "≥")])], args.out)
 
 
 if __name__ == "__main__":

@@ -13,9 +13,9 @@ sys.path.insert(1, f"{sys.path[0]}/../attach")
 sys.path.insert(2, f"{sys.path[0]}/../fabric")
 sys.path.insert(3, f"{sys.path[0]}/../paths")
 from lab import BETWEEN, ONE_HOST, OUTBOUND, PORT, End, Way, lab
-from report import Result, arguments, asked, conclude, ratio_of
+from report import Result, arguments, asked, ratio_of, write_results
 from run import fail, in_turn, sh
-from table import LEGEND, Costs, table
+from table import LEGEND, Costs, figures, table
 
 CONNECTIONS = {"kept": [], "new": ["-H", "Connection: close"]}
 RETRIES = ["--retry", "20", "--retry-delay", "1", "--retry-connrefused"]
@@ -85,7 +85,12 @@ def requests(root: str, ways: list[Way], rounds: int) -> Result:
             each_round = [at_once(root, servers, header) for _ in range(rounds)]
             columns[kind] = dict(zip(ways, zip(*each_round, strict=True), strict=True))
     print(f"measured: {ways[0].row}", file=sys.stderr)
-    return table(f"nginx, {ways[0].row}", columns), []
+    title = f"nginx, {ways[0].row}"
+    return table(title, columns), [
+        figure
+        for kind, costs in columns.items()
+        for figure in figures(f"{title}, {kind}", costs, {})
+    ]
 
 
 def queries(root: str, way: Way, _: int) -> float:
@@ -100,7 +105,7 @@ def queries(root: str, way: Way, _: int) -> float:
 def lookups(root: str, ways: list[Way], rounds: int) -> Result:
     peer, own = ways[:2]
     rates = in_turn(rounds, {it.label: functools.partial(queries, root, it) for it in (own, peer)})
-    return ratio_of(f"DNS queries/s, {own.row}", rates, ("≥", LEAST_QUERIES))
+    return ratio_of(f"DNS queries/s, {own.row}", rates, LEAST_QUERIES, "≥")
 
 
 def main() -> None:
@@ -111,14 +116,14 @@ def main() -> None:
         cp -a /dev/null /dev/urandom {root}/dev""")
     results: list[Result] = [(LEGEND, [])]
     rows = (ONE_HOST, BETWEEN, PORT, OUTBOUND)
-    with lab(args.bin, args.beside, rows) as made:
+    with lab(args.bin, rows) as made:
         for row in rows:
             if asked(f"nginx, {row}", args.only):
                 results.append(requests(root, made.row(row), rounds))
         for row in (ONE_HOST, BETWEEN):
             if asked(f"DNS, {row}", args.only):
                 results.append(lookups(root, made.row(row), rounds))
-    conclude(results, args.out, f"{args.dir}/requests.json")
+    write_results(results, args.out)
 
 
 if __name__ == "__main__":

@@ -80,7 +80,11 @@ class Etcd:
     def relay(self) -> None:
         while True:
             client, _ = self.listener.accept()
-            server = socket.create_connection(("127.0.0.1", PORT))
+            try:
+                server = socket.create_connection(("127.0.0.1", PORT))
+            except ConnectionRefusedError:
+                client.close()  # a client has outlived etcd
+                continue
             for ends in ((client, server, False), (server, client, True)):
                 threading.Thread(target=self.carry, args=ends, daemon=True).start()
 

@@ -1,6 +1,5 @@
 """The bytes that a piece of work reads from a shared store, empty and full. See scripts/bench."""
 
-import argparse
 import ipaddress
 import itertools
 import json
@@ -17,12 +16,11 @@ from collections.abc import Callable
 sys.path.insert(1, f"{sys.path[0]}/../attach")
 from agent import PATIENCE, Agent
 from etcd import Etcd
-from report import goal, publish
+from report import Figure, arguments, write_results
 from run import fail, named_netns
 
 MOST_GROWTH = 2
 MOST_MEMORY = 40  # MB of the agent
-ROUNDS = 3
 OF_ONE_HOST = 100  # attachments of each other host
 FIRST = ipaddress.IPv4Address("10.64.0.1")
 SERVER = "10.64.255.254"  # the bridge's address, where the agent answers
@@ -108,15 +106,16 @@ class Host:
         agent.repair("web")
         self.etcd.calm_down()
 
-    def measure(self) -> tuple[Samples, float]:
+    def measure(self, count: int) -> tuple[Samples, float]:
         """All rows, and the agent's memory after them. It does not run beside the commands, or the
         bytes of its watch would count as theirs."""
         samples = rounds(
+            count,
             {
                 "attach, fixed address": lambda: self.attach("10.64.250.5/16"),
                 "attach, auto": lambda: self.attach("auto"),
                 "start with the hook": self.start,
-            }
+            },
         )
         with Agent([self.program, "agent"]) as agent:
             agent.awaits("connected")
@@ -124,10 +123,11 @@ class Host:
             self.answer()
             self.repair(agent)
             samples |= rounds(
+                count,
                 {
                     "DNS answer after a change": lambda: self.etcd.read_by(self.answer),
                     "repaired link": lambda: self.etcd.read_by(lambda: self.repair(agent)),
-                }
+                },
             )
             return samples, agent.memory()
 
@@ -139,17 +139,12 @@ def run(*argv: str, lines: str = "", check: bool = True) -> str:
     return done.stdout
 
 
-def rounds(rows: dict[str, Callable[[], int]]) -> Samples:
-    return {name: [row() for _ in range(ROUNDS)] for name, row in rows.items()}
+def rounds(count: int, rows: dict[str, Callable[[], int]]) -> Samples:
+    return {name: [row() for _ in range(count)] for name, row in rows.items()}
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser()
-    for name in ("bin", "etcd", "dir", "out"):
-        parser.add_argument(f"--{name}", required=True)
-    for name in ("own", "others"):
-        parser.add_argument(f"--{name}", type=int, required=True)
-    args = parser.parse_args()
+    args = arguments("etcd", "own", "others")
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(FILES, most), most))
     directory = pathlib.Path(args.dir, "scale")
@@ -157,28 +152,29 @@ def main() -> None:
     directory.mkdir()
     with Etcd(args.etcd, str(directory / "etcd")) as etcd:
         host = Host(args.bin, directory, etcd)
-        empty, little = host.measure()
-        host.fill(args.own, args.others)
-        full, memory = host.measure()
+        empty, little = host.measure(args.rounds)
+        host.fill(int(args.own), int(args.others))
+        full, memory = host.measure(args.rounds)
     shutil.rmtree(directory)
     lines = [
-        f"full: {args.own} attachments of this host, {args.others} of others; medians of {ROUNDS}",
-        f"{'bytes read from etcd':26} {'empty':>9} {'full':>9} {'most':>9} {'ratio':>8}  bound",
+        f"full: {args.own} attachments of this host, {args.others} of others",
+        f"{'bytes read from etcd':26} {'empty':>9} {'full':>9} {'most':>9} {'ratio':>8}",
     ]
-    goals = []
+    figures = []
     for name in empty:
-        before, after = (statistics.median(samples[name]) for samples in (empty, full))
-        ratio = max(after, 1) / max(before, 1)
-        goals.append(goal(name, ratio, "≤", MOST_GROWTH))
+        before, after = (max(statistics.median(samples[name]), 1) for samples in (empty, full))
         lines.append(
-            f"{name:26} {before:9.0f} {after:9.0f} {max(full[name]):9} {ratio:8.2f}  "
-            f"{goals[-1]['bound']} {'pass' if goals[-1]['pass'] else 'FAIL'}"
+            f"{name:26} {before:9.0f} {after:9.0f} {max(full[name]):9} {after / before:8.2f}"
         )
-    goals.append(goal("MB of the agent", memory, "≤", MOST_MEMORY))
-    lines.append(f"the agent: {little:.1f} MB, full {memory:.1f} MB (goal {MOST_MEMORY})")
-    told = {"empty": empty, "full": full, "goals": goals}
-    publish("\n".join(lines) + "\n", args.out, f"{args.dir}/scale.json", told)
-    sys.exit(not all(one["pass"] for one in goals))
+        figures += [
+            Figure(f"{name}, bytes: empty", before),
+            Figure(f"{name}, bytes: full", after, before * MOST_GROWTH),
+        ]
+    figures += [
+        Figure("the agent, MB: empty", little),
+        Figure("the agent, MB: full", memory, MOST_MEMORY),
+    ]
+    write_results([(lines, figures)], args.out)
 
 
 if __name__ == "__main__":

@@ -16,7 +16,7 @@ from pathlib import Path
 sys.path.insert(1, f"{sys.path[0]}/../attach")
 sys.path.insert(2, f"{sys.path[0]}/../fabric")
 from hosts import PATIENCE, Host, fabric
-from report import Result, arguments, conclude, goal, ratio_of
+from report import Result, arguments, duration, growth_of, write_results
 from run import fail, in_turn, sh, within
 
 SLOWEST_CHANGE = 100  # ms
@@ -105,23 +105,22 @@ def changes(program: str, directory: Path, rounds: int, count: int) -> list[Resu
         }
         samples = in_turn(rounds, rows)
     results = [
-        ratio_of(
+        growth_of(
             f"a backend {kind}, ms",
             {f"of {size}": samples[f"{kind} {size}"] for size in sizes},
-            ("≤", SLOWEST_WITH_MANY),
+            SLOWEST_WITH_MANY,
         )
         for kind in kinds
     ]
     slowest = max(statistics.median(row) for row in samples.values())
-    line = f"a change is in force on another host after {slowest:.1f} ms (goal {SLOWEST_CHANGE})"
-    return [*results, ([line], [goal("ms for a change", slowest, "≤", SLOWEST_CHANGE)])]
+    return [*results, ([], [duration("the slowest of these changes, ms", slowest, SLOWEST_CHANGE)])]
 
 
 def main() -> None:
     args = arguments("services")
     sh("ip link set lo up; sysctl -qw net.ipv4.ip_forward=1")
     results = changes(args.bin, Path(args.dir, "service"), args.rounds, int(args.services))
-    conclude(results, args.out, f"{args.dir}/service.json")
+    write_results(results, args.out)
 
 
 if __name__ == "__main__":

@@ -10,29 +10,24 @@ import time
 
 ALONE = ["--network", "none"]
 AT_ONCE = 100
+SUBNET = "10.50.0.0/16"
 
 
 class Site:
     """The engine, and netpipe set up for it."""
 
-    def __init__(self, program: str, directory: str, nth: int = 0) -> None:
-        """Sites with different numbers have a store, a bridge and a network each."""
+    def __init__(self, program: str, directory: str) -> None:
         self.program = program
-        self.network, self.bridge, self.prefix = f"lan{nth}", f"brbench{nth}", f"10.{50 + nth}"
+        self.network = "lan"
         self.with_hook = [*ALONE, "--device", f"netpipe/net={self.network}"]
-        self.state = f"{directory}/start-state{nth}"
+        self.state = f"{directory}/start-state"
         shutil.rmtree(self.state, ignore_errors=True)
         self.engine = os.environ["NETPIPE_TEST_ENGINE"]
         os.environ["NETPIPE_LOG_FORMAT"] = "text"  # of the agent, whose lines are waited for
-        subnet = f"{self.prefix}.0.0/16"
-        self.netpipe("network", "add", self.network, "--bridge", self.bridge, "--subnet", subnet)
+        self.netpipe("network", "add", self.network, "--bridge", "brbench", "--subnet", SUBNET)
         root = pathlib.Path(self.state, "root")
         self.netpipe("setup", "--root", str(root))
-        # The engine reads the devices of all sites, which may not have one name twice.
-        devices = json.loads(root.joinpath("etc/cdi/netpipe.json").read_text())
-        devices["devices"] = [one for one in devices["devices"] if one["name"] == self.network]
-        path = pathlib.Path(os.environ["NETPIPE_TEST_CDI"], f"{self.network}.json")
-        path.write_text(json.dumps(devices))
+        shutil.copy(root / "etc/cdi/netpipe.json", os.environ["NETPIPE_TEST_CDI"])
 
     def command(self, *argv: str) -> list[str]:
         options = ["--state-dir", self.state, "--engine", self.engine]

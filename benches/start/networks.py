@@ -5,7 +5,7 @@ import subprocess
 import time
 
 from host import Site
-from report import summary
+from report import TIME_NOISE, Figure, Result, summary
 from run import in_turn
 
 AT_ONCE = 50
@@ -25,8 +25,8 @@ def connected(site: Site, driver: str) -> float:
     return spent
 
 
-def compared(site: Site, rounds: int) -> list[str]:
-    """The lines that tell how the two drivers compare."""
+def compared(site: Site, rounds: int) -> Result:
+    """How the two drivers compare."""
     socket = f"{os.environ['NETPIPE_TEST_PLUGINS']}/netpipe.sock"
     agent = subprocess.Popen(
         site.command("agent", "--docker-plugin", socket), stdout=subprocess.PIPE, text=True
@@ -40,7 +40,7 @@ def compared(site: Site, rounds: int) -> list[str]:
         agent.wait()
 
 
-def beside(site: Site, rounds: int) -> list[str]:
+def beside(site: Site, rounds: int) -> Result:
     """The same while an agent serves Docker."""
     for driver, options in OWN.items():
         site.docker("network", "create", "--internal", "-d", driver, *options, f"of-{driver}")
@@ -58,14 +58,12 @@ def beside(site: Site, rounds: int) -> list[str]:
     start = {driver: summary(spent)["median"] for driver, spent in samples.items()}
     site.docker("network", "rm", *(f"of-{driver}" for driver in OWN))
 
-    def line(what: str, unit: str, spent: dict[str, float]) -> str:
+    lines, figures = [], []
+    for what, unit, spent in (
+        ("docker network connect", "ms", connect),
+        (f"{AT_ONCE} starts at once", "s", start),
+    ):
         bridge, own = spent["bridge"], spent["netpipe"]
-        return (
-            f"{what}: Docker's bridge {bridge:.1f} {unit}, netpipe {own:.1f} {unit}: "
-            f"{own / bridge:.2f} (goal 1)"
-        )
-
-    return [
-        line("docker network connect", "ms", connect),
-        line(f"{AT_ONCE} starts at once", "s", start),
-    ]
+        lines.append(f"{what}: Docker's bridge {bridge:.1f} {unit}, netpipe {own:.1f} {unit}")
+        figures.append(Figure(f"{what} ÷ Docker's bridge", own / bridge, 1, noise=TIME_NOISE))
+    return lines, figures

@@ -11,13 +11,14 @@ import time
 import urllib.request
 
 sys.path.insert(1, f"{sys.path[0]}/../attach")
-from report import Goal, arguments, goal, publish, summary
+from report import TIME_NOISE, Figure, arguments, duration, summary, write_results
 
 PORTS = {"netpipe": 9282, "cAdvisor": 9281}
 SCRAPES = 5
 PAUSE = 3  # seconds between two scrapes
 WATCHED = 15  # seconds
 TICKS = os.sysconf("SC_CLK_TCK")
+TICK_ERROR = 2 / TICKS  # seconds: user and system time are each counted in whole ticks
 
 
 def processor_time(pid: int) -> float:
@@ -122,17 +123,26 @@ def main() -> None:
         assert process.stdin
         process.stdin.write(b"q")
         process.stdin.close()
-    goals: list[Goal] = [
-        goal(f"`netpipe stats` of {count} containers, ms", first, "≤", 50),
-        goal("the same a second later, ms", stats, "≤", 50),
-        goal("a scrape, ms of processor time", scrape["netpipe"], "≤", 100),
-        goal("a scrape ÷ cAdvisor's", scrape["netpipe"] / scrape["cAdvisor"], "≤", 0.2),
-        goal("`netpipe top`, % of a processor", watched, "≤", 2),
+    figures = [
+        duration(f"`netpipe stats` of {count} containers, ms", first, 50),
+        duration("the same a second later, ms", stats, 50),
+        duration(
+            "a scrape, ms of processor time", scrape["netpipe"], 100, TICK_ERROR * 1000 / SCRAPES
+        ),
+        Figure(
+            "a scrape ÷ cAdvisor's",
+            scrape["netpipe"] / scrape["cAdvisor"],
+            0.2,
+            noise=TIME_NOISE,
+            slack=TICK_ERROR * 1000 / SCRAPES / scrape["cAdvisor"],
+        ),
+        duration("`netpipe top`, % of a processor", watched, 2, TICK_ERROR / WATCHED * 100),
     ]
-    lines = [f"{one['goal']:45} {one['reached']:8.2f}  {one['bound']}" for one in goals]
-    lines.append(f"{'Docker lists its containers, ms':45} {docker:8.2f}")
-    publish("\n".join(lines) + "\n", args.out, f"{args.dir}/stats.json", goals)
-    sys.exit(not all(one["pass"] for one in goals))
+    lines = [
+        f"Docker lists its containers in {docker:.1f} ms",
+        f"a scrape takes cAdvisor {scrape['cAdvisor']:.0f} ms of processor time",
+    ]
+    write_results([(lines, figures)], args.out)
 
 
 if __name__ == "__main__":

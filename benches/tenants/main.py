@@ -12,7 +12,7 @@ from pathlib import Path
 
 sys.path.insert(1, f"{sys.path[0]}/../attach")
 from agent import Agent, field
-from report import Result, arguments, asked, conclude, goal
+from report import Figure, Result, arguments, asked, duration, write_results
 from run import Engine, medians, named_netns, sh, timed, within
 
 SLOWEST_START = 1.25  # times that on Docker's bridge
@@ -60,8 +60,7 @@ def start(setting: Setting) -> Result:
         plain, own = medians(setting.rounds, dict(rows))
         sh(f"docker -H {url} rm -f in-plain in-shop")
     line = f"a start on Docker's bridge {plain:.1f} ms, on a tenant's network {own:.1f} ms"
-    reached = goal("a start ÷ that on Docker's bridge", own / plain, "≤", SLOWEST_START)
-    return [f"{line}: {own / plain:.2f} (goal {SLOWEST_START})"], [reached]
+    return [line], [Figure("a start ÷ that on Docker's bridge", own / plain, SLOWEST_START)]
 
 
 def kernel_memory() -> float:
@@ -95,20 +94,17 @@ def many(setting: Setting) -> Result:
             attached.append(statistics.median(spent))
     containers = (bare - empty) / count
     memory = (kernel_memory() - bare) / count - containers
-    lines = [
-        f"{count} tenants: {memory:.2f} MB of kernel memory each (goal {MOST_MEMORY}), "
-        f"beyond {containers:.2f} MB of its {EACH} containers"
-    ]
-    goals = [goal("MB of kernel memory for a tenant", memory, "≤", MOST_MEMORY)]
+    lines = [f"{count} tenants: the {EACH} containers of each take {containers:.2f} MB"]
+    # The whole machine's figure drifts by some MB, whatever the number of tenants.
+    figures = [Figure("a tenant's own kernel memory, MB", memory, MOST_MEMORY, slack=20 / count)]
     near = max(1, min(9, count // 3))  # neighbours, whose median stands for one tenant
     for what, times in (("a tenant is made", made), ("a container is attached", attached)):
         second, last = statistics.median(times[1 : 1 + near]), statistics.median(times[-near:])
-        lines.append(
-            f"{what} in {second:.1f} ms at the second tenant, in {last:.1f} ms at the last: "
-            f"{last / second:.2f} (goal 1)"
-        )
-        goals.append(goal(f"{what}: the last ÷ the second", last / second, "≤", SLOWEST_LAST))
-    return lines, goals
+        figures += [
+            duration(f"{what}, ms: the second tenant", second),
+            duration(f"{what}, ms: the last", last, second * SLOWEST_LAST),
+        ]
+    return lines, figures
 
 
 def main() -> None:
@@ -116,7 +112,7 @@ def main() -> None:
     setting = Setting(args.bin, args.dir, args.rounds, int(args.tenants))
     rows = {"start": start, "many": many}
     results = [row(setting) for name, row in rows.items() if asked(name, args.only)]
-    conclude(results, args.out, f"{args.dir}/tenants.json")
+    write_results(results, args.out)
 
 
 if __name__ == "__main__":
