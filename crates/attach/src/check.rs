@@ -227,13 +227,18 @@ impl<'a> DriftChecker<'a> {
             netns_state,
         )?;
 
+        let ctx = self.ctx;
+        let network = self.read_network(record);
         // Check the rule that blocks Docker's DNS only if the link is intact.
         if drift.is_empty() {
+            let spec = network.map(|network| &network.spec);
             let block_drift =
-                bypass_guard::find_docker_dns_block_drift(self.ctx, record, dns_reject_table)?;
+                bypass_guard::find_docker_dns_block_drift(ctx, record, spec, dns_reject_table)?;
             drift.extend(block_drift.map(|is_needed| Drift::DnsGuard { is_needed }));
         }
-        drift.extend(self.compare_with_network(record)?);
+        if let Some(network) = network {
+            drift.extend(compare_with_network(ctx, record, network)?);
+        }
         Ok(drift)
     }
 
@@ -253,32 +258,12 @@ impl<'a> DriftChecker<'a> {
         crate::inspect::read_host_side(self.ctx, &mut netlink, &without_firewall)
     }
 
-    /// Returns the drift if the attachment's network has moved to another link or changed its
-    /// settings.
-    ///
-    /// `None` means that the network is unchanged, that the attachment has no network, or that the
-    /// network's record was not found.
-    fn compare_with_network(&mut self, record: &AttachmentRecord) -> Result<Option<Drift>> {
-        let Some(name) = record.network.clone() else {
-            return Ok(None);
-        };
-        // Read each network's record once, however many attachments it has.
+    /// Returns the record of the attachment's network, which is read once however many attachments
+    /// it has. `None` means that the attachment has no network, or that the record was not found.
+    fn read_network(&mut self, record: &AttachmentRecord) -> Option<&NetworkRecord> {
+        let name = record.network.clone()?;
         let read = || inherited_settings::read_attachment_network_record(self.ctx, record);
-        let Some(network) = self.networks.entry(name).or_insert_with(read) else {
-            return Ok(None);
-        };
-
-        if inherited_settings::is_on_old_bridge_or_vlan(self.ctx, record, network)? {
-            return Ok(Some(Drift::NetworkMoved));
-        }
-        // Work out the record that the network's current settings call for. There is one only if it
-        // differs from the present record.
-        let updated = inherited_settings::plan_record_matching_network(self.ctx, record, network)?;
-        Ok(updated.map(|updated| {
-            Drift::NetworkChanged(inherited_settings::describe_inherited_changes(
-                record, &updated,
-            ))
-        }))
+        self.networks.entry(name).or_insert_with(read).as_ref()
     }
 
     /// Resolves the record's target and reads its snapshot.
@@ -346,6 +331,26 @@ impl<'a> DriftChecker<'a> {
         }
         result
     }
+}
+
+/// Returns the drift if the attachment's network has moved to another link or changed its settings.
+fn compare_with_network(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    network: &NetworkRecord,
+) -> Result<Option<Drift>> {
+    if inherited_settings::is_on_old_bridge_or_vlan(ctx, record, network)? {
+        return Ok(Some(Drift::NetworkMoved));
+    }
+
+    // Work out the record that the network's current settings call for. There is one only if it
+    // differs from the present record.
+    let updated = inherited_settings::plan_record_matching_network(ctx, record, network)?;
+    Ok(updated.map(|updated| {
+        Drift::NetworkChanged(inherited_settings::describe_inherited_changes(
+            record, &updated,
+        ))
+    }))
 }
 
 /// Returns a target's attachments with their drift, or only the attachment `ifname`. Warns about

@@ -1,4 +1,5 @@
-//! The agent's work for one container does not grow with the others. `scripts/bench crowd` has the figures.
+//! The work of the agent and of `status` for one container does not grow with the others. `scripts/bench crowd` has the
+//! figures.
 
 use std::fs;
 
@@ -102,6 +103,58 @@ fn a_start_looks_at_no_other_container() {
     });
     let mut tries = tries.inspect(|counts| eprintln!("{counts:?}"));
     assert!(tries.any(|(before, after)| before == after && !before.contains(&0)));
+    remove_all_containers(&site);
+}
+
+#[test]
+fn status_needs_no_thread_and_no_read_of_the_network_for_each_container() {
+    const MORE_CONTAINERS: usize = 6;
+
+    if !needs("nftables") {
+        return;
+    }
+    let mut site = start_fixture();
+    let etcd = TestEtcd::start(site.engine.namespaces());
+    site.agent.kill();
+    let variables = [
+        ("NETPIPE_ENGINE", site.engine.url.clone()),
+        ("NETPIPE_KV", etcd.url),
+    ];
+    let command = |line: &str| site.host.command(line).envs(variables.clone());
+    let socket = site.private.directory().join("plugins/netpipe.sock");
+    let agent = LoggingProcess::start(command(&format!(
+        "agent --docker-plugin {}",
+        socket.display()
+    )));
+    agent.wait_for_line("connected: ");
+    command("network add shop").run().status(0);
+
+    let start = |nth: usize| {
+        let label = "-l 'netpipe.in=514/udp from web0'";
+        let run = format!("run -d --name web{nth} --network shop {label} local/busybox");
+        docker(&site, &run).status(0);
+        agent.wait_for_line(&format!("attached: web{nth} "));
+    };
+    let count_threads_and_reads = || {
+        // `status` repeats its checks while it sees a problem, so it first has to find none.
+        command("status").run().status(0);
+        let program = crate::checkout::netpipe_binary();
+        let line = format!("-fqq -s 400 -e trace=%process,sendto {program} status");
+        let strace = site.host.command_as("strace", line).envs(variables.clone());
+        let calls = strace.run().status(0).err;
+        ["CLONE_THREAD", "/v1/networks/shop"].map(|call| calls.matches(call).count())
+    };
+
+    start(0);
+    let among_few = count_threads_and_reads();
+    (1..=MORE_CONTAINERS).for_each(start);
+    let among_many = count_threads_and_reads();
+    for (few, many) in among_few.into_iter().zip(among_many) {
+        assert!(
+            few > 0 && many < few + MORE_CONTAINERS,
+            "{among_few:?}, {among_many:?}"
+        );
+    }
     remove_all_containers(&site);
 }
 

@@ -205,10 +205,14 @@ pub fn unknown_client_warnings(
 
     // Compare the clients in each list with those that exist in the list's tenants, on any host.
     let names_by_tenant = read_client_names_by_tenant(&registry)?;
+    // Most lists share their tenants, and collecting the clients for each would take quadratic time.
+    let mut known_by_tenants = BTreeMap::new();
     let mut warnings = Vec::new();
     for (OwnedList { subject, list }, tenants) in tenants_by_list {
-        let known = KnownClients::in_tenants(&tenants, &names_by_tenant, &networks);
-        for client in find_unknown_clients(list, &tenants, &known) {
+        let known = known_by_tenants
+            .entry(tenants.clone())
+            .or_insert_with(|| KnownClients::in_tenants(&tenants, &names_by_tenant, &networks));
+        for client in find_unknown_clients(list, &tenants, known) {
             warnings.push(LabelOrAccessListWarning {
                 // Do not report a stopped container's name, such as `app`, as a misspelling of
                 // `api`.

@@ -116,7 +116,8 @@ fn set_block_of_port(netns: &Netns, port: &IfName, is_needed: bool) -> Result<bo
 }
 
 /// Compares the nftables table that blocks Docker's DNS server in a container with what one
-/// attachment requires. Changes nothing.
+/// attachment requires. Changes nothing. The attachment's network is read from the store unless the
+/// caller passes it as `known_network`.
 ///
 /// - `None`: the table is correct.
 /// - `Some(true)`: the table is wrong, and the attachment needs the block.
@@ -124,6 +125,7 @@ fn set_block_of_port(netns: &Netns, port: &IfName, is_needed: bool) -> Result<bo
 pub fn find_docker_dns_block_drift(
     ctx: &Context,
     record: &AttachmentRecord,
+    known_network: Option<&NetworkSpec>,
     table_state: &DockerDnsRejectTableState,
 ) -> Result<Option<bool>> {
     let Some(port) = record.tenant_port_name() else {
@@ -136,7 +138,10 @@ pub fn find_docker_dns_block_drift(
         return Ok(None);
     }
 
-    let is_needed = must_block_docker_dns(record, find_tenant_network(ctx, record)?.as_ref());
+    let is_needed = match known_network {
+        Some(_) => must_block_docker_dns(record, known_network),
+        None => must_block_docker_dns(record, find_tenant_network(ctx, record)?.as_ref()),
+    };
     Ok((!table_state.is_correct_for_link(port, is_needed)).then_some(is_needed))
 }
 

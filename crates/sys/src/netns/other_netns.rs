@@ -87,16 +87,15 @@ pub fn run_on_helper_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
 pub fn find_path_by_cookie(cookie: u64, since: Instant) -> Option<PathBuf> {
     static LAST_SCAN: Mutex<Option<CookieScan>> = Mutex::new(None);
 
-    run_on_helper_thread(|| {
-        let mut last_scan = lock_ignoring_poison(&LAST_SCAN);
-        let is_trusted = last_scan
-            .as_ref()
-            .is_some_and(|scan| scan.started_at >= since || scan.still_has_cookie(cookie));
-        if !is_trusted {
-            *last_scan = Some(CookieScan::run());
-        }
-        last_scan.as_ref()?.paths.get(&cookie).cloned()
-    })
+    // A recent scan answers without a thread, because `status` asks once for each container.
+    let mut last_scan = lock_ignoring_poison(&LAST_SCAN);
+    let is_trusted = last_scan.as_ref().is_some_and(|scan| {
+        scan.started_at >= since || run_on_helper_thread(|| scan.still_has_cookie(cookie))
+    });
+    if !is_trusted {
+        *last_scan = Some(run_on_helper_thread(CookieScan::run));
+    }
+    last_scan.as_ref()?.paths.get(&cookie).cloned()
 }
 
 /// The paths of the other namespaces, by cookie.
