@@ -55,8 +55,9 @@ const DEFAULT_WAIT_SECS: &str = "60";
 #[command(after_long_help = "\
 Examples:
   netpipe attach web br0 10.0.0.5/24
+  netpipe attach db br0 10.0.0.6/24 --vlan 10
   netpipe attach web br0 10.0.0.5/24@10.0.0.1 fd00::5/64
-  netpipe attach -i eth1 web br0 10.0.0.7/24
+  netpipe attach -i lan0 web br0 10.0.0.7/24
   netpipe attach web br0 10.0.20.5/24 --vlan 20 --exact
   netpipe attach --subnet 10.0.0.0/24 web br0 auto
   netpipe attach --reserved web net:lamp 10.50.0.9/24

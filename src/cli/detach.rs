@@ -1,8 +1,8 @@
 //! The `netpipe detach` command, which disconnects a container from a network.
 //!
 //! The library does the removal, so this file is mostly about working out what the user means.
-//! Suppose the container `web` has the interface `eth1` on `br0`, with 10.0.0.5. Then
-//! `netpipe detach web eth1`, `netpipe detach web br0` and `netpipe detach 10.0.0.5` all remove
+//! Suppose the container `web` has the interface `np0` on `br0`, with 10.0.0.5. Then
+//! `netpipe detach web np0`, `netpipe detach web br0` and `netpipe detach 10.0.0.5` all remove
 //! that interface, or attachment. The code calls the container the target, and a word such as `br0`
 //! or `10.0.0.5` a search term.
 //!
@@ -33,7 +33,7 @@ use netpipe_spec::{
 #[command(after_long_help = "\
 Examples:
   netpipe detach web
-  netpipe detach web eth1
+  netpipe detach web np0
   netpipe detach web br0
   netpipe detach 10.0.0.5
   netpipe detach web --all

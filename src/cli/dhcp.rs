@@ -36,7 +36,7 @@ Examples:
   netpipe attach --hold web br0 dhcp
   netpipe dhcp list
   netpipe dhcp hold web
-  netpipe dhcp hold --background web eth1
+  netpipe dhcp hold --background web np0
   netpipe dhcp renew web
   netpipe dhcp release web")]
 pub enum DhcpCommand {

@@ -19,7 +19,7 @@ use netpipe_spec::Target;
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
-  netpipe exec web -- tcpdump -ni eth1
+  netpipe exec web -- tcpdump -ni np0
   netpipe exec netns:blue -- ip -br address")]
 pub struct ExecCommand {
     /// The container's name or ID, or another network namespace: pid:N, netns:NAME, cgroup:NAME or

@@ -44,9 +44,10 @@ Labels (Docker) or annotations (Podman) of the container:
                     the container's networks on all hosts
 
 Examples:
-  docker run --device netpipe/net=lan IMAGE
-  docker run --device netpipe/net=label --label netpipe.attach='br0 10.0.0.5/24' IMAGE
-  podman run --annotation netpipe.attach='br0 10.0.0.5/24' IMAGE")]
+  docker run --device netpipe/net=lan busybox ip address
+  docker run --device netpipe/net=label \\
+      --label netpipe.attach='br0 10.0.0.5/24' busybox ip address
+  podman run --annotation netpipe.attach='br0 10.0.0.5/24' busybox ip address")]
 pub struct OciHookCommand {
     /// The network of the container's netpipe/net device
     network: Option<NetworkName>,

@@ -71,6 +71,6 @@ define_passthrough_command!(
     "Run `tc` in a container's network namespace",
     "\
 Examples:
-  netpipe tc web qdisc show dev eth1
-  netpipe tc web qdisc add dev eth1 root tbf rate 10mbit burst 32kb latency 50ms"
+  netpipe tc web qdisc show dev np0
+  netpipe tc web qdisc add dev np0 root tbf rate 1mbit burst 32kb latency 50ms"
 );

@@ -66,7 +66,8 @@ Settings:
 
 Examples:
   netpipe setup
-  netpipe setup --kv https://10.0.0.1:2379 --kv-cacert ca.crt --kv-cert client.crt --kv-key client.key
+  netpipe setup --kv https://10.0.0.1:2379 --kv-cacert ca.crt \\
+      --kv-cert client.crt --kv-key client.key
   netpipe setup --member -- --listen-client http://127.0.0.1:2379
   netpipe setup --docker-runtime
   netpipe setup --undo

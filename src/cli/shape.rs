@@ -49,9 +49,9 @@ Queueing disciplines:
 
 Examples:
   netpipe shape web --rate 10mbit
-  netpipe shape web eth1 --delay 100ms --jitter 10ms --loss 0.1%
-  netpipe shape web eth1
-  netpipe shape web eth1 --clear
+  netpipe shape web np0 --delay 100ms --jitter 10ms --loss 0.1%
+  netpipe shape web np0
+  netpipe shape web np0 --clear
   netpipe shape")]
 pub struct ShapeCommand {
     /// The container or other target, as in `netpipe attach`

@@ -139,10 +139,12 @@ Kinds:
   geneve     Ethernet frames in UDP
 
 Examples:
-  netpipe tunnel add gretap gre1 --local 192.0.2.1 --remote 192.0.2.2 --key 7 --bridge br0
+  netpipe tunnel add gretap gre1 --remote 192.0.2.2 --key 7 --bridge br0
   netpipe tunnel add vxlan vx10 --remote fd00::2 --vni 10 --bridge br0
-  netpipe tunnel add vxlan vx11 --group 239.1.1.1 --dev eth0 --vni 11 --bridge br0
-  netpipe tunnel add vxlan vx12 --remote 192.0.2.2 --vni 12 --bridge ovs0
+  netpipe tunnel add vxlan vx11 --group 239.1.1.1 --dev eth0 --vni 11 \\
+      --bridge br0
+  netpipe tunnel add vxlan vx12 --local 192.0.2.1 --remote 192.0.2.2 \\
+      --vni 12 --bridge ovs0
   netpipe tunnel add gre gre2 --remote 192.0.2.2 --address 10.255.0.1/30 \\
       --route 10.2.0.0/24
   # three hosts, and two tenants with a VLAN each
@@ -152,8 +154,10 @@ Examples:
   netpipe tunnel add gretap wan --remote 192.0.2.2 --remote 192.0.2.4 --key 7 \\
       --bridge br0 --trunk 10,20 --exact
   # two tenants, each with a key and a VLAN
-  netpipe tunnel add gretap acme --remote 192.0.2.2 --key 7001 --bridge br0 --vlan 10
-  netpipe tunnel add gretap emca --remote 192.0.2.2 --key 7002 --bridge br0 --vlan 20")]
+  netpipe tunnel add gretap acme --remote 192.0.2.2 --key 7001 \\
+      --bridge br0 --vlan 10
+  netpipe tunnel add gretap emca --remote 192.0.2.2 --key 7002 \\
+      --bridge br0 --vlan 20")]
 pub struct TunnelAddArgs {
     /// The kind of tunnel: gre, gretap, ip6gretap, vxlan or geneve
     kind: TunnelKind,

@@ -11,6 +11,7 @@
 //! (`links::pages`). [`scenes`] runs the ```` ```sh ```` blocks.
 
 mod console;
+mod help_examples;
 mod links;
 mod reader;
 mod released;

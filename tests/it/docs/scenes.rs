@@ -20,7 +20,8 @@ use crate::checkout::repo_root;
 use crate::support::RunOutput;
 
 /// The files with the tests that run the scenes.
-const RUNNERS: [&str; 3] = [
+const RUNNERS: [&str; 4] = [
+    "tests/it/docs/help_examples.rs",
     "tests/it/shared_store/upkeep.rs",
     "tests/boot/pages.rs",
     "tests/it/links/pages.rs",
@@ -32,9 +33,16 @@ const LONGEST: Duration = Duration::from_secs(900);
 /// Runs a scene on a host with an interface `eth0`. The PID namespace ends all processes that the scene has started.
 #[track_caller]
 pub fn run_page_script(name: &str) {
+    run_page_script_with(name, &[]);
+}
+
+/// Runs a scene with these arguments.
+#[track_caller]
+pub fn run_page_script_with(name: &str, args: &[String]) {
     let reader = ExampleRunner::with_interface();
     let script = format!("tests/pages/{name}");
-    let words = ["--pid", "--fork", "--kill-child", "--mount-proc", &script];
+    let mut words = vec!["--pid", "--fork", "--kill-child", "--mount-proc", &script];
+    words.extend(args.iter().map(String::as_str));
     let names = [
         "NETPIPE_TEST_COMPOSE",
         "NETPIPE_ENGINE_PATH",
@@ -47,7 +55,7 @@ pub fn run_page_script(name: &str) {
         .into_iter()
         .filter_map(|name| Some((name, std::env::var_os(name)?)));
     let call = reader
-        .call("unshare", words)
+        .call("unshare", words.as_slice())
         .envs(settings)
         .env("DISPOSABLE_HOST", "yes");
     RunOutput::wait(call.spawn_piped(), name, LONGEST).status(0);

@@ -42,7 +42,7 @@ const MAX_LINES_PER_PART: usize = 100_000;
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Example:
-  Register a name unless it is taken:
+  # register a name unless it is taken
   printf '%s\\n' 'create(\"name/web\") = \"0\"' '' \\
     'put name/web host-a' '' 'get name/web' | netpipe kv txn")]
 pub struct KvTxnArgs {

@@ -53,7 +53,8 @@ const MAX_TOKEN_REFRESHES: u32 = 5;
 Examples:
   netpipe kv watch config/ --prefix --rev 1
   netpipe kv watch leader -- logger 'there is a new leader'
-  netpipe kv watch config/proxy --render proxy.conf --signal HUP -- proxy --file proxy.conf
+  netpipe kv watch config/proxy --render proxy.conf --signal HUP \\
+    -- proxy --file proxy.conf
 
 Environment:
   ETCDCTL_WATCH_KEY, ETCDCTL_WATCH_RANGE_END

@@ -22,8 +22,8 @@ use netpipe_kv_server::node::recover;
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Example:
-  netpipe kv snapshot restore /var/backups/kv.db --name a --data-dir /var/lib/kv \\
-    --initial-cluster a=http://127.0.0.1:2380
+  netpipe kv snapshot restore /var/backups/kv.db --name a \\
+    --data-dir /var/lib/kv --initial-cluster a=http://localhost:2380
   netpipe kv serve --name a --data-dir /var/lib/kv")]
 pub struct SnapshotRestoreArgs {
     /// The snapshot file

@@ -240,7 +240,8 @@ Examples:
     --listen-peer https://10.0.0.1:2380 --initial-cluster \\
     a=https://10.0.0.1:2380,b=https://10.0.0.2:2380,c=https://10.0.0.3:2380 \\
     --cert-file server.crt --key-file server.key --trusted-ca-file ca.crt \\
-    --peer-cert-file peer.crt --peer-key-file peer.key --peer-trusted-ca-file ca.crt
+    --peer-cert-file peer.crt --peer-key-file peer.key \\
+    --peer-trusted-ca-file ca.crt
 
 Signals:
   SIGTERM, SIGINT  stop; a leader first hands over to another member. A second signal stops
