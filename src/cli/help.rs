@@ -118,8 +118,13 @@ fn move_examples_before_options(command: Command) -> Command {
 pub fn rerender_help_or_usage_error(args: &[OsString], error: clap::Error) -> clap::Error {
     let command = match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-            with_help_layout(super::build_clap_command())
-                .override_help(super::help_overview::TOP_LEVEL_HELP)
+            let mut root = with_help_layout(super::build_clap_command());
+            // clap's error does not tell whether the short or the long help was requested.
+            let wants_long_help = args.iter().any(|arg| arg == "--help" || arg == "help");
+            if !wants_long_help {
+                root = super::help_short::with_short_help(root);
+            }
+            root.override_help(super::help_overview::TOP_LEVEL_HELP)
         }
         // Hide the global options. Otherwise clap's usage line would list each option that an
         // environment variable sets, as if the user had typed it.
@@ -155,6 +160,53 @@ mod tests {
             for option in options.split(' ') {
                 let mut longs = command.get_arguments().filter_map(|arg| arg.get_long());
                 assert!(longs.any(|long| long == option), "{name} has no --{option}");
+            }
+        }
+    }
+
+    /// Returns the sections of examples of `command`, and of all subcommands below it.
+    fn list_example_sections(command: &clap::Command) -> Vec<String> {
+        let own = command.get_before_long_help().map(ToString::to_string);
+        own.into_iter()
+            .chain(command.get_subcommands().flat_map(list_example_sections))
+            .collect()
+    }
+
+    /// clap breaks a line that is wider than the terminal, and a shell would run each half alone.
+    #[test]
+    #[cfg(feature = "cluster")]
+    fn every_example_fits_80_columns_and_parses() {
+        let mut parser = crate::cli::build_clap_command();
+        let examples = list_example_sections(&with_help_layout(parser.clone())).join("\n");
+        for line in examples.lines() {
+            assert!(line.chars().count() <= 80, "too long: {line}");
+        }
+
+        let joined = examples.replace("\\\n", "");
+        let commands: Vec<_> = joined
+            .lines()
+            .filter(|line| line.starts_with("  netpipe "))
+            .collect();
+        assert!(commands.len() > 200);
+        for command in commands {
+            let words = shlex::split(command).unwrap().into_iter();
+            let args = words.take_while(|word| !word.starts_with(['|', '&', '<', '>']));
+            if let Err(error) = parser.try_get_matches_from_mut(args) {
+                panic!("{command}\n{error}");
+            }
+        }
+    }
+
+    /// The tests run the examples of the commands, and thereby those of the front page.
+    #[test]
+    #[cfg(feature = "cluster")]
+    fn each_example_of_the_front_page_begins_an_example_of_its_command() {
+        let root = with_help_layout(crate::cli::build_clap_command());
+        let examples = list_example_sections(&root).join("\n");
+        for line in crate::cli::help_overview::TOP_LEVEL_HELP.lines().skip(3) {
+            if let Some((_, args)) = line.split_once(": netpipe ") {
+                let start = format!("  netpipe {}", args.trim_end_matches("HOST"));
+                assert!(examples.contains(&start), "{line}");
             }
         }
     }

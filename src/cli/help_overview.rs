@@ -3,19 +3,26 @@
 //! clap's own top-level help lists every command, option, file and environment variable, which is
 //! too long for a first look. `netpipe --help` therefore prints the one-screen `TOP_LEVEL_HELP`.
 //! The rest stays reachable by topic: `netpipe help files` renders clap's full help and cuts out
-//! the section "Files".
+//! the section "Files". `netpipe help commands` also sorts its section into groups.
 
 use std::ffi::OsString;
 
 use clap::Command;
 
 pub(super) const TOP_LEVEL_HELP: &str = "\
-Connect containers to networks: tenants, bridges, VLANs, the LAN, other hosts
+Connect containers to bridges, VLANs, tunnels, the LAN and tenant networks
 
 Usage: netpipe [OPTIONS] <COMMAND>
 
-Get started:
-  setup         Set up this host for Docker and Podman (run once)
+Bridges, VLANs and tunnels:
+  attach        Connect a container: netpipe attach web br0 10.0.0.5/24
+  detach        Disconnect it
+  bridge        Add, list and remove Linux and Open vSwitch bridges
+  vlan          Set the VLANs of a port; for a container, use attach --vlan 10
+  tunnel        Connect a bridge to other hosts with GRE, VXLAN or Geneve
+
+Hosts and tenants:
+  setup         Set up this host for Docker, Compose and Podman (run once)
   network       Add, list and remove networks: netpipe network add shop
   fabric        Add, upgrade and back up hosts: netpipe fabric add HOST
   host          List, drain and remove hosts
@@ -30,17 +37,10 @@ See what runs:
 Find a fault:
   trace         Find where packets stop: netpipe trace web db:5432
   denied        Show the connections that access lists have denied
-  doctor        Check in detail that this host can run netpipe
-
-Bridges, VLANs and tunnels:
-  attach        Connect a container: netpipe attach web br0 10.0.0.5/24
-  detach        Disconnect it
-  bridge        Add, list and remove Linux and Open vSwitch bridges
-  vlan          Set the VLANs of a port; for a container, use attach --vlan 10
-  tunnel        Connect a bridge to other hosts with GRE, VXLAN or Geneve
+  exec          Run a host tool in a container: netpipe exec web -- tcpdump
 
 Help:
-  netpipe help commands  List all commands: ip, shape, apply, kv and more
+  netpipe help commands  List all commands: doctor, ip, shape, apply and more
   netpipe help COMMAND   Show a command's examples and options
   netpipe help TOPIC     options, store, files, environment, exit-status
 
@@ -57,6 +57,28 @@ pub(super) const HELP_TOPICS: [(&str, &str); 6] = [
     ("exit-status", "Exit status"),
 ];
 
+/// The headings of `netpipe help commands`, each with its commands in alphabetical order. Commands
+/// that only programs call, such as `hook`, are left out.
+const COMMAND_GROUPS: [(&str, &str); 8] = [
+    (
+        "Connect containers",
+        "attach batch detach dhcp pipework wait",
+    ),
+    (
+        "Bridges, VLANs, tunnels and networks",
+        "bridge direct-route ip netns network tenant tunnel vlan",
+    ),
+    ("Inside a container's network", "exec route rule shape tc"),
+    ("Topology files and Compose", "apply compose export plan"),
+    (
+        "See what runs",
+        "dns events graph list metrics service show stats status top",
+    ),
+    ("Find and repair faults", "check denied doctor gc trace"),
+    ("Hosts and the store", "agent fabric host kv setup"),
+    ("Manual and shell", "completions help man"),
+];
+
 /// Returns the text for `netpipe help TOPIC` or `netpipe version`, or `None` for any other command
 /// line.
 pub(super) fn format_version_or_help_topic(args: &[OsString]) -> Option<String> {
@@ -68,12 +90,47 @@ pub(super) fn format_version_or_help_topic(args: &[OsString]) -> Option<String> 
             let version = serde_json::json!({ "version": env!("CARGO_PKG_VERSION") });
             Some(format!("{version:#}\n"))
         }
+        [_, help, name] if help == "help" && name == "commands" => {
+            format_command_groups(super::build_clap_command())
+        }
         [_, help, name] if help == "help" => {
             let (_, heading) = HELP_TOPICS.into_iter().find(|(topic, _)| name == topic)?;
             extract_help_section(super::build_clap_command(), heading)
         }
         _ => None,
     }
+}
+
+/// Returns clap's list of commands, arranged under the headings of `COMMAND_GROUPS`.
+fn format_command_groups(root: Command) -> Option<String> {
+    let section = extract_help_section(root, "Commands")?;
+
+    // An entry starts with two spaces and the command's name. A long summary continues on lines
+    // that are indented further.
+    let mut lines_with_command = Vec::new();
+    let mut command = "";
+    for line in section.lines().skip(1) {
+        if !line.starts_with("   ") {
+            command = line.split_whitespace().next().unwrap_or_default();
+        }
+        lines_with_command.push((command, line));
+    }
+
+    let mut groups = Vec::new();
+    for (heading, names) in COMMAND_GROUPS {
+        let mut group = format!("{heading}:\n");
+        for name in names.split(' ') {
+            for (_, line) in lines_with_command
+                .iter()
+                .filter(|(command, _)| *command == name)
+            {
+                group.push_str(line);
+                group.push('\n');
+            }
+        }
+        groups.push(group);
+    }
+    Some(groups.join("\n"))
 }
 
 /// Returns one section of the full help: the heading and the indented lines below it.
@@ -90,23 +147,48 @@ fn extract_help_section(mut root: Command, heading: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{HELP_TOPICS, TOP_LEVEL_HELP, extract_help_section};
+    use super::{
+        COMMAND_GROUPS, HELP_TOPICS, TOP_LEVEL_HELP, extract_help_section, format_command_groups,
+    };
     use crate::cli::build_clap_command;
 
     #[test]
-    fn the_map_fits_a_screen_and_the_list_has_every_command() {
+    fn the_map_fits_a_screen() {
         assert!(TOP_LEVEL_HELP.lines().count() <= 36);
         assert!(TOP_LEVEL_HELP.lines().all(|line| line.len() <= 80));
+    }
 
-        let section = extract_help_section(build_clap_command(), "Commands").unwrap();
-        let names = Vec::from_iter(
-            section
+    #[test]
+    #[cfg(feature = "cluster")]
+    fn the_list_has_each_command_for_people_once_in_a_sorted_group() {
+        let internal_commands = ["dns-server", "hook"];
+        let mut root = build_clap_command().term_width(80);
+        root.build();
+        let mut expected: Vec<_> = root
+            .get_subcommands()
+            .filter(|command| !command.is_hide_set())
+            .map(clap::Command::get_name)
+            .filter(|name| !internal_commands.contains(name))
+            .collect();
+        expected.sort_unstable();
+
+        let list = format_command_groups(root.clone()).unwrap();
+        let mut listed = Vec::new();
+        for (group, (heading, names)) in list.split("\n\n").zip(COMMAND_GROUPS) {
+            let shown: Vec<_> = group
                 .lines()
-                .filter_map(|line| line.split_whitespace().next()),
-        );
-        for command in build_clap_command().get_subcommands() {
-            assert!(names.contains(&command.get_name()), "{command}");
+                .filter_map(|line| line.strip_prefix("  ")?.split(' ').next())
+                .filter(|name| !name.is_empty())
+                .collect();
+            assert!(group.starts_with(heading) && shown.is_sorted(), "{group}");
+            assert_eq!(shown.join(" "), names);
+            listed.extend(shown);
         }
+        listed.sort_unstable();
+        assert_eq!(listed, expected, "add the command to COMMAND_GROUPS");
+
+        // The last word of the summary of `attach`, which is on a second line.
+        assert!(list.contains(" container\n  batch "), "{list}");
     }
 
     #[test]

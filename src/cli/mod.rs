@@ -44,6 +44,7 @@ mod gc;
 mod graph;
 mod help;
 mod help_overview;
+mod help_short;
 mod hook;
 mod host;
 mod ip;
