@@ -387,6 +387,7 @@ fn a_bridge_without_a_way_out_gets_one_from_the_first_hint() {
     for (prepare, addresses, script, why) in [
         ("list", "10.7.0.1/24 fd07::1/64", "true", "it has no route"),
         ("list", routed, "true", "no ARP reply from 10.7.0.9"),
+        (network, "10.7.0.2/24", "true", "it has no route"),
         (network, routed, "true", "no ARP reply from 10.7.0.9"),
         (bridge, routed, no_forward, "does not forward"),
         (bridge, routed, &closed, "by its policy"),
@@ -419,6 +420,26 @@ fn nat_is_not_advised_in_the_place_of_another_router() {
     host.netpipe("trace netns:a 192.0.1.1")
         .status(1)
         .stdout_has("hint: check that the router is running");
+}
+
+#[test]
+fn nat_is_not_advised_if_it_would_harm_a_neighbour() {
+    for neighbour in [
+        "br0 203.0.113.5/24",
+        "br0 none",
+        "br1 10.8.0.5/24 --network br0",
+    ] {
+        let wan = Wan::new(1, 1500);
+        let host = &wan.hosts[0].host;
+        let _containers = ["a", "b"].map(|name| host.add_container(name));
+        host.netpipe("attach netns:a br0 10.7.0.2/24").status(0);
+        host.netpipe(format!("attach netns:b {neighbour}"))
+            .status(0);
+
+        host.netpipe("trace netns:a 192.0.1.1")
+            .status(1)
+            .stdout_lacks("--nat --");
+    }
 }
 
 #[test]

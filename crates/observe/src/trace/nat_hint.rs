@@ -13,7 +13,7 @@ use ipnetwork::IpNetwork;
 
 use super::{Blockage, PathWalker};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{LinkKind, NetworkSpec};
+use netpipe_spec::{LinkKind, NetworkSpec, subnets_overlap};
 use netpipe_sys::link::Link;
 
 impl PathWalker<'_> {
@@ -43,10 +43,9 @@ impl PathWalker<'_> {
         let record = topology.attachment_of_link(from, link)?;
         let port = topology.find_bridge_port(link)?.ok()?;
 
-        // A public subnet is routed, and a network on a shared store would change other hosts too.
+        // A network on a shared store would change other hosts too.
         let is_plain_bridge = record.kind == LinkKind::Bridge && port.segment.vlans.is_none();
         if !is_plain_bridge
-            || !is_private(source.ip.ip())
             || !self.is_reached_by_default_link_other_than(&port.bridge)
             || self.ctx.records.has_other_hosts_records()
         {
@@ -62,6 +61,9 @@ impl PathWalker<'_> {
             Some(spec) => spec,
             None => self.build_spec_from_members(record, &port.bridge)?,
         };
+        if !self.is_self_contained(record, &port.bridge, &spec) {
+            return None;
+        }
         spec.nat = true;
 
         let used_gateway = egress.as_ref().and_then(|egress| egress.gateway);
@@ -82,7 +84,7 @@ impl PathWalker<'_> {
         match used_gateway {
             Some(used) => (used == gateway).then_some(command),
             None => Some(format!(
-                "{command} && netpipe route {} add default via {gateway}",
+                "{command} && netpipe route {} replace default via {gateway}",
                 from.name
             )),
         }
@@ -98,6 +100,35 @@ impl PathWalker<'_> {
         let mut routes = host.netns_state.routes.iter();
         outgoing.link.index != bridge.index
             && routes.any(|route| route.is_default() && route.link == outgoing.link.index)
+    }
+
+    /// Returns whether the network is exactly the containers on `bridge`, with known addresses, in
+    /// private subnets that no other link of the host has. A container without a recorded address
+    /// may be a router that has given itself the gateway's, and a public subnet is meant to be routed.
+    fn is_self_contained(
+        &self,
+        record: &AttachmentRecord,
+        bridge: &Link,
+        spec: &NetworkSpec,
+    ) -> bool {
+        let is_member_or_unrelated = |other: &AttachmentRecord| {
+            let is_in_network = other.network == record.network;
+            if other.link == record.link {
+                is_in_network && !other.addresses.is_empty()
+            } else {
+                !is_in_network
+            }
+        };
+        let is_own_subnet = |subnet: &IpNetwork| {
+            let mut host_addresses = self.topology.host.global_addresses();
+            is_private(subnet.ip())
+                && !host_addresses.any(|address| {
+                    address.link != bridge.index && subnets_overlap(address.ip, *subnet)
+                })
+        };
+
+        self.topology.records.iter().all(is_member_or_unrelated)
+            && spec.subnets.iter().all(is_own_subnet)
     }
 
     /// Returns this host's attachments that share the network of `record`.
