@@ -438,9 +438,10 @@ impl NetworkAddArgs {
             exit::validate::reject_conflicting_exit(ctx, tenant, requested_exit)?;
         }
 
-        // Read these two values for the warning below, before `network::add` consumes the request.
+        // Read these values for the messages below, before `network::add` consumes the request.
         let only_manages_addresses = !request.spec.is_managed() && request.spec.bridge.is_none();
         let subnets = comma_list_or_dash(&request.spec.subnets);
+        let is_internal = request.spec.internal;
         let is_new = network::add(ctx, &self.name, request)?;
         if !is_new {
             // Record who uses the network: the topology file that is being applied, or else a
@@ -460,6 +461,13 @@ impl NetworkAddArgs {
                      for `docker run --network`, run: netpipe network add {name} --tenant {name} \
                      --subnet {subnets} --exact"
             ));
+        }
+        // Docker accepts `-p` on an internal network, and silently publishes nothing.
+        if is_internal {
+            ConsolePrinter::print_notice(
+                "an internal network has no published ports; to block only outbound connections, \
+                 repeat this command with `--out none --exact` instead of --internal",
+            );
         }
         Ok(NetworkChange::Created)
     }
@@ -524,6 +532,9 @@ fn describe_settings(spec: &NetworkSpec) -> String {
     parts.concat()
 }
 
+/// The exit status of `network show` for a network that is in use but not registered: not found.
+const NOT_REGISTERED_EXIT_STATUS: u8 = 4;
+
 /// Runs `network show`: prints the network, its security settings and its addresses.
 fn print_network_details(ctx: &Context, name: NetworkName, out: &ConsolePrinter) -> Result<()> {
     let spec = match network::find(ctx, &name)? {
@@ -531,8 +542,10 @@ fn print_network_details(ctx: &Context, name: NetworkName, out: &ConsolePrinter)
         None if network::list_unregistered(ctx)?.contains(&name) => {
             ConsolePrinter::print_notice(&format!(
                 "network `{name}` is not registered, so it has no settings, and ends with its last \
-                 attachment; to register it: netpipe network add {name} --subnet SUBNET"
+                 attachment; to register it: netpipe network add {name} --bridge BRIDGE --subnet SUBNET"
             ));
+            // Scripts test with this command whether they still have to register a network.
+            out.set_exit_status(NOT_REGISTERED_EXIT_STATUS);
             NetworkSpec::default()
         }
         None => {

@@ -71,7 +71,7 @@ fn the_network_of_a_link_is_known_to_every_view() {
     assert_eq!(host.netpipe("list --json").json()[0]["network"], "br0");
 
     host.netpipe("network show br0")
-        .status(0)
+        .status(4)
         .stdout_has("10.0.0.5")
         .stderr_has("network `br0` is not registered");
     assert_eq!(
