@@ -59,6 +59,7 @@ mod output_view;
 mod pipework;
 mod plan;
 mod port;
+mod secrets;
 #[cfg(feature = "etcd")]
 mod service;
 mod setup;
@@ -82,7 +83,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use netpipe_base::Result;
+use netpipe_base::{ErrorKind, Result};
 use netpipe_console::output::ConsolePrinter;
 use netpipe_console::{GlobalOptions, logging, run_and_print_warnings};
 use netpipe_context::{Context, StoreAccessMode};
@@ -263,9 +264,18 @@ fn parse_args_and_run(
     let outcome = run_command(cli, &out);
     // A command that succeeded still fails if its output could not be written.
     match outcome.and_then(|()| out.take_write_error()) {
-        Ok(()) => ExitCode::from(out.exit_status()),
+        Ok(()) => {
+            // `list` and `rm` succeed for a container that does not exist.
+            if let Some(hint) = suggest::find_hint_for_misplaced_word(&args) {
+                ConsolePrinter::print_notice(&hint);
+            }
+            ExitCode::from(out.exit_status())
+        }
         Err(error) => {
-            let error = suggest::add_hint_if_group_was_taken_for_container(&args, error);
+            let error = match suggest::find_hint_for_misplaced_word(&args) {
+                Some(hint) if error.kind() == ErrorKind::NotFound => error.replace_hints(hint),
+                _ => error,
+            };
             out.print_error(&error);
             let status = u8::try_from(error.exit_code()).unwrap_or(1);
             // The OCI hook can be told to ignore errors. It then logs the error and succeeds.

@@ -8,6 +8,7 @@ use std::env;
 use std::ffi::OsString;
 use std::path::Path;
 
+use super::secrets::may_reveal_secret;
 use netpipe_base::Error;
 use netpipe_context::command_line::shell_quote;
 use netpipe_sys::capability::{self, Capability};
@@ -33,8 +34,13 @@ const DENIAL_PHRASES: [&str; 5] = [
     "run it as root",
 ];
 
-/// The words that show that a command line may contain a secret, which must not reach a log.
-const SECRET_MARKERS: [&str; 4] = ["join", "token", "password", "--kv-user"];
+/// The variables, apart from netpipe's own, that select the container engine or Open vSwitch.
+const FOREIGN_VARIABLES: [&str; 4] = [
+    "DOCKER_CONFIG",
+    "DOCKER_CONTEXT",
+    "DOCKER_HOST",
+    "OVS_RUNDIR",
+];
 
 /// Replaces `error` if it says that an ordinary user lacks a permission.
 pub(super) fn replace_permission_error(error: Error) -> Error {
@@ -45,7 +51,16 @@ pub(super) fn replace_permission_error(error: Error) -> Error {
     }
 
     let args: Vec<OsString> = env::args_os().collect();
-    Error::failed("netpipe needs root").with_hint(format_sudo_command(&args))
+    let sudo_command = format_sudo_command(&args);
+    // A file that the user has named may simply have the wrong owner, so its name stays.
+    if args
+        .iter()
+        .skip(1)
+        .any(|arg| text.contains(&format!("cannot read `{}`", arg.to_string_lossy())))
+    {
+        return error.with_hint(sudo_command);
+    }
+    Error::failed("netpipe needs root").with_hint(sudo_command)
 }
 
 /// Returns whether `text` reports missing privileges, and this process has none. A process that
@@ -61,8 +76,7 @@ fn format_sudo_command(args: &[OsString]) -> String {
         .iter()
         .map(|arg| arg.to_string_lossy().into_owned())
         .collect();
-    let may_have_secret = |word: &String| SECRET_MARKERS.iter().any(|marker| word.contains(marker));
-    if words.iter().skip(1).any(may_have_secret) {
+    if words.iter().skip(1).any(|word| may_reveal_secret(word)) {
         return "run the same command with sudo".into();
     }
     if let Some(program) = words.first_mut()
@@ -74,7 +88,7 @@ fn format_sudo_command(args: &[OsString]) -> String {
     // sudo would drop the variables that select the store and the engine.
     let mut variables: Vec<String> = env::vars_os()
         .filter_map(|(name, _)| name.into_string().ok())
-        .filter(|name| name.starts_with("NETPIPE_") || name == "DOCKER_HOST")
+        .filter(|name| name.starts_with("NETPIPE_") || FOREIGN_VARIABLES.contains(&name.as_str()))
         .collect();
     variables.sort();
     if !variables.is_empty() {
@@ -85,15 +99,20 @@ fn format_sudo_command(args: &[OsString]) -> String {
     format!("sudo {}", quoted.join(" "))
 }
 
-/// Returns the path of a program that only the user's `PATH` leads to, as in ~/.cargo/bin.
+/// Returns the path of a program that the user's `PATH` leads to, as in ~/.cargo/bin, if sudo would
+/// find another program or none.
 fn find_program_unknown_to_sudo(program: &str) -> Option<String> {
-    let is_known = |directory| Path::new(directory).join(program).exists();
-    if program.contains('/') || SUDO_PATH.into_iter().any(is_known) {
+    if program.contains('/') {
         return None;
     }
 
-    let path = env::split_paths(&env::var_os("PATH")?)
-        .map(|directory| directory.join(program))
-        .find(|path| path.exists())?;
-    Some(path.display().to_string())
+    let find_in = |directory: &Path| Some(directory.join(program)).filter(|path| path.exists());
+    let users_path =
+        env::split_paths(&env::var_os("PATH")?).find_map(|directory| find_in(&directory))?;
+    let sudos_path = SUDO_PATH
+        .into_iter()
+        .find_map(|directory| find_in(Path::new(directory)));
+    let is_same =
+        sudos_path.is_some_and(|path| path.canonicalize().ok() == users_path.canonicalize().ok());
+    (!is_same).then(|| users_path.display().to_string())
 }

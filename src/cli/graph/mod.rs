@@ -118,9 +118,8 @@ impl GraphCommand {
     /// would only fill the screen.
     fn choose_format(&self, out: &ConsolePrinter) -> Result<OutputFormat> {
         if self.format.is_none() && out.is_interactive() {
-            let options = if self.access { " --access" } else { "" };
             return Err(Error::usage("a terminal cannot show the SVG image")
-                .with_hint(format!("save it with `netpipe graph{options} > network.svg`, and open that file in a browser"))
+                .with_hint("add `> network.svg` to the command, and open that file in a browser")
                 .with_hint("to print its source anyway, pass --format svg"));
         }
         Ok(self.format.unwrap_or(OutputFormat::Svg))

@@ -4,10 +4,13 @@
 //! because each alias would have to work in all later releases.
 
 use super::placeholders::PlaceholderValues;
-use super::typed_line::TypedLine;
+use super::typed_line::{TypedLine, are_safe_to_repeat};
 
 /// Stands in `Guess::words` for a command line that lacks a required argument.
 pub(super) const MISSING_ARGUMENT: &str = "<missing>";
+
+/// Stands in `Guess::words` for any word that is no subcommand, nor similar to one.
+pub(super) const OTHER_WORD: &str = "<other>";
 
 pub(super) struct Guess {
     /// The existing commands after which the word is typed, such as `network add`. The empty text
@@ -21,22 +24,45 @@ pub(super) struct Guess {
 }
 
 impl Guess {
-    /// Returns the tips, filled with the user's arguments. `word` is the one that does not exist.
+    /// Returns the tips for `word`, which does not exist. They have the user's arguments only if all
+    /// of them fit: a pasted command that lacks `--vlan` or `--dry-run` could do harm.
     pub fn format_tips(&self, line: &TypedLine<'_>, word: &str) -> Vec<String> {
         let operands = line
             .operands
             .strip_prefix(&[word])
             .unwrap_or(&line.operands);
-        let values = PlaceholderValues::assign(self.placeholders, operands, &line.known_options);
-        self.tips.iter().map(|tip| values.fill_into(tip)).collect()
+        let has_other_unknown_option = !line.unknown_options.iter().all(|name| self.has_word(name));
+        let values = if are_safe_to_repeat(&line.words)
+            && !has_other_unknown_option
+            && (line.known_options.is_empty() || self.has_room_for_options())
+        {
+            PlaceholderValues::assign(self.placeholders, operands, &line.known_options)
+        } else {
+            None
+        };
+
+        let omits_options =
+            values.is_none() && (has_other_unknown_option || !line.known_options.is_empty());
+        let values = values.unwrap_or_else(PlaceholderValues::none);
+        let mut tips: Vec<_> = self.tips.iter().map(|tip| values.fill_into(tip)).collect();
+        if omits_options && tips.iter().any(|tip| tip.contains("`netpipe ")) {
+            tips.push("add the other options that you have typed".into());
+        }
+        tips
+    }
+
+    fn has_word(&self, word: &str) -> bool {
+        self.words.split(' ').any(|known| known == word)
+    }
+
+    fn has_room_for_options(&self) -> bool {
+        self.tips.iter().all(|tip| tip.contains("{OPTIONS}"))
     }
 }
 
 /// Finds the guess for the unknown `word` after the existing `command`.
 pub(super) fn find_guess(command: &str, word: &str) -> Option<&'static Guess> {
-    all_guesses().find(|guess| {
-        guess.commands.contains(&command) && guess.words.split(' ').any(|known| known == word)
-    })
+    all_guesses().find(|guess| guess.commands.contains(&command) && guess.has_word(word))
 }
 
 pub(super) fn all_guesses() -> impl Iterator<Item = &'static Guess> {
@@ -54,7 +80,7 @@ const SHOW_SETTINGS_TIP: &str = "--exact removes the settings that the command o
 const NAT_TIP: &str = "NAT is a setting of the bridge's network: \
     `netpipe network add {BRIDGE} --bridge {BRIDGE} --subnet {SUBNET} --nat`";
 const RATE_TIP: &str = "write `netpipe shape {CONTAINER} --rate {RATE}`";
-const NIC_TIP: &str = "for a macvlan: `netpipe attach {CONTAINER} macvlan:{NIC} {ADDRESS}`; \
+const NIC_TIP: &str = "for a macvlan: `netpipe attach {CONTAINER} macvlan:{NIC} {ADDRESS} {OPTIONS}`; \
     `ipvlan:` works the same way";
 
 const SUBCOMMAND_GUESSES: &[Guess] = &[
@@ -66,7 +92,7 @@ const SUBCOMMAND_GUESSES: &[Guess] = &[
     },
     Guess {
         commands: TOP_LEVEL,
-        words: "uninstall purge reset teardown",
+        words: "uninstall purge",
         placeholders: &[],
         tips: &[
             "to remove netpipe with all its networks and records: `netpipe setup --undo --all`",
@@ -117,7 +143,7 @@ const SUBCOMMAND_GUESSES: &[Guess] = &[
     },
     Guess {
         commands: TOP_LEVEL,
-        words: "disconnect unplug unlink",
+        words: "disconnect unplug unlink reset teardown",
         placeholders: &["CONTAINER"],
         tips: &[DETACH_TIP],
     },
@@ -186,12 +212,11 @@ const SUBCOMMAND_GUESSES: &[Guess] = &[
     Guess {
         commands: TOP_LEVEL,
         words: "allow deny block acl firewall policy isolate",
-        placeholders: &["CONTAINER"],
+        placeholders: &[],
         tips: &[
-            "to isolate containers from all others: `netpipe network add NETWORK`",
-            "to limit a container's connections there: \
-             `netpipe attach {CONTAINER} net:NETWORK --in '5432 from api' --out none`",
-            "with `docker run` and Compose, use the labels netpipe.in and netpipe.out",
+            "in a network from `netpipe network add NETWORK`, labels limit a container's \
+             connections: `docker run -l 'netpipe.in=5432 from api' -l netpipe.out=none …`",
+            "for a container that `netpipe attach` connects, pass --in or --out to that command",
         ],
     },
     Guess {
@@ -250,10 +275,11 @@ const SUBCOMMAND_GUESSES: &[Guess] = &[
     },
     Guess {
         commands: &["ip"],
-        words: "show get addr address inspect",
+        words: "show get addr address inspect <other>",
         placeholders: &["CONTAINER"],
         tips: &[
             "for one container's addresses: `netpipe list {CONTAINER}`",
+            "the same for a script: `netpipe list {CONTAINER} --json | jq -r '.[].addresses[]'`",
             "for all addresses and their owners: `netpipe ip list`",
         ],
     },
@@ -272,9 +298,62 @@ const SUBCOMMAND_GUESSES: &[Guess] = &[
         words: "del delete remove rm",
         placeholders: &["CONTAINER"],
         tips: &[
+            "to remove one address, repeat `netpipe attach` with the others and --exact",
             DETACH_TIP,
-            "to remove one of its addresses, repeat `netpipe attach` with the others and --exact",
             "to free a reserved address: `netpipe ip release NETWORK IP`",
+        ],
+    },
+    Guess {
+        commands: &["dns"],
+        words: "add set alias register",
+        placeholders: &[],
+        tips: &[
+            "a DNS name is a container's alias: `docker run --network-alias NAME`, or \
+             --alias on its `netpipe attach` command",
+            "for a running container: `docker network disconnect NETWORK CONTAINER`, and then \
+             `docker network connect --alias NAME NETWORK CONTAINER`",
+        ],
+    },
+    Guess {
+        commands: &["fabric"],
+        words: "del delete remove rm",
+        placeholders: &["HOST"],
+        tips: &[
+            "for a host that will not return: `netpipe host del {HOST}`",
+            "on a host that still runs: `netpipe fabric leave`",
+        ],
+    },
+    Guess {
+        commands: &["fabric"],
+        words: "list ls hosts nodes",
+        placeholders: &[],
+        tips: &["write `netpipe host list`"],
+    },
+    Guess {
+        commands: &["host"],
+        words: "add create join",
+        placeholders: &[],
+        tips: &["to install netpipe on another host over SSH: `netpipe fabric add HOST`"],
+    },
+    Guess {
+        commands: &["tenant"],
+        words: "add create",
+        placeholders: &["NAME"],
+        tips: &["a tenant is created with its first network: `netpipe network add {NAME}`"],
+    },
+    Guess {
+        commands: &["service"],
+        words: "add create",
+        placeholders: &["NAME"],
+        tips: &["a service is created by its backends: `docker run -l netpipe.service={NAME} …`"],
+    },
+    Guess {
+        commands: &["bridge"],
+        words: "addif attach connect",
+        placeholders: &[],
+        tips: &[
+            "for a network interface: `netpipe bridge port add BRIDGE NIC`",
+            "for a container: `netpipe attach CONTAINER BRIDGE ADDRESS`",
         ],
     },
     Guess {
@@ -308,9 +387,28 @@ const OPTION_GUESSES: &[Guess] = &[
     },
     Guess {
         commands: &["bridge add"],
-        words: "--nat --masquerade --subnet",
+        words: "--nat --masquerade",
         placeholders: &["BRIDGE", "ADDRESS"],
-        tips: &[NAT_TIP, "for only an address on the bridge, pass --address"],
+        tips: &[NAT_TIP],
+    },
+    Guess {
+        commands: &["bridge add"],
+        words: "--subnet",
+        placeholders: &["BRIDGE", "ADDRESS"],
+        tips: &[
+            "to assign addresses from it: `netpipe network add {BRIDGE} --bridge {BRIDGE} --subnet {SUBNET}`",
+            "for the host's address on the bridge, pass --address",
+        ],
+    },
+    Guess {
+        commands: &["bridge add"],
+        words: "--interface --iface --nic --dev --uplink --parent",
+        placeholders: &[],
+        tips: &[
+            "pass --port NIC",
+            "if the host's own address is on that interface: \
+             `netpipe bridge port add BRIDGE NIC --take-address --confirm 10`",
+        ],
     },
     Guess {
         commands: &["attach"],

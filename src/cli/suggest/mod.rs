@@ -6,9 +6,9 @@
 //!
 //! 1. a known guess from `guesses`, such as `capture web` or `attach … --nat`
 //! 2. the right words in the wrong place, such as `add network shop` or `join TOKEN`
-//! 3. pipework's syntax
-//! 4. a name that differs only by a typing error
-//! 5. the list of subcommands, or the command's first example
+//! 3. a name that differs only by a typing error
+//! 4. pipework's syntax
+//! 5. the list of subcommands or options, or the command's first example
 
 mod attach_mistakes;
 mod guesses;
@@ -26,9 +26,11 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use super::attach_argv;
 use attach_mistakes::{Diagnosis, diagnose_attach_args};
-use netpipe_base::Error;
-use netpipe_spec::find_similar_name;
-use typed_line::TypedLine;
+use netpipe_spec::{escape_and_truncate, find_similar_name};
+use typed_line::{TypedLine, are_safe_to_repeat};
+
+/// A longer list of options would be harder to read than the help.
+const MAX_LISTED_OPTIONS: usize = 20;
 
 /// Replaces the tips of a usage error by a corrected command line, or else by an example.
 pub fn add_corrected_command_hint(args: &[OsString], mut error: clap::Error) -> clap::Error {
@@ -52,9 +54,14 @@ pub fn add_corrected_command_hint(args: &[OsString], mut error: clap::Error) -> 
     let tips = match error.kind() {
         ErrorKind::InvalidSubcommand => context_text(ContextKind::InvalidSubcommand)
             .map(|word| tips_for_unknown_subcommand(&root, &line, &word)),
+        // clap tells how to pass a negative number.
         ErrorKind::UnknownArgument => context_text(ContextKind::InvalidArg)
+            .filter(|word| !word.starts_with('-') || word.parse::<f64>().is_err())
             .map(|word| tips_for_unknown_argument(&line, &word)),
-        ErrorKind::MissingRequiredArgument => Some(tips_for_missing_argument(&line)),
+        // An error that names a missing option needs no tip.
+        ErrorKind::MissingRequiredArgument => context_text(ContextKind::InvalidArg)
+            .filter(|missing| !missing.starts_with("--"))
+            .map(|_| tips_for_missing_argument(&line)),
         _ => None,
     };
     let Some(tips) = tips else {
@@ -74,20 +81,30 @@ pub fn add_corrected_command_hint(args: &[OsString], mut error: clap::Error) -> 
     error
 }
 
-/// Adds a hint if a command has taken the name of a group for a container's name, as in
-/// `netpipe show network shop`, and has not found that container.
-pub fn add_hint_if_group_was_taken_for_container(args: &[OsString], error: Error) -> Error {
-    if error.kind() != netpipe_base::ErrorKind::NotFound {
-        return error;
-    }
+/// Returns a hint if a command may have taken a misplaced word for a container's name, as in
+/// `netpipe show network shop` or `netpipe route add web …`. Such a line parses, and then finds no
+/// container or no attachment.
+pub fn find_hint_for_misplaced_word(args: &[OsString]) -> Option<String> {
+    const VERBS: [&str; 5] = ["list", "ls", "show", "inspect", "rm"];
+    const GROUPS: [&str; 7] = [
+        "bridge", "hosts", "network", "service", "tenant", "tunnel", "vlan",
+    ];
 
-    let root = build_full_command();
-    let corrected =
-        TypedLine::scan(&root, args).and_then(|line| swap_verb_and_group(&root, &line.words));
-    match corrected {
-        Some(corrected) => error.replace_hints(format!("did you mean `{corrected}`?")),
-        None => error,
-    }
+    // Each command passes here, so rule most out before the definition of all commands is built.
+    let (command, noun) = (args.get(1)?.to_str()?, args.get(2)?.to_str()?);
+    let is_group = GROUPS
+        .iter()
+        .any(|group| noun == *group || noun.strip_suffix('s') == Some(group));
+    let words: Vec<&str> = args[1..]
+        .iter()
+        .map(|arg| arg.to_str())
+        .collect::<Option<_>>()?;
+    let corrected = if VERBS.contains(&command) && is_group {
+        swap_verb_and_group(&build_full_command(), &words)?
+    } else {
+        put_container_first(&words)?
+    };
+    Some(format!("did you mean `{corrected}`?"))
 }
 
 /// Returns the definition of all commands, in which each subcommand also has the global options.
@@ -109,14 +126,9 @@ fn tips_for_unknown_subcommand(root: &Command, line: &TypedLine<'_>, word: &str)
         return guess.format_tips(line, word);
     }
 
-    if is_top_level {
-        let mut tips = tips_for_omitted_group(root, &line.words);
-        if tips.is_empty() {
-            tips = pipework_syntax::tips_for_pipework_syntax(&line.words);
-        }
-        if !tips.is_empty() {
-            return tips;
-        }
+    let tips = tips_for_omitted_group(root, &line.words);
+    if is_top_level && !tips.is_empty() {
+        return tips;
     }
 
     let subcommands = || {
@@ -126,26 +138,50 @@ fn tips_for_unknown_subcommand(root: &Command, line: &TypedLine<'_>, word: &str)
     if let Some(name) = find_intended_name(word, subcommands().map(Command::get_name)) {
         return vec![format!("a similar subcommand exists: '{name}'")];
     }
+    let tips = pipework_syntax::tips_for_pipework_syntax(&line.words);
+    if is_top_level && !tips.is_empty() && are_safe_to_repeat(&line.words) {
+        return tips;
+    }
     if is_top_level {
         return vec!["`netpipe help commands` lists all commands".into()];
+    }
+    if let Some(guess) = guesses::find_guess(&line.path, guesses::OTHER_WORD) {
+        return guess.format_tips(line, guesses::OTHER_WORD);
     }
     let names: Vec<_> = subcommands().map(Command::get_name).collect();
     vec![format!("the subcommands are: {}", names.join(", "))]
 }
 
 fn tips_for_unknown_argument(line: &TypedLine<'_>, word: &str) -> Vec<String> {
-    if let Some(guess) = guesses::find_guess(&line.path, word) {
-        return guess.format_tips(line, word);
+    // A command without subcommands takes `add` in `dns add www web` for its argument, and
+    // complains about the next word.
+    for suspect in [word].iter().chain(line.operands.first()) {
+        if let Some(guess) = guesses::find_guess(&line.path, suspect) {
+            return guess.format_tips(line, suspect);
+        }
     }
 
-    let options = line.command.get_arguments().filter_map(clap::Arg::get_long);
+    let options = || line.command.get_arguments();
     let similar_option = word
         .strip_prefix("--")
-        .and_then(|name| find_intended_name(name, options));
-    match similar_option {
-        Some(name) => vec![format!("a similar argument exists: '--{name}'")],
-        None => Vec::from_iter(tip_with_first_example(line.command)),
+        .and_then(|name| find_intended_name(name, options().filter_map(clap::Arg::get_long)));
+    if let Some(name) = similar_option {
+        return vec![format!("a similar argument exists: '--{name}'")];
     }
+
+    let own_options: Vec<_> = options()
+        .filter(|option| !option.is_global_set() && !option.is_hide_set())
+        .filter_map(|option| {
+            Some(format!(
+                "--{}",
+                option.get_long().filter(|name| *name != "help")?
+            ))
+        })
+        .collect();
+    if word.starts_with('-') && (1..=MAX_LISTED_OPTIONS).contains(&own_options.len()) {
+        return vec![format!("the options are: {}", own_options.join(", "))];
+    }
+    Vec::from_iter(tip_with_first_example(line.command))
 }
 
 fn tips_for_missing_argument(line: &TypedLine<'_>) -> Vec<String> {
@@ -158,6 +194,11 @@ fn tips_for_missing_argument(line: &TypedLine<'_>) -> Vec<String> {
 /// Returns the name that differs from `word` by a typing error, or else the only name that starts
 /// with `word`.
 fn find_intended_name<'n>(word: &str, names: impl Iterator<Item = &'n str>) -> Option<&'n str> {
+    // One edit turns almost any word of two letters into `ip`, `gc`, `kv` or `tc`.
+    if word.len() <= 2 {
+        return None;
+    }
+
     // `--no-probe` looks like `--probe`, but does the opposite.
     let is_opposite = |name: &str| {
         name.starts_with("no-") && !word.starts_with("no")
@@ -188,8 +229,6 @@ fn tip_with_first_example(command: &Command) -> Option<String> {
 fn swap_verb_and_group(root: &Command, words: &[&str]) -> Option<String> {
     let (verb, noun, rest) = match words {
         [noun] => ("list", *noun, &[][..]),
-        // `show host` is about this host's own attachments.
-        ["show" | "list" | "ls", "host"] => return None,
         ["show" | "get", noun] => ("list", *noun, &[][..]),
         ["new" | "make", noun, rest @ ..] => ("add", *noun, rest),
         [verb, noun, rest @ ..] => (*verb, *noun, rest),
@@ -199,18 +238,66 @@ fn swap_verb_and_group(root: &Command, words: &[&str]) -> Option<String> {
     let group = root.find_subcommand(noun.strip_suffix('s').unwrap_or(noun));
     let group = group.or_else(|| root.find_subcommand(noun))?;
     let subcommand = group.find_subcommand(verb)?;
-    let command_words = ["netpipe", group.get_name(), subcommand.get_name()];
-    shlex::try_join(command_words.iter().chain(rest).copied()).ok()
+    format_command(&[group.get_name(), subcommand.get_name()], rest)
 }
 
-/// Corrects `join TOKEN` to `netpipe fabric join TOKEN`, for each group with such a subcommand.
+/// Corrects `route add web …` to `netpipe route web add …`, and likewise `rule` and `tc`.
+fn put_container_first(words: &[&str]) -> Option<String> {
+    const IPROUTE_VERBS: [&str; 10] = [
+        "add", "del", "delete", "replace", "change", "show", "list", "ls", "get", "flush",
+    ];
+    const IPROUTE_KEYWORDS: [&str; 7] = ["default", "from", "to", "table", "dev", "iif", "oif"];
+    let is_container = |word: &str| {
+        word.starts_with(char::is_alphabetic)
+            && !word.contains(['/', ':'])
+            && !IPROUTE_KEYWORDS.contains(&word)
+    };
+
+    let (command, container, verb, rest) = match words {
+        [command @ ("route" | "rule"), verb, rest @ ..] if IPROUTE_VERBS.contains(verb) => {
+            match rest {
+                [container, rest @ ..] if is_container(container) => {
+                    (command, *container, verb, rest)
+                }
+                _ => (command, "CONTAINER", verb, rest),
+            }
+        }
+        [
+            command @ "tc",
+            object @ ("qdisc" | "class" | "filter"),
+            rest @ ..,
+        ] => (command, "CONTAINER", object, rest),
+        _ => return None,
+    };
+    format_command(&[command, container, verb], rest)
+}
+
+/// Corrects `join TOKEN` to `netpipe fabric join …`, for each group with such a subcommand.
 fn tips_for_omitted_group(root: &Command, words: &[&str]) -> Vec<String> {
-    let (Some(verb), Ok(line)) = (words.first(), shlex::try_join(words.iter().copied())) else {
+    // Only Compose runs the subcommands of `compose`.
+    const IGNORED_GROUPS: [&str; 2] = ["compose", "help"];
+    let Some((verb, rest)) = words.split_first() else {
         return Vec::new();
     };
 
     root.get_subcommands()
-        .filter(|group| group.get_name() != "help" && group.find_subcommand(verb).is_some())
-        .map(|group| format!("write `netpipe {} {line}`", group.get_name()))
+        .filter(|group| !IGNORED_GROUPS.contains(&group.get_name()))
+        .filter(|group| group.find_subcommand(verb).is_some())
+        .filter_map(|group| format_command(&[group.get_name(), verb], rest))
+        .map(|command| format!("write `{command}`"))
         .collect()
+}
+
+/// Joins a command for the shell. `rest` is left out if a word is not safe to repeat.
+fn format_command(start: &[&str], rest: &[&str]) -> Option<String> {
+    let start_text = escape_and_truncate(&shlex::try_join(start.iter().copied()).ok()?);
+    if rest.is_empty() {
+        return Some(format!("netpipe {start_text}"));
+    }
+    if !are_safe_to_repeat(start) || !are_safe_to_repeat(rest) {
+        return Some(format!("netpipe {start_text} …"));
+    }
+
+    let rest_text = shlex::try_join(rest.iter().copied()).ok()?;
+    Some(format!("netpipe {start_text} {rest_text}"))
 }

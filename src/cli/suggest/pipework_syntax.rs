@@ -1,5 +1,6 @@
 //! Recognises the argument order of the shell script pipework, such as `br0 web 10.0.0.5/24`.
 
+use super::placeholders::WordForm;
 use netpipe_spec::pipework::{self, PipeworkAction};
 
 /// Returns tips if `words`, a command line without the program name, would attach a container in
@@ -12,12 +13,12 @@ pub(super) fn tips_for_pipework_syntax(words: &[&str]) -> Vec<String> {
         return Vec::new();
     }
 
-    // pipework takes the link first and netpipe the container, so a name that looks like a bridge
+    // pipework takes the link first and netpipe the container, so a name that looks like a link
     // tells which order the user had in mind.
-    let is_bridge = |name: &str| name.starts_with("br") || name.starts_with("ovs");
+    let is_link = |name: &str| matches!(WordForm::of_word(name), WordForm::Bridge | WordForm::Nic);
     match words {
         // The arguments are in netpipe's order, and only the word `attach` is missing.
-        [target, link, address] if is_bridge(link) && !is_bridge(target) => {
+        [target, link, address] if is_link(link) && !is_link(target) => {
             vec![format!("write `netpipe attach {target} {link} {address}`")]
         }
         [link, target, address] => vec![

@@ -10,42 +10,56 @@ use ipnetwork::IpNetwork;
 /// The placeholder for the options that the command has, as the user typed them.
 const OPTIONS: &str = "OPTIONS";
 
+const BRIDGE_PREFIXES: [&str; 3] = ["br", "ovs", "ovsbr"];
+const NIC_PREFIXES: [&str; 4] = ["eth", "eno", "enp", "ens"];
+
 /// The form of a word on the command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum WordForm {
+pub(super) enum WordForm {
     Address,
     /// A number with or without a unit, or a pair of ports.
     Quantity,
-    /// A name that bridges and network interfaces commonly have.
-    Link,
+    /// A name that bridges commonly have.
+    Bridge,
+    /// A name that network interfaces commonly have.
+    Nic,
+    /// A name with its kind, such as `net:shop` or `netns:blue`.
+    QualifiedName,
     Name,
 }
 
 impl WordForm {
-    fn of_word(word: &str) -> Self {
+    pub fn of_word(word: &str) -> Self {
         let address = word.split(['/', '@']).next().unwrap_or(word);
-        let is_link_prefix = |prefix: &&str| {
+        let is_numbered = |prefix: &&str| {
             let rest = word.strip_prefix(prefix);
-            rest.is_some_and(|rest| rest.contains(|c: char| c.is_ascii_digit()))
+            rest.is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))
         };
 
         if address.parse::<IpAddr>().is_ok() {
             Self::Address
         } else if word.starts_with(|c: char| c.is_ascii_digit()) {
             Self::Quantity
-        } else if ["br", "ovs", "eth", "en"].iter().any(is_link_prefix) {
-            Self::Link
+        } else if word.contains(':') {
+            Self::QualifiedName
+        } else if BRIDGE_PREFIXES.iter().any(is_numbered) {
+            Self::Bridge
+        } else if NIC_PREFIXES.iter().any(is_numbered) {
+            Self::Nic
         } else {
             Self::Name
         }
     }
 
-    fn of_placeholder(placeholder: &str) -> Self {
+    fn fits(self, placeholder: &str) -> bool {
         match placeholder {
-            "ADDRESS" | "SUBNET" | "PEER" => Self::Address,
-            "N" | "RATE" | "TIME" | "PERCENT" | "HOST-PORT:PORT" => Self::Quantity,
-            "LINK" | "BRIDGE" | "NIC" => Self::Link,
-            _ => Self::Name,
+            "ADDRESS" | "PEER" => self == Self::Address,
+            "N" | "RATE" | "TIME" | "PERCENT" | "HOST-PORT:PORT" => self == Self::Quantity,
+            "BRIDGE" => matches!(self, Self::Bridge | Self::Name),
+            "NIC" => matches!(self, Self::Nic | Self::Name),
+            "LINK" => !matches!(self, Self::Address | Self::Quantity),
+            "TO" => self != Self::Quantity,
+            _ => matches!(self, Self::Name | Self::QualifiedName),
         }
     }
 }
@@ -54,33 +68,33 @@ impl WordForm {
 pub(super) struct PlaceholderValues(Vec<(&'static str, String)>);
 
 impl PlaceholderValues {
-    /// Gives each placeholder the first unused operand of its form.
-    pub fn assign(placeholders: &[&'static str], operands: &[&str], options: &[&str]) -> Self {
+    /// Leaves each placeholder its name.
+    pub fn none() -> Self {
+        Self(vec![(OPTIONS, String::new())])
+    }
+
+    /// Gives each placeholder the first unused operand that fits it. Returns `None` if an operand is
+    /// left over, because the filled command would then do less than the user has asked for.
+    pub fn assign(
+        placeholders: &[&'static str],
+        operands: &[&str],
+        options: &[&str],
+    ) -> Option<Self> {
         let mut unused = operands.to_vec();
-        let mut take_word = |form| {
-            let index = unused
-                .iter()
-                .position(|word| WordForm::of_word(word) == form)?;
-            Some(unused.remove(index))
-        };
-
-        let mut values = Vec::new();
+        let mut values = vec![(OPTIONS, quote_words(options))];
         for &placeholder in placeholders {
-            let form = WordForm::of_placeholder(placeholder);
-            let word = match take_word(form) {
-                // A link can have any name.
-                None if form == WordForm::Link => take_word(WordForm::Name),
-                word => word,
+            let fits = |word: &&str| WordForm::of_word(word).fits(placeholder);
+            let Some(index) = unused.iter().position(fits) else {
+                continue;
             };
-            let Some(word) = word else { continue };
 
+            let word = unused.remove(index);
             if placeholder == "ADDRESS" {
                 values.extend(find_subnet_of(word).map(|subnet| ("SUBNET", subnet)));
             }
             values.push((placeholder, quote_words(&[word])));
         }
-        values.push((OPTIONS, quote_words(options)));
-        Self(values)
+        unused.is_empty().then_some(Self(values))
     }
 
     pub fn fill_into(&self, template: &str) -> String {

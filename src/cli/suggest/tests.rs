@@ -1,9 +1,9 @@
 use std::ffi::OsString;
 
-use super::guesses::{MISSING_ARGUMENT, all_guesses};
-use super::{add_corrected_command_hint, add_hint_if_group_was_taken_for_container};
+use super::guesses::all_guesses;
+use super::typed_line::TypedLine;
+use super::{add_corrected_command_hint, find_hint_for_misplaced_word};
 use crate::cli::build_clap_command;
-use netpipe_base::Error;
 
 fn split_args(line: &str) -> Vec<OsString> {
     let words = shlex::split(line).unwrap();
@@ -46,6 +46,15 @@ fn a_wrong_guess_names_the_right_command() {
         ("network connect lan web", "attach web net:lan"),
         ("delete web", "detach web"),
         ("prune", "gc"),
+        ("join abc", "fabric join …"),
+        ("web eth0 10.0.0.5/24", "attach web eth0 10.0.0.5/24"),
+        (
+            "attach engine1 lan --ip 10.0.0.5/24",
+            "attach engine1 lan 10.0.0.5/24",
+        ),
+        ("ip web", "list web"),
+        ("fabric remove h3", "host del h3"),
+        ("tenant add acme", "network add acme"),
         ("vlan add web 10", "attach web BRIDGE ADDRESS --vlan 10"),
         ("create network shop --ipv6", "network add shop --ipv6"),
         ("delete bridge br0", "bridge del br0"),
@@ -63,13 +72,41 @@ fn a_wrong_guess_names_the_right_command() {
 }
 
 #[test]
+fn a_tip_has_all_of_the_users_arguments_or_none() {
+    for (guess, loses_options) in [
+        ("connect www br0 10.0.0.5/24 --vlan 10", true),
+        ("set www br0 10.0.0.5/24 --mtu 1300", true),
+        ("disconnect www --dry-run", true),
+        ("prune --dry-run", true),
+        ("--state-dir /run/x delete www", true),
+        ("network connect --alias db shop www", true),
+        ("attach www br0 10.0.0.5/24 --nat --vlan 10", true),
+        ("attach www br0 --ip 10.0.0.5/24 --gw 10.0.0.1", true),
+        ("attach www br0 --ip 10.0.0.5/24 --ip6 fd00::5/64", false),
+        ("attach www net:shop --nat", false),
+        ("disconnect www br0", false),
+    ] {
+        let text = render_usage_error(guess);
+        assert!(!text.contains("www"), "{guess}: {text}");
+        assert_eq!(
+            text.contains("the other options"),
+            loses_options,
+            "{guess}: {text}"
+        );
+    }
+}
+
+#[test]
 fn only_a_typing_error_gets_a_similar_name() {
     for (line, tip) in [
         ("attch web", "'attach'"),
+        ("atach web 10.0.0.5/24", "'attach'"),
+        ("up", "`netpipe help commands`"),
         ("network lst", "'list'"),
         ("attach web br0 auto --gatway 10.0.0.1", "'--gateway'"),
         ("attach web br0 auto --dry", "'--dry-run'"),
         ("funnelweb", "`netpipe help commands`"),
+        ("bridge add br0 --speed 10", "the options are: --"),
         ("bridge br0", "the subcommands are: add, del"),
         (
             "attach web br0 auto --probe",
@@ -90,6 +127,8 @@ fn a_tip_repeats_no_password_and_no_control_character() {
     for line in [
         "attach web br0 --ip 10.0.0.5/24 --kv-user root:secret",
         "drain h2 --kv-user=root:secret",
+        "join npt1.secret",
+        "put key value --kv https://root:secret@192.0.2.1",
         "capture secret\u{1b}[2J",
     ] {
         let text = render_usage_error(line);
@@ -98,32 +137,40 @@ fn a_tip_repeats_no_password_and_no_control_character() {
 }
 
 #[test]
-fn a_group_is_told_from_a_missing_container() {
-    let hints_for = |line: &str| {
-        let error = Error::not_found("no such container");
-        let error = add_hint_if_group_was_taken_for_container(&split_args(line), error);
-        error.hints().join("\n")
-    };
+fn a_misplaced_word_is_told_from_a_missing_container() {
+    let hints_for =
+        |line: &str| find_hint_for_misplaced_word(&split_args(line)).unwrap_or_default();
 
     assert!(hints_for("netpipe ls networks").contains("`netpipe network list`"));
     assert!(hints_for("netpipe show bridges").contains("`netpipe bridge list`"));
     assert!(hints_for("netpipe rm network shop").contains("`netpipe network del shop`"));
+    assert!(
+        hints_for("netpipe route add web default via 10.0.0.1")
+            .contains("route web add default via")
+    );
+    assert!(
+        hints_for("netpipe route add default via 10.0.0.1").contains("route CONTAINER add default")
+    );
+    assert!(hints_for("netpipe tc qdisc show").contains("`netpipe tc CONTAINER qdisc show`"));
+    assert_eq!(hints_for("netpipe route web show"), "");
     assert_eq!(hints_for("netpipe show web"), "");
     assert_eq!(hints_for("netpipe show host"), "");
 }
 
 #[test]
+#[cfg(feature = "cluster")]
 fn no_guess_exists_as_a_command_or_has_two_rows() {
+    let root = super::build_full_command();
     let mut seen = std::collections::BTreeSet::new();
     for guess in all_guesses() {
         for command in guess.commands {
             for word in guess.words.split(' ') {
                 assert!(seen.insert((command, word)), "{command} {word}");
 
-                let typed_word = word.replace(MISSING_ARGUMENT, "");
-                let text = render_usage_error(&format!("{command} {typed_word}"));
-                let start_of_tip = guess.tips[0].split('{').next().unwrap();
-                assert!(text.contains(start_of_tip), "{command} {word}: {text}");
+                let args = split_args(&format!("netpipe {command} {word}"));
+                let line = TypedLine::scan(&root, &args).unwrap();
+                assert_eq!(line.path, *command, "{word}");
+                assert!(line.known_options.is_empty(), "{command} {word}");
             }
         }
     }

@@ -4,11 +4,12 @@ use std::ffi::OsString;
 
 use clap::{Arg, Command};
 
+use crate::cli::secrets::may_reveal_secret;
 use netpipe_spec::escape_and_truncate;
 
 /// A command line as the user typed it.
 pub(super) struct TypedLine<'a> {
-    /// All arguments after the program name. Empty if a tip must not repeat them.
+    /// All arguments after the program name.
     pub words: Vec<&'a str>,
     /// The last subcommand that exists, or the root.
     pub command: &'a Command,
@@ -16,6 +17,8 @@ pub(super) struct TypedLine<'a> {
     pub path: String,
     /// The options of `command` with their values.
     pub known_options: Vec<&'a str>,
+    /// The names of the options that `command` does not have.
+    pub unknown_options: Vec<&'a str>,
     /// The positional arguments, an unknown subcommand, and the values of unknown options.
     pub operands: Vec<&'a str>,
 }
@@ -30,6 +33,7 @@ impl<'a> TypedLine<'a> {
             command: root,
             path: String::new(),
             known_options: Vec::new(),
+            unknown_options: Vec::new(),
             operands: Vec::new(),
         };
 
@@ -46,11 +50,6 @@ impl<'a> TypedLine<'a> {
             }
         }
 
-        if !line.words.iter().all(|word| is_safe_to_repeat(word)) {
-            line.words.clear();
-            line.known_options.clear();
-            line.operands.clear();
-        }
         Some(line)
     }
 
@@ -68,6 +67,7 @@ impl<'a> TypedLine<'a> {
             None => (word, None),
         };
         let Some(option) = find_option(self.command, name) else {
+            self.unknown_options.push(name);
             self.operands.extend(joined_value);
             return;
         };
@@ -95,10 +95,9 @@ fn find_option<'c>(command: &'c Command, name: &str) -> Option<&'c Arg> {
     })
 }
 
-/// Returns false for a word with control characters, a very long word, and an option whose value
-/// may have a password.
-fn is_safe_to_repeat(word: &str) -> bool {
-    let names_credentials =
-        word.starts_with("--") && ["user", "password"].iter().any(|part| word.contains(part));
-    !names_credentials && escape_and_truncate(word) == word
+/// Returns false if a word has control characters, is very long, or may be a secret.
+pub(super) fn are_safe_to_repeat(words: &[&str]) -> bool {
+    words
+        .iter()
+        .all(|word| !may_reveal_secret(word) && escape_and_truncate(word) == *word)
 }

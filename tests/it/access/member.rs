@@ -191,6 +191,8 @@ fn the_host_is_refused_where_it_does_not_fit() {
             "without a gateway".into(),
         ),
         ("br0 10.0.0.5/24", 2, "routed network".into()),
+        ("br0 10.0.0.5/24", 2, "bridge add BRIDGE --address".into()),
+        ("macvlan:eth0 10.0.0.5/24", 2, "--host-shim --exact".into()),
         ("net:flat", 2, "--layer2".into()),
         ("net:vpn", 3, "its route to 10.8.0.0/16".into()),
     ] {

@@ -61,6 +61,7 @@ fn a_state_directory_of_somebody_elses_is_refused() {
     for command in ["ip reserve br0 10.0.0.2", "list", "gc", "agent"] {
         assert_needs_root(&host, &format!("--state-dir {state_dir} {command}"));
     }
+    assert_needs_root(&host, &format!("--state-dir {state_dir} service list"));
     nobody(&host, &format!("-v --state-dir {state_dir} list"))
         .stderr_has("kv.redb: Permission denied");
     before.assert_same(&host.snapshot());
@@ -72,6 +73,20 @@ fn the_command_for_sudo_repeats_no_secret() {
     nobody(&host, "--kv-user admin:secret status")
         .status(1)
         .stderr("error: netpipe needs root\nhint: run the same command with sudo\n");
+}
+
+#[test]
+fn an_unreadable_input_file_is_named() {
+    let host = new_test_host();
+    let file = host.directory().join("site.yaml");
+    fs::write(&file, "").unwrap();
+    fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
+
+    for command in ["plan -f", "batch"] {
+        nobody(&host, &format!("{command} {}", file.display()))
+            .status(1)
+            .stderr_has("site.yaml`: Permission denied");
+    }
 }
 
 #[test]

@@ -62,6 +62,23 @@ fn the_suggested_commands_give_a_bridge_nat_and_a_port() {
 }
 
 #[test]
+fn an_internal_network_names_the_way_to_keep_ports() {
+    if !needs("nftables") {
+        return;
+    }
+    let host = Host::new();
+    host.add_container("web");
+    host.netpipe("network add vault --internal")
+        .status(0)
+        .stderr_has("`--out none --exact` instead of --internal");
+
+    host.netpipe("network add vault --out none --exact")
+        .status(0);
+    host.netpipe("attach netns:web net:vault -p 8080:80")
+        .status(0);
+}
+
+#[test]
 fn the_usual_spellings_of_a_verb_work() {
     let host = Host::new();
     for verb in ["del", "delete", "remove", "rm"] {
@@ -71,6 +88,10 @@ fn the_usual_spellings_of_a_verb_work() {
     }
     host.netpipe("service ls").status(0);
     host.netpipe("service inspect api").status(4);
+    host.netpipe("rm network shop")
+        .stderr_has("`netpipe network del shop`");
+    host.netpipe("ls networks")
+        .stderr_has("`netpipe network list`");
     host.netpipe("show bridge br0")
         .status(4)
         .stderr_has("`netpipe bridge show br0`");
@@ -87,7 +108,7 @@ fn a_terminal_gets_an_image_only_on_request() {
 
     run_at_terminal("graph")
         .status(2)
-        .stdout_has("netpipe graph > network.svg")
+        .stdout_has("> network.svg")
         .stdout_lacks("<svg");
     for args in ["graph --format svg", "graph | cat"] {
         run_at_terminal(args).status(0).stdout_has("<svg");

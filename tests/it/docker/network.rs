@@ -95,6 +95,10 @@ fn a_network_does_what_people_expect(programs: Option<String>) {
         .netpipe("detach web eth0")
         .status(3)
         .stderr_has("docker network disconnect lan web");
+    site.host
+        .netpipe("attach web br92 10.92.0.9/24 -i eth0 --alias www")
+        .status(3)
+        .stderr_has("network connect --alias");
 
     web.run_cli("restart -t 2");
     site.wait_until_recorded(&web);

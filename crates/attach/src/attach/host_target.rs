@@ -38,6 +38,30 @@ const ALLOWED_OPTIONS: [&str; 11] = [
     "subnet",
 ];
 
+/// Returns the error for attaching the host to a link of `kind`. The user wants the host to reach
+/// that link's containers, so the hints say how.
+fn unsupported_link_error(kind: Option<LinkKind>) -> Error {
+    let mut error = Error::usage(
+        "the target is in the host's own network namespace, which can only join a tenant's routed \
+         network",
+    );
+    if matches!(kind, None | Some(LinkKind::Macvlan | LinkKind::Ipvlan)) {
+        error = error.with_hint(
+            "to reach a container on a network interface, repeat its `attach` command with \
+             --host-shim --exact",
+        );
+    }
+    if kind.is_none_or(LinkKind::has_host_end) {
+        error = error.with_hint(
+            "to reach the containers of a bridge: `netpipe bridge add BRIDGE --address ADDRESS`",
+        );
+    }
+    error.with_hint(
+        "for a tenant's containers, specify `net:NAME`; otherwise specify the namespace of a \
+         container",
+    )
+}
+
 /// If the target is the host, rejects unsupported links and options, and sets the interface name.
 /// Requests for other targets are left unchanged.
 pub fn validate_and_adapt_request(request: &mut AttachRequest) -> Result<()> {
@@ -50,13 +74,7 @@ pub fn validate_and_adapt_request(request: &mut AttachRequest) -> Result<()> {
         _ => None,
     };
     let Some(network) = routed_network else {
-        return Err(Error::usage(
-            "the target is in the host's own network namespace, which can only join a tenant's \
-             routed network",
-        )
-        .with_hint(
-            "specify such a network as `net:NAME`, or specify the namespace of a container",
-        ));
+        return Err(unsupported_link_error(request.link.kind));
     };
 
     // `--ifname` is unsupported, but may repeat the name that the interface gets anyway.

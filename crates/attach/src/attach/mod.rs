@@ -275,14 +275,17 @@ fn create_update_or_replace(
 }
 
 /// If the request changes access lists or services, replaces the error's hints with one that names
-/// the container label which sets them.
+/// the container label which sets them. Other settings need a new connection by the engine.
 fn add_container_label_hint(error: Error, difference: &AttachRequestDiff) -> Error {
     if difference.lists.is_some() {
         error.replace_hints(ACCESS_LABEL_HINT)
     } else if difference.services.is_some() {
         error.replace_hints(SERVICE_LABEL_HINT)
     } else {
-        error
+        error.with_hint(
+            "then connect it again with the new setting, such as `network connect --alias NAME` or \
+             `--ip IP`",
+        )
     }
 }
 

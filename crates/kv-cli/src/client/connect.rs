@@ -99,7 +99,11 @@ fn config_from_host_settings(settings: ResolvedHostOptions) -> Result<Option<KvC
     if let Some(shared) = settings.remote {
         return Ok(Some(shared.access));
     }
-    if state_dir.join(STORE_FILE_NAME).exists() {
+    // A user who may not read the state directory can still use a server at the default endpoint.
+    // Without that server, the embedded store reports the missing permission.
+    let store_file_exists = state_dir.join(STORE_FILE_NAME).try_exists();
+    if store_file_exists.unwrap_or_else(|_| std::net::TcpStream::connect(DEFAULT_ENDPOINT).is_err())
+    {
         return Ok(None);
     }
     KvClientConfig::parse_endpoints(DEFAULT_ENDPOINT).map(Some)
