@@ -10,7 +10,9 @@ use netpipe_base::{Error, Result};
 use netpipe_lookup::ResolvedTarget;
 use netpipe_reconcile::DriftRemedy;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{AccessLists, AttachRequest, ServiceName, TrafficShape};
+use netpipe_spec::{
+    AccessLists, AttachRequest, NetworkName, NetworkSpec, ServiceName, Target, TrafficShape,
+};
 
 /// The action that one attachment of a file needs.
 #[derive(Debug)]
@@ -195,6 +197,10 @@ fn diff_including_pruned_settings(
         // change nothing.
         if diff.conflicts.is_empty() && host_records.options.prune == PruneMode::Settings {
             diff.conflicts = omitted_options::describe_setting_origin_mismatches(request, record);
+            if lacks_default_route_of_later_network(request, record, &networks) {
+                diff.conflicts
+                    .push("it lacks its network's default route".into());
+            }
         }
     }
 
@@ -208,6 +214,23 @@ fn diff_including_pruned_settings(
         diff.conflicts.push(conflict.into());
     }
     diff
+}
+
+/// Returns whether the attachment is older than its network, and so has not inherited the default
+/// route that the same request would get now.
+fn lacks_default_route_of_later_network(
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+    networks: &[(NetworkName, NetworkSpec)],
+) -> bool {
+    let provides_default_route = |(name, spec): &(NetworkName, NetworkSpec)| {
+        record.network.as_ref() == Some(name) && spec.gives_default_route()
+    };
+    record.inherited.is_none()
+        && record.gateways.is_empty()
+        && !record.addresses.is_empty()
+        && request.target != Target::Host
+        && networks.iter().any(provides_default_route)
 }
 
 /// Returns whether the attachment is a service backend, and another attachment on this host
