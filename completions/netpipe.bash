@@ -8,8 +8,12 @@ _netpipe() {
     done
     local COMP_WORDS=("${joined[@]}") COMP_CWORD=$((${#joined[@]} - 1))
     local word=${joined[COMP_CWORD]#[\"\']}
-    _clap_complete_netpipe "$1" "$word"
-    COMPREPLY=(${COMPREPLY[@]+"${COMPREPLY[@]#"${word%"$2"}"}"})
+    local kept=${word%"$2"} index
+    _clap_complete_netpipe "$1" "${word//\\ / }"
+    for index in "${!COMPREPLY[@]}"; do
+        [[ $word != "${joined[COMP_CWORD]}" ]] || COMPREPLY[index]=${COMPREPLY[index]// /\\ }
+        COMPREPLY[index]=${COMPREPLY[index]#"$kept"}
+    done
 }
 
 _clap_complete_netpipe() {

@@ -92,7 +92,8 @@ pub(super) fn generate_script(name: &str) -> Result<String> {
 ///
 /// Second, clap's function completes the whole current word, without its opening quote.
 ///
-/// Last, the earlier pieces of that word are stripped from each candidate, because Bash keeps them.
+/// Last, spaces in each candidate are escaped unless the word has a quote, and the earlier pieces of
+/// the word are stripped, because Bash keeps them.
 const BASH_WORD_JOIN_SCRIPT: &str = r#"_netpipe() {
     local rest=${COMP_LINE:0:COMP_POINT} joined=() piece
     for piece in "${COMP_WORDS[@]:0:COMP_CWORD+1}"; do
@@ -103,8 +104,12 @@ const BASH_WORD_JOIN_SCRIPT: &str = r#"_netpipe() {
     done
     local COMP_WORDS=("${joined[@]}") COMP_CWORD=$((${#joined[@]} - 1))
     local word=${joined[COMP_CWORD]#[\"\']}
-    _clap_complete_netpipe "$1" "$word"
-    COMPREPLY=(${COMPREPLY[@]+"${COMPREPLY[@]#"${word%"$2"}"}"})
+    local kept=${word%"$2"} index
+    _clap_complete_netpipe "$1" "${word//\\ / }"
+    for index in "${!COMPREPLY[@]}"; do
+        [[ $word != "${joined[COMP_CWORD]}" ]] || COMPREPLY[index]=${COMPREPLY[index]// /\\ }
+        COMPREPLY[index]=${COMPREPLY[index]#"$kept"}
+    done
 }
 "#;
 

@@ -29,7 +29,9 @@ fn names_of_the_host_are_offered() {
     }
     let script = host.directory().join("tab");
     fs::write(&script, TAB).unwrap();
+    host.sh("ip netns add 'a b'");
     for (line, last, offered) in [
+        ("show netns:a", "a", "a\\ b"),
         ("attach web br", "br", "br0"),
         ("attach netns:web br", "br", "br0"),
         ("attach web np", "np", ""),
@@ -41,9 +43,9 @@ fn names_of_the_host_are_offered() {
         ("attach web macvlan:u", "u", "up0"),
         ("attach web veth:netns:w", "w", "web"),
         ("attach web br0 auto --network=l", "l", "lan"),
-        ("trace net", "net", "netns:web"),
+        ("trace netns:w", "w", "web"),
         ("trace netns:web ho", "ho", "host"),
-        ("stats netns:", "", "web"),
+        ("stats netns:", "", "a\\ b web"),
         ("netns del w", "w", "web"),
         ("bridge port add br0 u", "u", "up0"),
         ("network show ", "", "lan shop"),

@@ -5,7 +5,7 @@
 //! *targets* here, and the interfaces that netpipe has given them are *attachments*.
 
 use crate::{Context, links};
-use netpipe_plan::router::names::parse_tenant_from_netns;
+use netpipe_plan::router::names::{fabric_hub_netns_name, parse_tenant_from_netns};
 use netpipe_registry::{host, keys};
 use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
@@ -14,11 +14,13 @@ use netpipe_sys::ovsdb;
 
 /// Lists containers, named network namespaces, and all targets that have attachments.
 pub fn list_container_and_netns_names(ctx: &Context) -> Vec<String> {
-    let engine = ctx.connect_engine();
-    let mut names = engine.map_or_else(
-        |_| Vec::new(),
-        |mut engine| engine.list_container_names(&ctx.interrupt),
-    );
+    let engine = ctx.connect_engine().ok();
+    let containers = engine.and_then(|mut engine| engine.try_list_containers(&ctx.interrupt));
+    let mut names: Vec<_> = containers
+        .into_iter()
+        .flatten()
+        .map(|container| container.name)
+        .collect();
     names.extend(
         list_netns_names_except_routers(ctx)
             .iter()
@@ -52,14 +54,14 @@ pub fn list_services(ctx: &Context) -> Vec<String> {
     sort_and_dedup(names.map(|(_, name)| name.to_string()).collect())
 }
 
-/// Lists the named network namespaces, except the tenants' routers.
+/// Lists the named network namespaces, except the tenants' routers and the fabric's hub.
 pub fn list_netns_names_except_routers(ctx: &Context) -> Vec<String> {
     let mut names = named_netns::list_names().unwrap_or_default();
     let is_router = |name: &str| {
-        name.starts_with("netpipe-")
-            && ctx
-                .store_id()
-                .is_ok_and(|id| parse_tenant_from_netns(name, id).is_some())
+        name.starts_with("netpipe")
+            && ctx.store_id().is_ok_and(|id| {
+                parse_tenant_from_netns(name, id).is_some() || name == fabric_hub_netns_name(id)
+            })
     };
     names.retain(|name| !is_router(name));
     names
