@@ -186,8 +186,18 @@ pub fn main() -> ExitCode {
         if cli.command.is_for_any_user() || cli.global.verbose > 0 {
             return cli.command.dispatch(&cli.global, out);
         }
-        let outcome = cli.command.dispatch(&cli.global, out);
-        outcome.map_err(needs_root::replace_permission_error)
+
+        let state_dir = cli.global.host.state_dir_or_default();
+        // `doctor` would report each hidden file as a fault, and not fail at the first one.
+        if matches!(cli.command, Command::Doctor(_)) {
+            needs_root::require_readable_state_dir(&state_dir)?;
+        }
+        match cli.command.dispatch(&cli.global, out) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                needs_root::require_readable_state_dir(&state_dir).and(Err(error))
+            }
+            outcome => outcome.map_err(needs_root::replace_permission_error),
+        }
     })
 }
 
@@ -240,8 +250,15 @@ fn parse_args_and_run(
     let args = netpipe_kv_cli::member::normalize_etcd_args(args);
     let (args, called_by_compose) = compose::strip_empty_provider_options(args);
     if let Some(text) = help_overview::format_version_or_help_topic(&args) {
-        text_printer().write_raw(text.as_bytes());
-        return ExitCode::SUCCESS;
+        let out = text_printer();
+        out.write_raw(text.as_bytes());
+        return match out.take_write_error() {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => {
+                out.print_error(&error);
+                ExitCode::FAILURE
+            }
+        };
     }
 
     // Try the fast parser first, which avoids building clap's definition of every subcommand.

@@ -9,8 +9,9 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use super::secrets::may_reveal_secret;
-use netpipe_base::Error;
+use netpipe_base::{Error, Result};
 use netpipe_context::command_line::shell_quote;
+use netpipe_store::local::STORE_FILE_NAME;
 use netpipe_sys::capability::{self, Capability};
 
 /// The directories in which sudo finds programs by default (`secure_path` in sudoers(5)).
@@ -42,6 +43,22 @@ const FOREIGN_VARIABLES: [&str; 4] = [
     "OVS_RUNDIR",
 ];
 
+/// Fails if an ordinary user cannot look into `state_dir`. Its files then seem not to exist, so a
+/// command would report an empty host.
+pub(super) fn require_readable_state_dir(state_dir: &Path) -> Result<()> {
+    match state_dir.join(STORE_FILE_NAME).try_exists() {
+        Err(error) if is_denial_to_ordinary_user(&error.to_string()) => {
+            Err(build_needs_root_error())
+        }
+        _ => Ok(()),
+    }
+}
+
+fn build_needs_root_error() -> Error {
+    let args: Vec<OsString> = env::args_os().collect();
+    Error::failed("netpipe needs root").with_hint(format_sudo_command(&args))
+}
+
 /// Replaces `error` if it says that an ordinary user lacks a permission.
 pub(super) fn replace_permission_error(error: Error) -> Error {
     let text = format!("{error}\n{}", error.hints().join("\n"));
@@ -51,16 +68,15 @@ pub(super) fn replace_permission_error(error: Error) -> Error {
     }
 
     let args: Vec<OsString> = env::args_os().collect();
-    let sudo_command = format_sudo_command(&args);
     // A file that the user has named may simply have the wrong owner, so its name stays.
     if args
         .iter()
         .skip(1)
         .any(|arg| text.contains(&format!("cannot read `{}`", arg.to_string_lossy())))
     {
-        return error.with_hint(sudo_command);
+        return error.with_hint(format_sudo_command(&args));
     }
-    Error::failed("netpipe needs root").with_hint(sudo_command)
+    build_needs_root_error()
 }
 
 /// Returns whether `text` reports missing privileges, and this process has none. A process that

@@ -119,6 +119,11 @@ impl SetupCommand {
         }
 
         let paths = SetupPaths::under_root(&self.root);
+        // A rollback without root would ask systemd to restore services that were never touched.
+        if paths.is_host && !self.dry_run {
+            netpipe_sys::capability::require_root()?;
+        }
+
         let interrupt = Interrupt::install_handlers()?;
         if self.undo {
             self.undo_setup(global, &paths, &interrupt, out)

@@ -68,6 +68,16 @@ fn a_state_directory_of_somebody_elses_is_refused() {
 }
 
 #[test]
+fn hidden_files_are_not_reported_as_missing() {
+    let host = new_test_host();
+    host.netpipe("ip reserve br0 10.0.0.1").status(0);
+    let state_dir = host.state_dir().display().to_string();
+    for command in ["doctor", "fabric status", "fabric leave"] {
+        assert_needs_root(&host, &format!("--state-dir {state_dir} {command}"));
+    }
+}
+
+#[test]
 fn the_command_for_sudo_repeats_no_secret() {
     let host = new_test_host();
     nobody(&host, "--kv-user admin:secret status")

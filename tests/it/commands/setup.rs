@@ -507,13 +507,13 @@ fn doctor_tells_what_is_not_set_up_or_cannot_work() {
         files.iter().all(|check| check["status"] == "ok"),
         "{files:?}"
     );
-    // Somebody has it as a service, and it does not run.
+    // The agent is set up and does not run. This host has no systemd that could start it.
     assert_eq!(agent["status"], "warn");
     assert!(
         agent["fix"]
             .as_str()
             .unwrap()
-            .contains("systemctl start netpipe-agent")
+            .contains("netpipe agent --docker-plugin")
     );
     fs::remove_file(&site.program).unwrap();
     let (files, _) = checks();
