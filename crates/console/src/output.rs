@@ -88,7 +88,8 @@ impl StatusColour {
 impl ConsolePrinter {
     pub fn new(json: bool) -> Self {
         let no_colour = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-        let colour = !no_colour && !json && Self::is_terminal();
+        let is_dumb_terminal = std::env::var_os("TERM").is_some_and(|name| name == "dumb");
+        let colour = !no_colour && !is_dumb_terminal && !json && Self::is_terminal();
         Self {
             json,
             colour,

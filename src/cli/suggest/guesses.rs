@@ -92,12 +92,42 @@ const SUBCOMMAND_GUESSES: &[Guess] = &[
     },
     Guess {
         commands: TOP_LEVEL,
-        words: "uninstall purge",
+        words: "uninstall unsetup purge",
         placeholders: &[],
         tips: &[
             "to remove netpipe with all its networks and records: `netpipe setup --undo --all`",
             "to remove only what crashes and removed containers have left: `netpipe gc`",
         ],
+    },
+    Guess {
+        commands: TOP_LEVEL,
+        words: "upgrade self-update rollback downgrade",
+        placeholders: &[],
+        tips: &[
+            "on a single host, install the other release: `sh install.sh ARCHIVE`, or its package",
+            "in a fabric, run the new release's `netpipe fabric upgrade`",
+        ],
+    },
+    Guess {
+        commands: TOP_LEVEL,
+        words: "stop restart disable",
+        placeholders: &[],
+        tips: &[
+            "systemd runs the agent: `systemctl restart netpipe-agent`",
+            "to stop its automatic repairs: `netpipe agent pause`",
+        ],
+    },
+    Guess {
+        commands: TOP_LEVEL,
+        words: "unshape unlimit",
+        placeholders: &["CONTAINER"],
+        tips: &["write `netpipe shape {CONTAINER} --clear`"],
+    },
+    Guess {
+        commands: &["host"],
+        words: "undrain uncordon",
+        placeholders: &["HOST"],
+        tips: &["write `netpipe host drain {HOST} --undo`"],
     },
     Guess {
         commands: TOP_LEVEL,
@@ -143,7 +173,7 @@ const SUBCOMMAND_GUESSES: &[Guess] = &[
     },
     Guess {
         commands: TOP_LEVEL,
-        words: "disconnect unplug unlink reset teardown",
+        words: "disconnect unplug unlink unattach deattach reset teardown",
         placeholders: &["CONTAINER"],
         tips: &[DETACH_TIP],
     },
@@ -382,7 +412,7 @@ const OPTION_GUESSES: &[Guess] = &[
         placeholders: &["CONTAINER", "BRIDGE", "ADDRESS"],
         tips: &[
             NAT_TIP,
-            "then `netpipe attach {CONTAINER} {BRIDGE} {ADDRESS} {OPTIONS}`",
+            "then `netpipe attach {CONTAINER} {BRIDGE} {ADDRESS} --default-route {OPTIONS}`",
         ],
     },
     Guess {

@@ -14,9 +14,11 @@ mod attach_mistakes;
 mod guesses;
 mod pipework_syntax;
 mod placeholders;
+mod similar_names;
 #[cfg(test)]
 mod tests;
 mod typed_line;
+mod word_order;
 
 use std::ffi::OsString;
 
@@ -26,8 +28,10 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use super::attach_argv;
 use attach_mistakes::{Diagnosis, diagnose_attach_args};
-use netpipe_spec::{escape_and_truncate, find_similar_name};
+use similar_names::format_intended_names;
 use typed_line::{TypedLine, are_safe_to_repeat};
+pub use word_order::find_hint_for_misplaced_word;
+use word_order::{swap_verb_and_group, tip_for_early_option, tips_for_omitted_group};
 
 /// A longer list of options would be harder to read than the help.
 const MAX_LISTED_OPTIONS: usize = 20;
@@ -57,7 +61,7 @@ pub fn add_corrected_command_hint(args: &[OsString], mut error: clap::Error) -> 
         // clap tells how to pass a negative number.
         ErrorKind::UnknownArgument => context_text(ContextKind::InvalidArg)
             .filter(|word| !word.starts_with('-') || word.parse::<f64>().is_err())
-            .map(|word| tips_for_unknown_argument(&line, &word)),
+            .map(|word| tips_for_unknown_argument(&root, &line, &word)),
         // An error that names a missing option needs no tip.
         ErrorKind::MissingRequiredArgument => context_text(ContextKind::InvalidArg)
             .filter(|missing| !missing.starts_with("--"))
@@ -79,32 +83,6 @@ pub fn add_corrected_command_hint(args: &[OsString], mut error: clap::Error) -> 
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(tips));
     }
     error
-}
-
-/// Returns a hint if a command may have taken a misplaced word for a container's name, as in
-/// `netpipe show network shop` or `netpipe route add web …`. Such a line parses, and then finds no
-/// container or no attachment.
-pub fn find_hint_for_misplaced_word(args: &[OsString]) -> Option<String> {
-    const VERBS: [&str; 5] = ["list", "ls", "show", "inspect", "rm"];
-    const GROUPS: [&str; 7] = [
-        "bridge", "hosts", "network", "service", "tenant", "tunnel", "vlan",
-    ];
-
-    // Each command passes here, so rule most out before the definition of all commands is built.
-    let (command, noun) = (args.get(1)?.to_str()?, args.get(2)?.to_str()?);
-    let is_group = GROUPS
-        .iter()
-        .any(|group| noun == *group || noun.strip_suffix('s') == Some(group));
-    let words: Vec<&str> = args[1..]
-        .iter()
-        .map(|arg| arg.to_str())
-        .collect::<Option<_>>()?;
-    let corrected = if VERBS.contains(&command) && is_group {
-        swap_verb_and_group(&build_full_command(), &words)?
-    } else {
-        put_container_first(&words)?
-    };
-    Some(format!("did you mean `{corrected}`?"))
 }
 
 /// Returns the definition of all commands, in which each subcommand also has the global options.
@@ -135,8 +113,8 @@ fn tips_for_unknown_subcommand(root: &Command, line: &TypedLine<'_>, word: &str)
         let commands = line.command.get_subcommands();
         commands.filter(|command| !command.is_hide_set() && command.get_name() != "help")
     };
-    if let Some(name) = find_intended_name(word, subcommands().map(Command::get_name)) {
-        return vec![format!("a similar subcommand exists: '{name}'")];
+    if let Some(name) = format_intended_names(word, "", subcommands().map(Command::get_name)) {
+        return vec![format!("a similar subcommand exists: {name}")];
     }
     let tips = pipework_syntax::tips_for_pipework_syntax(&line.words);
     if is_top_level && !tips.is_empty() && are_safe_to_repeat(&line.words) {
@@ -152,7 +130,11 @@ fn tips_for_unknown_subcommand(root: &Command, line: &TypedLine<'_>, word: &str)
     vec![format!("the subcommands are: {}", names.join(", "))]
 }
 
-fn tips_for_unknown_argument(line: &TypedLine<'_>, word: &str) -> Vec<String> {
+fn tips_for_unknown_argument(root: &Command, line: &TypedLine<'_>, word: &str) -> Vec<String> {
+    if let Some(tip) = tip_for_early_option(root, &line.words, word) {
+        return vec![tip];
+    }
+
     // A command without subcommands takes `add` in `dns add www web` for its argument, and
     // complains about the next word.
     for suspect in [word].iter().chain(line.operands.first()) {
@@ -162,11 +144,11 @@ fn tips_for_unknown_argument(line: &TypedLine<'_>, word: &str) -> Vec<String> {
     }
 
     let options = || line.command.get_arguments();
-    let similar_option = word
-        .strip_prefix("--")
-        .and_then(|name| find_intended_name(name, options().filter_map(clap::Arg::get_long)));
+    let similar_option = word.strip_prefix("--").and_then(|name| {
+        format_intended_names(name, "--", options().filter_map(clap::Arg::get_long))
+    });
     if let Some(name) = similar_option {
-        return vec![format!("a similar argument exists: '--{name}'")];
+        return vec![format!("a similar argument exists: {name}")];
     }
 
     let own_options: Vec<_> = options()
@@ -191,29 +173,6 @@ fn tips_for_missing_argument(line: &TypedLine<'_>) -> Vec<String> {
     }
 }
 
-/// Returns the name that differs from `word` by a typing error, or else the only name that starts
-/// with `word`.
-fn find_intended_name<'n>(word: &str, names: impl Iterator<Item = &'n str>) -> Option<&'n str> {
-    // One edit turns almost any word of two letters into `ip`, `gc`, `kv` or `tc`.
-    if word.len() <= 2 {
-        return None;
-    }
-
-    // `--no-probe` looks like `--probe`, but does the opposite.
-    let is_opposite = |name: &str| {
-        name.starts_with("no-") && !word.starts_with("no")
-            || word.starts_with("no-") && !name.starts_with("no-")
-    };
-    let names: Vec<_> = names.filter(|name| !is_opposite(name)).collect();
-    if let Some(name) = find_similar_name(word, names.iter().copied()) {
-        return Some(name);
-    }
-
-    let mut longer_names = names.into_iter().filter(|name| name.starts_with(word));
-    let name = longer_names.next()?;
-    longer_names.next().is_none().then_some(name)
-}
-
 fn tip_with_first_example(command: &Command) -> Option<String> {
     let help = command.get_after_long_help()?.to_string();
     let example = help
@@ -222,82 +181,4 @@ fn tip_with_first_example(command: &Command) -> Option<String> {
         .map(str::trim)
         .find(|line| line.starts_with("netpipe ") && !line.ends_with('\\'))?;
     Some(format!("for example: `{example}`"))
-}
-
-/// Corrects `add network shop` to `netpipe network add shop`, and `list networks` or `networks` to
-/// `netpipe network list`.
-fn swap_verb_and_group(root: &Command, words: &[&str]) -> Option<String> {
-    let (verb, noun, rest) = match words {
-        [noun] => ("list", *noun, &[][..]),
-        ["show" | "get", noun] => ("list", *noun, &[][..]),
-        ["new" | "make", noun, rest @ ..] => ("add", *noun, rest),
-        [verb, noun, rest @ ..] => (*verb, *noun, rest),
-        [] => return None,
-    };
-
-    let group = root.find_subcommand(noun.strip_suffix('s').unwrap_or(noun));
-    let group = group.or_else(|| root.find_subcommand(noun))?;
-    let subcommand = group.find_subcommand(verb)?;
-    format_command(&[group.get_name(), subcommand.get_name()], rest)
-}
-
-/// Corrects `route add web …` to `netpipe route web add …`, and likewise `rule` and `tc`.
-fn put_container_first(words: &[&str]) -> Option<String> {
-    const IPROUTE_VERBS: [&str; 10] = [
-        "add", "del", "delete", "replace", "change", "show", "list", "ls", "get", "flush",
-    ];
-    const IPROUTE_KEYWORDS: [&str; 7] = ["default", "from", "to", "table", "dev", "iif", "oif"];
-    let is_container = |word: &str| {
-        word.starts_with(char::is_alphabetic)
-            && !word.contains(['/', ':'])
-            && !IPROUTE_KEYWORDS.contains(&word)
-    };
-
-    let (command, container, verb, rest) = match words {
-        [command @ ("route" | "rule"), verb, rest @ ..] if IPROUTE_VERBS.contains(verb) => {
-            match rest {
-                [container, rest @ ..] if is_container(container) => {
-                    (command, *container, verb, rest)
-                }
-                _ => (command, "CONTAINER", verb, rest),
-            }
-        }
-        [
-            command @ "tc",
-            object @ ("qdisc" | "class" | "filter"),
-            rest @ ..,
-        ] => (command, "CONTAINER", object, rest),
-        _ => return None,
-    };
-    format_command(&[command, container, verb], rest)
-}
-
-/// Corrects `join TOKEN` to `netpipe fabric join …`, for each group with such a subcommand.
-fn tips_for_omitted_group(root: &Command, words: &[&str]) -> Vec<String> {
-    // Only Compose runs the subcommands of `compose`.
-    const IGNORED_GROUPS: [&str; 2] = ["compose", "help"];
-    let Some((verb, rest)) = words.split_first() else {
-        return Vec::new();
-    };
-
-    root.get_subcommands()
-        .filter(|group| !IGNORED_GROUPS.contains(&group.get_name()))
-        .filter(|group| group.find_subcommand(verb).is_some())
-        .filter_map(|group| format_command(&[group.get_name(), verb], rest))
-        .map(|command| format!("write `{command}`"))
-        .collect()
-}
-
-/// Joins a command for the shell. `rest` is left out if a word is not safe to repeat.
-fn format_command(start: &[&str], rest: &[&str]) -> Option<String> {
-    let start_text = escape_and_truncate(&shlex::try_join(start.iter().copied()).ok()?);
-    if rest.is_empty() {
-        return Some(format!("netpipe {start_text}"));
-    }
-    if !are_safe_to_repeat(start) || !are_safe_to_repeat(rest) {
-        return Some(format!("netpipe {start_text} …"));
-    }
-
-    let rest_text = shlex::try_join(rest.iter().copied()).ok()?;
-    Some(format!("netpipe {start_text} {rest_text}"))
 }

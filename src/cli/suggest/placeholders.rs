@@ -10,6 +10,11 @@ use ipnetwork::IpNetwork;
 /// The placeholder for the options that the command has, as the user typed them.
 const OPTIONS: &str = "OPTIONS";
 
+/// Words that continue a guessed command, as in `link show` or `ip route`, and are no names.
+const COMMAND_WORDS: [&str; 10] = [
+    "add", "del", "get", "link", "list", "ls", "rm", "route", "set", "show",
+];
+
 const BRIDGE_PREFIXES: [&str; 3] = ["br", "ovs", "ovsbr"];
 const NIC_PREFIXES: [&str; 4] = ["eth", "eno", "enp", "ens"];
 
@@ -80,6 +85,13 @@ impl PlaceholderValues {
         operands: &[&str],
         options: &[&str],
     ) -> Option<Self> {
+        if operands
+            .first()
+            .is_some_and(|word| COMMAND_WORDS.contains(word))
+        {
+            return None;
+        }
+
         let mut unused = operands.to_vec();
         let mut values = vec![(OPTIONS, quote_words(options))];
         for &placeholder in placeholders {

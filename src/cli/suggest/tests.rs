@@ -46,6 +46,11 @@ fn a_wrong_guess_names_the_right_command() {
         ("network connect lan web", "attach web net:lan"),
         ("delete web", "detach web"),
         ("prune", "gc"),
+        ("host undrain h2", "host drain h2 --undo"),
+        ("limit show", "shape CONTAINER --rate RATE"),
+        ("--all-hosts ls", "list"),
+        ("--vlan 10 attach web br0", "attach"),
+        ("network --subnet 10.1.0.0/24 add shop", "network add"),
         ("join abc", "fabric join …"),
         ("web eth0 10.0.0.5/24", "attach web eth0 10.0.0.5/24"),
         (
@@ -97,11 +102,15 @@ fn a_tip_has_all_of_the_users_arguments_or_none() {
 }
 
 #[test]
+#[cfg(feature = "cluster")]
 fn only_a_typing_error_gets_a_similar_name() {
     for (line, tip) in [
         ("attch web", "'attach'"),
         ("atach web 10.0.0.5/24", "'attach'"),
         ("up", "`netpipe help commands`"),
+        ("stauts", "'status'"),
+        ("agent unpause", "the subcommands are: "),
+        ("fabric unjoin", "the subcommands are: "),
         ("network lst", "'list'"),
         ("attach web br0 auto --gatway 10.0.0.1", "'--gateway'"),
         ("attach web br0 auto --dry", "'--dry-run'"),

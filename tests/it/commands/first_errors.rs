@@ -128,7 +128,7 @@ fn a_changed_setting_gets_only_the_hint_that_works() {
         .stderr_has(&format!("is already on `eth1`\n{exact_hint}"));
     host.netpipe("attach netns:a br0 10.0.0.6/24 --mtu 1400")
         .status(3)
-        .stderr_has(&format!("--same-subnet\n{exact_hint}"));
+        .stderr_has(&format!("dev eth1`\n{exact_hint}"));
     host.netpipe("attach netns:a br0 10.0.0.6/24")
         .status(3)
         .stderr_has("hint: to add it to `eth1`, pass --ifname eth1\n");

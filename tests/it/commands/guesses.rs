@@ -62,6 +62,28 @@ fn the_suggested_commands_give_a_bridge_nat_and_a_port() {
 }
 
 #[test]
+fn exact_gives_the_gateway_of_a_network_that_was_added_later() {
+    if !needs("nftables") {
+        return;
+    }
+    let host = Host::new();
+    let web = host.add_container("web");
+    let attach = "attach netns:web br0 10.0.0.5/24";
+    host.netpipe(attach).status(0);
+    host.netpipe("network add br0 --bridge br0 --subnet 10.0.0.0/24 --nat")
+        .status(0);
+
+    host.netpipe(format!("{attach} --exact"))
+        .status(0)
+        .stdout_lacks("unchanged");
+    assert!(web.sh("ip route show default").contains("via 10.0.0.1"));
+    host.netpipe(format!("{attach} --exact"))
+        .status(0)
+        .stdout_has("unchanged");
+    host.netpipe("check").status(0);
+}
+
+#[test]
 fn an_internal_network_names_the_way_to_keep_ports() {
     if !needs("nftables") {
         return;
@@ -95,6 +117,23 @@ fn the_usual_spellings_of_a_verb_work() {
     host.netpipe("show bridge br0")
         .status(4)
         .stderr_has("`netpipe bridge show br0`");
+}
+
+#[test]
+fn a_dumb_terminal_gets_no_colours() {
+    let host = Host::new();
+    host.add_container("web");
+    host.netpipe("attach netns:web br0 10.0.0.5/24").status(0);
+    let line = format!("{} list", checkout::netpipe_binary());
+    for (terminal, has_colours) in [("xterm", true), ("dumb", false)] {
+        let call = host.command_as("script", ["-qec", &line, "/dev/null"]);
+        let run = call
+            .env("TERM", terminal)
+            .env("NO_COLOR", "")
+            .run()
+            .status(0);
+        assert_eq!(run.out.contains('\u{1b}'), has_colours, "{}", run.out);
+    }
 }
 
 #[test]

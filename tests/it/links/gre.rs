@@ -80,7 +80,9 @@ fn one_tunnel_for_a_key_between_two_hosts() {
     site.netpipe("tunnel add gretap two --remote 192.0.2.2 --key 7")
         .status(3)
         .stderr_has("key 7 between these ends is already in use by the link `one`")
-        .stderr_has("hint: specify another, or remove that one: netpipe tunnel del one");
+        .stderr_has(
+            "hint: specify another --key or --vni, or remove that one: netpipe tunnel del one",
+        );
     site.netpipe("tunnel add gretap two --remote 192.0.2.2 --key 8")
         .status(0);
     site.netpipe("tunnel add gretap three --remote 192.0.2.3 --key 7")

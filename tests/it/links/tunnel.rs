@@ -250,7 +250,7 @@ fn the_holder_of_a_vni_is_named() {
         .stderr_has(
             "VNI 10 on UDP port 4789 is already in use by the link `vx10`, which is a netpipe tunnel",
         )
-        .stderr_has("hint: specify another, or remove that one: netpipe tunnel del vx10");
+        .stderr_has("hint: specify another --key or --vni, or remove that one: netpipe tunnel del vx10");
     // Another port is another network.
     site.netpipe(format!("{other} --port 4790")).status(0);
     site.netpipe("tunnel del vx11").status(0);

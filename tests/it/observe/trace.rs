@@ -334,6 +334,7 @@ fn follow(host: &Host, run: &RunOutput) {
     let hint = hint.unwrap();
     match hint.split_once("netpipe ") {
         Some((_, lines)) => {
+            let lines = lines.split(" # ").next().unwrap();
             for line in lines.split(" && netpipe ") {
                 host.netpipe(line).status(0);
             }
@@ -407,6 +408,17 @@ fn a_bridge_without_a_way_out_gets_one_from_the_first_hint() {
         trace().status(0);
         host.netpipe("check").status(0);
     }
+}
+
+#[test]
+fn a_hint_with_a_route_says_how_to_keep_it() {
+    let wan = Wan::new(1, 1500);
+    let host = &wan.hosts[0].host;
+    let _container = host.add_container("a");
+    host.netpipe("attach netns:a br0 10.7.0.2/24").status(0);
+    host.netpipe("trace netns:a 192.0.1.1")
+        .status(1)
+        .stdout_has("repeat its attach with --gateway 10.7.0.1 --exact");
 }
 
 #[test]

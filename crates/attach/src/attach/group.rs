@@ -608,17 +608,24 @@ fn add_extend_existing_link_hint(
             // `--ifname` alone is refused if a setting differs, such as the MTU.
             let diff = diff_request_against_record(request, record);
             if diff.conflicts.is_empty() {
-                error
-                    .with_hint(format!("to add it to `{ifname}`, pass --ifname {ifname}"))
-                    .with_hint(exact_hint)
+                let add_hint = format!("to add it to `{ifname}`, pass --ifname {ifname}");
+                prepend_hint(prepend_hint(error, add_hint), exact_hint)
             } else if diff.adds_addresses() {
-                error.with_hint(exact_hint)
+                prepend_hint(error, exact_hint)
             } else {
                 error.replace_hints(exact_hint)
             }
         }
         _ => error,
     }
+}
+
+/// Puts the likeliest remedy before the error's other hints.
+fn prepend_hint(error: Error, hint: String) -> Error {
+    let other_hints = error.hints().to_vec();
+    other_hints
+        .into_iter()
+        .fold(error.replace_hints(hint), Error::with_hint)
 }
 
 /// Returns whether a step still applies when the new link is left on the host for the engine to

@@ -334,7 +334,7 @@ pub(crate) fn reject_differing_options(differences: &[String]) -> Result<()> {
     }
     Err(
         Error::conflict(format!("it exists, and {}", differences.join("; "))).with_hint(
-            "to change it, pass --exact with all its options, or use `netpipe apply --prune`",
+            "to change it, pass --exact with all its options; for a topology file, pass --prune",
         ),
     )
 }

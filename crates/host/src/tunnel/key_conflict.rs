@@ -74,7 +74,7 @@ pub fn reject_key_in_use(
             other.name
         ))
         .with_hint(format!(
-            "specify another, or remove that one: netpipe tunnel del {}",
+            "specify another --key or --vni, or remove that one: netpipe tunnel del {}",
             other.name
         ))),
     }
@@ -89,19 +89,23 @@ fn describe_tunnel_owner(ctx: &Context, other: &KernelTunnel) -> Result<(&'stati
     Ok(match alias {
         Some(_) if is_tunnel_mark_of_this_host(ctx, alias)? => (
             "a netpipe tunnel",
-            format!("specify another, or remove that one: netpipe tunnel del {name}"),
+            format!(
+                "specify another --key or --vni, or remove that one: netpipe tunnel del {name}"
+            ),
         ),
         Some(mark) if StoreId::from_owner_mark(mark).is_some_and(|id| id != local_store_id) => (
             "managed by netpipe with another state directory",
-            "specify another, or remove it with that --state-dir".into(),
+            "specify another --key or --vni, or remove it with that --state-dir".into(),
         ),
         Some(mark) if mark.starts_with(OWNER_MARK_PREFIX) => (
             "recorded under another host name in this store",
-            "specify another, or remove it with that --host-name".into(),
+            "specify another --key or --vni, or remove it with that --host-name".into(),
         ),
         _ => (
             "not managed by netpipe",
-            format!("specify another, or remove it if nothing needs it: ip link del {name}"),
+            format!(
+                "specify another --key or --vni, or remove it if nothing needs it: ip link del {name}"
+            ),
         ),
     })
 }

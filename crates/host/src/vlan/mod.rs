@@ -475,7 +475,8 @@ fn require_port_of_given_bridge<'a>(
                  bridge twice"
             )),
         None => Error::not_found(format!("no such link on this host: {name}"))
-            .with_hint(format!("see `netpipe bridge show {bridge_name}`")),
+            .with_hint(format!("see `netpipe bridge show {bridge_name}`"))
+            .with_hint("for a container, pass --vlan to its `netpipe attach` command"),
     })
 }
 

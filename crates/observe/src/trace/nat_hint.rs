@@ -11,6 +11,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
+use super::route_lookup::format_comment_on_lasting_route;
 use super::{Blockage, PathWalker};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{LinkKind, NetworkSpec, subnets_overlap};
@@ -84,8 +85,9 @@ impl PathWalker<'_> {
         match used_gateway {
             Some(used) => (used == gateway).then_some(command),
             None => Some(format!(
-                "{command} && netpipe route {} replace default via {gateway}",
-                from.name
+                "{command} && netpipe route {} replace default via {gateway} {}",
+                from.name,
+                format_comment_on_lasting_route("default", &gateway.to_string())
             )),
         }
     }

@@ -167,6 +167,19 @@ impl TraceEndpointNetns {
     ) -> String {
         let router = topology.guess_gateway(self, address);
         let router = router.map_or_else(|| "ROUTER".to_owned(), |ip| ip.to_string());
-        format!("netpipe route {} add {destination} via {router}", self.name)
+        let comment = format_comment_on_lasting_route(destination, &router);
+        format!(
+            "netpipe route {} add {destination} via {router} {comment}",
+            self.name
+        )
     }
+}
+
+/// Returns a shell comment for a `netpipe route` command, whose route ends when the container stops.
+pub(super) fn format_comment_on_lasting_route(destination: &str, router: &str) -> String {
+    let option = match destination {
+        "default" => format!("--gateway {router}"),
+        _ => format!("--route {destination},via={router}"),
+    };
+    format!("# until a restart; to keep the route, repeat its attach with {option} --exact")
 }

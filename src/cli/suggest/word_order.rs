@@ -1,0 +1,131 @@
+//! Recognises the right words in the wrong place, such as `add network shop` or `join TOKEN`.
+
+use std::ffi::OsString;
+
+use clap::Command;
+
+use super::build_full_command;
+use super::typed_line::are_safe_to_repeat;
+use netpipe_spec::escape_and_truncate;
+
+/// Returns a hint if a command may have taken a misplaced word for a container's name, as in
+/// `netpipe show network shop` or `netpipe route add web …`. Such a line parses, and then finds no
+/// container or no attachment.
+pub fn find_hint_for_misplaced_word(args: &[OsString]) -> Option<String> {
+    const VERBS: [&str; 5] = ["list", "ls", "show", "inspect", "rm"];
+    const GROUPS: [&str; 7] = [
+        "bridge", "hosts", "network", "service", "tenant", "tunnel", "vlan",
+    ];
+
+    // Each command passes here, so rule most out before the definition of all commands is built.
+    let (command, noun) = (args.get(1)?.to_str()?, args.get(2)?.to_str()?);
+    let is_group = GROUPS
+        .iter()
+        .any(|group| noun == *group || noun.strip_suffix('s') == Some(group));
+    let words: Vec<&str> = args[1..]
+        .iter()
+        .map(|arg| arg.to_str())
+        .collect::<Option<_>>()?;
+    let corrected = if VERBS.contains(&command) && is_group {
+        swap_verb_and_group(&build_full_command(), &words)?
+    } else {
+        put_container_first(&words)?
+    };
+    Some(format!("did you mean `{corrected}`?"))
+}
+
+/// Corrects `add network shop` to `netpipe network add shop`, and `list networks` or `networks` to
+/// `netpipe network list`.
+pub(super) fn swap_verb_and_group(root: &Command, words: &[&str]) -> Option<String> {
+    let (verb, noun, rest) = match words {
+        [noun] => ("list", *noun, &[][..]),
+        ["show" | "get", noun] => ("list", *noun, &[][..]),
+        ["new" | "make", noun, rest @ ..] => ("add", *noun, rest),
+        [verb, noun, rest @ ..] => (*verb, *noun, rest),
+        [] => return None,
+    };
+
+    let group = root.find_subcommand(noun.strip_suffix('s').unwrap_or(noun));
+    let group = group.or_else(|| root.find_subcommand(noun))?;
+    let subcommand = group.find_subcommand(verb)?;
+    format_command(&[group.get_name(), subcommand.get_name()], rest)
+}
+
+/// Corrects `route add web …` to `netpipe route web add …`, and likewise `rule` and `tc`.
+fn put_container_first(words: &[&str]) -> Option<String> {
+    const IPROUTE_VERBS: [&str; 10] = [
+        "add", "del", "delete", "replace", "change", "show", "list", "ls", "get", "flush",
+    ];
+    const IPROUTE_KEYWORDS: [&str; 7] = ["default", "from", "to", "table", "dev", "iif", "oif"];
+    let is_container = |word: &str| {
+        word.starts_with(char::is_alphabetic)
+            && !word.contains(['/', ':'])
+            && !IPROUTE_KEYWORDS.contains(&word)
+    };
+
+    let (command, container, verb, rest) = match words {
+        [command @ ("route" | "rule"), verb, rest @ ..] if IPROUTE_VERBS.contains(verb) => {
+            match rest {
+                [container, rest @ ..] if is_container(container) => {
+                    (command, *container, verb, rest)
+                }
+                _ => (command, "CONTAINER", verb, rest),
+            }
+        }
+        [
+            command @ "tc",
+            object @ ("qdisc" | "class" | "filter"),
+            rest @ ..,
+        ] => (command, "CONTAINER", object, rest),
+        _ => return None,
+    };
+    format_command(&[command, container, verb], rest)
+}
+
+/// Corrects `join TOKEN` to `netpipe fabric join …`, for each group with such a subcommand.
+pub(super) fn tips_for_omitted_group(root: &Command, words: &[&str]) -> Vec<String> {
+    // Only Compose runs the subcommands of `compose`.
+    const IGNORED_GROUPS: [&str; 2] = ["compose", "help"];
+    let Some((verb, rest)) = words.split_first() else {
+        return Vec::new();
+    };
+
+    root.get_subcommands()
+        .filter(|group| !IGNORED_GROUPS.contains(&group.get_name()))
+        .filter(|group| group.find_subcommand(verb).is_some())
+        .filter_map(|group| format_command(&[group.get_name(), verb], rest))
+        .map(|command| format!("write `{command}`"))
+        .collect()
+}
+
+/// Returns a tip if `option` belongs to a subcommand that is typed after it, as in `--all-hosts ls`.
+pub(super) fn tip_for_early_option(root: &Command, words: &[&str], option: &str) -> Option<String> {
+    let name = option.strip_prefix("--")?;
+    let mut command = root;
+    let mut path = vec!["netpipe"];
+    for word in words {
+        if let Some(subcommand) = command.find_subcommand(word) {
+            command = subcommand;
+            path.push(subcommand.get_name());
+        }
+    }
+
+    let has_option = command
+        .get_arguments()
+        .any(|arg| arg.get_long() == Some(name));
+    has_option.then(|| format!("put {option} after `{}`", path.join(" ")))
+}
+
+/// Joins a command for the shell. `rest` is left out if a word is not safe to repeat.
+fn format_command(start: &[&str], rest: &[&str]) -> Option<String> {
+    let start_text = escape_and_truncate(&shlex::try_join(start.iter().copied()).ok()?);
+    if rest.is_empty() {
+        return Some(format!("netpipe {start_text}"));
+    }
+    if !are_safe_to_repeat(start) || !are_safe_to_repeat(rest) {
+        return Some(format!("netpipe {start_text} …"));
+    }
+
+    let rest_text = shlex::try_join(rest.iter().copied()).ok()?;
+    Some(format!("netpipe {start_text} {rest_text}"))
+}
