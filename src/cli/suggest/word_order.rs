@@ -18,7 +18,8 @@ pub fn find_hint_for_misplaced_word(args: &[OsString]) -> Option<String> {
     ];
 
     // Each command passes here, so rule most out before the definition of all commands is built.
-    let (command, noun) = (args.get(1)?.to_str()?, args.get(2)?.to_str()?);
+    let command = args.get(1)?.to_str()?;
+    let noun = args.get(2)?.to_str()?;
     let is_group = GROUPS
         .iter()
         .any(|group| noun == *group || noun.strip_suffix('s') == Some(group));
