@@ -6,6 +6,7 @@ use super::engine::Container;
 use super::network::DriverFixture;
 use crate::checkout::{self, require_env_var};
 use crate::dhcp::server::LoggingProcess;
+use crate::dns::process::wait_for_dns_exit;
 use crate::dns::start_dnsmasq;
 use crate::support::poll::until;
 
@@ -148,6 +149,8 @@ fn agent_with_local_server(site: &DriverFixture) -> LoggingProcess {
 fn the_hosts_servers_stand_in_for_dockers_except_on_an_internal_network() {
     let mut site = DriverFixture::new(None);
     site.agent.kill();
+    // The next agent would keep a running DNS server, which has the first agent's resolv.conf.
+    wait_for_dns_exit(&site.host);
     site.agent = agent_with_local_server(&site);
     let options = "--listen-address=127.0.0.2 --address=/example.test/192.0.2.7";
     let _server = start_dnsmasq(&site.host, options);
