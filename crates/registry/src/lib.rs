@@ -39,6 +39,7 @@ pub mod applied_revision;
 mod attachment;
 pub mod attachment_list;
 mod attachment_write;
+pub mod backup_import;
 pub mod bridge;
 pub mod cache;
 pub mod compose;

@@ -277,6 +277,57 @@ fn a_fabric_in_an_etcd_gets_its_manager_and_its_data_back() {
 }
 
 #[test]
+fn an_etcd_gets_no_attachment_back_that_a_running_host_has_removed() {
+    let scene = FabricFixture::new(STORE_HOST);
+    let mut etcd = start_etcd(&scene);
+    let token = scene.init_fabric(&format!("--kv {ETCD_URL}"));
+    scene.start_agent(1);
+    scene.join_fabric(2, &token);
+    scene.add_tenant_network(1, "acme", "");
+    let _containers = [6, 7].map(|last| scene.start_container(2, "acme", last));
+    let restore = format!("fabric restore {}", back_up(&scene, 1));
+    scene.run_until_ok(2, "detach netns:acme-7");
+    let get = |arguments: &str| {
+        let line = format!("kv get /netpipe/v1/{arguments} --endpoints {ETCD_URL}");
+        scene.run_until_ok(STORE_HOST, &line)
+    };
+
+    etcd.kill();
+    let mut etcd = start_etcd(&scene);
+    until_within(FAILOVER_TIMEOUT, "h2 has not republished", || {
+        let stored = get("attachments/ --prefix --keys-only").out;
+        stored.contains("acme-6").then_some(()).ok_or(stored)
+    });
+    scene.run_until_ok(1, &restore);
+
+    // Read the etcd as the import has left it. Whether h2 keeps a returned record depends on timing.
+    let assert_import_lacks_attachment = || {
+        let restore_record = get("fabric/restored -w json").json();
+        let revision = &restore_record["kvs"][0]["mod_revision"];
+        get(&format!(" --prefix --keys-only --rev {revision}"))
+            .stdout_has("acme-6")
+            .stdout_lacks("acme-7")
+            .stdout_lacks("10.1.0.7");
+    };
+    assert_import_lacks_attachment();
+
+    // A restore that is interrupted before its last steps has deleted the marks, and is repeated.
+    for keys in ["fabric/settings", "marks/ --prefix"] {
+        let line = format!("kv del /netpipe/v1/{keys} --endpoints {ETCD_URL}");
+        scene.run_until_ok(STORE_HOST, &line);
+    }
+    scene.run_until_ok(1, &restore);
+    assert_import_lacks_attachment();
+
+    scene.await_healthy_with_voters(2, "");
+    scene
+        .run_until_ok(2, "ip list")
+        .stdout_has("acme-6")
+        .stdout_lacks("acme-7");
+    etcd.kill();
+}
+
+#[test]
 fn a_removal_that_the_restore_could_not_learn_of_still_holds() {
     let scene = FabricFixture::with_joined_hosts(4, 3, "");
     scene.await_healthy_with_voters(1, "h1 h2 h3");

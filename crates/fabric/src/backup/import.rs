@@ -12,8 +12,6 @@
 //! The host that runs the command, the *restoring host*, becomes a *manager*, one of the hosts that
 //! administer the store.
 
-use std::collections::BTreeSet;
-
 use super::file::FabricBackup;
 use super::host_survey::build_host_put_ops;
 use crate::admin::FabricAdminClient;
@@ -23,15 +21,11 @@ use netpipe_base::Result;
 use netpipe_context::records::membership::FabricMembership;
 use netpipe_registry::fabric::{self, FabricHosts, FabricRecord};
 use netpipe_registry::record::encode;
+use netpipe_registry::restore_record::{self, RestoreRecord};
 use netpipe_registry::trust::{CaRecord, RemovedHosts};
-use netpipe_registry::{Registry, keys, restore_record};
+use netpipe_registry::{Registry, backup_import, keys};
 use netpipe_spec::HexBytes32;
-use netpipe_store::state::MAX_TXN_OPS;
-use netpipe_store::{Kv as _, Op, RangeRequest, Txn};
-
-/// The maximum number of the backup's keys in one transaction. Staying below the store's limit
-/// leaves room for the commit marker that the client adds.
-const MAX_PUTS_PER_TXN: usize = MAX_TXN_OPS / 2;
+use netpipe_store::{Kv as _, Txn};
 
 /// The contents of a restored store: the backup, with the current hosts and CA.
 pub struct RestoredStoreContents<'b> {
@@ -57,8 +51,8 @@ impl FabricAdminClient {
     ) -> Result<()> {
         let local_host = &membership.name;
         let store_lacks_fabric = fabric::read_fabric_record(&self.kv)?.is_none();
-        if store_lacks_fabric {
-            self.put_missing_keys(contents.backup)?;
+        if store_lacks_fabric && !self.has_imported(contents.backup)? {
+            self.put_missing_keys(contents, local_host)?;
         }
 
         let own_key = self.register_restoring_host(&contents.hosts, local_host)?;
@@ -184,30 +178,41 @@ impl FabricAdminClient {
         Ok(())
     }
 
-    /// Writes the backup's keys, except the fabric's settings and host records. Keys that already
-    /// exist below netpipe's prefix are kept, because running hosts may have republished records to
-    /// an etcd that lost its data.
-    fn put_missing_keys(&self, backup: &FabricBackup) -> Result<()> {
-        let response = self.kv.range(&RangeRequest {
-            keys_only: true,
-            ..RangeRequest::for_prefix(keys::root_prefix())
-        })?;
-        let existing_keys: BTreeSet<_> = response.kvs.into_iter().map(|pair| pair.key).collect();
+    /// Returns whether an interrupted restore has written all records of `backup` already. Hosts
+    /// have since deleted those that were outdated, and a second import would bring them back.
+    fn has_imported(&self, backup: &FabricBackup) -> Result<bool> {
+        let pair = self.kv.get(&keys::last_restore_key())?;
+        let record = pair.as_ref().and_then(RestoreRecord::from_key_value);
+        Ok(record.is_some_and(|record| {
+            record.backup_at == backup.taken && record.revision == backup.revision
+        }))
+    }
 
+    /// Writes the backup's keys that the store lacks, except the fabric's settings and the hosts'
+    /// node and VTEP records.
+    fn put_missing_keys(
+        &self,
+        contents: &RestoredStoreContents<'_>,
+        local_host: &str,
+    ) -> Result<()> {
         let is_settings_or_host_key = |key: &[u8]| {
             key == keys::fabric_settings_key() || keys::parse_node_or_vtep(key).is_some()
         };
-        let puts: Vec<_> = backup
+        let pairs: Vec<_> = contents
+            .backup
             .key_values()
-            .filter(|(key, _)| !is_settings_or_host_key(key) && !existing_keys.contains(*key))
-            .map(|(key, value)| Op::put(key, value))
+            .filter(|(key, _)| !is_settings_or_host_key(key))
             .collect();
 
-        for batch in
-            netpipe_store::split_into_txn_batches(&puts, MAX_PUTS_PER_TXN, Op::put_value_len)
-        {
-            self.kv.txn(&Txn::unconditional(batch.to_vec()))?;
-        }
-        Ok(())
+        // A new machine that restores under a host's name has nothing to republish. It gets that
+        // host's records, even if it has written to the etcd.
+        let FabricHosts(backed_up_hosts) = contents.backup.hosts();
+        let hosts: Vec<_> = backed_up_hosts
+            .keys()
+            .map(String::as_str)
+            .filter(|name| *name != local_host || contents.newcomer.is_none())
+            .collect();
+
+        backup_import::import_missing_records(&self.kv, &pairs, &hosts)
     }
 }
