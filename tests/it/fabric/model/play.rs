@@ -447,8 +447,16 @@ impl Player {
             self.tell(format!("    {}", ModelStep::from(loss)));
             self.act(loss.into())?;
         }
-        let mut way_back = way_back.into_iter();
-        way_back.try_for_each(|action| self.insists(action, kill.take()))
+        let is_new_machine = !self.state.is_member(host);
+        for action in way_back {
+            self.insists(action, kill.take())?;
+        }
+
+        // A new machine has the records of the backup's host with its name, but not the containers.
+        if is_new_machine {
+            self.run(host, "gc", None);
+        }
+        Ok(())
     }
 
     /// Whether all that has succeeded is reachable at this moment, by address and name.
@@ -524,6 +532,7 @@ impl Player {
 
     fn heals(&mut self) -> Verdict {
         self.world.clear_faults();
+        self.state.mark_all_running();
         self.within(HEALING, |player| {
             for action in player.state.unfinished_actions() {
                 player.act(action.into())?;

@@ -510,9 +510,16 @@ impl ModelState {
         self.machine(host).is_shut_out = true;
     }
 
-    fn heal(&mut self, addresses: &AddressesByContainer) {
+    /// Takes note that all hosts run again, so that healing can repeat its commands on any of them.
+    pub fn mark_all_running(&mut self) {
         for machine in self.hosts.values_mut() {
             machine.power = PowerState::On;
+        }
+    }
+
+    fn heal(&mut self, addresses: &AddressesByContainer) {
+        self.mark_all_running();
+        for machine in self.hosts.values_mut() {
             machine.is_shut_out = machine.standing != ModelMembership::Member;
         }
         // The judge has let these go, because another container had been given the same address.
