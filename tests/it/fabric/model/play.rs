@@ -447,16 +447,8 @@ impl Player {
             self.tell(format!("    {}", ModelStep::from(loss)));
             self.act(loss.into())?;
         }
-        let is_new_machine = !self.state.is_member(host);
-        for action in way_back {
-            self.insists(action, kill.take())?;
-        }
-
-        // A new machine has the records of the backup's host with its name, but not the containers.
-        if is_new_machine {
-            self.run(host, "gc", None);
-        }
-        Ok(())
+        let mut way_back = way_back.into_iter();
+        way_back.try_for_each(|action| self.insists(action, kill.take()))
     }
 
     /// Whether all that has succeeded is reachable at this moment, by address and name.
@@ -539,6 +531,9 @@ impl Player {
             }
             for action in player.state.drain_actions_to_repeat() {
                 player.act(action.into())?;
+            }
+            for host in player.state.members_with_outdated_records() {
+                player.run(host, "gc", None);
             }
             let left = player.state.unfinished_actions().into_iter();
             let left = left.chain(player.state.drain_actions_to_repeat());

@@ -49,6 +49,9 @@ pub struct ModelHost {
     /// Whether the store may not agree with that. Healing repeats the command.
     is_drain_in_doubt: bool,
     was_ever_drained: bool,
+    /// Whether a backup or an old disk may have given it the records of containers that no longer exist. That
+    /// happens only outside the fabric. `status` rightly reports them, and healing runs `gc` as it advises.
+    has_outdated_records: bool,
     image: Option<Image>,
 }
 
@@ -107,6 +110,7 @@ impl ModelState {
             is_drained: false,
             is_drain_in_doubt: false,
             was_ever_drained: false,
+            has_outdated_records: false,
             image: None,
         };
         Self {
@@ -187,6 +191,12 @@ impl ModelState {
             }
         };
         all.map(|host| ModelAction::On(verb(host), host)).collect()
+    }
+
+    pub fn members_with_outdated_records(&self) -> Vec<usize> {
+        let mut members = self.members();
+        members.retain(|host| self.hosts[host].has_outdated_records);
+        members
     }
 
     /// The containers that must be reachable.
@@ -371,6 +381,7 @@ impl ModelState {
                 self.forget();
                 self.changed = self.time;
                 let machine = self.machine(host);
+                machine.has_outdated_records |= machine.standing != ModelMembership::Member;
                 (machine.standing, machine.is_shut_out) = (ModelMembership::Member, false);
             }
             (ModelAction::On(HostAction::Backup, _), ModelCommandOutcome::Done) => {
@@ -499,6 +510,7 @@ impl ModelState {
         self.machine(host).power = PowerState::On;
         if !is_member {
             self.machine(host).standing = ModelMembership::Removed;
+            self.machine(host).has_outdated_records = true;
         } else if self.changed > image.time {
             // The image lets in the hosts of its time, until it hears from the store.
             (self.hosts.values_mut()).for_each(|machine| machine.is_shut_out = false);
@@ -521,6 +533,7 @@ impl ModelState {
         self.mark_all_running();
         for machine in self.hosts.values_mut() {
             machine.is_shut_out = machine.standing != ModelMembership::Member;
+            machine.has_outdated_records &= machine.standing != ModelMembership::Member;
         }
         // The judge has let these go, because another container had been given the same address.
         let members = self.members();
