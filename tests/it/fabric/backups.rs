@@ -239,14 +239,19 @@ fn assert_ca_holders_precede_settings(scene: &FabricFixture, hosts: &[&str]) {
     }
 }
 
-#[test]
-fn a_fabric_in_an_etcd_gets_its_manager_and_its_data_back() {
-    let scene = FabricFixture::new(STORE_HOST);
-    let mut etcd = start_etcd(&scene);
+/// Creates a fabric of `h1` and `h2` in the running etcd, with the tenant `acme`.
+fn create_fabric_in_etcd(scene: &FabricFixture) {
     let token = scene.init_fabric(&format!("--kv {ETCD_URL}"));
     scene.start_agent(1);
     scene.join_fabric(2, &token);
     scene.add_tenant_network(1, "acme", "");
+}
+
+#[test]
+fn a_fabric_in_an_etcd_gets_its_manager_and_its_data_back() {
+    let scene = FabricFixture::new(STORE_HOST);
+    let mut etcd = start_etcd(&scene);
+    create_fabric_in_etcd(&scene);
     scene.run_until_ok(1, "ip reserve acme 10.1.0.200 --note printer");
     let restore = format!("fabric restore {}", back_up(&scene, 1));
     let mut all = vec![scene.start_container(2, "acme", 6)];
@@ -280,10 +285,7 @@ fn a_fabric_in_an_etcd_gets_its_manager_and_its_data_back() {
 fn an_etcd_gets_no_attachment_back_that_a_running_host_has_removed() {
     let scene = FabricFixture::new(STORE_HOST);
     let mut etcd = start_etcd(&scene);
-    let token = scene.init_fabric(&format!("--kv {ETCD_URL}"));
-    scene.start_agent(1);
-    scene.join_fabric(2, &token);
-    scene.add_tenant_network(1, "acme", "");
+    create_fabric_in_etcd(&scene);
     let _containers = [6, 7].map(|last| scene.start_container(2, "acme", last));
     let restore = format!("fabric restore {}", back_up(&scene, 1));
     scene.run_until_ok(2, "detach netns:acme-7");
