@@ -138,3 +138,13 @@ async fn data_of_0a6f5ee0() {
 async fn a_snapshot_of_0a6f5ee0() {
     snapshot_is_restored("0a6f5ee0").await;
 }
+
+#[tokio::test]
+async fn data_of_cace0272() {
+    data_opens("cace0272").await;
+}
+
+#[tokio::test]
+async fn a_snapshot_of_cace0272() {
+    snapshot_is_restored("cace0272").await;
+}

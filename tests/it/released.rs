@@ -132,17 +132,27 @@ fn state_of_0012020a_and_later() {
     assert_whole("0012020a", &bridges, &lists);
     assert_whole("0ed9fc3d", &bridges, &lists);
     assert_whole("0a6f5ee0", &bridges, &lists);
+    assert_whole("cace0272", &bridges, &lists);
 }
 
 #[test]
 fn trunks_and_a_gre_mesh_of_0a6f5ee0_are_restored() {
+    assert_vlans_are_restored("0a6f5ee0");
+}
+
+#[test]
+fn trunks_and_a_gre_mesh_of_cace0272_are_restored() {
+    assert_vlans_are_restored("cace0272");
+}
+
+fn assert_vlans_are_restored(commit: &str) {
     if !needs("gretap") || !needs("vlan_filtering") {
         return;
     }
     let host = Host::new();
     host.sh(&format!(
         "tar -xJf {}/vlans.tar.xz -C {}",
-        folder("0a6f5ee0").display(),
+        folder(commit).display(),
         host.directory().display()
     ));
     let said = |file: &str| std::fs::read_to_string(host.directory().join(file)).unwrap();
