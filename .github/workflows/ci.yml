@@ -28,7 +28,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0 # the upgrade tests build older releases
+          fetch-depth: 0 # the upgrade tests build the last release
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
         with:

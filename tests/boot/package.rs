@@ -175,8 +175,6 @@ fn running_containers_resolve_names_after_an_upgrade_a_downgrade_and_a_removal()
     };
     for package in ["new", "old", "new"] {
         machine.sh(&format!("dpkg -i /{package}.deb"));
-        // 0.2.0 becomes a container's DNS server only when the container starts.
-        machine.sh("[[ $(netpipe --version) != 'netpipe 0.2.'* ]] || docker restart -t 2 web");
         // Docker does not know this name.
         resolves("web.netpipe.internal");
         machine.sh("systemctl stop netpipe-agent.socket netpipe-agent");

@@ -1,39 +1,8 @@
 #!/usr/bin/env bash
-# Projects with their own copy of the sidecar's files, and hosts that release 0.5.0 has set up.
+# Projects with their own copy of the sidecar's files, and hosts that the last release has set up.
 # shellcheck source=tests/hooks/lib.bash
 . "$(dirname "$0")/lib.bash"
 current_program=$PROGRAM
-
-# As the manual of 0.5.0 has it.
-start_old_project() {
-  sidecar_file=$ROOT/tests/released/0a6f5ee0/sidecar/netpipe.yaml \
-    sidecar_settings='pre_stop: [{command: netpipe detach shop-web-1}, {command: netpipe detach shop-db-1}]' \
-    write_project 'attach shop-web-1 br0 10.0.0.5/24' 'attach shop-db-1 br0 10.0.0.6/24'
-  sed -i -E '/depends_on/ {y/[]/{}/; s/(web|db),/\1: {condition: service_started, restart: true},/g}' shop.yaml
-  compose up -d
-}
-
-old_project_works() {
-  local command
-  for command in 'up -d' 'restart web' restart 'stop; compose start' 'up -d --force-recreate'; do
-    eval "compose $command"
-    has shop-web-1 'br0 10.0.0.5/24'
-    has shop-db-1 'br0 10.0.0.6/24'
-  done
-  eventually here netpipe check
-
-  # No container may get back what `pre_stop` has detached.
-  compose stop netpipe
-  compose restart --no-deps web
-  here netpipe check --repair
-  has shop-web-1 ''
-
-  compose up -d
-  has shop-web-1 'br0 10.0.0.5/24'
-  compose down
-  shows '^$' list_addresses
-  has_no_link br0
-}
 
 # A running sidecar keeps the old program, as after a real upgrade.
 upgrade_host() {
@@ -44,24 +13,12 @@ upgrade_host() {
   start_agent "$machine"
 }
 
-old_files_work_without_an_agent() {
-  create_bare_host
-  start_old_project
-  old_project_works
-}
-
-old_files_work_with_an_agent() {
-  create_host
-  start_old_project
-  old_project_works
-}
-
 # in_old_example NAME ARGUMENT…: runs Compose on that project.
 in_old_example() { here "$NETPIPE_TEST_COMPOSE" -f "$WORK/examples/compose/provider/$1/compose.yaml" "${@:2}"; }
 
 # The commands are those of each example's README.
 old_examples_work() {
-  git --git-dir "$NETPIPE_TEST_GIT" archive 0a6f5ee0 examples/compose/provider | tar -x
+  git --git-dir "$NETPIPE_TEST_GIT" archive cace0272 examples/compose/provider | tar -x
   create_bare_host
   in_old_example lamp up -d
   eventually shows '^row 1 ' here curl -fsS -m 5 10.50.0.10/cgi-bin/index
@@ -95,21 +52,12 @@ the_examples_files_work_without_setup() {
 }
 
 a_running_project_survives_the_upgrade() {
-  PROGRAM=$NETPIPE_TEST_RELEASE_0_5 create_host
-  start_old_project
+  PROGRAM=$NETPIPE_TEST_OLD_PROGRAM create_host
+  up 'attach web br0 10.0.0.5/24' 'attach db br0 10.0.0.6/24'
   open_connection shop-web-1 shop-db-1
   upgrade_host
   is_well
-  connection_is_open
-  old_project_works
-}
-
-new_hooks_adopt_the_links_of_old_ones() {
-  PROGRAM=$NETPIPE_TEST_RELEASE_0_5 create_host
-  start_old_project
-  open_connection shop-web-1 shop-db-1
-  upgrade_host
-  up 'attach web br0 10.0.0.5/24' 'attach db br0 10.0.0.6/24'
+  compose up -d --force-recreate --no-deps netpipe
   connection_is_open
 
   up 'attach web br0 10.0.0.7/24'
@@ -120,18 +68,13 @@ new_hooks_adopt_the_links_of_old_ones() {
 # pings_from ADDRESS: web pings db from that address.
 pings_from() { inside shop-web-1 ping -c 1 -W 2 -I "$1" 10.0.0.6; }
 
-# Release 0.5.0 had a match with an empty mask, for which nft 1.1 refuses a saved ruleset. The agent rewrites those rules.
 port_security_outlasts_the_upgrade() {
-  local empty_mask='@th,[0-9]+,(0|8 & 0x0) '
-  PROGRAM=$NETPIPE_TEST_RELEASE_0_5 create_host
+  PROGRAM=$NETPIPE_TEST_OLD_PROGRAM create_host
   here netpipe network add lab --bridge br0 --subnet 10.0.0.0/24 --port-security
-  sidecar_file=$ROOT/tests/released/0a6f5ee0/sidecar/netpipe.yaml \
-    up 'attach shop-web-1 net:lab 10.0.0.5/24' 'attach shop-db-1 net:lab 10.0.0.6/24'
-  shows "$empty_mask" here nft list ruleset
+  up 'attach web net:lab 10.0.0.5/24' 'attach db net:lab 10.0.0.6/24'
   open_connection shop-web-1 shop-db-1
 
   upgrade_host
-  eventually omits "$empty_mask" here nft list ruleset
   is_well
   connection_is_open
   inside shop-web-1 ip address add 10.0.0.77/32 dev lo
@@ -139,10 +82,10 @@ port_security_outlasts_the_upgrade() {
   fails pings_from 10.0.0.77
 }
 
-# The manager stays at 0.5.0, so h2 has only the permissions that it got when it joined.
+# The manager stays at the last release, so h2 has only the permissions that it got when it joined.
 hooks_work_on_a_host_that_joined_a_fabric_earlier() {
   local machine token
-  for machine in h1 h2; do PROGRAM=$NETPIPE_TEST_RELEASE_0_5 create_bare_host; done
+  for machine in h1 h2; do PROGRAM=$NETPIPE_TEST_OLD_PROGRAM create_bare_host; done
   token=$(on h1 netpipe fabric init --advertise 192.0.2.1 --json | jq -r .token)
   start_agent h1
   retry on h2 netpipe fabric join "$token"

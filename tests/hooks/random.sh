@@ -109,8 +109,6 @@ up_and_compare() {
 }
 
 create_host
-# Release 0.5.0 installs no such file.
-here test -e "$sidecar_file" || sidecar_file=$ROOT/tests/released/0a6f5ee0/sidecar/netpipe.yaml
 create_bystanders
 for step; do
   echo "step: $step"

@@ -1,8 +1,6 @@
-//! The command line takes every option that a release took.
+//! The command line takes every option that the last release took.
 
 use std::collections::BTreeSet;
-
-use crate::checkout;
 
 /// The options of a subcommand, and of those below it, each as `SUBCOMMAND --OPTION`.
 fn options(command: &clap::Command, words: &str, all: &mut BTreeSet<String>) {
@@ -24,16 +22,9 @@ fn every_released_option_is_still_taken() {
     // The program reads `netpipe service` as `netpipe kv service`.
     let kv = command.find_subcommand("kv").unwrap();
     options(kv.find_subcommand("service").unwrap(), "service", &mut now);
-    for commit in [
-        "3004e55", "47bf2135", "da17702c", "0012020a", "0ed9fc3d", "0a6f5ee0",
-    ] {
-        let file = format!(
-            "{}/tests/released/{commit}/options.txt",
-            checkout::REPO_ROOT
-        );
-        let then = std::fs::read_to_string(file).unwrap();
-        let then = then.lines().skip(1);
-        let gone: Vec<_> = then.filter(|line| !now.contains(*line)).collect();
-        assert!(gone.is_empty(), "of {commit}: {gone:#?}");
-    }
+
+    let released = include_str!("../released/cace0272/options.txt");
+    let released = released.lines().skip(1);
+    let gone: Vec<_> = released.filter(|line| !now.contains(*line)).collect();
+    assert!(gone.is_empty(), "{gone:#?}");
 }

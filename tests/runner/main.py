@@ -63,7 +63,7 @@ def run(options: argparse.Namespace) -> None:
             )
             if needs_emulator and "all" not in options.sizes:
                 result = Result(Status.LEFT_OUT, 0, result.name, "all")
-            print(dataclasses.replace(result, name=result.name + options.suffix), file=table)
+            print(result, file=table)
 
         def attempt(tests: list[Test], success: Status) -> list[Test]:
             """Returns the failed tests that get another attempt."""
@@ -111,7 +111,6 @@ def main() -> None:
     command.add_argument("--built", type=Path, required=True, help="cargo's JSON messages")
     command.add_argument("--sizes", type=str.split, required=True)
     command.add_argument("--retry", action="store_true", help="repeat a failed test once")
-    command.add_argument("--suffix", default="", help="sets these results apart in the table")
     command.add_argument("filters", nargs="*", help="parts of tests' names")
 
     command = commands.add_parser("report", help="sum the table up, and fail if a test has")

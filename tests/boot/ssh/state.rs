@@ -4,8 +4,8 @@ use super::on_each_host;
 use crate::machine::Machine;
 
 /// Prints files, units, processes, links and firewall rules. The files of a state directory change while an agent
-/// runs, so only its presence counts. A route to a tenant's router is left out, because release 0.2.0 ignores the one
-/// that a later agent has added for NAT. So are empty directories that netpipe shares with other programs.
+/// runs, so only its presence counts. A route to a tenant's router is left out, because an earlier release ignores one
+/// that a later agent has added. So are empty directories that netpipe shares with other programs.
 const STATE: &str = r"set +e; exec 2>&1
     find /etc /usr/local /usr/share/containers /usr/lib/netpipe /opt /tmp /var/tmp /root /home /var/backups \
       -name 'systemd-private-*' -prune -o -type d -empty ! -name '*netpipe*' -o \

@@ -147,7 +147,7 @@ fn it_stops_at_an_unhealthy_host_then_finishes_without_losing_a_packet() {
     stops_at(&hosts, 2, "false", "")
         .stdout(&upgraded("h2"))
         .stderr_has("not upgraded: h3, h1");
-    // A host that returns to 0.2.0 loses packets until the old agent has rewritten its routers' rules. So only the
+    // A host that is rolled back may lose packets until the old agent has rewritten its routers' rules. So only the
     // pings from h1 to h2 count, and new ones start for the last run.
     no_ping_was_lost(&hosts[..1]);
     on_each_host(&hosts[1..], |host| host.sh("systemctl stop ping"));

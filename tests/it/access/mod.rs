@@ -10,5 +10,4 @@ mod mishaps;
 mod programs;
 mod reused;
 pub mod scene;
-mod versions;
 mod ways;

@@ -43,7 +43,7 @@ const COMMANDS: [&str; 18] = [
 #[derive(Clone, Copy)]
 pub enum HookTargets {
     Services,
-    /// The first container of a service, as release 0.5.0 requires.
+    /// The first container of a service, by its name.
     Containers,
 }
 

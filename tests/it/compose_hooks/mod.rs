@@ -15,7 +15,7 @@ use crate::support::{Host, RunOutput, TestCommand, needs};
 
 const ETCD: &str = "NETPIPE_TEST_ETCD35";
 const GIT: &str = "NETPIPE_TEST_GIT";
-const RELEASE_0_5: &str = "NETPIPE_TEST_RELEASE_0_5";
+const OLD_PROGRAM: &str = "NETPIPE_TEST_OLD_PROGRAM";
 
 const LONGEST_SCENE: Duration = Duration::from_secs(900);
 
@@ -146,14 +146,11 @@ scene_tests! { host_files:
 }
 
 scene_tests! { copies:
-    old_files_work_without_an_agent,
-    old_files_work_with_an_agent,
     old_examples_work with GIT needs "macvlan",
     the_examples_files_work_without_setup,
-    a_running_project_survives_the_upgrade with RELEASE_0_5,
-    new_hooks_adopt_the_links_of_old_ones with RELEASE_0_5,
-    port_security_outlasts_the_upgrade with RELEASE_0_5 needs "nftables",
-    hooks_work_on_a_host_that_joined_a_fabric_earlier with RELEASE_0_5 needs "vxlan" "nftables",
+    a_running_project_survives_the_upgrade with OLD_PROGRAM,
+    port_security_outlasts_the_upgrade with OLD_PROGRAM needs "nftables",
+    hooks_work_on_a_host_that_joined_a_fabric_earlier with OLD_PROGRAM needs "vxlan" "nftables",
 }
 
 scene_tests! { readme:

@@ -2,14 +2,14 @@
 //! and no container outside the project may have changed. tests/hooks/random.sh runs and judges the steps.
 //!
 //! NETPIPE_TEST_SEED gives the first seed, and NETPIPE_TEST_ROUNDS the number of runs, one for each seed.
-//! NETPIPE_TEST_PROGRAM names another netpipe, of release 0.5.0 or later.
+//! NETPIPE_TEST_PROGRAM names another netpipe.
 
 use std::env;
 use std::time::{Duration, Instant};
 
 use super::choose::{HookTargets, ProjectStep, generate_random_steps};
-use super::{COMPOSE_2_ENV_VAR, COMPOSE_5_ENV_VAR, RELEASE_0_5, ScenarioPrograms};
-use crate::checkout::{self, require_env_var};
+use super::{COMPOSE_2_ENV_VAR, COMPOSE_5_ENV_VAR, ScenarioPrograms};
+use crate::checkout;
 use crate::model::shrink_failing_steps;
 use crate::support::{RunOutput, env_number, needs};
 
@@ -61,37 +61,8 @@ fn a_long_run_with_container_names() {
     );
 }
 
-#[test]
-fn release_0_5_breaks_both_rules() {
-    let programs = ScenarioPrograms {
-        netpipe: require_env_var(RELEASE_0_5),
-        compose: COMPOSE_5_ENV_VAR,
-        downloads: &[],
-    };
-    if !needs_kernel_features() {
-        return;
-    }
-
-    // With the short run's seed, that release's `up` fails before anything is compared.
-    let steps = generate_random_steps(7, SHORT_COMPARISONS);
-    for (targets, rule) in [
-        (
-            HookTargets::Services,
-            "no container outside the project changes",
-        ),
-        (HookTargets::Containers, "the host equals a fresh one"),
-    ] {
-        let run = programs.run_scene("random", &write_script(&steps, targets));
-        run.stdout_has(&format!("broken rule: {rule}"));
-    }
-}
-
-fn needs_kernel_features() -> bool {
-    needs("vxlan") && needs("nftables")
-}
-
 fn check_seeds(compose: &'static str, targets: HookTargets, default_seed: u64, comparisons: usize) {
-    if !needs_kernel_features() {
+    if !needs("vxlan") || !needs("nftables") {
         return;
     }
     let netpipe =

@@ -1,4 +1,4 @@
-//! The manual of release 0.5.0 works with today's program.
+//! The manual of release 0.6.0 works with today's program.
 //!
 //! Sentences may change, so its examples claim only the stable interface: whether a command fails, the first word of
 //! each result line, and the columns of tables.
@@ -12,7 +12,7 @@ use crate::compose_hooks::ScenarioPrograms;
 use crate::docker::compose::project::COMPOSE_2_ENV_VAR;
 use crate::support::needs;
 
-const COMMIT: &str = "0a6f5ee0";
+const COMMIT: &str = "cace0272";
 const GIT_ENV_VAR: &str = "NETPIPE_TEST_GIT";
 
 fn git(arguments: &[&str]) -> String {
@@ -114,12 +114,12 @@ fn run_site(function: &str, downloads: &'static [&'static str]) {
 }
 
 #[test]
-fn the_site_is_built_with_its_old_hooks() {
+fn the_site_is_built_by_its_old_guide() {
     run_site("the_guide_works_with_todays_program", &[GIT_ENV_VAR]);
 }
 
 #[test]
 fn the_site_is_upgraded_without_losing_a_packet() {
-    let downloads = &[GIT_ENV_VAR, "NETPIPE_TEST_RELEASE_0_5"];
+    let downloads = &[GIT_ENV_VAR, "NETPIPE_TEST_OLD_PROGRAM"];
     run_site("an_upgrade_loses_no_packet", downloads);
 }

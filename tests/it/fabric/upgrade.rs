@@ -242,7 +242,7 @@ fn no_table_is_rewritten_and_a_repair_writes_the_same() {
         upgrade(&scene, number);
         scene.run_until_ok(number, "check --repair");
     }
-    // Since 0.4.0, NAT and routers have new rules. Each start of the agent begins a generation of allowed connections.
+    // Since the last release, NAT and routers have new rules. Each start of the agent begins a generation of allowed connections.
     let kept = |all: &[String; 2]| {
         let is_changed = |it: &&str| {
             ["nat", "router", "access"]

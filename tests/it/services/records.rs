@@ -1,9 +1,7 @@
 //! The records of services: how they are created, changed, kept and removed.
 
-use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use crate::checkout::{self, require_env_var};
 use crate::fabric::outage::{block_tcp_ports, unblock_tcp_ports};
 use crate::fabric::scene::{FAILOVER_TIMEOUT, FabricFixture};
 use crate::support::poll::until_within;
@@ -359,45 +357,4 @@ fn a_restored_fabric_has_the_services_of_its_backup_and_the_later_ones() {
     scene.await_healthy_with_voters(1, "h2");
     (1..=2).for_each(|number| drop(scene.run_until_ok(number, "check")));
     assert_eq!(services(), all);
-}
-
-#[test]
-fn a_fabric_has_either_older_hosts_or_services() {
-    if !needs("nftables") {
-        return;
-    }
-    let old = require_env_var("NETPIPE_TEST_RELEASE_0_2");
-    let scene = FabricFixture::new(3);
-    (2..=3).for_each(|number| scene.set_netpipe_binary(number, &old));
-    let token = scene.init_fabric("");
-    scene.start_agent(1);
-    scene.join_fabric(2, &token);
-    scene.add_tenant_network(1, "acme", "");
-    let _guests = (
-        scene.start_container(1, "acme", 5),
-        scene.start_container(2, "acme", 6),
-    );
-    let refused = scene.run_until_store_responds(1, "attach netns:acme-5 net:acme --service api");
-    refused.status(3).stderr_has("upgrade netpipe on `h2`");
-
-    scene.set_netpipe_binary(2, checkout::netpipe_binary());
-    let attach = "attach netns:acme-6 net:acme --service api";
-    scene
-        .run_until_store_responds(2, attach)
-        .status(3)
-        .stderr_has("restart it");
-    scene.stop_agent(2, Signal::SIGTERM);
-    scene.start_agent(2);
-    scene.run_until_ok(2, attach);
-    let refused = scene.run_until_store_responds(3, &format!("fabric join {token}"));
-    refused.status(3).stderr_has("upgrade netpipe on `h3`");
-
-    // The older release passes over a service's keys in a store of its own.
-    let host = host();
-    host.netpipe("attach netns:a net:shop --service api")
-        .status(0);
-    for line in ["ip list", "gc", "list", "export"] {
-        host.command_as(&old, line).run().status(0).stderr("");
-    }
-    assert_eq!(services(&host), "api=10.1.0.254");
 }

@@ -20,8 +20,8 @@ pub struct RuleViolation {
 pub type Verdict = Result<(), RuleViolation>;
 
 pub const TENANT_ISOLATION_RULE: &str = "no packet reaches another tenant";
-pub const ACCESS_LIST_RULE: &str = "no packet passes an access list that denies it";
-pub const NO_INHERITED_CLIENTS_RULE: &str =
+const ACCESS_LIST_RULE: &str = "no packet passes an access list that denies it";
+const NO_INHERITED_CLIENTS_RULE: &str =
     "no container gets the clients of its address's previous holder";
 pub const REMOVED_HOST_RULE: &str = "no removed host gets in";
 pub const UNIQUE_ADDRESS_RULE: &str = "no address has two holders";

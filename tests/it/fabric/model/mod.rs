@@ -100,21 +100,6 @@ fn those_seeds_have_backends_and_heal_while_a_host_is_drained() {
     assert!(backends >= 9 && heals >= 3, "{backends}, {heals}");
 }
 
-/// The rules must be able to fail.
-#[test]
-fn release_0_3_lets_a_new_container_inherit_a_name() {
-    let steps = "members 3: join h2; add-network h1 a1; attach h1 c1 a1 auto; attach h2 c3 a1 auto; heal; \
-                 cut-store h2; detach c1; attach h1 c4 a1 auto; status h1; heal";
-    let old = crate::checkout::require_env_var("NETPIPE_TEST_RELEASE_0_3");
-    let failure = run_plan(&ModelPlan::parse(steps), &old, None).err();
-    // The fault breaks both rules, and the judge stops at the one that a packet shows first.
-    let rule = failure.expect("no rule is broken").broken.rule;
-    assert!(
-        [judge::ACCESS_LIST_RULE, judge::NO_INHERITED_CLIENTS_RULE].contains(&rule),
-        "{rule}"
-    );
-}
-
 /// Runs the steps in NETPIPE_TEST_STEPS, or else the seeds from NETPIPE_TEST_SEED on for NETPIPE_TEST_SECONDS.
 #[test]
 #[ignore = "it replays a failure, or looks for new ones"]
