@@ -37,7 +37,7 @@ class Crowd:
 
     def __init__(self, where: Machine, count: int) -> None:
         self.where, self.peak = where, 0.0
-        where.run("netpipe fabric init")
+        where.run("netpipe fabric init --transport vxlan")
         where.run("netpipe network add shop --tenant acme --subnet 10.1.0.0/16")
         where.run("docker network inspect shop")
         where.run("docker run -dit --name proxy --network shop -l netpipe.discovery=true busybox")

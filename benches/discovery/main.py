@@ -120,7 +120,7 @@ def starts(program: str, rounds: int) -> Result:
 
     with contextlib.ExitStack() as stack:
         own = host(stack, 3, program)
-        own.run(f"netpipe fabric init; {NETWORK}; docker tag busybox local/busybox")
+        own.run(f"netpipe fabric init --transport vxlan; {NETWORK}; docker tag busybox local/busybox")
         engine, rows = engine_of(own), {}
         for name, network in (("netpipe", "shop"), ("Docker", "bridge")):
             own.run(f"docker run -dit --network {network} busybox")
@@ -135,7 +135,7 @@ def main() -> None:
         results.append(starts(args.bin, args.rounds))
     with contextlib.ExitStack() as stack:
         first, second = (host(stack, number, args.bin) for number in (1, 2))
-        second.run(first.run("netpipe fabric init").splitlines()[-1])
+        second.run(first.run("netpipe fabric init --transport vxlan").splitlines()[-1])
         first.run(NETWORK)
         engine, _ = engine_of(first), engine_of(second)
         asker = Asker(second)

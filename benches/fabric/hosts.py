@@ -83,7 +83,8 @@ def fabric(program: str, directory: Path, count: int, first: int = 101) -> Itera
         for number in range(first, first + count):
             hosts.append(Host(program, directory, number))
             stack.callback(hosts[-1].end)
-        token = json.loads(hosts[0].netpipe("fabric init --json"))["token"]
+        hosts[0].netpipe("fabric init --transport vxlan")
+        token = hosts[0].netpipe(f"fabric token --uses {len(hosts)}").strip()
         for host in hosts[1:]:
             host.netpipe(f"fabric join {token}")
         hosts[0].netpipe("network add shop --tenant acme --subnet 10.1.0.0/16")

@@ -53,7 +53,7 @@ class Site:
         secret = h1.run("docker swarm join-token -q worker")
         self.joins = {
             SWARM: f"docker swarm join --token {secret} 198.18.1.10:2377",
-            OWN: h1.run("netpipe fabric init --port 4790").splitlines()[-1],
+            OWN: h1.run("netpipe fabric init --transport vxlan --port 4790").splitlines()[-1],
         }
         self.lost: Counter[tuple[str, str]] = Counter()
         h1.run(f"docker network create -d overlay --attachable {SWARM}")

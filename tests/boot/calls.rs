@@ -13,7 +13,7 @@ fn manager() -> Machine {
     machine.sh(
         "images; mkdir -p /run/systemd/system/netpipe-agent.service.d
         printf '[Service]\nEnvironmentFile=-/run/fault\n' >/run/systemd/system/netpipe-agent.service.d/fault.conf
-        netpipe setup; netpipe fabric init; netpipe network add shop --tenant acme --subnet 10.9.0.0/24",
+        netpipe setup; netpipe fabric init --transport vxlan; netpipe network add shop --tenant acme --subnet 10.9.0.0/24",
     );
     machine.sh("docker run -d --name first --network shop busybox");
     machine.until("netpipe list | grep first");

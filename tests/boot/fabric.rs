@@ -62,6 +62,8 @@ fn host(program: Option<&str>, number: usize, router: u32) -> Machine {
     machine
 }
 
+pub const EVERY_KERNELS_TRANSPORT: &str = "--transport vxlan";
+
 /// The two ways in which the page joins hosts.
 #[derive(Clone, Copy)]
 pub enum JoinMethod {
@@ -86,7 +88,10 @@ pub fn run_hosts_page(hosts: &[Machine], joining: JoinMethod) {
     };
     match joining {
         JoinMethod::Ssh => {
-            let added = hosts[0].run(add).status(0).stdout_has("created: fabric");
+            let added = hosts[0]
+                .run(&format!("{add} {EVERY_KERNELS_TRANSPORT}"))
+                .status(0)
+                .stdout_has("created: fabric");
             assert_eq!(added.out.matches("\nadded: ").count(), 2, "{added:?}");
         }
         JoinMethod::Token => join_with_a_token(hosts),
@@ -104,14 +109,22 @@ pub fn run_hosts_page(hosts: &[Machine], joining: JoinMethod) {
 
 fn join_with_a_token(hosts: &[Machine]) {
     let lines = find_block_commands(HOSTS_PAGE, "h2# netpipe fabric join TOKEN");
-    let [(0, init), joins @ ..] = lines.as_slice() else {
+    let [
+        (0, init),
+        (1, first_join),
+        (0, create_token),
+        (2, second_join),
+    ] = lines[..]
+    else {
         panic!("{lines:?}");
     };
-    assert_eq!(joins.len(), 2);
-    let said = hosts[0].until(init);
-    let token = said.split_whitespace().last().unwrap();
-    for &(number, line) in joins {
-        hosts[number].until(&line.replace("TOKEN", token));
+    let init = format!("{init} {EVERY_KERNELS_TRANSPORT}");
+    for (prints_token, host, join) in [
+        (&*init, &hosts[1], first_join),
+        (create_token, &hosts[2], second_join),
+    ] {
+        let said = hosts[0].until(prints_token);
+        host.until(&join.replace("TOKEN", said.split_whitespace().last().unwrap()));
     }
 }
 

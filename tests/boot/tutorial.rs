@@ -103,8 +103,9 @@ pub fn start_site() -> (RouterNetns, [Machine; 2]) {
     } else {
         joined
             .stderr_has("needs the module `wireguard`")
+            .stderr_has("--transport vxlan")
             .stderr_has("no host was changed");
-        h1.sh(&join.replace("--transport wireguard ", ""));
+        h1.sh(&join.replace("fabric add ", "fabric add --transport vxlan "));
     }
     h1.sh(describe);
     run(proxy).status(0);

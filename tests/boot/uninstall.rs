@@ -32,7 +32,7 @@ fn one_command_leaves_the_host_as_it_was() {
     let refused = machine.run("netpipe setup --undo --all --yes").status(3);
     refused.stderr_has("run `netpipe setup` first");
 
-    machine.sh("netpipe setup; netpipe fabric init");
+    machine.sh("netpipe setup; netpipe fabric init --transport vxlan");
     machine.until("netpipe network add lan --bridge br2 --subnet 10.2.0.0/24 --nat");
     machine.sh("netpipe ip reserve lan 10.2.0.9
         netpipe bridge add br0; netpipe bridge port add br0 nic1 --take-address

@@ -390,7 +390,7 @@ join_fabric() {
   local token
   machine=h1 start_netpipe
   machine=h2 start_netpipe
-  token=$(on h1 netpipe fabric init --advertise 192.0.2.1 --json | jq -r .token)
+  token=$(on h1 netpipe fabric init --transport vxlan --advertise 192.0.2.1 --json | jq -r .token)
   retry on h2 netpipe fabric join "$token"
 }
 
@@ -470,7 +470,7 @@ the_manual_lists_each_file_of_the_state_directory() {
   create_connected_host
   add_network shop
   serve web --network shop
-  here netpipe fabric init
+  here netpipe fabric init --transport vxlan
   here netpipe agent pause web
   here netpipe stats
   eventually here docker exec web nslookup -type=a web.

@@ -86,7 +86,7 @@ port_security_outlasts_the_upgrade() {
 hooks_work_on_a_host_that_joined_a_fabric_earlier() {
   local machine token
   for machine in h1 h2; do PROGRAM=$NETPIPE_TEST_OLD_PROGRAM create_bare_host; done
-  token=$(on h1 netpipe fabric init --advertise 192.0.2.1 --json | jq -r .token)
+  token=$(on h1 netpipe fabric init --transport vxlan --advertise 192.0.2.1 --json | jq -r .token)
   start_agent h1
   retry on h2 netpipe fabric join "$token"
   start_agent h2

@@ -32,7 +32,7 @@ a_routed_tenant_gets_its_router_and_dns() {
 a_tenant_of_a_fabric_reaches_the_other_host() {
   local machine token services=web
   for machine in h1 h2; do create_bare_host; done
-  token=$(on h1 netpipe fabric init --advertise 192.0.2.1 --json | jq -r .token)
+  token=$(on h1 netpipe fabric init --transport vxlan --advertise 192.0.2.1 --json | jq -r .token)
   start_agent h1
   retry on h2 netpipe fabric join "$token"
   start_agent h2

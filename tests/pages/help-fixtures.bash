@@ -141,8 +141,10 @@ prepare_hosts() {
       netpipe --host-name node3 --state-dir node3 attach netns:blue br0 10.0.0.5/24 --no-probe
       ;;&
     *'fabric init --kv'*) start_tls_store 10.0.0.9 ;;&
+    # Not every kernel has the default, WireGuard.
+    'netpipe fabric init' | *'fabric init --kv'*) example+=' --transport vxlan' ;;&
     *'fabric '@(token|leave|rotate-ca|backup|restore|status|join)* | *'host '@(drain|list)*)
-      netpipe fabric init
+      netpipe fabric init --transport vxlan
       start_agent
       ;;&
     *restore*198.51.100.7) add_addresses 198.51.100.7 ;;&

@@ -20,12 +20,13 @@ on h2 sh -ec 'netpipe bridge add br2 --address 10.2.0.1/24; netpipe attach netns
 on h1 block docs/lan.md 'netpipe direct-route add'
 retry on h1 ping -c 1 -W 1 10.2.0.2
 
-token=$(on h1 netpipe fabric init --json | jq -r .token)
+on h1 netpipe fabric init --transport vxlan
+token=$(on h1 netpipe fabric token --uses 2)
 agent h1
 # The hosts have no SSH server, and the command needs only its standard input.
 ssh() { on "$@"; }
 export -f ssh
-retry on h1 block docs/hosts.md 'netpipe fabric token --uses 1'
+retry on h1 block docs/hosts.md 'netpipe fabric token | ssh h4'
 agent h4
 for name in h2 h3; do
   retry on "$name" netpipe fabric join "$token"

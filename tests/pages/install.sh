@@ -43,7 +43,7 @@ fault=/run/systemd/system/netpipe-agent.service.d/fault.conf
 printf '[Service]\nExecStartPre=+sh -c "! cmp -s /release/later/netpipe /usr/local/bin/netpipe"\n' | install -Dm 644 /dev/stdin $fault
 systemctl daemon-reload
 is_undone 'does not start' scripts/install.sh later
-netpipe fabric init >/dev/null
+netpipe fabric init --transport vxlan >/dev/null
 retry netpipe fabric status
 is_undone 'does not start' later/netpipe fabric upgrade
 rm $fault

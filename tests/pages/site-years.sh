@@ -17,7 +17,7 @@ host_without_docker h2 192.0.2.2/24
 block docs/site.md 'h1# cp h1.env' 3d
 sed -i 's/ --remote ..PEER2.//' h1/compose/site/compose.yaml
 # `fabric add` needs systemd and an SSH server; tests/boot/ssh has those. It runs `init` and `join`.
-token=$(retry block docs/site.md 'h1# netpipe fabric add' 's/add h2 h3/init --json/' | jq -r .token)
+token=$(retry block docs/site.md 'h1# netpipe fabric add' 's/add h2 h3/init --transport vxlan --json/' | jq -r .token)
 retry on h2 netpipe fabric join "$token"
 for name in h1 h2; do start_agent "$name"; done
 retry block docs/site.md 'h1# netpipe network add acme'

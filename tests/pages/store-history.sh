@@ -10,7 +10,8 @@ for n in 1 2 3; do
   printf '%s\n' "state-dir = '$WORK/h$n/state'" '[member]' "data-dir = '$WORK/h$n/state/fabric/member'" \
     "quota-backend-bytes = $quota" >"h$n/etc/netpipe/netpipe.toml"
 done
-token=$(on h1 netpipe fabric init --json | jq -r .token)
+on h1 netpipe fabric init --transport vxlan
+token=$(on h1 netpipe fabric token --uses 2)
 for name in h2 h3; do retry on "$name" netpipe fabric join "$token"; done
 for name in h1 h2 h3; do agent "$name"; done
 retry shows '^3$' on h1 sh -c 'netpipe fabric status | grep -c voter'

@@ -10,7 +10,7 @@ url=https://192.0.2.9:2379
 netpipe kv certs tls --host 192.0.2.9 --days 20
 start etcd.log "$NETPIPE_TEST_ETCD35/etcd" --log-level error --listen-client-urls $url --advertise-client-urls $url \
   --cert-file tls/server.crt --key-file tls/server.key --trusted-ca-file tls/ca.crt --client-cert-auth
-retry on h1 netpipe fabric init --kv $url --kv-cacert tls/ca.crt --kv-cert tls/client.crt --kv-key tls/client.key
+retry on h1 netpipe fabric init --transport vxlan --kv $url --kv-cacert tls/ca.crt --kv-cert tls/client.crt --kv-key tls/client.key
 retry on h2 netpipe fabric join "$(on h1 netpipe fabric token)"
 for name in h1 h2; do agent "$name"; done
 status() { on h2 netpipe status 2>&1 || true; }

@@ -16,7 +16,8 @@ WRAPPER
 chmod +x bin/netpipe
 PATH=$WORK/bin:$PATH
 
-token=$(on h1 netpipe fabric init --json | jq -r .token)
+on h1 netpipe fabric init --transport vxlan
+token=$(on h1 netpipe fabric token --uses 2)
 for name in h2 h3; do retry on "$name" netpipe fabric join "$token"; done
 for name in h1 h2 h3; do agent "$name"; done
 retry shows '^3$' on h1 sh -c 'netpipe fabric status | grep -c voter'

@@ -30,6 +30,7 @@ mod router;
 pub mod shaping;
 pub mod stale_flows;
 mod tenant_exit;
+pub mod trial_hub;
 mod tunnel;
 mod veth;
 mod vlan;

@@ -48,7 +48,7 @@ pub(super) fn create_tunnel_from_host_or_hub(
 
 /// Creates the link in `netns`, through a socket in the underlay. A link without `encap` is a
 /// WireGuard link.
-fn create_tunnel_or_wireguard_link(
+pub(super) fn create_tunnel_or_wireguard_link(
     underlay: &mut NetlinkSocket,
     desired: &DesiredOverlayLink,
     netns: &Netns,
@@ -86,7 +86,7 @@ fn create_tunnel_or_wireguard_link(
     link::move_to_netns_and_rename(underlay, index, netns.as_fd(), name)
 }
 
-fn tunnel_creation_error(desired: &DesiredOverlayLink, error: KernelError) -> Error {
+pub(super) fn tunnel_creation_error(desired: &DesiredOverlayLink, error: KernelError) -> Error {
     let errno = error.errno;
     let encap = desired.encap.as_ref();
     let module = encap.map_or("wireguard", |encap| {

@@ -136,7 +136,7 @@ fn run_step_and_delete_stale_flows(
 ///
 /// `peer_netns` is the namespace for the other end of a new port. Returns `false` if the step is
 /// known to have changed nothing.
-fn apply_step_in_current_netns(
+pub(super) fn apply_step_in_current_netns(
     netlink: &mut NetlinkSocket,
     step: &RouterStep,
     peer_netns: Option<&Netns>,

@@ -51,6 +51,9 @@ const NON_VOTER_STORE_TIMEOUT: Duration = Duration::from_millis(7500);
 /// refuses at once.
 const STORE_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
+const UNENCRYPTED_TRANSPORT_HINT: &str = "on a network that you trust, a fabric can do without \
+    encryption; run this on its first host or a manager: netpipe fabric init --transport vxlan";
+
 /// The options `--advertise`, `--mtu` and `--port`, as they apply to this host's underlay. Each is
 /// `None` if it was not given.
 #[derive(Debug, Clone, Copy, Default)]
@@ -160,6 +163,8 @@ pub struct EnrolmentOutcome {
     pub ctx: Context,
     /// Whether the host was in no fabric before.
     pub is_new: bool,
+    /// Whether the command has changed or confirmed the transport of an existing fabric.
+    pub has_set_transport: bool,
     /// The number of attachments and networks that were imported from the host.
     pub imported_count: usize,
     /// Whether systemd keeps the host's agent running.
@@ -371,6 +376,7 @@ impl<'o> LockedLocalHost<'o> {
         Ok(EnrolmentOutcome {
             ctx,
             is_new: self.membership.is_none(),
+            has_set_transport: false,
             imported_count,
             has_units,
         })
@@ -466,7 +472,13 @@ pub(super) fn probe_ports_and_kernel_and_build_vtep(
 ) -> Result<(VtepRecord, Option<HexBytes32>)> {
     ctx.require_supported_kernel()?;
     require_free_ports(membership)?;
+    try_out_tunnels_and_build_vtep(membership)
+}
 
+/// Like `probe_ports_and_kernel_and_build_vtep`, for a host whose controller has the ports.
+pub(super) fn try_out_tunnels_and_build_vtep(
+    membership: &FabricMembership,
+) -> Result<(VtepRecord, Option<HexBytes32>)> {
     let private_key = wireguard_sync::generate_private_key()?;
     let mut vtep = build_vtep_without_wireguard_key(membership)?;
     vtep.wireguard = try_out_tunnels(membership, &vtep, private_key)?;
@@ -533,7 +545,12 @@ fn try_out_tunnels(
 
     let mut public_key = None;
     for tunnel in &hub.tunnels {
-        public_key = overlay::try_tunnel_in_scratch_netns(tunnel, private_key)?.or(public_key);
+        let is_wireguard = tunnel.encap.is_none();
+        let result = overlay::try_tunnel_in_scratch_netns(tunnel, private_key);
+        public_key = match result {
+            Err(error) if is_wireguard => return Err(error.with_hint(UNENCRYPTED_TRANSPORT_HINT)),
+            result => result?.or(public_key),
+        };
     }
     Ok(public_key)
 }

@@ -30,7 +30,7 @@ use crate::etcd_credentials::EtcdCredentials;
 use crate::member_process::MemberProcess;
 use crate::pki::{CaSigner, PublicKey};
 use crate::protocol::JoinRequest;
-use crate::{controller_process, underlay};
+use crate::{controller_process, join, transport_switch, underlay};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::HostGlobalOptions;
 use netpipe_context::records::membership::{FabricFileName, FabricMembership};
@@ -41,6 +41,7 @@ use netpipe_spec::{FabricTransport, HexBytes32};
 use netpipe_store::{Compare, Kv as _, Op, Txn};
 use netpipe_sys::signal::Interrupt;
 
+const DEFAULT_TRANSPORT: FabricTransport = FabricTransport::Wireguard;
 const DEFAULT_CONTROL_PORT: u16 = 7471;
 
 /// How long to wait for a newly started store member to respond.
@@ -58,21 +59,42 @@ pub fn init(
     let host = LockedLocalHost::open_with_recovery(options, interrupt)?;
     // The host is in a fabric already: the user repeats `init`, or runs `init --recover`.
     if let Some(membership) = &host.membership {
-        init_options.require_match_with_fabric(&membership.fabric)?;
-        if init_options.recover {
-            crate::recover::recover_as_sole_voter(&host, membership)?;
-        }
-        return crate::join::apply_options_and_finish_enrolment(
-            &host,
-            membership,
-            underlay_options,
-        );
+        return update_fabric(&host, membership, init_options, underlay_options);
     }
     if init_options.recover {
         return Err(crate::not_in_fabric_error());
     }
 
     create_fabric(&host, init_options, underlay_options)
+}
+
+/// Applies the options of a repeated `init`.
+fn update_fabric(
+    host: &LockedLocalHost<'_>,
+    membership: &FabricMembership,
+    init_options: FabricInitOptions,
+    underlay_options: UnderlayOptions,
+) -> Result<EnrolmentOutcome> {
+    init_options.require_match_with_fabric(&membership.fabric, underlay_options)?;
+    let mut switch = None;
+    if init_options.recover {
+        crate::recover::recover_as_sole_voter(host, membership)?;
+    } else if let Some(transport) = init_options.transport {
+        join::require_same_store(host, membership)?;
+        join::reject_new_name_or_taken_address(host, membership, underlay_options)?;
+        switch =
+            transport_switch::record_transport(host, membership, transport, init_options.port)?;
+    }
+
+    let membership =
+        FabricMembership::read(host.state_dir())?.ok_or_else(crate::not_in_fabric_error)?;
+    let mut outcome =
+        join::apply_options_and_finish_enrolment(host, &membership, underlay_options)?;
+    if let Some(switch) = switch {
+        switch.wait_for_hosts(&outcome.ctx)?;
+        outcome.has_set_transport = true;
+    }
+    Ok(outcome)
 }
 
 /// Creates a new fabric on a host that is in none, and rolls back after a failure.
@@ -174,7 +196,7 @@ fn plan_membership(
     Ok((membership, etcd))
 }
 
-/// The options that are fixed when a fabric is created.
+/// The options that apply to the whole fabric.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FabricInitOptions {
     pub transport: Option<FabricTransport>,
@@ -193,10 +215,8 @@ impl FabricInitOptions {
         id: HexBytes32,
         first_manager: IpAddr,
     ) -> Result<FabricRecord> {
-        let transport = self.transport.unwrap_or(FabricTransport::Vxlan);
-        if self.port.is_some() && transport.default_udp_port().is_none() {
-            return Err(Error::usage("GRE has no port").with_hint("omit --port"));
-        }
+        self.reject_port_for_gre()?;
+        let transport = self.transport.unwrap_or(DEFAULT_TRANSPORT);
         Ok(FabricRecord {
             version: RECORD_VERSION,
             id,
@@ -204,15 +224,23 @@ impl FabricInitOptions {
             port: self.port.or(transport.default_udp_port()),
             control_port: self.control_port.unwrap_or(DEFAULT_CONTROL_PORT),
             managers: vec![first_manager],
-            // `generation` increases with each change of `managers`.
             generation: 1,
+            transport_chosen: Some(1),
         })
+    }
+
+    fn reject_port_for_gre(&self) -> Result<()> {
+        if self.port.is_some() && self.transport == Some(FabricTransport::Gre) {
+            return Err(Error::usage("GRE has no port").with_hint("omit --port"));
+        }
+        Ok(())
     }
 
     /// Returns `underlay_options` with the `--port` of a WireGuard fabric, so that this host uses
     /// that port instead of choosing a free one.
     fn underlay_with_wireguard_port(&self, underlay_options: UnderlayOptions) -> UnderlayOptions {
-        let is_wireguard = self.transport == Some(FabricTransport::Wireguard);
+        let is_wireguard =
+            self.transport.unwrap_or(DEFAULT_TRANSPORT) == FabricTransport::Wireguard;
         let port = self.port.filter(|_| is_wireguard);
         UnderlayOptions {
             port,
@@ -220,24 +248,44 @@ impl FabricInitOptions {
         }
     }
 
-    /// Fails if the user repeats `init` with a transport or port other than the existing fabric's.
-    /// An omitted option matches anything.
-    fn require_match_with_fabric(&self, fabric: &FabricRecord) -> Result<()> {
-        let is_same = self
+    /// Fails if a repeated `init` names a port that cannot change, or combines a new transport with
+    /// a change that its probe would not have tested.
+    fn require_match_with_fabric(
+        &self,
+        fabric: &FabricRecord,
+        underlay_options: UnderlayOptions,
+    ) -> Result<()> {
+        self.reject_port_for_gre()?;
+        let new_transport = self
             .transport
-            .is_none_or(|transport| transport == fabric.transport)
-            && self.port.is_none_or(|port| Some(port) == fabric.port)
-            && self
+            .filter(|&transport| transport != fabric.transport);
+        let has_other_port =
+            new_transport.is_none() && self.port.is_some_and(|port| Some(port) != fabric.port);
+        if has_other_port
+            || self
                 .control_port
-                .is_none_or(|port| port == fabric.control_port);
-        if is_same {
-            Ok(())
-        } else {
-            Err(Error::conflict("this host is in a fabric with another transport or other ports")
-                .with_hint("see `netpipe fabric status`; to start again, run `netpipe fabric leave` on \
-                     each host"))
+                .is_some_and(|port| port != fabric.control_port)
+        {
+            return Err(other_ports_error());
+        }
+
+        let changes_more =
+            self.recover || underlay_options.advertise.is_some() || underlay_options.mtu.is_some();
+        match new_transport {
+            Some(transport) if changes_more => Err(Error::conflict(
+                "a new transport cannot be combined with --advertise, --mtu or --recover",
+            )
+            .with_hint(format!(
+                "run the command without --transport, and then: netpipe fabric init --transport {transport}"
+            ))),
+            _ => Ok(()),
         }
     }
+}
+
+pub(super) fn other_ports_error() -> Error {
+    Error::conflict("this host is in a fabric with other ports")
+        .with_hint("see `netpipe fabric status`; --port changes only together with --transport")
 }
 
 /// What a failed `init` must remove from the store, once it has written the fabric's record.

@@ -285,7 +285,7 @@ fn behind_nat_error(source: IpAddr, observed: IpAddr) -> Error {
     .with_hint(format!(
         "if {observed} leads to this host alone, repeat the command with --advertise {observed}"
     ))
-    .with_hint("otherwise it can join only a fabric that is created with --transport wireguard")
+    .with_hint("otherwise, first run this on a manager: netpipe fabric init --transport wireguard")
 }
 
 /// Fails if the host is configured with a shared store that does not hold the `offered` fabric.
@@ -330,7 +330,7 @@ pub(super) fn require_same_store(
 
 /// Validates new options for a host that is already in the fabric. Rejects another host name, and
 /// an address that another host has.
-fn reject_new_name_or_taken_address(
+pub(super) fn reject_new_name_or_taken_address(
     host: &LockedLocalHost<'_>,
     membership: &FabricMembership,
     underlay_options: UnderlayOptions,

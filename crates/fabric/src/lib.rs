@@ -36,6 +36,7 @@ mod requirements;
 mod tls;
 mod token;
 mod token_admin;
+mod transport_switch;
 mod underlay;
 
 pub use admin::FabricAdminClient;

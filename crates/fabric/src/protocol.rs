@@ -93,6 +93,9 @@ pub enum ControlRequest {
     /// the sender trusts. Any controller responds, with a [`RemovalOrCaChangeReply`].
     #[serde(rename = "Standing")]
     CheckRemovalAndCa { ca: HexBytes32 },
+    /// Starts a trial of the record's transport. Sent by a manager; `transport_switch::trial` has
+    /// the messages that follow.
+    TryTransport(FabricRecord),
 }
 
 /// The response to `ControlRequest::CheckRemovalAndCa`.

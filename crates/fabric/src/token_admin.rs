@@ -16,9 +16,9 @@ use netpipe_spec::HexBytes32;
 use netpipe_store::{Kv as _, Op, Txn};
 
 impl FabricAdminClient {
-    /// Creates a join token that is valid for `seconds`, and deletes the expired tokens. `uses`
-    /// limits how many hosts it admits; `None` means no limit.
-    pub fn create_token(&self, seconds: u64, uses: Option<u32>) -> Result<JoinToken> {
+    /// Creates a join token that admits `uses` hosts within `seconds`, and deletes the expired
+    /// tokens.
+    pub fn create_token(&self, seconds: u64, uses: u32) -> Result<JoinToken> {
         for (digest, token) in fabric::list_join_tokens(&self.kv)? {
             if token.expires < unix_now_secs() {
                 self.kv.delete(&keys::join_token_key(digest))?;
@@ -37,7 +37,7 @@ impl FabricAdminClient {
         let record = JoinTokenRecord {
             version: RECORD_VERSION,
             expires: token.expires,
-            uses,
+            uses: Some(uses),
         };
         let key = keys::join_token_key(HexBytes32::sha256(&token.secret));
         self.kv.put(&key, &encode(&record)?)?;

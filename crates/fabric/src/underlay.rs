@@ -22,21 +22,20 @@
 //! fabric packets.
 
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
 use crate::admin::update_record_with_cas;
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::records::membership::FabricMembership;
+use netpipe_context::records::wireguard_port;
 use netpipe_context::{Context, links};
 use netpipe_plan::router::names;
 use netpipe_registry::fabric::{FabricHosts, FabricRecord, VtepRecord};
 use netpipe_registry::keys;
 use netpipe_spec::{
-    FabricTransport, IfName, PortMapping, PortProtocol, escape_and_truncate, join_with_commas,
-    subnets_overlap,
+    FabricTransport, IfName, escape_and_truncate, join_with_commas, subnets_overlap,
 };
 use netpipe_store::KvCache;
 use netpipe_sys::addr::InterfaceAddress;
@@ -64,9 +63,6 @@ const DEFAULT_MTU: u32 = 1500;
 
 /// The maximum number of other hosts towards which a new address and its path MTU are determined.
 const MAX_SAMPLED_PEERS: usize = 8;
-
-/// The number of ports to try when the fabric's WireGuard port is taken.
-const MAX_WIREGUARD_PORT_ATTEMPTS: usize = 64;
 
 /// The link kinds that VPN software creates.
 const VPN_LINK_KINDS: [&str; 7] = [
@@ -366,8 +362,7 @@ pub fn choose_wireguard_port(
     // A requested port is the only candidate.
     let first = requested.unwrap_or(fabric_port);
     let last = requested.unwrap_or(u16::MAX);
-    let mut candidates = (first..=last).take(MAX_WIREGUARD_PORT_ATTEMPTS);
-    let Some(port) = candidates.find(|&port| !is_udp_port_taken(port, &published)) else {
+    let Some(port) = wireguard_port::find_free(first..=last, &published) else {
         return Err(
             Error::failed(format!("cannot use UDP port {first}: it is in use")).with_hint(
                 "pass another --port; `ss -lunp`, `wg` and `netpipe ls` show what uses it",
@@ -375,22 +370,6 @@ pub fn choose_wireguard_port(
         );
     };
     Ok((port != fabric_port).then_some(port))
-}
-
-/// Returns whether a socket or one of the containers' `published` ports uses the UDP `port`.
-fn is_udp_port_taken(port: u16, published: &[&PortMapping]) -> bool {
-    // Published ports are NAT rules, and may have no socket.
-    for mapping in published {
-        if mapping.protocol == PortProtocol::Udp && mapping.host_ports().contains(&port) {
-            return true;
-        }
-    }
-
-    // Test both address families, because WireGuard binds its port in both.
-    let is_bound = |ip: IpAddr| {
-        UdpSocket::bind((ip, port)).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
-    };
-    is_bound(Ipv4Addr::UNSPECIFIED.into()) || is_bound(Ipv6Addr::UNSPECIFIED.into())
 }
 
 /// Warns if this host has its own WireGuard port and other hosts run a release that knows only the

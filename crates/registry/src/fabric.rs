@@ -36,13 +36,16 @@ pub struct FabricRecord {
     pub transport: FabricTransport,
     /// The transport's UDP port. `None` for GRE.
     pub port: Option<u16>,
+    /// The generation at which a command chose the transport. `None` in a record that 0.6.0 wrote.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub transport_chosen: Option<u64>,
     /// The TCP port of the controllers. The store's Raft members use the next two ports, for
     /// clients and for peers.
     pub control_port: u16,
     /// The addresses of the managers. If the fabric runs its own store, these are the addresses of
     /// the voting Raft members.
     pub managers: Vec<IpAddr>,
-    /// A counter that increases with each change of `managers`, so that hosts can order updates
+    /// A counter that increases with each change of the record, so that hosts can order updates
     /// that reach them outside the store. Its upper 32 bits are the [epoch](Self::epoch).
     pub generation: u64,
 }
@@ -66,6 +69,32 @@ impl FabricRecord {
         let new_epoch = now.max(self.epoch() + 1);
         self.generation = new_epoch << EPOCH_SHIFT;
         self.managers = vec![voter];
+    }
+
+    pub fn choose_transport(&mut self, transport: FabricTransport, port: Option<u16>) {
+        self.generation += 1;
+        self.transport = transport;
+        self.port = port;
+        self.transport_chosen = Some(self.generation);
+    }
+
+    pub fn copy_transport_from(&mut self, other: &Self) {
+        self.transport = other.transport;
+        self.port = other.port;
+        self.transport_chosen = other.transport_chosen;
+    }
+
+    /// Returns `false` for VXLAN that no command is known to have named: it was 0.6.0's default.
+    pub fn is_transport_confirmed(&self) -> bool {
+        self.transport != FabricTransport::Vxlan || self.transport_chosen.is_some()
+    }
+
+    /// Returns whether this record has an unencrypted transport from before `other` got WireGuard,
+    /// as the record of a restored backup can.
+    pub fn predates_encryption_of(&self, other: &Self) -> bool {
+        self.transport != FabricTransport::Wireguard
+            && other.transport == FabricTransport::Wireguard
+            && self.transport_chosen < other.transport_chosen
     }
 
     pub fn client_port(&self) -> u16 {

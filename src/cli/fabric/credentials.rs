@@ -2,7 +2,7 @@
 //!
 //! A fabric is a cluster of hosts, which identify each other by certificates from the fabric's own
 //! certificate authority (CA). A new host has no certificate yet, so it joins with a secret token,
-//! such as one from `netpipe fabric token --uses 1 --ttl 10m`. Tokens are listed and revoked by an
+//! such as one from `netpipe fabric token`. Tokens are listed and revoked by an
 //! ID, so that the secret is not shown again.
 //!
 //! If the CA's key may have leaked, `rotate-ca` replaces the CA. Both commands run on a manager,
@@ -25,12 +25,13 @@ pub struct JoinTokenCommand {
     #[command(subcommand)]
     verb: Option<JoinTokenSubcommand>,
     /// The lifetime of the token, such as 90s, 30m or 2h; at most 8760h
-    #[arg(long, value_name = "TIME", default_value = "24h")]
+    #[arg(long, value_name = "TIME", default_value = "1h")]
     #[arg(value_parser = netpipe_console::seconds_parser::<u64>(1..=31_536_000))]
     ttl: u64,
-    /// The number of hosts that can join with the token [default: unlimited]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    uses: Option<u32>,
+    /// The number of hosts that can join with the token
+    #[arg(long, value_name = "N", default_value = "1")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+    uses: u32,
 }
 
 #[derive(Debug, Subcommand)]

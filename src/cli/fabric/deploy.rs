@@ -26,6 +26,7 @@ use netpipe_install::deploy::{
     self, AvailableReleases, FabricAddReport, HostDeployOutcome, SshDestination, UpgradedHost,
     VERSION,
 };
+use netpipe_observe::fabric::CHOOSE_TRANSPORT_HINT;
 use netpipe_spec::{FabricTransport, escape_and_truncate, invalid_value_error};
 use netpipe_sys::signal::Interrupt;
 
@@ -46,7 +47,7 @@ pub struct FabricAddArgs {
     /// The address at which the other hosts reach the new host; only with one HOST [default: that of its route to them]
     #[arg(long, value_name = "ADDRESS")]
     advertise: Option<IpAddr>,
-    /// The tunnel protocol of a new fabric: vxlan, gre, or wireguard (encrypted) [default: vxlan]
+    /// The tunnel protocol of a new fabric: wireguard, or the unencrypted vxlan or gre [default: wireguard]
     #[arg(long, value_name = "TRANSPORT")]
     transport: Option<FabricTransport>,
 }
@@ -164,6 +165,14 @@ impl FabricUpgradeArgs {
                 _ => format!("upgraded: {host} from {old_version} to {VERSION}"),
             });
         }
-        result
+        result?;
+
+        let membership = global.load_settings()?.membership;
+        if membership.is_some_and(|membership| !membership.fabric.is_transport_confirmed()) {
+            out.print_line(&format!(
+                "next: the traffic between the hosts is not encrypted; {CHOOSE_TRANSPORT_HINT}"
+            ));
+        }
+        Ok(())
     }
 }

@@ -24,7 +24,8 @@ use netpipe_host::setup::{SetupPaths, systemd};
 use netpipe_observe::{fabric as fabric_view, finding::Finding};
 use netpipe_sys::signal::Interrupt;
 
-const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
+const INIT_TOKEN_LIFETIME_SECS: u64 = 60 * 60;
+const INIT_TOKEN_USES: u32 = 1;
 
 /// The maximum number of other hosts that a newly joined host probes.
 const JOIN_PROBE_COUNT: usize = 16;
@@ -56,15 +57,17 @@ pub(super) fn init_fabric(
         EnrolmentChange::Recovered
     } else if enrolment.is_new {
         EnrolmentChange::Created
+    } else if enrolment.has_set_transport {
+        EnrolmentChange::TransportSet
     } else {
         EnrolmentChange::Unchanged
     };
 
-    // Omit the secret join token if the command only changes the MTU of an existing fabric and
-    // prints text. `fabric status` suggests that command, and users paste its output into bug
-    // reports.
-    let only_changes_mtu = change == EnrolmentChange::Unchanged && changes_mtu;
-    let token = if only_changes_mtu && !out.is_json() {
+    // Omit the secret join token if the command changes a setting of an existing fabric and prints
+    // text. `status` suggests such commands, and users paste their output into bug reports.
+    let changes_setting = change == EnrolmentChange::TransportSet
+        || (change == EnrolmentChange::Unchanged && changes_mtu);
+    let token = if changes_setting && !out.is_json() {
         None
     } else {
         create_token_if_manager(&enrolment.ctx)?
@@ -73,13 +76,13 @@ pub(super) fn init_fabric(
     probe_and_print_enrolment(out, &enrolment, change, token.as_ref())
 }
 
-/// Creates a join token for one day. Returns `None` if this host cannot act as a manager.
+/// Returns `None` if this host cannot act as a manager.
 fn create_token_if_manager(ctx: &Context) -> Result<Option<JoinToken>> {
     let Ok(admin) = FabricAdminClient::open_for_command(ctx, "create a token") else {
         return Ok(None);
     };
-    let unlimited_uses = None;
-    Ok(Some(admin.create_token(SECONDS_PER_DAY, unlimited_uses)?))
+    let token = admin.create_token(INIT_TOKEN_LIFETIME_SECS, INIT_TOKEN_USES)?;
+    Ok(Some(token))
 }
 
 /// Runs `fabric join`.
@@ -114,9 +117,7 @@ fn warn_if_unencrypted_or_firewalled(ctx: &Context) {
         .transport
         .unencrypted_traffic_warning(&[membership.address])
     {
-        ctx.warn(format!(
-            "{warning}; to encrypt it, run `netpipe fabric leave`, and pass --transport wireguard"
-        ));
+        ctx.warn(format!("{warning}; {}", fabric_view::ENCRYPT_HINT));
     }
 
     // The addresses of future hosts are not known yet, so the firewall is tested with a sample
@@ -194,6 +195,8 @@ enum EnrolmentChange {
     Created,
     Joined,
     Recovered,
+    /// The transport of an existing fabric was changed or confirmed.
+    TransportSet,
     /// This host was already in the fabric.
     Unchanged,
 }
@@ -204,6 +207,7 @@ impl EnrolmentChange {
             Self::Created => "created",
             Self::Joined => "joined",
             Self::Recovered => "recovered",
+            Self::TransportSet => "changed",
             Self::Unchanged => "there already",
         }
     }
@@ -307,11 +311,10 @@ pub(super) fn print_agent_reminder_if_needed(enrolment: &EnrolmentOutcome, out: 
 fn print_join_command(change: EnrolmentChange, token: &JoinToken, out: &ConsolePrinter) {
     let instruction = if change == EnrolmentChange::Recovered {
         "next: the other hosts reconnect automatically; remove a lost host with `netpipe \
-         host del HOST`\non a host that has a new address"
+         host del HOST`\non a host that has a new address, within an hour"
     } else {
-        "on each other host"
+        "next: each further host needs its own token, from `netpipe fabric token`\non one other \
+         host, within an hour"
     };
-    out.print_line(&format!(
-        "{instruction}, within 24 hours:\nnetpipe fabric join {token}"
-    ));
+    out.print_line(&format!("{instruction}:\nnetpipe fabric join {token}"));
 }

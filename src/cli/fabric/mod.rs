@@ -56,7 +56,7 @@ pub enum FabricCommand {
     #[command(after_long_help = "\
 Examples:
   netpipe fabric add root@192.0.2.2 root@192.0.2.3
-  netpipe fabric add --transport wireguard root@203.0.113.2
+  netpipe fabric add --transport vxlan root@10.0.0.2
   netpipe fabric add pi@raspberrypi --from netpipe-0.6.0-linux-arm64.tar.gz")]
     Add(deploy::FabricAddArgs),
     /// Upgrade all hosts to this program's version through SSH, one at a time
@@ -74,20 +74,23 @@ Examples:
     ///
     /// Creates the certificates and a shared store with this host's records, and sets the host up
     /// as `netpipe setup` does. With --kv, the fabric uses that etcd cluster as its store instead.
-    /// Without systemd, you must keep `netpipe agent` running. If this host is already in a fabric,
-    /// the command only applies --advertise, --mtu and --recover.
+    /// Without systemd, you must keep `netpipe agent` running.
+    ///
+    /// If this host is already in a fabric, the command only applies --advertise, --mtu, --recover
+    /// and --transport. On a manager, --transport switches all hosts while their containers keep
+    /// running. It first probes each pair of hosts, and changes nothing if one fails.
     #[command(after_long_help = "\
 Examples:
   netpipe fabric init
-  netpipe fabric init --advertise 192.0.2.1 --transport wireguard
+  netpipe fabric init --advertise 192.0.2.1 --transport vxlan
   netpipe fabric init --kv https://10.0.0.9:2379 --kv-cacert ca.crt")]
     Init {
         #[command(flatten)]
         own: UnderlayAddressAndMtuArgs,
-        /// The tunnel protocol between hosts: vxlan, gre, or wireguard (encrypted) [default: vxlan]
+        /// The tunnel protocol between hosts: wireguard, or the unencrypted vxlan or gre [default: wireguard]
         #[arg(long, value_name = "TRANSPORT")]
         transport: Option<FabricTransport>,
-        /// The transport's UDP port [default: 4789, or 51820 for WireGuard]
+        /// The transport's UDP port [default: 51820 for WireGuard, 4789 for VXLAN]
         #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
         port: Option<u16>,
         /// The TCP port for join requests; the store uses the next two ports [default: 7471]
@@ -99,10 +102,12 @@ Examples:
         recover: bool,
     },
     /// Create, list or revoke the tokens that let hosts join (run on a manager)
+    ///
+    /// By default, a token admits one host, within an hour. That host may repeat its join.
     #[command(after_long_help = "\
 Examples:
-  netpipe fabric token
-  netpipe fabric token --uses 1 --ttl 10m | ssh h4 netpipe fabric join -
+  netpipe fabric token | ssh h4 netpipe fabric join -
+  netpipe fabric token --uses 10 --ttl 8h
   netpipe fabric token list")]
     Token(credentials::JoinTokenCommand),
     /// Join this host to a fabric, together with its networks and containers

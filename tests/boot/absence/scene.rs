@@ -68,7 +68,7 @@ impl SiteUnderLoad {
         h1.until(&format!(
             "curl -fsS -m 5 tasks.app | grep -x {WILDCARD_DNS_ADDRESS}"
         ));
-        let token = h1.sh("netpipe fabric init --json | jq -er .token");
+        let token = h1.sh("netpipe fabric init --transport vxlan --json | jq -er .token");
         h2.until(&format!("netpipe fabric join {token}"));
         h1.until("netpipe network add shop --tenant acme --subnet 10.1.0.0/24");
         on_each_host(&site.hosts, |host| {

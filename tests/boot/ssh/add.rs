@@ -69,7 +69,7 @@ impl Scene<'_> {
     /// Runs `sudo netpipe fabric add` as alice. Her terminal's text is the standard output.
     fn as_alice(&self, arguments: &str) -> RunOutput {
         self.hosts[0].run_slow(&format!(
-            "bash /run/at-a-terminal 'sudo /usr/local/bin/netpipe fabric add {arguments}'"
+            "bash /run/at-a-terminal 'sudo /usr/local/bin/netpipe fabric add --transport vxlan {arguments}'"
         ))
     }
 
@@ -89,7 +89,9 @@ impl Scene<'_> {
 
     #[track_caller]
     fn refuses(&self, arguments: &str, reason: &str) -> RunOutput {
-        let run = self.hosts[0].run(&format!("! netpipe fabric add {arguments}"));
+        let run = self.hosts[0].run(&format!(
+            "! netpipe fabric add --transport vxlan {arguments}"
+        ));
         run.status(0).stdout("").stderr_has(reason)
     }
 
@@ -106,7 +108,9 @@ impl Scene<'_> {
             "h2\ntouch /tmp/ran",
             "",
         ] {
-            let run = h1.run(&format!("netpipe fabric add -- h3 '{name}'"));
+            let run = h1.run(&format!(
+                "netpipe fabric add --transport vxlan -- h3 '{name}'"
+            ));
             run.status(2).stderr_has("is not a valid SSH destination");
         }
         h1.sh(&format!(
@@ -185,7 +189,7 @@ impl Scene<'_> {
         h1.sh("sed -i '$d' /etc/hosts");
         h1.run(
             "cd /home/alice; ! setsid runuser -u alice -- ssh-agent -a /dev/shm/agent.$$ sh -c \
-                'ssh-add -q key; sudo /usr/local/bin/netpipe fabric add far'",
+                'ssh-add -q key; sudo /usr/local/bin/netpipe fabric add --transport vxlan far'",
         )
         .status(0)
         .stderr_has("sudo needs a password");
@@ -199,7 +203,7 @@ impl Scene<'_> {
         thread::scope(|scope| {
             let add = scope.spawn(|| {
                 h1.run(&format!(
-                    "echo $$ >/run/add.pid; exec setsid env --default-signal netpipe fabric add {host}"
+                    "echo $$ >/run/add.pid; exec setsid env --default-signal netpipe fabric add --transport vxlan {host}"
                 ))
             });
             let is_joined = self.on_router("nft list ruleset | grep 'packets [1-9]'");
@@ -277,7 +281,10 @@ impl Scene<'_> {
         let h1 = &self.hosts[0];
         h1.until("netpipe fabric status | grep -c ' voter ' | grep -x 3 && netpipe fabric status");
         let before = HostStateBaseline::capture(self.hosts);
-        let said = h1.run("netpipe fabric add h2 h3 --json").status(0).json();
+        let said = h1
+            .run("netpipe fabric add --transport vxlan h2 h3 --json")
+            .status(0)
+            .json();
         assert_eq!(said["created"], false);
         for (nth, name) in ["h2", "h3"].into_iter().enumerate() {
             let host = &said["hosts"][nth];
@@ -291,7 +298,7 @@ impl Scene<'_> {
         let h1 = &self.hosts[0];
         h1.sh("netpipe host del h3 --force");
         h1.until("netpipe fabric status");
-        let added = h1.run("netpipe fabric add h3").status(0);
+        let added = h1.run("netpipe fabric add --transport vxlan h3").status(0);
         added.stdout_has("added: h3");
         self.hosts[2].until("netpipe fabric status");
     }

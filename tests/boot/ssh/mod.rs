@@ -58,7 +58,7 @@ fn two_hosts_are_joined_upgraded_and_share_a_network() {
     let [h1, h2] = &hosts;
     set_hostnames(&hosts);
     set_up_ssh(&hosts);
-    h1.run("netpipe fabric add h2")
+    h1.run("netpipe fabric add --transport vxlan h2")
         .status(0)
         .stdout_has("added: h2");
     h1.run("netpipe fabric add --transport gre h2")

@@ -34,7 +34,7 @@ fn a_new_fabric_gets_the_public_address_and_rules_for_it() {
         h1.sh(CLOSED);
         h2.sh(CLOSED);
         let said = h1
-            .run("netpipe fabric add h2")
+            .run("netpipe fabric add --transport vxlan h2")
             .stderr_has("no host was changed")
             .stderr_has("SSH reports 198.51.100.1 as this host's address; if it belongs")
             .err;
@@ -43,7 +43,7 @@ fn a_new_fabric_gets_the_public_address_and_rules_for_it() {
                 host.sh(&rule.replace("ADDRESS", "198.18.2.10"));
             }
         }
-        h1.run("netpipe fabric add h2")
+        h1.run("netpipe fabric add --transport vxlan h2")
             .status(0)
             .stdout_has("with h1 at 198.51.100.1");
         let knock = |port| {
@@ -59,12 +59,12 @@ fn a_new_fabric_gets_the_public_address_and_rules_for_it() {
 #[test]
 fn a_fabric_of_one_host_is_moved_by_the_printed_command() {
     behind_nat(|[h1, _]| {
-        h1.sh("netpipe fabric init");
+        h1.sh("netpipe fabric init --transport vxlan");
         h1.until("netpipe agent status");
         let command = "netpipe fabric init --advertise 198.51.100.1 --transport vxlan";
-        h1.run("netpipe fabric add h2")
+        h1.run("netpipe fabric add --transport vxlan h2")
             .stderr_has(&format!("first run: {command}\n"));
         h1.sh(command);
-        h1.run("netpipe fabric add h2").status(0);
+        h1.run("netpipe fabric add --transport vxlan h2").status(0);
     });
 }

@@ -134,7 +134,9 @@ fn fabric() -> [Machine; 2] {
         let up = format!("ip address add 192.0.2.{last}/24 dev up0 && ip link set up0 up");
         machine.host.sh(&up);
     }
-    let begun = one.call("fabric init --json --advertise 192.0.2.1").run();
+    let begun = one
+        .call("fabric init --transport vxlan --json --advertise 192.0.2.1")
+        .run();
     let token = begun.status(0).json()["token"].as_str().unwrap().to_owned();
     one.start_agent();
     let join = format!("fabric join {token} --advertise 192.0.2.2");

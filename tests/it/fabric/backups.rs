@@ -201,7 +201,7 @@ fn a_damaged_foreign_or_outdated_file_changes_nothing() {
         .netpipe(3, &*restore)
         .status(3)
         .stderr_has("the fabric's store works");
-    scene.run_until_ok(4, "fabric init");
+    scene.run_until_ok(4, "fabric init --transport vxlan");
     scene
         .netpipe(4, &*restore)
         .status(3)

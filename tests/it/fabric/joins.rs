@@ -30,7 +30,7 @@ fn each_refusal_names_its_cause_and_leaves_nothing() {
     );
     scene.join_fabric(2, &once);
     let keys = scene.list_store_keys(1, "fabric/");
-    scene.netpipe(4, "fabric init").status(0);
+    scene.netpipe(4, "fabric init --transport vxlan").status(0);
     let changed = |change: &dyn Fn(&mut DecodedJoinToken)| {
         let mut token = DecodedJoinToken::parse(&good);
         change(&mut token);
@@ -106,7 +106,10 @@ fn a_host_is_in_one_fabric_and_both_commands_may_be_repeated() {
         scene.create_join_token(""),
     );
     scene.join_fabric(2, &once);
-    let other = scene.netpipe(4, "fabric init --json").status(0).json();
+    let other = scene
+        .netpipe(4, "fabric init --json --transport vxlan")
+        .status(0)
+        .json();
     scene
         .netpipe(4, format!("fabric join {good}"))
         .status(3)
@@ -130,7 +133,7 @@ fn a_host_is_in_one_fabric_and_both_commands_may_be_repeated() {
         .status(0)
         .stdout_has("there already")
         .stdout_has("netpipe fabric join npf1-");
-    scene.netpipe(1, "fabric init --transport gre").status(3);
+    scene.netpipe(1, "fabric init --port 4790").status(3);
     scene
         .netpipe(3, "fabric status")
         .status(4)
@@ -311,7 +314,7 @@ fn a_command_that_fails_changes_nothing_and_one_that_is_killed_is_repeated() {
             &format!("network add own{number} --bridge br{number} --subnet 10.{number}.0.0/24"),
         );
     }
-    twice(1, "fabric init");
+    twice(1, "fabric init --transport vxlan");
     // Its one use is given back each time.
     twice(
         2,

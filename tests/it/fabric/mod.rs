@@ -21,6 +21,7 @@ pub mod scene;
 mod store_faults;
 mod token;
 mod traffic;
+mod transport_switch;
 mod transports;
 mod underlay;
 mod upgrade;

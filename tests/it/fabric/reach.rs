@@ -40,7 +40,7 @@ fn three_tenants_with_one_subnet_on_three_hosts() {
     let scene = FabricFixture::new(3);
     // The agents may be started before the commands, or after all of them.
     scene.start_agent(2);
-    let begun = scene.netpipe(1, "fabric init").status(0);
+    let begun = scene.netpipe(1, "fabric init --transport vxlan").status(0);
     let line = begun
         .out
         .lines()
@@ -48,7 +48,8 @@ fn three_tenants_with_one_subnet_on_three_hosts() {
         .unwrap()
         .strip_prefix("netpipe ")
         .unwrap();
-    for number in [2, 3] {
+    let second = scene.run_until_ok(1, "fabric token").out;
+    for (number, line) in [(2, line), (3, &format!("fabric join {second}"))] {
         let joined = scene.netpipe(number, line).status(0);
         joined.stdout_has(&format!(
             "joined: fabric over vxlan, with h{number} at 192.0.{number}.2 and MTU 1450"
@@ -99,7 +100,7 @@ fn the_same_in_etcd_over_ipv6_at_another_port() {
     let store = format!("--kv {url} --kv-prefix /lab");
     let token = scene.init_fabric(&format!("{store} --advertise fd00:1::2 --port 4790"));
     scene
-        .netpipe(4, format!("fabric init {store}"))
+        .netpipe(4, format!("fabric init {store} --transport vxlan"))
         .status(3)
         .stderr_has("already has a fabric");
     scene.start_agent(1);

@@ -64,7 +64,7 @@ fn without_loss<T>(from: &TenantContainer, to: &TenantContainer, work: impl FnOn
 }
 
 /// The options of `netpipe kv` for a voter's member, with the certificate `name` and the key in `directory`.
-fn access(scene: &FabricFixture, voter: usize, directory: &Path, name: &str) -> String {
+pub(super) fn access(scene: &FabricFixture, voter: usize, directory: &Path, name: &str) -> String {
     format!(
         "--endpoints https://192.0.{voter}.2:7472 --cacert {} --cert {} --key {}",
         scene.fabric_file_path(voter, "ca.crt").display(),
@@ -152,6 +152,36 @@ fn a_running_host_is_shut_out_by_force() {
     scene.netpipe(2, "fabric leave").status(0);
     scene.join_fabric(2, &scene.create_join_token(""));
     assert_reachability_matrix(&all);
+}
+
+#[test]
+fn tokens_admit_one_host_within_an_hour_by_default() {
+    let scene = FabricFixture::new(4);
+    let created = scene.netpipe(1, "fabric init --transport vxlan --json");
+    let first = created.status(0).json()["token"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    scene.start_agent(1);
+    let second = scene.create_join_token("");
+    let listed = scene
+        .netpipe(1, "fabric token list --json")
+        .status(0)
+        .json();
+    assert_eq!(listed.as_array().unwrap().len(), 2);
+    for token in listed.as_array().unwrap() {
+        let seconds_left = token["expires"].as_u64().unwrap() - crate::support::unix_now();
+        assert!((3000..=3600).contains(&seconds_left), "{token}");
+    }
+
+    for (number, token) in [(2, first), (3, second)] {
+        let join = format!("fabric join {token}");
+        scene.run_until_ok(number, &join).stdout_has("joined");
+        scene
+            .run_until_ok(number, &join)
+            .stdout_has("there already");
+        scene.netpipe(4, join).status(1).stderr_has("no uses left");
+    }
 }
 
 #[test]
@@ -419,13 +449,14 @@ fn in_etcd(scene: &FabricFixture) -> TestKvServer {
     ] {
         scene.run_until_ok(4, &format!("kv {line} --endpoints {url}"));
     }
-    let init = format!("fabric init --kv {url} --kv-prefix /lab --kv-user root --json");
+    let init = format!("fabric init --kv {url} --kv-prefix /lab --kv-user root --transport vxlan");
     let init: RunOutput = scene
         .call(1, init)
         .env("NETPIPE_KV_PASSWORD", "secret")
         .run();
-    let token = init.status(0).json()["token"].as_str().unwrap().to_owned();
+    init.status(0);
     scene.start_agent(1);
+    let token = scene.create_join_token("--uses 3");
     for number in [2, 3] {
         scene.join_fabric(number, &token);
     }

@@ -112,11 +112,19 @@ impl FabricFixture {
         })
     }
 
-    /// Begins a fabric on h1, and returns its token.
+    /// Begins a fabric on h1, and returns a token for all hosts. Unless `options` name a transport, it is VXLAN, which
+    /// every kernel has.
     #[track_caller]
     pub fn init_fabric(&self, options: &str) -> String {
-        let begun = self.netpipe(1, format!("fabric init --json {options}"));
-        begun.status(0).json()["token"].as_str().unwrap().to_owned()
+        let transport = if options.contains("--transport") {
+            ""
+        } else {
+            "--transport vxlan"
+        };
+        self.netpipe(1, format!("fabric init {transport} {options}"))
+            .status(0);
+        let token = self.run_until_ok(1, "fabric token --uses 100");
+        token.out.trim().to_owned()
     }
 
     /// A token of the first host that may make one.

@@ -46,8 +46,10 @@ fn wireguard_passes_nat_and_never_falls_back_to_clear_text() {
     scene.wan.router_sh("nft 'add table nat; add chain nat out { type nat hook postrouting priority 100; }; \
          add rule nat out ip saddr 192.0.2.2 masquerade; \
          add chain nat in { type filter hook forward priority 0; }; add rule nat in oifname to2 ct state new drop'");
-    let token = scene.init_fabric("--transport wireguard");
+    let created = scene.netpipe(1, "fabric init").status(0);
+    created.stdout_has("created: fabric over wireguard");
     scene.start_agent(1);
+    let token = scene.create_join_token("");
     scene.join_fabric(2, &token);
     scene.add_tenant_network(1, "acme", "");
     let all = [
@@ -95,4 +97,16 @@ fn a_transport_that_the_kernel_lacks_is_refused() {
             assert!(!scene.fabric_file_path(1, "").exists());
         }
     }
+}
+
+#[test]
+fn a_kernel_without_wireguard_gets_a_refusal_and_no_fallback() {
+    if !crate::support::needs_no("wireguard") {
+        return;
+    }
+    let scene = FabricFixture::new(1);
+    let run = scene.netpipe(1, "fabric init").status(1);
+    run.stderr_has("needs the module `wireguard`")
+        .stderr_has("netpipe fabric init --transport vxlan");
+    assert!(!scene.fabric_file_path(1, "").exists());
 }

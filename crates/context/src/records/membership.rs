@@ -25,12 +25,13 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 
 use super::shared_config::SharedStoreConfig;
+use super::wireguard_port;
 use netpipe_base::file::{self, Durability, FileMode};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_plan::router::LocalOverlayConfig;
 use netpipe_registry::fabric::{self, FabricRecord};
 use netpipe_registry::record::{RECORD_VERSION, decode, encode};
-use netpipe_spec::IfName;
+use netpipe_spec::{FabricTransport, IfName};
 use netpipe_store::KvClientConfig;
 use netpipe_store::client_config::{ClientTlsFiles, UserCredentials};
 use netpipe_sys::lock;
@@ -185,9 +186,7 @@ impl FabricMembership {
     /// Replaces this host's copy of the fabric record with `fabric`, if that is newer. If the store
     /// has since been recovered or restored, also flags this host's store member as superseded, so
     /// that it cannot form a second store with the other former voters.
-    pub fn adopt_newer_fabric_record(&mut self, fabric: FabricRecord) {
-        // A record's `generation` increases with each change of the managers. A record of another
-        // fabric is never adopted.
+    pub fn adopt_newer_fabric_record(&mut self, mut fabric: FabricRecord) {
         let is_newer = fabric.id == self.fabric.id && fabric.generation > self.fabric.generation;
         if !is_newer {
             return;
@@ -199,7 +198,33 @@ impl FabricMembership {
             self.votes = false;
             self.is_member_superseded = true;
         }
+        self.adopt_transport(&fabric);
+        fabric.copy_transport_from(&self.fabric);
         self.fabric = fabric;
+    }
+
+    /// Takes the generation and the transport of `fabric` if it is newer, before a new epoch begins.
+    pub fn catch_up_with(&mut self, fabric: &FabricRecord) {
+        if fabric.generation > self.fabric.generation {
+            self.fabric.generation = fabric.generation;
+            self.adopt_transport(fabric);
+        }
+    }
+
+    /// Takes the transport of `fabric`, and a free port if it is WireGuard. Only a later command
+    /// ends encryption, and not an older record that a restore has brought back.
+    pub fn adopt_transport(&mut self, fabric: &FabricRecord) {
+        if fabric.predates_encryption_of(&self.fabric) {
+            return;
+        }
+
+        if fabric.transport != self.fabric.transport {
+            let is_wireguard = fabric.transport == FabricTransport::Wireguard;
+            let first = fabric.port.filter(|_| is_wireguard);
+            let free = first.and_then(|first| wireguard_port::find_free(first..=u16::MAX, &[]));
+            self.fixed.port = free.filter(|port| Some(*port) != first);
+        }
+        self.fabric.copy_transport_from(fabric);
     }
 
     /// Returns this host's settings for the tunnels to the other hosts.

@@ -36,6 +36,7 @@ pub mod shared_config;
 mod shared_store;
 mod store_full;
 mod tracked_store;
+pub mod wireguard_port;
 
 use std::cell::{Cell, OnceCell};
 use std::ops::Deref;

@@ -33,7 +33,7 @@ pub struct DailyBackupScheduler {
 
 impl DailyBackupScheduler {
     /// Creates today's backup, and then deletes outdated backups. Does nothing if today's backup
-    /// exists for the current hosts and CA, or the last attempt was too recent.
+    /// exists for the current hosts, CA and transport, or the last attempt was too recent.
     pub fn back_up_and_prune(
         &mut self,
         admin: &FabricAdminClient,
@@ -42,10 +42,15 @@ impl DailyBackupScheduler {
         membership: &FabricMembership,
         hosts: &FabricHosts,
     ) -> Result<()> {
-        // Name the file after the day, the fabric, and a digest of the hosts' keys and the CA.
+        // Name the file after the day, the fabric, and a digest of the hosts' keys, the CA and the
+        // transport.
         let keys: Vec<_> = hosts.0.values().map(|(node, _)| node.key).collect();
-        let state =
-            HexBytes32::sha256(&encode(&(keys, ca::read_trusted_digest(state_dir)?))?).to_string();
+        let ca = ca::read_trusted_digest(state_dir)?;
+        let transport = (
+            membership.fabric.transport,
+            membership.fabric.transport_chosen,
+        );
+        let state = HexBytes32::sha256(&encode(&(keys, ca, transport))?).to_string();
         let today =
             (rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(unix_now_secs())).date();
         let directory = membership::backup_dir_path(state_dir);

@@ -664,16 +664,18 @@ impl<'a> RestoreStagingDir<'a> {
 }
 
 /// Gives the restored fabric a generation number above those in all `responses`, so that the hosts
-/// switch to the new store.
+/// switch to the new store. The transport is the latest that any of them knows.
 fn begin_epoch_after_all_responses(
     membership: &mut FabricMembership,
     responses: &HostListsByRespondingHost,
 ) {
-    let fabric = &mut membership.fabric;
-    for response in responses.values() {
-        fabric.generation = fabric.generation.max(response.fabric.generation);
+    let records = responses.values().map(|response| &response.fabric);
+    if let Some(latest) = records.max_by_key(|fabric| fabric.generation) {
+        membership.catch_up_with(latest);
     }
-    fabric.begin_epoch(membership.address, unix_now_secs());
+    membership
+        .fabric
+        .begin_epoch(membership.address, unix_now_secs());
 }
 
 /// Gives a host that is already in the fabric its new `node` record and its current address. Fails

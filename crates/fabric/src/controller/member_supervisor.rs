@@ -321,9 +321,9 @@ impl Controller {
         admin: &FabricAdminClient,
         membership: &mut FabricMembership,
     ) -> Result<()> {
-        let generation_in_store = admin.read_fabric_record()?.generation;
+        let in_store = admin.read_fabric_record()?;
         self.update_membership(membership, |local| {
-            local.fabric.generation = local.fabric.generation.max(generation_in_store);
+            local.catch_up_with(&in_store);
             local.fabric.begin_epoch(local.address, unix_now_secs());
             local.votes = true;
         })

@@ -145,6 +145,7 @@ pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
     let listener = listener::bind_control_port(membership.local, membership.fabric.control_port)?;
     let waker = wake.clone();
     let handler = ControlRequestHandler {
+        options: options.clone(),
         state_dir: state_dir.clone(),
         etcd: etcd.clone(),
         wake: Box::new(move || _ = waker.try_send(())),

@@ -33,10 +33,11 @@ use crate::protocol::{
     JoinOffer, JoinRequest, JoinResponse, RemovalOrCaChangeReply,
 };
 use crate::tls;
+use crate::transport_switch::trial;
 use netpipe_base::{Error, Result, ResultExt as _, unix_now_secs};
-use netpipe_context::SharedStoreConfig;
 use netpipe_context::records::membership::FabricMembership;
 use netpipe_context::records::removed_hosts;
+use netpipe_context::{HostGlobalOptions, SharedStoreConfig};
 use netpipe_registry::fabric::{FabricHosts, FabricRecord, NodeRecord};
 use netpipe_registry::trust::{HostRemovalRecord, RemovedHosts};
 use netpipe_registry::{Registry, keys};
@@ -47,6 +48,7 @@ const MAX_PROBED_PEERS: usize = 32;
 
 /// Answers the connections to this host's control port.
 pub struct ControlRequestHandler {
+    pub options: HostGlobalOptions,
     pub state_dir: PathBuf,
     /// The external etcd from the host's settings, if the fabric uses one.
     pub etcd: Option<SharedStoreConfig>,
@@ -109,7 +111,7 @@ impl ControlRequestHandler {
                 self.report_removal_or_new_ca(channel, membership, caller_ca)
             }
 
-            // Only a manager may push the list of managers, or ask which hosts this host knows.
+            // Only a manager may send the next three requests.
             ControlRequest::Managers(fabric) => {
                 self.require_caller_is_manager(channel)?;
                 respond(channel, self.save_manager_list(fabric))
@@ -118,6 +120,10 @@ impl ControlRequestHandler {
                 self.require_caller_is_manager(channel)?;
                 let known_hosts = HostListSnapshot::read(&self.state_dir, membership);
                 respond(channel, Ok(known_hosts))
+            }
+            ControlRequest::TryTransport(fabric) => {
+                self.require_caller_is_manager(channel)?;
+                trial::serve(channel, &self.options, membership, &fabric)
             }
 
             // Only a manager can answer the remaining requests.

@@ -212,10 +212,11 @@ impl FabricAddCommand<'_> {
         if let Some(current) = existing_fabric
             .as_ref()
             .map(FabricPreflightConfig::transport)
-            && self.transport.is_some_and(|requested| requested != current)
+            && let Some(requested) = self.transport.filter(|&requested| requested != current)
         {
-            let message = format!("the fabric uses {current}, and its transport cannot be changed");
-            return Err(Error::conflict(message).with_hint("leave --transport out"));
+            return Err(Error::conflict(format!("the fabric uses {current}")).with_hint(format!(
+                "leave --transport out, or first change it: netpipe fabric init --transport {requested}"
+            )));
         }
 
         // Creating a fabric starts the agent through systemd. In any other case, the agent must be
@@ -422,7 +423,7 @@ impl FabricAddCommand<'_> {
         let _ = monitor.wait_until_voters_settle();
         let token = monitor.poll_until_ok(JOIN_TIMEOUT, AT_FIRST_SUCCESS, |ctx| {
             FabricAdminClient::open_for_command(ctx, ADMIN_ACTION_LABEL)?
-                .create_token(JOIN_TOKEN_LIFETIME_SECS, Some(JOIN_TOKEN_USES))
+                .create_token(JOIN_TOKEN_LIFETIME_SECS, JOIN_TOKEN_USES)
         })?;
 
         // Have the host install netpipe and join. The installation stays provisional until packets

@@ -22,6 +22,7 @@ use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_fabric::{FabricPreflightConfig, MissingFirewallRules};
 use netpipe_host::firewall_check::sample_external_address;
+use netpipe_observe::fabric::ENCRYPT_HINT;
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_spec::is_public_ip;
 use netpipe_sys::wait_notice::print;
@@ -43,9 +44,7 @@ pub fn check_new_hosts_can_reach_fabric(
             .transport()
             .unencrypted_traffic_warning(&addresses.list)
     {
-        let text =
-            format!("{warning}; to encrypt it, create the fabric with --transport wireguard");
-        print(&format!("warning: {text}"));
+        print(&format!("warning: {warning}; {ENCRYPT_HINT}"));
     }
     Ok(())
 }
@@ -162,7 +161,7 @@ fn unreachable_manager_hint(
     {
         return format!(
             "SSH reports {ssh_client_address} as this host's address; if it belongs to a shared \
-             router or a jump host, run `netpipe fabric init --transport wireguard` on a host \
+             router or a jump host, run `netpipe fabric init` on a host \
              that all others reach, and join from here with its token"
         );
     }

@@ -263,10 +263,13 @@ impl UpgradeWatch<'_> {
         }
     }
 
-    /// Returns whether a finding concerns the upgraded host, or no particular host.
+    /// Returns whether a finding concerns the upgraded host, or no particular host. The transport
+    /// can be changed only after the upgrade, so it must not stop it.
     fn is_relevant(&self, finding: &Finding) -> bool {
         let name = self.host_name;
-        finding.host.as_ref().is_none_or(|host| host == name) || finding.subject == name
+        let concerns_host =
+            finding.host.as_ref().is_none_or(|host| host == name) || finding.subject == name;
+        concerns_host && finding.code != Some(FindingCode::TransportUnconfirmed)
     }
 }
 

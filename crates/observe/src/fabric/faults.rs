@@ -15,12 +15,16 @@ use netpipe_base::Result;
 use netpipe_context::records::membership::FabricMembership;
 use netpipe_context::records::removed_hosts::{self, HOST_REMOVED_MESSAGE, REJOIN_HINT};
 use netpipe_context::{Context, agent, links};
-use netpipe_registry::fabric::FabricHosts;
+use netpipe_registry::fabric::{self, FabricHosts};
 use netpipe_registry::trust::{CaRecord, RemovedHosts};
 use netpipe_spec::join_with_commas;
 use netpipe_tenants::ConvergeComponentId;
 
 pub const NO_AGENT_MESSAGE: &str = "no agent is running here, so changes are not applied";
+pub const ENCRYPT_HINT: &str =
+    "to encrypt it, run this on a manager: netpipe fabric init --transport wireguard";
+pub const CHOOSE_TRANSPORT_HINT: &str = "on a manager, encrypt it with `netpipe fabric init \
+    --transport wireguard`, or keep it so with `netpipe fabric init --transport vxlan`";
 pub(super) const SEE_AGENT_LOG_HINT: &str =
     "see why there: `journalctl -u netpipe-agent`, or the agent's output";
 pub(super) const START_AGENT_HINT: &str =
@@ -70,6 +74,7 @@ fn find_missing_address_fault(
 /// - This host has been removed from the fabric.
 /// - None of the `hosts` is a manager.
 /// - The fabric's certificate authority (CA) should have been replaced, and has not been.
+/// - It was restored to a time before this host switched to WireGuard.
 fn find_store_faults(
     ctx: &Context,
     membership: &FabricMembership,
@@ -108,6 +113,12 @@ fn find_store_faults(
     if CaRecord::read(ctx.records.kv()?, &membership.fabric)?.due {
         let detail = "the fabric's CA is due to be replaced, but is still in use";
         return single_finding(FindingCode::ManagersFail, detail, &overdue_ca_fix(ctx)?);
+    }
+    let stored = fabric::read_fabric_record(ctx.records.kv()?)?;
+    if stored.is_some_and(|stored| stored.predates_encryption_of(&membership.fabric)) {
+        let detail = "this host uses WireGuard, but the store is from before that change";
+        let fix = "on a manager: netpipe fabric init --transport wireguard";
+        return single_finding(FindingCode::TransportUnconfirmed, detail, fix);
     }
     Ok(Vec::new())
 }

@@ -26,7 +26,7 @@ mod outage;
 mod settle;
 
 pub use backup::LatestBackupTimes;
-pub use faults::NO_AGENT_MESSAGE;
+pub use faults::{CHOOSE_TRANSPORT_HINT, ENCRYPT_HINT, NO_AGENT_MESSAGE};
 pub use host_faults::{explain_fault_in_host_status, packet_loss_finding};
 pub use outage::{START_MEMBERS_HINT, probe_store_and_explain_tls_failure};
 pub(crate) use settle::probe_all_hosts_once;
@@ -70,6 +70,8 @@ const BUILT_IN_STORE_LABEL: &str = "members";
 #[derive(Debug, Clone, Serialize)]
 pub struct FabricStatus {
     pub transport: FabricTransport,
+    #[serde(skip)]
+    pub is_transport_confirmed: bool,
     /// The fabric's UDP port for tunnel traffic. `None` for GRE.
     pub port: Option<u16>,
     /// The MTU of containers on this host.
@@ -203,6 +205,7 @@ pub fn probe_hosts_and_collect_status(
 
     Ok(FabricStatus {
         transport: membership.fabric.transport,
+        is_transport_confirmed: membership.fabric.is_transport_confirmed(),
         port: membership.fabric.port,
         mtu: membership.overlay_config().inner_mtu(),
         store: membership

@@ -225,6 +225,8 @@ define_finding_codes! {
     PacketsLost: Problem after 3 s, check "fabric";
     /// The fabric has no manager, or cannot replace its CA.
     ManagersFail: Problem after 0 s, check "fabric";
+    /// The fabric's record has an unencrypted transport that nobody is known to want.
+    TransportUnconfirmed: Problem after 0 s, check "fabric";
     /// Traffic between public addresses is unencrypted, or freed addresses cannot be reused.
     FabricAtRisk: Warning after 0 s, check "fabric";
     /// Any unknown code, received from a host that runs another release of netpipe. Such a finding

@@ -42,7 +42,7 @@ pub fn find_old_hosts_and_ip_reuse_blocks(ctx: &Context) -> Result<Vec<Finding>>
 }
 
 /// Converts the fabric's status into findings: its faults (or one `ok` finding), its warnings, and
-/// a warning about unencrypted traffic.
+/// a finding about unencrypted traffic.
 pub fn status_to_findings(status: &Result<fabric::FabricStatus>) -> Vec<Finding> {
     let status = match status {
         Ok(status) => status,
@@ -64,17 +64,17 @@ pub fn status_to_findings(status: &Result<fabric::FabricStatus>) -> Vec<Finding>
     findings.extend_from_slice(&status.warnings);
 
     let addresses = Vec::from_iter(status.hosts.iter().map(|host| host.address));
+    if !status.is_transport_confirmed {
+        let detail =
+            "the traffic between the hosts is not encrypted, and no command has chosen that";
+        let finding = FindingCode::TransportUnconfirmed.finding("encryption", detail);
+        findings.push(finding.with_fix(fabric::CHOOSE_TRANSPORT_HINT));
     // A fabric of one host sends no traffic that could be read.
-    if let Some(warning) = status.transport.unencrypted_traffic_warning(&addresses)
+    } else if let Some(warning) = status.transport.unencrypted_traffic_warning(&addresses)
         && addresses.len() > 1
     {
-        let fix = "use private addresses, or let all hosts leave, and run: netpipe fabric add \
-             --transport wireguard HOST";
-        findings.push(
-            FindingCode::FabricAtRisk
-                .finding("encryption", warning)
-                .with_fix(fix),
-        );
+        let finding = FindingCode::FabricAtRisk.finding("encryption", warning);
+        findings.push(finding.with_fix(fabric::ENCRYPT_HINT));
     }
     findings
 }

@@ -46,7 +46,7 @@ pub(crate) fn converge_fabric_hub_netns(ctx: &Context) -> Result<bool> {
 pub(crate) fn plan_fabric_hub_netns_changes(ctx: &Context) -> Result<Vec<PlannedChange>> {
     let name = names::fabric_hub_netns_name(ctx.store_id()?);
     let mut handle = RouterNetnsHandle::open(&name)?;
-    let hub_state = match &mut handle {
+    let mut hub_state = match &mut handle {
         Some(handle) => handle.read_snapshot()?,
         None => RouterNetlinkDump::default(),
     };
@@ -61,7 +61,7 @@ pub(crate) fn plan_fabric_hub_netns_changes(ctx: &Context) -> Result<Vec<Planned
     // Create the namespace before the host's nftables table, because cleanup looks for the table
     // only if the namespace exists. Create the table before the tunnels, because it protects their
     // ports.
-    let mut changes = Vec::new();
+    let mut changes = plan_former_transport_removal(ctx, &overlay, &name, &mut hub_state)?;
     if netns.is_none() {
         changes.push(netns_diff::plan_empty_netns_creation(&name));
     }
@@ -87,6 +87,66 @@ pub(crate) fn plan_fabric_hub_netns_changes(ctx: &Context) -> Result<Vec<Planned
     } else {
         // The namespace is already reported as missing, so do not describe the changes inside it.
         changes.extend(contents.into_iter().map(PlannedChange::without_description));
+    }
+    Ok(changes)
+}
+
+/// Plans the deletion of the tunnels of a transport that the fabric no longer uses, and takes them
+/// out of `hub_state`. This comes before all else: the host's table stops guarding them, and if the
+/// new transport fails, no packet must go on leaving in the clear.
+fn plan_former_transport_removal(
+    ctx: &Context,
+    overlay: &LocalOverlayConfig,
+    hub: &str,
+    hub_state: &mut RouterNetlinkDump,
+) -> Result<Vec<PlannedChange>> {
+    // Only the namespace that a VXLAN link sends from tells the transports apart. A host's own
+    // address can be the one that it has inside WireGuard, as in a network of Headscale.
+    let probe = names::hub_probe_ifname();
+    let is_plain = overlay.transport == FabricTransport::Vxlan;
+    let has_other_underlay = match hub_state.link_by_name(&probe) {
+        Some(link) => link.peer_in_other_netns != is_plain,
+        None => hub_state.links.is_empty() && !is_plain,
+    };
+
+    let mut former = netns_diff::link_names_matching(hub_state, names::is_tunnel_ifname);
+    former.retain(|name| match overlay.transport {
+        _ if *name == probe => has_other_underlay,
+        FabricTransport::Vxlan => true,
+        FabricTransport::Gre => *name == names::wireguard_ifname(),
+        FabricTransport::Wireguard => *name != names::wireguard_ifname(),
+    });
+
+    // The hub's own link goes last, so that an interrupted run is recognised by it.
+    let mut changes = Vec::new();
+    if has_other_underlay {
+        changes = plan_router_tunnel_deletion(ctx)?;
+    }
+    for name in former {
+        hub_state.links.retain(|_, link| link.name != name.as_str());
+        let description = format!("its link `{name}` belongs to another transport");
+        let netns = HostOrRouterNetns::Router(hub.into());
+        changes.push(PlannedChange::from_step(
+            description,
+            &netns,
+            RouterStep::DelPort(name),
+        ));
+    }
+    Ok(changes)
+}
+
+fn plan_router_tunnel_deletion(ctx: &Context) -> Result<Vec<PlannedChange>> {
+    let mut changes = Vec::new();
+    for tenant in lookup::list_tenants_with_router(ctx)? {
+        let router = names::router_netns_name(&tenant, ctx.store_id()?);
+        if let Some(mut handle) = RouterNetnsHandle::open(&router)? {
+            let deletions = plan_extra_tunnel_deletion(&router, &handle.read_snapshot()?, &[]);
+            changes.extend(
+                deletions
+                    .into_iter()
+                    .map(PlannedChange::without_description),
+            );
+        }
     }
     Ok(changes)
 }
@@ -175,16 +235,7 @@ fn plan_hub_netns_and_tunnel_removal(
 
     let no_tunnels = [];
     let mut changes = plan_extra_tunnel_deletion(&name, hub_state, &no_tunnels);
-    for tenant in lookup::list_tenants_with_router(ctx)? {
-        let router = names::router_netns_name(&tenant, ctx.store_id()?);
-        if let Some(mut handle) = RouterNetnsHandle::open(&router)? {
-            changes.extend(plan_extra_tunnel_deletion(
-                &router,
-                &handle.read_snapshot()?,
-                &no_tunnels,
-            ));
-        }
-    }
+    changes.extend(plan_router_tunnel_deletion(ctx)?);
     changes.extend(underlay_firewall::compare::plan_host_table_deletion(ctx)?);
 
     let delete_netns = PlannedChange::new(

@@ -35,6 +35,8 @@ use netpipe_sys::wireguard::{self, KernelWireguardPeer, WireguardDevice};
 /// The maximum number of peers that are pinged concurrently.
 const MAX_CONCURRENT_PINGS: usize = 64;
 
+const MAX_PUBLISH_ATTEMPTS: usize = 4;
+
 /// Plans the changes to the WireGuard link's key, port and peers, or returns `None` if all are
 /// right.
 ///
@@ -338,28 +340,29 @@ pub(crate) fn publish_public_key_to_store(ctx: &Context) -> Result<()> {
         return Ok(());
     }
 
-    let Some(entry) = kv.get(&record_key)? else {
-        return Ok(());
-    };
-    let mut vtep: VtepRecord = decode(&record_key, &entry.value)?;
-    // Check the addresses, because the record may belong to a host that joined later under the same
-    // name.
-    let is_this_host =
-        vtep.address == membership.address && vtep.local.is_none_or(|ip| ip == membership.local);
-    if vtep.wireguard == public_key || !is_this_host {
-        return Ok(());
-    }
+    // The controller writes the same record, such as right after a change of the transport.
+    for _ in 0..MAX_PUBLISH_ATTEMPTS {
+        let Some(entry) = kv.get(&record_key)? else {
+            return Ok(());
+        };
+        let mut vtep: VtepRecord = decode(&record_key, &entry.value)?;
+        // Check the addresses, because the record may belong to a host that joined later under the
+        // same name.
+        let is_this_host = vtep.address == membership.address
+            && vtep.local.is_none_or(|ip| ip == membership.local);
+        if vtep.wireguard == public_key || !is_this_host {
+            return Ok(());
+        }
 
-    vtep.wireguard = public_key;
-    // Write the record only if nobody has changed it since it was read.
-    let if_unchanged = Txn::when([Compare::mod_revision_equals(
-        record_key.clone(),
-        entry.mod_revision,
-    )]);
-    let put = Op::put(record_key, encode(&vtep)?);
-    if kv.txn(&if_unchanged.then([put]))?.succeeded {
-        Ok(())
-    } else {
-        Err(Error::failed("this host's record has just changed").with_hint("try again"))
+        vtep.wireguard = public_key;
+        let if_unchanged = Txn::when([Compare::mod_revision_equals(
+            record_key.clone(),
+            entry.mod_revision,
+        )]);
+        let put = Op::put(record_key.clone(), encode(&vtep)?);
+        if kv.txn(&if_unchanged.then([put]))?.succeeded {
+            return Ok(());
+        }
     }
+    Err(Error::failed("this host's record keeps changing").with_hint("try again"))
 }

@@ -81,8 +81,11 @@ impl MatrixFabric for FabricFixture {
 fn on_a_fabric(prove: impl FnOnce(&FabricFixture)) {
     let scene = FabricFixture::new(3);
     let _etcd = start_etcd(&scene);
-    let init = scene.run_until_ok(1, &format!("fabric init --json --kv http://{STORE}:2379"));
-    let token = init.json()["token"].as_str().unwrap().to_owned();
+    scene.run_until_ok(
+        1,
+        &format!("fabric init --transport vxlan --kv http://{STORE}:2379"),
+    );
+    let token = scene.run_until_ok(1, "fabric token --uses 2").out;
     scene.start_agent(1);
     (2..=3).for_each(|number| scene.join_fabric(number, &token));
     prove(&scene);

@@ -86,7 +86,10 @@ impl SimulatedFabric {
             world.boot(host);
         }
         let options = world.etcd_url().map(|url| format!("--kv {url}"));
-        let init = format!("fabric init {}", options.unwrap_or_default());
+        let init = format!(
+            "fabric init --transport vxlan {}",
+            options.unwrap_or_default()
+        );
         world.scene.run_until_ok(1, &init);
         for (host, tenant) in (1..=hosts).flat_map(|host| [(host, 'a'), (host, 'b')]) {
             let from = ContainerTag {
