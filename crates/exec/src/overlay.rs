@@ -144,8 +144,16 @@ pub fn try_tunnel_in_scratch_netns(
     let result = underlay.run_inside(|| {
         create_tunnel_or_wireguard_link(&mut NetlinkSocket::open()?, desired, &overlay)
     })?;
-    result.map_err(|error| tunnel_creation_error(desired, error))?;
     let is_wireguard = desired.encap.is_none();
+    match result {
+        Err(error) if is_wireguard && error.errno == libc::EOPNOTSUPP => {
+            return Err(tunnel_creation_error(desired, error).with_hint(
+                "on a network that you trust, a fabric can do without encryption; run this on its \
+                 first host or a manager: netpipe fabric init --transport vxlan",
+            ));
+        }
+        result => result.map_err(|error| tunnel_creation_error(desired, error))?,
+    }
     if !is_wireguard {
         return Ok(None);
     }

@@ -51,9 +51,6 @@ const NON_VOTER_STORE_TIMEOUT: Duration = Duration::from_millis(7500);
 /// refuses at once.
 const STORE_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-const UNENCRYPTED_TRANSPORT_HINT: &str = "on a network that you trust, a fabric can do without \
-    encryption; run this on its first host or a manager: netpipe fabric init --transport vxlan";
-
 /// The options `--advertise`, `--mtu` and `--port`, as they apply to this host's underlay. Each is
 /// `None` if it was not given.
 #[derive(Debug, Clone, Copy, Default)]
@@ -545,12 +542,7 @@ fn try_out_tunnels(
 
     let mut public_key = None;
     for tunnel in &hub.tunnels {
-        let is_wireguard = tunnel.encap.is_none();
-        let result = overlay::try_tunnel_in_scratch_netns(tunnel, private_key);
-        public_key = match result {
-            Err(error) if is_wireguard => return Err(error.with_hint(UNENCRYPTED_TRANSPORT_HINT)),
-            result => result?.or(public_key),
-        };
+        public_key = overlay::try_tunnel_in_scratch_netns(tunnel, private_key)?.or(public_key);
     }
     Ok(public_key)
 }

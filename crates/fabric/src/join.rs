@@ -49,7 +49,9 @@ pub fn join(
     let state_dir = host.state_dir();
     if let Some(membership) = &host.membership {
         update_managers_from_token(state_dir, membership, token)?;
-        return apply_options_and_finish_enrolment(&host, membership, underlay_options);
+        // The managers' record may have brought another transport, and with it another port.
+        let updated = FabricMembership::read(state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
+        return apply_options_and_finish_enrolment(&host, &updated, underlay_options);
     }
 
     let key = host.load_or_generate_key()?;
@@ -384,17 +386,22 @@ pub(super) fn apply_options_and_finish_enrolment(
     require_same_store(host, membership)?;
     reject_new_name_or_taken_address(host, membership, underlay_options)?;
 
-    // `fixed.port` is this host's WireGuard port, or `None` if it uses the fabric's.
-    let mut port = membership.fixed.port;
-    // The user asks for a WireGuard port other than the current one.
+    let mut new_port = None;
     if underlay_options.port.is_some()
         && underlay_options.port != underlay::wireguard_port(membership)
     {
         let ctx = host.open_context(StoreAccessMode::Report)?;
-        port = underlay::choose_wireguard_port(&ctx, &membership.fabric, underlay_options.port)?;
+        let requested = underlay_options.port;
+        new_port = Some(underlay::choose_wireguard_port(
+            &ctx,
+            &membership.fabric,
+            requested,
+        )?);
     }
     underlay_options.save_to_membership(host.state_dir(), membership)?;
-    FabricMembership::update_file(host.state_dir(), |stored| stored.fixed.port = port)?;
+    if let Some(port) = new_port {
+        FabricMembership::update_file(host.state_dir(), |stored| stored.fixed.port = port)?;
+    }
 
     // Repeat the last step of `init` and `join` with the saved settings, which also finishes an
     // interrupted run.

@@ -127,10 +127,12 @@ impl FabricPreflightConfig {
     /// Builds the membership that this host would have at the address `local`. It is not saved.
     fn build_trial_membership(&self, ctx: &Context, local: IpAddr) -> Result<FabricMembership> {
         let mtu = underlay::link_mtu_or_default(local)?;
-        Ok(FabricMembership {
+        let mut membership = FabricMembership {
             etcd: self.etcd.clone(),
             ..FabricMembership::new(self.fabric.clone(), &ctx.host, local, mtu)
-        })
+        };
+        membership.choose_free_wireguard_port();
+        Ok(membership)
     }
 
     /// Fails unless this host can bind the fabric's ports and create its tunnels at `local`.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::fabric::{HOSTS_PAGE, parse_prompt_line};
+use crate::fabric::{EVERY_KERNELS_TRANSPORT, HOSTS_PAGE, parse_prompt_line};
 use crate::machine::Machine;
 use crate::poll::until_within;
 
@@ -17,7 +17,7 @@ pub fn split_walkthrough(page: &str) -> (&str, &str) {
 /// The commands of docs/hosts.md that join three hosts, to which the walkthrough refers.
 pub fn fabric_join_section() -> &'static str {
     let (_, section) = HOSTS_PAGE.split_once("\n### Without SSH").unwrap();
-    section.split_once("\nBoth commands").unwrap().0
+    section.split_once("\n`init` and `join`").unwrap().0
 }
 
 /// Saves each YAML block on all hosts, under the last name in backticks before it, and runs all other blocks.
@@ -35,8 +35,12 @@ pub fn run_code_blocks(text: &str, hosts: &[Machine]) {
             continue;
         }
         for (number, command, shown) in commands(block) {
-            let said = run(&hosts[number], &command.replace("TOKEN", &token), &shown);
-            if command.contains("fabric init") {
+            let init = format!("fabric init {EVERY_KERNELS_TRANSPORT}");
+            let line = command
+                .replace("TOKEN", &token)
+                .replace("fabric init", &init);
+            let said = run(&hosts[number], &line, &shown);
+            if command.contains("fabric init") || command.contains("fabric token") {
                 let last = said.split_whitespace().last().unwrap();
                 last.clone_into(&mut token);
             } else if command.contains("fabric join") {

@@ -125,8 +125,14 @@ pub(super) fn restart_agent_if_changed(shared: &AgentSharedResources) -> Result<
 
     ctx.records.check_embedded_store_allowed()?;
     // Test the new settings first, because a new certificate may still lack its key. An unreachable
-    // store does not make them invalid.
-    if let Some(remote) = &settings.remote
+    // store does not make them invalid, and nothing may keep an unencrypted transport in use.
+    let transport_of = |settings: &ResolvedHostOptions| {
+        let membership = settings.membership.as_ref();
+        membership.map(|membership| membership.fabric.transport)
+    };
+    let transports = transport_of(&settings).zip(transport_of(&shared.settings));
+    if transports.is_none_or(|(new, old)| new == old)
+        && let Some(remote) = &settings.remote
         && let Err(error) = remote.connect(&ctx.host, Some(ELECTION_TIMEOUT))
         && error.kind() != ErrorKind::Unreachable
     {

@@ -218,13 +218,24 @@ impl FabricMembership {
             return;
         }
 
-        if fabric.transport != self.fabric.transport {
-            let is_wireguard = fabric.transport == FabricTransport::Wireguard;
-            let first = fabric.port.filter(|_| is_wireguard);
-            let free = first.and_then(|first| wireguard_port::find_free(first..=u16::MAX, &[]));
-            self.fixed.port = free.filter(|port| Some(*port) != first);
-        }
+        let (former, known_choice) = (self.fabric.transport, self.fabric.transport_chosen);
         self.fabric.copy_transport_from(fabric);
+        if fabric.transport != former {
+            self.choose_free_wireguard_port();
+        }
+        if fabric.transport == FabricTransport::Wireguard {
+            // A manager with 0.6.0 drops the field when it rewrites the record.
+            self.fabric.transport_chosen = fabric.transport_chosen.max(known_choice);
+            self.fixed.link = None;
+        }
+    }
+
+    /// Gives the host a port of its own if the fabric's WireGuard port is taken, and none otherwise.
+    pub fn choose_free_wireguard_port(&mut self) {
+        let is_wireguard = self.fabric.transport == FabricTransport::Wireguard;
+        let first = self.fabric.port.filter(|_| is_wireguard);
+        let free = first.and_then(|first| wireguard_port::find_free(first..=u16::MAX, &[]));
+        self.fixed.port = free.filter(|port| Some(*port) != first);
     }
 
     /// Returns this host's settings for the tunnels to the other hosts.
@@ -589,6 +600,61 @@ pub fn remove_dir_with_retries(directory: &Path) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+    use FabricTransport::{Gre, Vxlan, Wireguard};
+
+    fn build_record(
+        transport: FabricTransport,
+        chosen: Option<u64>,
+        generation: u64,
+    ) -> FabricRecord {
+        FabricRecord {
+            version: RECORD_VERSION,
+            id: netpipe_spec::HexBytes32([0; 32]),
+            transport,
+            port: transport.default_udp_port(),
+            transport_chosen: chosen,
+            control_port: 7471,
+            managers: Vec::new(),
+            generation,
+        }
+    }
+
+    #[test]
+    fn only_a_later_choice_ends_encryption() {
+        for (records, expected) in [
+            (&[(Vxlan, None), (Wireguard, Some(2))][..], Wireguard),
+            (&[(Wireguard, None), (Vxlan, Some(2))], Vxlan),
+            (&[(Wireguard, Some(1)), (Gre, Some(2))], Gre),
+            // A restore brings an earlier record back.
+            (&[(Wireguard, Some(2)), (Vxlan, None)], Wireguard),
+            (&[(Wireguard, Some(2)), (Gre, Some(1))], Wireguard),
+            // A manager with 0.6.0 has rewritten the record.
+            (&[(Vxlan, Some(1)), (Wireguard, None)], Wireguard),
+            (
+                &[(Wireguard, Some(2)), (Wireguard, None), (Vxlan, None)],
+                Wireguard,
+            ),
+        ] {
+            let mut numbered = (10..)
+                .zip(records)
+                .map(|(generation, &(transport, chosen))| {
+                    build_record(transport, chosen, generation)
+                });
+            let local = Ipv4Addr::LOCALHOST.into();
+            let mut membership = FabricMembership::new(numbered.next().unwrap(), "h1", local, 1500);
+            for record in numbered {
+                membership.adopt_newer_fabric_record(record);
+            }
+            let fabric = membership.fabric;
+            assert_eq!(
+                (fabric.transport, fabric.port),
+                (expected, expected.default_udp_port()),
+                "{records:?}"
+            );
+        }
+    }
+
     #[test]
     fn a_directory_goes_while_files_are_made_in_it() {
         let parent = tempfile::tempdir().unwrap();

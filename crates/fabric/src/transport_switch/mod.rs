@@ -25,7 +25,7 @@ use netpipe_registry::fabric::{FabricHosts, FabricRecord, VtepRecord};
 use netpipe_registry::record::{decode, encode};
 use netpipe_registry::{host, keys, prefix_unchanged_since_guard};
 use netpipe_spec::{FabricTransport, escape_and_truncate, join_with_commas};
-use netpipe_store::{Kv as _, Op, RangeRequest, Txn};
+use netpipe_store::{Compare, Kv as _, Op, RangeRequest, Txn};
 use netpipe_sys::wait_notice::print;
 use netpipe_tenants::lookup;
 
@@ -145,6 +145,11 @@ fn probe_transport(
     hosts: &FabricHosts,
     target: &FabricRecord,
 ) -> Result<RecordedSwitch> {
+    // A host behind NAT has WireGuard already, even if a restored store says otherwise.
+    let mut hosts = hosts.clone();
+    if target.transport == FabricTransport::Wireguard {
+        hosts.0.retain(|_, (_, vtep)| !vtep.behind_nat);
+    }
     if let Some((name, _)) = hosts.0.iter().find(|(_, (_, vtep))| vtep.behind_nat) {
         return Err(Error::conflict(format!(
             "host `{}` is behind NAT, which only WireGuard passes",
@@ -156,21 +161,27 @@ fn probe_transport(
     }
 
     print(&format!("probing {} between all hosts", target.transport));
-    let mut controllers = Controllers::connect(ctx, membership, hosts)?;
-    let (running, absent) = (hosts.0.clone().into_iter())
-        .partition(|(name, _)| controllers.channels.contains_key(name));
-    let (mut running_hosts, absent_hosts) = (FabricHosts(running), FabricHosts(absent));
+    let mut controllers = Controllers::connect(ctx, membership, &hosts)?;
+    let (running, absent) =
+        (hosts.0.into_iter()).partition(|(name, _)| controllers.channels.contains_key(name));
+    let (running_hosts, absent_hosts) = (FabricHosts(running), FabricHosts(absent));
     require_hosts_off(ctx, membership, admin, &absent_hosts)?;
 
     // The store may be from a backup that is older than a switch. The hosts then still have the
-    // transport, which leaves no room for a trial.
+    // transport, which leaves no room for a trial, so only the others' kernels are checked.
     let records: BTreeMap<_, FabricRecord> = controllers.ask(&ControlRequest::GetFabricRecord)?;
     let has_switched = |record: &FabricRecord| {
         record.transport == target.transport && record.transport_chosen > target.transport_chosen
     };
-    if !records.values().any(has_switched) {
-        let mut controllers = Controllers::connect(ctx, membership, &running_hosts)?;
-        controllers.run_trial(target, &mut running_hosts)?;
+    let mut unswitched = running_hosts.clone();
+    unswitched
+        .0
+        .retain(|name, _| !records.get(name).is_some_and(has_switched));
+    let mut controllers = Controllers::connect(ctx, membership, &unswitched)?;
+    if unswitched == running_hosts {
+        controllers.run_trial(target, unswitched)?;
+    } else {
+        controllers.ask::<VtepRecord>(&ControlRequest::TryTransport(target.clone()))?;
     }
     Ok(RecordedSwitch {
         running_hosts,
@@ -280,9 +291,9 @@ impl Controllers {
         Err(hints.into_iter().fold(error, Error::with_hint))
     }
 
-    /// Leads all hosts through the steps of `trial::serve`, and gives `hosts` their endpoints of the
-    /// trial. No host begins a step before all have finished the previous one.
-    fn run_trial(&mut self, target: &FabricRecord, hosts: &mut FabricHosts) -> Result<()> {
+    /// Leads all hosts through the steps of `trial::serve`. No host begins a step before all have
+    /// finished the previous one.
+    fn run_trial(&mut self, target: &FabricRecord, mut hosts: FabricHosts) -> Result<()> {
         let mut endpoints: BTreeMap<_, VtepRecord> =
             self.ask(&ControlRequest::TryTransport(target.clone()))?;
         for (name, (_, vtep)) in &mut hosts.0 {
@@ -295,7 +306,7 @@ impl Controllers {
             *vtep = endpoints.remove(name).ok_or_else(gone)?;
         }
 
-        self.ask::<()>(hosts)?;
+        self.ask::<()>(&hosts)?;
         self.ask::<()>(&trial::TrialStep::Ping)?;
         self.ask::<()>(&trial::TrialStep::End)?;
         Ok(())
@@ -348,7 +359,7 @@ impl FabricAdminClient {
 
             fabric.choose_transport(target.transport, target.port);
             let if_unchanged = Txn::when([
-                netpipe_store::Compare::mod_revision_equals(key.clone(), pair.mod_revision),
+                Compare::mod_revision_equals(key.clone(), pair.mod_revision),
                 prefix_unchanged_since_guard(keys::node_enrolments_prefix(), snapshot.revision),
             ]);
             let put = Op::put(key.clone(), encode(&fabric)?);
