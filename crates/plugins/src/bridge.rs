@@ -16,15 +16,6 @@ use netpipe_context::{Context, links};
 use netpipe_host::bridge::{self, DesiredBridgeConfig};
 use netpipe_spec::{AttachLinkOptions, IfName, VlanProtocol};
 
-/// The length of the short form of a network ID, as `docker network ls` prints it.
-const SHORT_ID_LEN: usize = 12;
-
-/// Derives a bridge name from the engine's network ID, for a network whose options name no link.
-/// Returns `None` if the ID is too short, or gives no valid link name.
-pub fn name_for_network_id(id: &str) -> Option<IfName> {
-    format!("npb{}", id.get(..SHORT_ID_LEN)?).parse().ok()
-}
-
 /// Creates the bridge from a network's options, unless a link named `name` exists. The `mtu` option
 /// is applied only to a bridge that gets `addresses`.
 pub fn create_if_missing(

@@ -25,6 +25,7 @@ pub mod connection_rate_limit;
 pub mod connections;
 mod converge;
 pub mod drain;
+pub mod driver_bridges;
 pub mod exit;
 mod firewall_bypass;
 pub mod firewall_check;

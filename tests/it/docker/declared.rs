@@ -214,6 +214,28 @@ fn a_project_makes_its_tenant_on_two_hosts() {
     other_allocators_and_a_removed_host(&one, &mut two);
 }
 
+#[test]
+fn a_network_without_options_spans_the_hosts_of_a_fabric() {
+    skip_unless_docker_28();
+    let [one, two] = fabric();
+    for (machine, name, ipam) in [(&one, "db", "default"), (&two, "app", "netpipe")] {
+        machine.docker(&format!(
+            "network create -d netpipe --ipam-driver {ipam} shop"
+        ));
+        machine.docker(&format!(
+            "run -d --name {name} --network shop local/busybox"
+        ));
+    }
+    two.reaches("app", "db");
+
+    for (machine, name) in [(&one, "db"), (&two, "app")] {
+        assert!(one.has("shop"));
+        machine.docker(&format!("rm -f {name}"));
+        machine.docker("network rm shop");
+    }
+    one.comes_to_have("shop", false);
+}
+
 fn other_allocators_and_a_removed_host(one: &Machine, two: &mut Machine) {
     // Docker shows the addresses that it gets from netpipe.
     let mut shown = BTreeSet::new();

@@ -22,6 +22,7 @@ mod locks;
 mod macvlan;
 pub mod network;
 mod network_faults;
+mod network_isolation;
 mod network_names;
 mod network_options;
 mod network_store_down;

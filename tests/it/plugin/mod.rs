@@ -10,6 +10,6 @@ pub mod engines;
 mod isolation;
 pub mod netavark;
 mod netavark_options;
-mod packets;
+pub mod packets;
 pub mod podman_served;
 mod services;

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::netavark::{build_request, run_plugin};
 use crate::dhcp::server::{DhcpLan, LoggingProcess};
-use crate::support::{Container, Host, RunOutput};
+use crate::support::{Container, Host, RunOutput, fixtures};
 
 /// Creates a network with these fields, as Podman has them.
 fn create(host: &Host, fields: &Value) -> RunOutput {
@@ -50,6 +50,50 @@ fn a_network_without_a_link_is_a_bridge_with_the_host_as_its_gateway() {
     let old = json!({ "network_interface": "br9", "subnets": [{ "subnet": "10.9.0.0/24" }] });
     let made = create(&host, &old).status(0);
     made.stderr_has("the host is not the gateway");
+}
+
+#[test]
+fn a_network_without_a_link_is_closed_to_other_networks_and_the_lan() {
+    let host = Host::new();
+    fixtures::create_lan(&host);
+    let lan = host.get_container("other");
+    lan.sh("ip route add default via 192.168.7.2 && ip route add default via fd07::2");
+    host.sh("sysctl -w net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1");
+    let create_network = |net: u8| {
+        let subnets = [format!("10.{net}.0.0/24"), format!("fd0{net}::/64")];
+        let subnets = subnets.map(|subnet| json!({ "subnet": subnet }));
+        let fields = json!({ "id": net.to_string().repeat(64), "subnets": subnets });
+        create(&host, &fields).status(0).json()
+    };
+    let start = |network: &Value, name: &str, ips: [&str; 2]| {
+        let container = host.add_container(name);
+        let request = build_request(network, (name, name), &json!(ips));
+        run_plugin(
+            &host,
+            &format!("setup {}", container.netns_path()),
+            &request,
+        )
+        .status(0);
+        container
+    };
+    let shop = create_network(5);
+    let app = start(&shop, "app", ["10.5.0.8", "fd05::8"]);
+    let db = start(&shop, "db", ["10.5.0.9", "fd05::9"]);
+    let blog = start(&create_network(6), "blog", ["10.6.0.9", "fd06::9"]);
+    let assert_isolated = || {
+        for ip in ["10.5.0.9", "fd05::9"] {
+            assert!(app.eventually_reaches(ip));
+            assert!(!blog.reaches(ip) && !lan.reaches(ip), "{ip}");
+        }
+    };
+    assert_isolated();
+
+    // As an earlier release leaves the host.
+    host.sh("nft delete table inet netpipe-drivers");
+    assert!(lan.eventually_reaches("fd05::9") && db.eventually_reaches("10.6.0.9"));
+    host.netpipe("check").status(1);
+    host.netpipe("check --repair").status(0);
+    assert_isolated();
 }
 
 #[test]

@@ -186,6 +186,16 @@ impl PodmanNetworkDirs {
             .collect()
     }
 
+    /// Lists the bridges that netpipe's plugin creates for Podman's networks, with the host as
+    /// their gateway.
+    pub fn list_bridges_created_by_netpipe(&self) -> Vec<String> {
+        self.read_netpipe_networks()
+            .into_values()
+            .filter(|network| network["ipam_options"]["bridge_addresses"].is_string())
+            .filter_map(|network| Some(network["options"]["bridge"].as_str()?.to_owned()))
+            .collect()
+    }
+
     fn read_networks(&self, driver: &str) -> BTreeMap<PathBuf, Value> {
         let mut networks = BTreeMap::new();
         for entry in fs::read_dir(&self.networks).into_iter().flatten().flatten() {

@@ -273,7 +273,9 @@ fn create_mirror_if_name_is_free(
     if let Some(namesake) = namesakes.first() {
         // The user may have created a Docker network for this very netpipe network, and that does
         // the mirror's job.
-        let is_same_network = namesake.registered_network.as_deref() == Some(name.as_str());
+        let is_same_network = namesake.registered_network.as_deref() == Some(name.as_str())
+            || super::records::load_network_record(ctx, &namesake.id)
+                .is_ok_and(|docker| docker.tenant_network_name().as_ref() == Some(name));
         return Ok((!is_same_network).then(|| report_name_conflict(name)));
     }
     if name.as_str() == RESERVED_NETWORK_NAME {

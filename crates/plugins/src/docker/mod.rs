@@ -29,6 +29,7 @@ pub mod address_owner;
 pub mod dns;
 mod endpoint;
 mod gateway;
+mod gateway_bridge;
 mod ifname;
 mod late_sandbox;
 pub mod mirrored_network;
@@ -327,8 +328,8 @@ impl DockerDriver {
 
     fn create_network(self: &Arc<Self>, body: &Value) -> Result<Value> {
         let request: network::CreateNetworkRequest = deserialize_request(body)?;
-        if request.has_tenant_option() {
-            tenant::handle_create_network(self, &request)?;
+        if let Some(choice) = request.tenant_choice() {
+            tenant::handle_create_network(self, &request, choice)?;
         } else {
             self.run_with_store(|ctx| network::create(self, ctx, &request))?;
         }
@@ -343,7 +344,8 @@ impl DockerDriver {
 
     fn join_endpoint(self: &Arc<Self>, body: &Value) -> Result<Value> {
         self.run_with_store_or_copy(|ctx| {
-            let response = endpoint::handle_join(self, ctx, &parse_endpoint_request(body)?)?;
+            let mut response = endpoint::handle_join(self, ctx, &parse_endpoint_request(body)?)?;
+            gateway_bridge::prepare_for_join(ctx, &mut response)?;
             // If the container's namespace does not exist yet, a thread sets up DNS once it does.
             late_sandbox::spawn_dns_setup_if_needed(self, ctx, parse_endpoint_request(body)?)?;
             Ok(response)
@@ -354,6 +356,7 @@ impl DockerDriver {
     fn report_endpoint_info(self: &Arc<Self>, body: &Value) -> Result<Value> {
         self.run_with_store_or_copy(|ctx| {
             let request = parse_endpoint_request(body)?;
+            gateway_bridge::isolate_new_ports_or_warn(ctx);
             Ok(endpoint::finish_join_on_oper_info(self, ctx, &request))
         })
     }
@@ -379,9 +382,8 @@ impl DockerDriver {
 
     fn request_pool(&self, body: &Value) -> Result<Value> {
         let result = self.run_with_store(|ctx| {
-            let request = deserialize_request(body)?;
-            // `pending` tracks the tenant networks that Docker has begun to create.
-            let is_creating_tenant_network = self.pending.expire_and_count() > 0;
+            let request: pool::IpamPoolRequest = deserialize_request(body)?;
+            let is_creating_tenant_network = self.pending.claims_pool(request.has_subnet());
             pool::handle_request_pool(ctx, &request, is_creating_tenant_network)
         });
         if result.is_err() {

@@ -13,8 +13,8 @@
 //! instead.
 //!
 //! The options make one of three kinds of network:
-//! - `PlainBridge`: they name no link. The network behaves like one of Docker's bridge driver, and
-//!   gets a bridge of its own, on which the host is the gateway.
+//! - `PlainBridge`: they name no link. The network becomes a tenant of its own. If that is not
+//!   possible, it gets an isolated bridge, on which the host is the gateway.
 //! - `WithoutParent`: they give a mode such as `macvlan_mode=bridge`, but no NIC. The network
 //!   becomes an internal one on a bridge.
 //! - `Explicit`: they name a link such as `parent=eth0`, a registered network, a tunnel or a
@@ -122,6 +122,15 @@ const OPTIONS_WITH_DOCKER_EQUIVALENT: [(&str, &str); 10] = [
     ("subnet", "docker network create --subnet"),
 ];
 
+/// How a Docker network gets its tenant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum TenantChoice {
+    /// By the option `tenant`.
+    Named,
+    /// The network has no option that needs a bridge, so it can be a tenant of its own.
+    Own,
+}
+
 /// The parsed options of a new Docker network.
 #[derive(Debug)]
 pub(super) struct DockerNetworkOptions {
@@ -148,6 +157,7 @@ pub(super) struct DockerNetworkOptions {
     /// The tenant from the `tenant` option. netpipe creates or joins the tenant's network that has
     /// the Docker network's name.
     pub tenant: Option<TenantName>,
+    pub tenant_choice: Option<TenantChoice>,
     /// The default access lists of the tenant's network.
     pub lists: AccessLists,
     /// How the tenant's traffic leaves for external networks, from the `exit` option.
@@ -204,7 +214,20 @@ impl DockerNetworkOptions {
         let has_vlans =
             netpipe_options.attach.vlan.is_some() || netpipe_options.attach.trunk.is_some();
         let acts_like_docker_bridge = matches!(kind, NetworkKind::PlainBridge) && !has_vlans;
+        let needs_bridge = netpipe_options.link.is_some()
+            || netpipe_options.encap.is_some()
+            || host_gateway_families != [true, true]
+            || netpipe_options
+                .attach_args
+                .iter()
+                .any(|arg| !arg.starts_with("--mtu="));
+        let tenant_choice = if tenant_options.name.is_some() {
+            Some(TenantChoice::Named)
+        } else {
+            (acts_like_docker_bridge && !needs_bridge).then_some(TenantChoice::Own)
+        };
         Ok(Self {
+            tenant_choice,
             link: netpipe_options.link,
             args: netpipe_options.attach_args,
             options: netpipe_options.attach,
@@ -553,7 +576,7 @@ fn reject_agent_or_docker_owned_options(options: &DriverOptions) -> Result<()> {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use super::{DockerNetworkOptions, DriverOptionMap};
+    use super::{DockerNetworkOptions, DriverOptionMap, TenantChoice};
     use crate::format_error_line;
 
     /// Parses space-separated `KEY=VALUE` options, in which `~` abbreviates `com.docker.network.`.
@@ -624,6 +647,30 @@ pub(super) mod tests {
             assert_eq!(
                 parse_network_options(line).unwrap().host_is_gateway,
                 host_is_gateway,
+                "{line}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_network_is_its_own_tenant_unless_an_option_needs_a_link() {
+        for (line, choice) in [
+            ("", Some(TenantChoice::Own)),
+            (
+                "--internal ~driver.mtu=1400 ~bridge.enable_icc=true",
+                Some(TenantChoice::Own),
+            ),
+            ("tenant=acme", Some(TenantChoice::Named)),
+            ("~bridge.name=lan", None),
+            ("~bridge.inhibit_ipv4=true", None),
+            ("vlan=10", None),
+            ("parent=eth0", None),
+            ("macvlan_mode=bridge", None),
+            ("vni=7 remote=192.0.2.2", None),
+        ] {
+            assert_eq!(
+                parse_network_options(line).unwrap().tenant_choice,
+                choice,
                 "{line}"
             );
         }

@@ -106,6 +106,12 @@ pub struct IpamPoolRequest {
     options: Option<BTreeMap<String, String>>,
 }
 
+impl IpamPoolRequest {
+    pub fn has_subnet(&self) -> bool {
+        !self.pool.is_empty()
+    }
+}
+
 /// Handles `RequestPool`: uses the network named in the options, else the network that has the
 /// subnet, else a new network.
 ///
@@ -192,7 +198,7 @@ fn require_explicit_subnet(
         None if request.v6 => Err(Error::usage("no subnet is given").with_hint("pass --subnet")),
         None => Err(Error::usage("no subnet is given for IPv4")
             .with_hint("pass --subnet 10.0.0.0/24")
-            .with_hint("the option `tenant`, which chooses a subnet, needs Docker 28 or later")
+            .with_hint("netpipe chooses a subnet only for a tenant, and from Docker 28 on")
             .with_hint(DHCP_ALTERNATIVE_HINT)),
     }
 }

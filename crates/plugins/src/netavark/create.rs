@@ -26,7 +26,6 @@ use super::network::{
     ASSUMED_GATEWAYS_KEY, BRIDGE_ADDRESSES_KEY, DNS_SERVERS_KEY, NetavarkNetwork, NetavarkSubnet,
     TranslatedOptions, USER_GATEWAYS_KEY,
 };
-use crate::bridge;
 use crate::builtin_driver_options::{self, DriverOptionMap, first_usable_ip_of_subnet};
 use crate::options::has_attach_point_option;
 use netpipe_attach::engine_host;
@@ -38,6 +37,7 @@ use netpipe_spec::{
 use netpipe_sys::link::Link;
 use netpipe_sys::route::{self, Route};
 use netpipe_sys::signal::Interrupt;
+use netpipe_tenants::driver_bridges;
 use netpipe_tenants::ipam::network as networks;
 
 /// How a Podman network's link was chosen.
@@ -423,7 +423,7 @@ fn choose_default_link(
     let name = translated
         .interface
         .clone()
-        .or_else(|| bridge::name_for_network_id(&network.id));
+        .or_else(|| driver_bridges::bridge_name_for_network_id(&network.id));
     Ok(name.map_or(DefaultLink::Unknown, DefaultLink::OwnBridge))
 }
 

@@ -57,6 +57,7 @@ use netpipe_spec::{
 use netpipe_sys::boot::{self, BootPhase};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{sysctl, syslog};
+use netpipe_tenants::driver_bridges::converge_driver_bridges;
 use network::{DNS_SERVERS_KEY, NetavarkNetwork};
 use ports::NetavarkPortMapping;
 
@@ -373,6 +374,7 @@ fn create_link(
     let podman_network = &netavark_request.network;
     if let Some((name, addresses)) = podman_network.own_bridge_and_addresses() {
         bridge::create_if_missing(ctx, &name, &args.options, &addresses)?;
+        converge_driver_bridges(ctx)?;
     }
 
     let mut attach_request = attach::build_request(ctx, target, args)?;
@@ -580,6 +582,7 @@ fn add_ports_and_route_to_request(
 fn delete_bridge_if_unused(ctx: &Context, network: &NetavarkNetwork) {
     if let Some((name, addresses)) = network.own_bridge_and_addresses()
         && let Err(error) = bridge::delete_if_unused(ctx, &name, &addresses)
+            .and_then(|()| converge_driver_bridges(ctx))
     {
         ctx.warn(error.to_string());
     }

@@ -63,7 +63,7 @@ const FIXED_VALUE_OPTIONS: [(&str, &str, &str); 5] = [
     (
         "isolate",
         "false",
-        "omit it: netpipe adds no firewall rules between networks",
+        "omit it: a network without a link option is always isolated",
     ),
     ("outbound_addr4", "", OUTBOUND_ADDR_HINT),
     ("outbound_addr6", "", OUTBOUND_ADDR_HINT),

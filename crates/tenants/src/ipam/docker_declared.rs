@@ -10,6 +10,8 @@
 //! counts only while its record exists, so removing a host only needs to delete the host's records.
 //! Start at `create_or_join_network`.
 
+use ipnetwork::IpNetwork;
+
 use super::{network, network_records};
 use crate::object_usage::ownership::NetworkBridgeOrTunnelName;
 use crate::object_usage::query::ObjectUsageReader;
@@ -21,6 +23,7 @@ use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::{
     AccessLists, NetworkName, NetworkRequest, NetworkSpec, TenantExitSelector, join_with_commas,
+    subnets_overlap,
 };
 
 /// Creates the netpipe network that a Docker network's options declare, or checks that the existing
@@ -47,7 +50,8 @@ pub fn create_or_join_network(
         let before = registry.network_record(name)?;
         let write_result = match &before {
             None => {
-                network::add_on_behalf_of_engine(ctx, name, request.clone(), &[&user]).map(drop)
+                let request = with_dockers_ipv6_subnet(ctx, &request, &declaration.pools)?;
+                network::add_on_behalf_of_engine(ctx, name, request, &[&user]).map(drop)
             }
             Some(before) => {
                 require_network_matches_request(name, &before.spec, &request)?;
@@ -80,6 +84,26 @@ pub fn create_or_join_network(
     Err(Error::failed("other processes keep changing the networks").with_hint("try again"))
 }
 
+/// Gives a new network the IPv6 subnet that Docker has chosen, unless another network has it, so that
+/// `docker inspect` is right. Unlike in IPv4, a container cannot keep Docker's address as a second one.
+fn with_dockers_ipv6_subnet(
+    ctx: &Context,
+    request: &NetworkRequest,
+    docker_pools: &[IpNetwork],
+) -> Result<NetworkRequest> {
+    let mut request = request.clone();
+    if let Some(&pool) = docker_pools.iter().find(|pool| pool.is_ipv6())
+        && !request.spec.subnets.iter().any(IpNetwork::is_ipv6)
+    {
+        let networks = ctx.registry()?.readable_networks()?;
+        let mut used_subnets = networks.iter().flat_map(|(_, spec)| &spec.subnets);
+        if !used_subnets.any(|used| subnets_overlap(*used, pool)) {
+            request.spec.subnets.push(pool);
+        }
+    }
+    Ok(request)
+}
+
 /// Returns `record` with `user` added, and without the users that are known to be gone.
 fn with_user_added(ctx: &Context, record: &NetworkRecord, user: &str) -> NetworkRecord {
     let mut record = record.clone();
@@ -101,7 +125,7 @@ fn require_network_matches_request(
         return Err(network::owned_by_other_tenant_error(name, existing));
     }
 
-    let has_ipv6 = existing.subnets.iter().any(ipnetwork::IpNetwork::is_ipv6);
+    let has_ipv6 = existing.subnets.iter().any(IpNetwork::is_ipv6);
     let missing_subnet = requested
         .subnets
         .iter()

@@ -9,6 +9,7 @@ use netpipe_host::bridge::bridge_record;
 use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_spec::IfName;
 use netpipe_sys::lock::{self, FileLock};
+use netpipe_tenants::driver_bridges::converge_driver_bridges;
 use netpipe_tenants::ipam::docker_declared;
 use netpipe_tenants::object_claims::{
     self, NetworkBridgeOrTunnelName, ObjectUsageReader, ObjectUser,
@@ -46,6 +47,8 @@ pub fn delete(ctx: &Context, id: &str) -> Result<()> {
     ctx.registry()?.delete_record(&network)?;
     if network.declaration.is_some() {
         docker_declared::remove_unused_networks(ctx)?;
+    } else {
+        converge_driver_bridges(ctx)?;
     }
     Ok(())
 }

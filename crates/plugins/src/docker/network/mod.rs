@@ -32,7 +32,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde::Deserialize;
 
-use super::options::{self, DockerNetworkOptions};
+use super::options::{self, DockerNetworkOptions, TenantChoice};
 use super::{DockerDriver, parse_ip, pool, records};
 use crate::bridge;
 use crate::builtin_driver_options::{self, DriverOptionMap};
@@ -48,6 +48,7 @@ use netpipe_spec::{
     AddressSpec, AttachLinkArgs, IfName, LinkArg, LinkKind, LinkMode, LinkSpec, NetworkName,
     NetworkSpec, NicSubinterfaceMode, Trunk, TunnelEncapOptions, TunnelKind, TunnelSpec, VlanId,
 };
+use netpipe_tenants::driver_bridges;
 use netpipe_tenants::ipam;
 use netpipe_tenants::ipam::network::resolve_attach_link_arg;
 use netpipe_tenants::object_claims;
@@ -206,8 +207,8 @@ fn choose_link_arg(network_options: &DockerNetworkOptions, id: &str) -> Result<S
         let tunnel_id = TunnelIdentity::of(encap).id;
         return Ok(format!("bridge:br{tunnel_id}"));
     }
-    let name =
-        bridge::name_for_network_id(id).ok_or_else(|| Error::usage("the network has no id"))?;
+    let name = driver_bridges::bridge_name_for_network_id(id)
+        .ok_or_else(|| Error::usage("the network has no id"))?;
     Ok(format!("bridge:{name}"))
 }
 
@@ -342,6 +343,7 @@ fn record_and_create_host_links(
     }
 
     records::write_network_record(ctx, &network)?;
+    driver_bridges::converge_driver_bridges(ctx)?;
     if let Some(name) = &network.bridge {
         bridge::create_if_missing(ctx, name, &args.options, &network.bridge_addresses)?;
     }
@@ -391,11 +393,21 @@ impl DockerIpamData {
 }
 
 impl CreateNetworkRequest {
-    pub fn has_tenant_option(&self) -> bool {
-        self.options.as_ref().is_some_and(|all_options| {
-            options::get_user_options(all_options)
-                .is_ok_and(|user_options| user_options.contains_key(TENANT_OPTION))
-        })
+    /// Returns `None` if the options ask for something other than a tenant.
+    pub fn tenant_choice(&self) -> Option<TenantChoice> {
+        let all_options = self.options.clone().unwrap_or_default();
+        let user_options = options::get_user_options(&all_options).ok()?;
+        if user_options.contains_key(TENANT_OPTION) {
+            return Some(TenantChoice::Named);
+        }
+        let internal = options::is_internal_network(&all_options);
+        DockerNetworkOptions::parse(user_options, internal)
+            .ok()?
+            .tenant_choice
+    }
+
+    pub fn id(&self) -> &str {
+        &self.id
     }
 
     pub fn subnets(&self) -> impl Iterator<Item = &DockerIpamData> {

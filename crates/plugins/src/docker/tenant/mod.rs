@@ -13,10 +13,12 @@
 
 pub(super) mod addresses;
 mod default_pools;
+mod own;
 pub(super) mod pending;
 
 use ipnetwork::IpNetwork;
 
+use super::options::TenantChoice;
 use super::{DockerDriver, network, records};
 use crate::builtin_driver_options;
 use netpipe_base::{Error, Result};
@@ -34,13 +36,45 @@ use netpipe_tenants::ipam::{self, docker_declared};
 pub(super) fn handle_create_network(
     driver: &DockerDriver,
     request: &network::CreateNetworkRequest,
+    choice: TenantChoice,
 ) -> Result<()> {
     // A tenant's network is *pending* from Docker's `GwAllocCheck` call until this one.
     let pending_count = driver.pending.expire_and_count();
-    let result =
-        driver.run_with_store(|ctx| record_declaration(driver, ctx, request, pending_count));
-    driver.pending.mark_creation_finished();
+    let result = driver.run_with_store(|ctx| {
+        if choice == TenantChoice::Own && !can_be_own_tenant(driver, request, pending_count)? {
+            return network::create(driver, ctx, request);
+        }
+        record_declaration(driver, ctx, request, choice, pending_count)
+    });
+    driver.pending.mark_creation_finished(choice);
     result
+}
+
+/// Returns false if a network without options needs a bridge instead: before Docker 28, and if
+/// netpipe's IPAM driver takes its addresses from a registered network.
+fn can_be_own_tenant(
+    driver: &DockerDriver,
+    request: &network::CreateNetworkRequest,
+    pending_count: usize,
+) -> Result<bool> {
+    let mut has_pending_pool = false;
+    let mut has_registered_pool = false;
+    for pool in request.subnets().filter(|pool| pool.is_from_netpipe_ipam()) {
+        if pool
+            .gateway_ip()?
+            .is_some_and(|ip| driver.pending.has_gateway(ip))
+        {
+            has_pending_pool = true;
+        } else {
+            has_registered_pool = true;
+        }
+    }
+
+    if has_pending_pool && has_registered_pool {
+        return Err(Error::usage("only one address family has a subnet")
+            .with_hint("pass --subnet for both or for neither, or leave --ipam-driver out"));
+    }
+    Ok(pending_count > 0 && !has_registered_pool)
 }
 
 /// Validates a new tenant network's options, and writes its record. `pending_count` is the number
@@ -49,11 +83,16 @@ fn record_declaration(
     driver: &DockerDriver,
     ctx: &Context,
     request: &network::CreateNetworkRequest,
+    choice: TenantChoice,
     pending_count: usize,
 ) -> Result<()> {
     let options = network::parse_create_network_options(ctx, request)?;
-    let Some(tenant) = options.tenant.clone() else {
-        return Err(Error::usage("the option `tenant` has no value"));
+    let tenant = match (options.tenant.clone(), choice) {
+        (Some(tenant), _) => tenant,
+        (None, TenantChoice::Own) => own::provisional_tenant(request.id())?,
+        (None, TenantChoice::Named) => {
+            return Err(Error::usage("the option `tenant` has no value"));
+        }
     };
 
     // Docker before 28 sends no `GwAllocCheck`, so nothing is pending. Reject those versions, because
@@ -79,6 +118,8 @@ fn record_declaration(
         exit: options.exit.clone(),
         ..build_declaration_taking_pool_tokens(driver, ctx, tenant, request, other_pending)?
     };
+    reject_host_subnet_overlap(ctx, &declaration.subnets, choice)?;
+
     // The record stores the arguments of `netpipe attach`. The first is the link, `net:<NAME>`.
     let mut attach_args = vec![format!("net:{PLACEHOLDER_NETWORK_NAME}")];
     attach_args.extend_from_slice(&options.args);
@@ -152,7 +193,6 @@ fn build_declaration_taking_pool_tokens(
     // Check that the declaration describes a valid network.
     let internal = false;
     declaration.to_network_request(internal).validated()?;
-    reject_host_subnet_overlap(ctx, &declaration.subnets)?;
     Ok(declaration)
 }
 
@@ -167,7 +207,11 @@ fn is_chosen_by_user(
         || !default_pools::is_subnet_chosen_by_docker(ctx, subnet, other_pending)?)
 }
 
-fn reject_host_subnet_overlap(ctx: &Context, subnets: &[IpNetwork]) -> Result<()> {
+fn reject_host_subnet_overlap(
+    ctx: &Context,
+    subnets: &[IpNetwork],
+    choice: TenantChoice,
+) -> Result<()> {
     let Some((subnet, link)) = builtin_driver_options::find_host_subnet_overlap(ctx, subnets)?
     else {
         return Ok(());
@@ -175,11 +219,15 @@ fn reject_host_subnet_overlap(ctx: &Context, subnets: &[IpNetwork]) -> Result<()
 
     let link = escape_and_truncate(&link.name);
     let message = format!("subnet {subnet} overlaps a network of the host, on `{link}`");
-    Err(Error::conflict(message).with_hint("specify another subnet, or none"))
+    let error = Error::conflict(message).with_hint("specify another subnet, or none");
+    Err(match choice {
+        TenantChoice::Own => error.with_hint(format!("to join it, pass `-o parent={link}`")),
+        TenantChoice::Named => error,
+    })
 }
 
 /// Creates or joins the tenant's network for a Docker network, and stores its name in `network`.
-/// Returns `None` for a network without the `tenant` option.
+/// Returns `None` for a network that declares none.
 pub(super) fn create_or_join_network(
     ctx: &Context,
     network: &mut DockerNetworkRecord,
@@ -219,10 +267,25 @@ fn record_name_from_docker(ctx: &Context, id: &str) -> Result<DockerNetworkRecor
         return Err(Error::not_found("Docker does not list the network"));
     };
 
-    let link = format!("net:{}", NetworkName::parse_or_shorten(&listed.name)?);
+    let name = NetworkName::parse_or_shorten(&listed.name)?;
+    // Docker's list names the registered network only if the options name a tenant.
+    let own_tenant = match listed.registered_network {
+        Some(_) => None,
+        None => Some(own::choose_own_tenant(
+            &name,
+            &ctx.registry()?.readable_networks()?,
+        )?),
+    };
     update_docker_network_record(ctx, id, |network| {
+        // Another call may have been faster, and its tenant must stay.
+        if network.tenant_network_name().is_some() {
+            return;
+        }
         // The first argument is the link, which has had a placeholder name until now.
-        network.attach_args.splice(..1, [link]);
+        network.attach_args.splice(..1, [format!("net:{name}")]);
+        if let Some((declaration, tenant)) = network.declaration.as_mut().zip(own_tenant) {
+            declaration.tenant = tenant;
+        }
     })
 }
 
@@ -301,7 +364,7 @@ pub fn join_new_and_delete_gone_networks(ctx: &Context) -> Result<Vec<Unrepaired
 fn report_failed_join(docker_name: &str, error: Error) -> UnrepairedProblemReport {
     let name = escape_and_truncate(docker_name);
     let summary = format!("no container can start on the Docker network `{name}`");
-    let hint = format!("run `docker network rm {name}`, and correct its options");
+    let hint = format!("run `docker network rm {name}`, and correct its name or options");
     let detail = crate::format_error_line(&error.with_prefix(&summary));
     UnrepairedProblemReport::new("engine", name, detail, &hint)
 }

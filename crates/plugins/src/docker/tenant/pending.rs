@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
 
-use super::super::options::DockerNetworkOptions;
+use super::super::options::{DockerNetworkOptions, TenantChoice};
 use super::super::pool::DockerPool;
 use crate::builtin_driver_options::first_usable_ip_of_subnet;
 use netpipe_base::{Error, Result, lock_ignoring_poison};
@@ -38,7 +38,7 @@ const CONCURRENT_CREATION_WINDOW: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub struct PendingTenantNetworks {
     /// For each tenant network that Docker is creating, the time when the creation began.
-    start_times: Mutex<Vec<Instant>>,
+    start_times: Mutex<Vec<(TenantChoice, Instant)>>,
     pools: Mutex<Vec<PendingPool>>,
 }
 
@@ -57,7 +57,7 @@ impl PendingTenantNetworks {
     /// Records that Docker has begun to create a network.
     ///
     /// The pools of a network without the `tenant` option must not be mistaken for a tenant's. So
-    /// such a network drops the pending entries older than `CONCURRENT_CREATION_WINDOW`, whose
+    /// such a network drops the `Named` entries older than `CONCURRENT_CREATION_WINDOW`, whose
     /// creation has presumably failed.
     pub(in super::super) fn mark_creation_started(&self, options: &DockerNetworkOptions) {
         let mut start_times = lock_ignoring_poison(&self.start_times);
@@ -69,24 +69,41 @@ impl PendingTenantNetworks {
             .as_ref()
             .is_some_and(|link| link.starts_with("net:"));
 
-        if options.tenant.is_some() {
-            start_times.push(Instant::now());
-        } else if !names_netpipe_network {
-            start_times.retain(|since| since.elapsed() < CONCURRENT_CREATION_WINDOW);
+        if options.tenant.is_none() && !names_netpipe_network {
+            start_times.retain(|(choice, since)| {
+                *choice == TenantChoice::Own || since.elapsed() < CONCURRENT_CREATION_WINDOW
+            });
+        }
+        if let Some(choice) = options.tenant_choice {
+            start_times.push((choice, Instant::now()));
         }
     }
 
     /// Records that Docker has finished creating one tenant network. Which one is unknown, so the
-    /// latest start time is dropped.
-    pub fn mark_creation_finished(&self) {
-        lock_ignoring_poison(&self.start_times).pop();
+    /// latest start time with that `choice` is dropped.
+    pub(in super::super) fn mark_creation_finished(&self, choice: TenantChoice) {
+        let mut start_times = lock_ignoring_poison(&self.start_times);
+        if let Some(index) = start_times.iter().rposition(|(other, _)| *other == choice) {
+            start_times.remove(index);
+        }
     }
 
     /// Drops expired entries, and returns the number of tenant networks that Docker is creating.
     pub fn expire_and_count(&self) -> usize {
         let mut start_times = lock_ignoring_poison(&self.start_times);
-        start_times.retain(|since| since.elapsed() < NETWORK_CREATION_TIMEOUT);
+        start_times.retain(|(_, since)| since.elapsed() < NETWORK_CREATION_TIMEOUT);
         start_times.len()
+    }
+
+    /// Returns whether a requested pool is taken for that of a pending tenant network.
+    ///
+    /// A network without options claims only a pool without a subnet, which no other network can
+    /// have. Otherwise it would take the pools of the networks that Compose creates beside it.
+    pub fn claims_pool(&self, has_subnet: bool) -> bool {
+        self.expire_and_count();
+        lock_ignoring_poison(&self.start_times)
+            .iter()
+            .any(|(choice, _)| *choice == TenantChoice::Named || !has_subnet)
     }
 
     /// Chooses the gateway for a pending pool: the `requested` address, or else the subnet's first
