@@ -193,6 +193,9 @@ impl ObjectKind {
 /// Lists the objects of `ObjectKind::Rules`.
 fn list_shared_rule_objects(ctx: &Context) -> Result<ReconciledObjects> {
     let mut objects = attachment::list_port_security_and_bridge_rules(ctx)?;
+    objects.extend(crate::driver_bridges::DriverBridgesObject::new_if_in_use(
+        ctx,
+    )?);
     // One more object covers the bridges' multicast snooping and connection tracking, if any bridge
     // needs that.
     if let Some(bridge_settings) = SnoopingAndConntrackObject::new_if_needed(ctx)? {
@@ -215,6 +218,7 @@ fn remove_orphan_links_rules_and_addresses(
     // while it has attachments.
     orphans::remove_orphan_firewall_rules(ctx, report)?;
     crate::port_security::remove_unused_tables(ctx, report)?;
+    crate::driver_bridges::remove_unused_isolation(ctx, report);
     // Update the table that exempts bridged VLANs from connection tracking. A failure is reported,
     // and does not stop the last step.
     if let Err(error) = vlan_notrack::sync_nft_table_with_bridges(&mut ctx.open_host_netlink()?) {

@@ -11,6 +11,7 @@ mod attachment;
 mod bridge_defaults;
 mod cdi_devices;
 mod compose_claim;
+mod driver_bridges;
 mod duplicate_addresses;
 mod fabric_ports;
 mod host_network;

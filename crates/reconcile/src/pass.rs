@@ -21,7 +21,7 @@ use crate::object::{
     DriftRemedy, ObjectDiff, PruneOutcome, PruneReport, ReconciledObject, ReconciledObjects,
     WatchKey,
 };
-use crate::{attachment, duplicate_addresses, services};
+use crate::{attachment, driver_bridges, duplicate_addresses, services};
 use netpipe_attach::check::{self, DriftChecker};
 use netpipe_base::{ErrorKind, Result};
 use netpipe_context::Context;
@@ -113,6 +113,13 @@ pub fn check_or_repair_scope(
         outcomes.push(outcome);
     }
     repair_ports_and_bridges_again(ctx, &mut checker, outcomes)?;
+    if !matches!(scope, ReconcileScope::Target(_))
+        && let Some(object) = driver_bridges::DriverBridgesObject::new_if_in_use(ctx)?
+    {
+        let kind = ObjectKind::Rules;
+        let outcome = check_or_repair_object(ctx, &mut checker, kind, object, should_repair)?;
+        outcomes.extend(outcome.diff.remedy.is_some().then_some(outcome));
+    }
 
     // The bridges' settings come last, because they depend on the other repairs. A signal is not
     // checked for here: all objects are done, and their outcomes must be reported.
