@@ -31,6 +31,11 @@ impl IsolationChanges {
             result => result?,
         };
 
+        // A store that has lost records proves nothing about the containers that still run.
+        if !desired.is_needed() && ctx.records.is_store_behind()? {
+            return Ok(Self::default());
+        }
+
         let store = ctx.store_id()?;
         let owner = table_owner_comment(store);
         if existing
