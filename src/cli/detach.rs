@@ -15,6 +15,7 @@ use clap::Args;
 use super::RunCommand;
 use super::output_view::AttachmentView;
 use netpipe_attach::detach::{self, DetachOutcome, InterfaceSelector, dry_run, select};
+use netpipe_attach::name_claims::release::release_names_of_detached;
 use netpipe_base::Result;
 use netpipe_console::output::ConsolePrinter;
 use netpipe_context::hints::spelling;
@@ -115,6 +116,9 @@ impl DetachCommand {
         let (target_name, outcome) = match scope {
             DetachScope::Interfaces(target, selector) => {
                 let outcome = detach::detach_interfaces(ctx, &target, &selector)?;
+                if let Err(error) = release_names_of_detached(ctx, &outcome.removed) {
+                    ctx.warn(format!("its names stay reserved for this host: {error}"));
+                }
                 (target.to_string(), outcome)
             }
             DetachScope::NoInterface(target) => {

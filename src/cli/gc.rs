@@ -10,7 +10,8 @@ use clap::Args;
 use serde_json::json;
 
 use super::RunCommand;
-use netpipe_attach::detach;
+use netpipe_attach::name_claims::release::{UnusedNameReason, find_unused_names};
+use netpipe_attach::{detach, name_claims};
 use netpipe_base::{Error, Result};
 use netpipe_console::output::ConsolePrinter;
 use netpipe_context::{Context, StoreAccessMode};
@@ -96,6 +97,9 @@ impl GcCommand {
         );
         progress_bar.finish_and_clear();
         pruned?;
+        if let Err(error) = release_names_of_removed_containers(ctx, report) {
+            report.errors.push(error);
+        }
         if self.dry_run {
             return Ok(());
         }
@@ -110,6 +114,18 @@ impl GcCommand {
         netpipe_tenants::sync_nat_with_host_routing(ctx);
         Ok(())
     }
+}
+
+fn release_names_of_removed_containers(ctx: &Context, report: &mut PruneReport) -> Result<()> {
+    for unused in find_unused_names(ctx, &name_claims::list_default_engine_sockets(ctx))? {
+        if unused.reason == UnusedNameReason::Removed {
+            unused.release(ctx)?;
+            let name = netpipe_spec::escape_and_truncate(&unused.name);
+            let action = format!("released the name {name} in {}", unused.network);
+            report.actions.push(action);
+        }
+    }
+    Ok(())
 }
 
 fn print_planned_actions(actions: &[String], errors: &[Error], out: &ConsolePrinter) {

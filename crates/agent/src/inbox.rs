@@ -80,6 +80,10 @@ pub enum WorkKey {
     Labels(PathBuf, Option<String>),
     /// Frees the Docker network addresses of a removed container.
     Removed(PathBuf, String),
+    /// Claims the DNS names of the stateful containers that are attached without a claim.
+    NameClaims,
+    /// Releases the DNS names that this host's containers no longer have.
+    UnusedNames,
     /// Enqueues the keys of the Compose projects that have hooks.
     HookedProjects,
     /// Checks whether the containers of a Compose project have the links that its hooks request.

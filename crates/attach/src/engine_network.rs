@@ -179,12 +179,16 @@ pub fn add_addresses_and_routes(
         metric: request.metric,
         routes: request.routes.clone(),
         aliases: request.aliases.clone(),
+        stateful: request.stateful.clone(),
         ..record.clone()
     };
     if record_with_routes != record {
         attach::addresses::check_gateways_and_mtu(&record_with_routes)?;
+        let name_claims =
+            crate::name_claims::claim_names(ctx, [(&record_with_routes, Some(&record))])?;
         ctx.registry()?
-            .update_attachment(&record, &record_with_routes)?;
+            .update_attachment(&record, &record_with_routes)
+            .inspect_err(|_| name_claims.roll_back(ctx))?;
         attach::restore_torn_down_attachment(
             ctx,
             &ctx.resolve_target(&request.target, None)?,

@@ -13,7 +13,7 @@
 //! - `inspect` compares a record with the kernel, and `inherited_settings` compares it with its
 //!   network; `dhcp` gets and renews leases
 //! - `access`, `services` and `publish` change a part of the record in place, through
-//!   `record_update`
+//!   `record_update`; `name_claims` keeps the names of containers with volumes on one host
 //! - `link`: names, steps, and the parts that depend on the kind of link
 
 pub mod access;
@@ -31,6 +31,7 @@ pub mod fabric_port;
 mod inherited_settings;
 pub mod inspect;
 pub mod link;
+pub mod name_claims;
 pub mod network_change;
 pub mod publish;
 pub mod record_update;

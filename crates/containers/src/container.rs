@@ -9,13 +9,14 @@
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use bollard::models::{ContainerInspectResponse, MountPoint};
+use bollard::models::ContainerInspectResponse;
 
 use crate::health::healthcheck_status;
 use crate::labels::EngineLabels;
 use crate::network_settings::{self, ContainerEndpoint, parse_dns_server_addresses};
 use crate::ports::{self, DockerPortBinding};
 use crate::runc_init::is_full_container_id;
+use crate::volumes::has_data_volume;
 use netpipe_spec::labels::is_one_off;
 use netpipe_spec::{BackendHealth, ComposeIdentity, Mac};
 
@@ -50,34 +51,13 @@ pub struct Container {
     pub ports: Vec<DockerPortBinding>,
     /// Whether the container has a writable mount that probably holds data.
     pub(super) has_volume: bool,
+    /// The directory in which the engine describes its containers. Available only from its files.
+    pub(super) described_in: Option<PathBuf>,
 }
 
 /// Removes the leading slash that Docker adds to container names.
 pub(super) fn strip_leading_slash(name: &str) -> String {
     name.trim_start_matches('/').to_owned()
-}
-
-/// Returns whether a writable mount at this path probably holds data, rather than configuration or
-/// a socket.
-pub(super) fn mount_path_likely_holds_data(path: &Path) -> bool {
-    let non_data_dirs = [
-        "/etc", "/run", "/var/run", "/var/log", "/tmp", "/dev", "/proc", "/sys",
-    ];
-    // A path with an extension is probably a single file, such as `config.yaml`.
-    path.extension().is_none() && !non_data_dirs.iter().any(|dir| path.starts_with(dir))
-}
-
-/// Returns whether the mount is writable, has a source (unlike a tmpfs), and probably holds data.
-fn is_data_volume(mount: &MountPoint) -> bool {
-    let has_source = mount
-        .source
-        .as_ref()
-        .is_some_and(|source| !source.is_empty());
-    let holds_data = mount
-        .destination
-        .as_ref()
-        .is_some_and(|path| mount_path_likely_holds_data(Path::new(path)));
-    mount.rw == Some(true) && has_source && holds_data
 }
 
 /// Returns whether `path` is where Docker or Podman generates the resolv.conf of container `id`.
@@ -157,7 +137,7 @@ impl From<ContainerInspectResponse> for Container {
             .resolv_conf_path
             .map(PathBuf::from)
             .filter(|path| is_generated_resolv_conf(path, &id));
-        let has_volume = inspected.mounts.iter().flatten().any(is_data_volume);
+        let has_volume = has_data_volume(inspected.mounts.as_deref());
 
         Self {
             hostname: config.hostname,
@@ -172,27 +152,6 @@ impl From<ContainerInspectResponse> for Container {
             ports,
             has_volume,
             ..Self::new(id, &inspected.name.unwrap_or_default(), pid)
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn settings_and_sockets_are_no_data() {
-        for path in ["/var/lib/postgresql/data", "/data", "/runtime"] {
-            assert!(super::mount_path_likely_holds_data(path.as_ref()), "{path}");
-        }
-
-        for path in [
-            "/etc/caddy/Caddyfile",
-            "/var/run/docker.sock",
-            "/app/config.yaml",
-        ] {
-            assert!(
-                !super::mount_path_likely_holds_data(path.as_ref()),
-                "{path}"
-            );
         }
     }
 }

@@ -25,6 +25,7 @@ pub mod ports;
 pub mod run_state;
 pub mod runc_init;
 pub mod starting;
+mod volumes;
 
 pub use container::Container;
 pub use engine::EngineClient;

@@ -20,6 +20,7 @@ use crate::container::{Container, strip_leading_slash};
 use crate::engine::EngineClient;
 use crate::labels::EngineLabels;
 use crate::network_settings::{ContainerEndpoint, parse_endpoints_and_addresses};
+use crate::volumes::has_data_volume;
 use netpipe_base::{ErrorKind, Result, lock_ignoring_poison};
 use netpipe_spec::labels::is_distrusted_from_image;
 use netpipe_sys::signal::Interrupt;
@@ -53,6 +54,9 @@ pub struct ListedContainer {
     /// The container's endpoints in the engine's networks. `addresses` has their IP addresses.
     pub endpoints: Vec<ContainerEndpoint>,
     pub addresses: Vec<IpAddr>,
+    /// Whether the container has a writable mount that probably holds data.
+    #[serde(default)]
+    pub has_volume: bool,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -115,6 +119,7 @@ impl ListedContainer {
             network_mode: host_config.network_mode.unwrap_or_default(),
             endpoints,
             addresses,
+            has_volume: has_data_volume(summary.mounts.as_deref()),
         })
     }
 }

@@ -65,6 +65,8 @@ pub struct NameTable {
     displaced: MultiMap<ContainerHash, InterfaceNameHash>,
     by_name: MultiMap<String, Arc<NameRecord>>,
     by_address: MultiMap<IpAddr, Arc<NameRecord>>,
+    /// The names that a container has at its engine, but that belong to another host.
+    withheld: MultiMap<String, ()>,
     /// The names of netpipe's networks, by the names that this host's engines use for them. Another
     /// host may use the same names for other networks.
     networks_by_engine_name: MultiMap<String, String>,
@@ -141,6 +143,9 @@ impl NameTable {
         }
 
         self.add_or_remove_interface_names(edit, record, host);
+        for name in &record.withheld_names {
+            self.withheld.add_or_remove(edit, name, ());
+        }
         self.services.add_or_remove_backend(edit, record);
         if record.owner.host == host {
             self.add_or_remove_local_client(edit, record);
@@ -158,7 +163,7 @@ impl NameTable {
         // `original_name` is the target's own name as it is spelt. `names` has all the names that
         // it answers to, including aliases.
         let mut original_name = attachment.target_dns_name();
-        let mut names = attachment.dns_names();
+        let mut names = attachment.answered_dns_names();
         // `netpipe attach host` has connected this host itself. Its own containers find it under
         // the names that Docker and Podman use for the host.
         if attachment.is_host_target() && attachment.owner.host == host {
@@ -310,6 +315,17 @@ impl NameTable {
     ) -> impl Iterator<Item = &'t NameRecord> + Clone + use<'t> {
         let records = self.by_name.0.get(name);
         records.into_iter().flatten().map(Arc::as_ref)
+    }
+
+    /// Returns whether an engine would answer the lower-case `name`, which may have a network
+    /// suffix, with a container that must not have it.
+    pub(super) fn is_withheld(&self, name: &str) -> bool {
+        let before_network = name.rsplit_once('.').and_then(|(bare_name, network)| {
+            let is_network = self.networks_by_engine_name.0.contains_key(network);
+            is_network.then_some(bare_name)
+        });
+        let mut candidates = before_network.into_iter().chain([name]);
+        candidates.any(|name| self.withheld.0.contains_key(name))
     }
 
     /// Returns whether a container has the name or alias `name`, which must be in lower case and

@@ -165,7 +165,7 @@ impl NeverForwardedNames {
         {
             return self.has_answered(names, service) || may_be_service_name(names, service);
         }
-        self.has_answered(names, name)
+        self.has_answered(names, name) || names.is_withheld(name)
     }
 
     /// Returns whether `name` may be reserved in any tenant. The server uses this check when it

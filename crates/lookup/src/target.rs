@@ -30,6 +30,7 @@ use netpipe_containers::EngineLabels;
 use netpipe_containers::{Container, EngineClient};
 use netpipe_spec::ComposeIdentity;
 use netpipe_spec::labels::{compose_dns_alias, is_one_off};
+use netpipe_spec::stateful::StatefulContainer;
 use netpipe_spec::{BackendHealth, DnsAlias, NETNS_DIR, Target};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::other_netns;
@@ -58,6 +59,7 @@ pub struct ResolvedTarget {
     pub service: Option<DnsAlias>,
     /// The container's place in a Compose project, if it belongs to one.
     pub compose: Option<Box<ComposeIdentity>>,
+    pub stateful: Option<Box<StatefulContainer>>,
     /// The host name that the user has given the container.
     pub hostname: Option<String>,
     pub labels: EngineLabels,
@@ -126,6 +128,7 @@ impl ResolvedTarget {
             has_networks: false,
             service: None,
             compose: None,
+            stateful: None,
             hostname: None,
             labels: EngineLabels::default(),
             health: None,
@@ -222,6 +225,7 @@ impl ResolvedTarget {
 
         let resolved_target = Self {
             compose: container.compose_identity(),
+            stateful: engine.find_stateful(&container, interrupt)?,
             // A host name that the engine made up from the id is left out.
             hostname: container
                 .hostname

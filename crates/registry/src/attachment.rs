@@ -16,6 +16,7 @@
 //!
 //! `new` builds a record from a request, and `to_link_config` turns a record back into options.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -36,6 +37,7 @@ use crate::service::BackendRecord;
 use crate::stored_format;
 use netpipe_base::{Error, Result};
 use netpipe_spec::access::record_serde;
+use netpipe_spec::stateful::StatefulContainer;
 use netpipe_spec::{
     AttachLinkOptions, AttachRequest, BridgeOrPortFlag, ComposeIdentity, ComposeName, DnsAlias,
     IfName, InboundList, IpoibOptions, LinkKind, LinkMode, LiteralOrHashedMac, Mac, Mtu,
@@ -215,6 +217,12 @@ pub struct AttachmentRecord {
     /// The container's Compose project and service, from its labels.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub compose: Option<Box<ComposeIdentity>>,
+    /// The container, if it has volumes and is no replica.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub stateful: Option<Box<StatefulContainer>>,
+    /// The container's DNS names that do not lead to it, because another host had them first.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty", default)]
+    pub withheld_names: BTreeSet<String>,
     /// The services for which the attachment is a backend, and the backend's health.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub backend: Option<Box<BackendRecord>>,
@@ -409,6 +417,7 @@ impl AttachmentRecord {
             // Announcements are Ethernet frames, which an IPoIB link cannot carry.
             announce: !request.no_announce && kind != LinkKind::Ipoib,
             at_start: request.at_start.clone(),
+            stateful: request.stateful.clone(),
 
             // The following fields are not copied from the request. The caller supplies most of
             // them.
@@ -443,6 +452,7 @@ impl AttachmentRecord {
             labelled_ports: Vec::new(),
             service: None,
             compose: None,
+            withheld_names: BTreeSet::new(),
             listing: None,
             addresses: Vec::new(),
             leasing: DhcpConfigAndLeases::default(),

@@ -128,6 +128,16 @@ impl RecordCache {
         self.is_store_unresponsive() || self.cache.is_disconnected()
     }
 
+    /// Returns whether this host has a claim to a DNS name, or the cache cannot tell yet.
+    pub fn may_have_name_claims(&self) -> bool {
+        let prefix = keys::all_name_claims_prefix();
+        let has_claim = |contents: &CacheContents| {
+            let mut pairs = contents.iter_prefix(&prefix);
+            pairs.any(|(key, _)| keys::parse_name_claim_network(key).is_some())
+        };
+        !self.cache.has_initial_list() || self.read_contents(has_claim)
+    }
+
     /// Calls `read` with the address index. Returns `None` if the index was built for another host,
     /// or has not been filled yet.
     pub fn with_address_index<T>(

@@ -29,6 +29,7 @@
 //! | `attachments/HOST/TARGET/IFNAME` | the interfaces that netpipe has added to containers |
 //! | `users/HOST/LINK/TARGET/IFNAME` | the index of attachments by the host link that they use |
 //! | `peers/HOST/TARGET/IFNAME` | the index of attachments by their veth peer |
+//! | `peers/HOST/:names/NETWORK/NAME` | a host's claims to the DNS names of stateful containers |
 //! | `bridges`, `ports`, `routes`, `tunnels` | a host's own links and routes, under `HOST` |
 //! | `compose`, `docker` | a host's Compose services and Docker networks, under `HOST` |
 //!
@@ -721,6 +722,34 @@ pub fn target_veth_peers_prefix(host: &str, target: &Target) -> Vec<u8> {
 /// `target`.
 pub fn veth_peer_key(host: &str, target: &Target, ifname: &IfName) -> Vec<u8> {
     build_key(["peers", host, &target.to_stored_text(), ifname.as_str()])
+}
+
+// --- Claims to DNS names ---
+
+/// Claims lie in the index of veth peers, because every host of a fabric may write its part of it,
+/// and earlier releases copy, restore and delete that part without reading it. No target starts
+/// with a colon.
+const NAME_CLAIMS_KEY_PART: &str = ":names";
+
+/// Returns a prefix that covers all hosts' claims, and other keys too.
+pub fn all_name_claims_prefix() -> Vec<u8> {
+    all_veth_peers_prefix()
+}
+
+pub fn host_name_claims_prefix(host: &str) -> Vec<u8> {
+    build_key(["peers", host, NAME_CLAIMS_KEY_PART, ""])
+}
+
+pub fn name_claim_key(host: &str, network: &NetworkName, name: &str) -> Vec<u8> {
+    build_key(["peers", host, NAME_CLAIMS_KEY_PART, network.as_str(), name])
+}
+
+pub fn parse_name_claim_network(key: &[u8]) -> Option<NetworkName> {
+    let [_, kind, network, _] = split_key(key, "peers")?;
+    network
+        .parse()
+        .ok()
+        .filter(|_| kind == NAME_CLAIMS_KEY_PART)
 }
 
 #[cfg(test)]

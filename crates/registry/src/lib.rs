@@ -66,6 +66,7 @@ pub mod lease;
 pub mod lifecycle;
 pub mod link_ends;
 mod link_names;
+pub mod name_claim;
 mod networks;
 pub mod nic_link;
 pub mod pool;

@@ -113,5 +113,6 @@ pub use grammar::{
 
 #[cfg(test)]
 mod properties;
+pub mod stateful;
 #[cfg(test)]
 mod tests;

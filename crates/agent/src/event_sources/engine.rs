@@ -125,6 +125,14 @@ fn queue_work_for_event(
         note_docker_api_state(docker, &event);
     }
     queue_service_label_and_hook_checks(socket, &event, inbox);
+    match event {
+        // The user may be about to start the container on another host.
+        EngineEvent::Removed { .. } => inbox.add(WorkKey::UnusedNames, Duration::ZERO),
+        EngineEvent::Started { .. } | EngineEvent::Changed { .. } => {
+            inbox.add(WorkKey::UnusedNames, LABEL_CHECK_DELAY);
+        }
+        _ => {}
+    }
 
     let queue_endpoint_sync = |id: String, hint| {
         inbox.set_container_hint(&id, hint);

@@ -28,6 +28,7 @@ mod dhcp_renewal;
 mod discovery;
 mod docker;
 mod heartbeat;
+mod name_claims;
 mod object_repair;
 mod ports;
 mod reboot_cleanup;
@@ -111,6 +112,7 @@ pub struct CrossRunWorkMemory {
     /// The service addresses that containers announce by label.
     pub services: announced_services::AnnouncedEndpointsByEngine,
     heartbeat: heartbeat::AgentLivenessLease,
+    unused_names: name_claims::UnusedNameTimes,
 }
 
 impl WorkRunner<WorkKey> for Arc<AgentSharedResources> {
@@ -174,6 +176,9 @@ fn describe_work_key(key: &WorkKey) -> WorkSubject {
         WorkKey::Lists(owner) => {
             WorkSubject::new("router", format!("access lists of {}", owner.target))
         }
+        WorkKey::NameClaims | WorkKey::UnusedNames => {
+            WorkSubject::new("store", "names of containers with volumes")
+        }
         WorkKey::UnusedNetworks => WorkSubject::new("store", "unused networks"),
         WorkKey::Ports | WorkKey::UnusedPorts => WorkSubject::new("store", "ports on every host"),
         WorkKey::MirroredNetworks => WorkSubject::new("engine", "Docker's networks"),
@@ -217,6 +222,8 @@ impl AgentSharedResources {
             )),
             WorkKey::Removed(socket, id) => docker::free_removed_container_ips(self, socket, id),
             WorkKey::Cleanup(cleanup) => docker::retry_failed_cleanup(self, cleanup),
+            WorkKey::NameClaims => name_claims::claim_names_of_attached(self),
+            WorkKey::UnusedNames => name_claims::release_unused_names(self),
             WorkKey::HookedProjects => compose_hooks::queue_projects_with_hooks(self),
             WorkKey::Hooks(project) => compose_hooks::apply_project_hooks(self, project),
             WorkKey::Idle(tenant) => object_repair::remove_idle_router(self, tenant),
@@ -333,6 +340,8 @@ impl AgentSharedResources {
             WorkKey::Reboot,
             WorkKey::Discovery,
             WorkKey::HookedProjects,
+            WorkKey::NameClaims,
+            WorkKey::UnusedNames,
             WorkKey::StaleFlows,
         ];
         for key in keys.into_iter().chain(ObjectKind::ALL.map(WorkKey::Kind)) {

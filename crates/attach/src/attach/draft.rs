@@ -587,6 +587,9 @@ fn fill_target_and_origin(
     record.described_in.clone_from(&target.described_in);
     record.service.clone_from(&target.service);
     record.compose.clone_from(&target.compose);
+    if target.stateful.is_some() {
+        record.stateful.clone_from(&target.stateful);
+    }
 
     record.engine_network = ctx.origin.engine_network().cloned();
     record.topology = ctx.origin.topology_name().cloned();

@@ -214,6 +214,7 @@ fn plan_new_attachment(
     let will_be_freed = |_: &AddressRecord| false;
     address::check_attachment_ips_for_dry_run(ctx, &planned.record, networks, will_be_freed)?;
     services::allocate::check_record_services_allocatable(ctx, &planned.record, networks)?;
+    crate::name_claims::check_names_are_free(ctx, &planned.record)?;
 
     // Also show the user's routes that depend on a DHCP lease, which are not among the planned
     // steps.

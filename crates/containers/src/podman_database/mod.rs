@@ -157,7 +157,19 @@ pub(super) fn read_container_labels_and_dns(
     };
 
     let labels = search.resolve_labels(config, &warn_about_container)?;
-    Ok(config_to_container(config, labels))
+    let mut container = config_to_container(config, labels);
+    if container.has_volume {
+        container.described_in = find_containers_dir(&search.roots, id);
+    }
+    Ok(container)
+}
+
+/// Finds the directory `DRIVER-containers` that has the container `id`.
+fn find_containers_dir(roots: &[PathBuf], id: &str) -> Option<PathBuf> {
+    let entries = roots.iter().flat_map(fs::read_dir).flatten().flatten();
+    entries
+        .map(|entry| entry.path())
+        .find(|directory| directory.join(id).join("userdata").is_dir())
 }
 
 /// Builds netpipe's view of a container from Podman's stored configuration and the labels that

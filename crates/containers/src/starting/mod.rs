@@ -28,9 +28,10 @@ use serde::de::DeserializeOwned;
 
 pub use docker::read_labels_of_starting_containers;
 
-use crate::container::{Container, mount_path_likely_holds_data};
+use crate::container::Container;
 use crate::engine_socket;
 use crate::runc_init::is_full_container_id;
+use crate::volumes::mount_likely_holds_data;
 use netpipe_base::{Error, Result, ResultExt, file};
 use netpipe_spec::escape_and_truncate;
 use netpipe_spec::labels::is_netpipe_label;
@@ -138,6 +139,7 @@ impl StartingContainer {
         // The rest comes from the OCI configuration, and is the same for both engines. Each of
         // netpipe's CDI devices shows up there as a `createRuntime` hook.
         starting.container.has_volume = config.mounts.iter().any(OciMount::is_writable_data_volume);
+        starting.container.described_in = Some(starting.containers_dir().to_owned());
         starting.devices = config
             .hooks
             .create_runtime
@@ -311,7 +313,7 @@ impl OciMount {
             .any(|option| option == "ro" || option == "rro");
         is_writable
             && self.source != Path::new("tmpfs")
-            && mount_path_likely_holds_data(&self.destination)
+            && mount_likely_holds_data(&self.source, &self.destination)
     }
 }
 

@@ -235,7 +235,12 @@ impl DnsServer {
         // knows a starting container's names before netpipe's record has them. While a container is
         // starting, therefore, accept Docker's answers in netpipe's subnets too.
         let is_any_container_starting = lookup.state.starting > 0;
-        let include_netpipe_subnets = is_any_container_starting && !name.starts_with("tasks.");
+        let include_netpipe_subnets = is_any_container_starting
+            && !name.starts_with("tasks.")
+            && !lookup
+                .view
+                .name_tables()
+                .any(|names| names.is_withheld(name));
         let subnets = container.read_connected_subnets(include_netpipe_subnets);
         if subnets.is_empty() {
             AnswerOrForwardDecision::Answer(local_answer)

@@ -1,18 +1,8 @@
-//! The check of `netpipe status` for DNS names that lead to more containers than the user may
-//! think.
+//! The check of `netpipe status` for DNS names that do not lead where the user may think.
 //!
-//! A container answers to the name of its Compose service. If the projects `live` and `test` both
-//! have a service `db` in the same network, the application of `test` can end up in the database of
-//! `live`. Similarly, starting one project on two hosts gives two copies of `db`, each with its own
-//! volume, under one name. Either can be intended, as in a blue-green deployment, so these findings
-//! are warnings.
-//!
-//! A load-balanced service is a separate thing from a Compose service. It is a name and an address
-//! in a tenant (an isolated group of networks), and its containers are called backends. Two
-//! projects can share one of those by accident too.
-//!
-//! `collect_name_usage` indexes the names of all containers, and the three checks then read that
-//! index.
+//! Two Compose projects can share a container's name or a load-balanced service, by accident or as
+//! in a blue-green deployment. A container with volumes can run without a name that another host
+//! had first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +10,7 @@ use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::labels::REPLICAS_LABEL;
 use netpipe_spec::{escape_and_truncate, join_with_commas};
 
 const SEPARATE_TENANTS_HINT: &str =
@@ -49,14 +40,6 @@ struct ProjectInNetwork<'r> {
     project: &'r str,
 }
 
-/// The containers that answer to one DNS name in a network.
-#[derive(Default)]
-struct NameHolders<'r> {
-    projects: BTreeSet<&'r str>,
-    /// The hosts on which such a container has a volume.
-    volume_hosts: BTreeSet<&'r str>,
-}
-
 /// An index of the names that the containers of all Compose projects use.
 #[derive(Default)]
 struct NameUsage<'r> {
@@ -64,17 +47,17 @@ struct NameUsage<'r> {
     projects_with_backends: BTreeMap<NameInTenant<'r>, BTreeSet<&'r str>>,
     /// The projects whose containers answer to each DNS name.
     projects_with_dns_name: BTreeMap<NameInTenant<'r>, BTreeSet<&'r str>>,
-    holders_in_network: BTreeMap<NameInNetwork<'r>, NameHolders<'r>>,
+    projects_in_network: BTreeMap<NameInNetwork<'r>, BTreeSet<&'r str>>,
     compose_services: BTreeMap<ProjectInNetwork<'r>, BTreeSet<&'r str>>,
 }
 
 fn find_service_name_clashes(records: &[AttachmentRecord]) -> Vec<Finding> {
     let usage = collect_name_usage(records);
     let mut findings = find_shared_services(&usage);
-    for (&key, holders) in &usage.holders_in_network {
-        findings.extend(check_name_of_several_projects(&usage, key, holders));
-        findings.extend(check_replicas_with_own_volumes(key.name, holders));
+    for (&key, projects) in &usage.projects_in_network {
+        findings.extend(check_name_of_several_projects(&usage, key, projects));
     }
+    findings.extend(records.iter().filter_map(check_withheld_names));
     findings
 }
 
@@ -122,11 +105,10 @@ fn collect_name_usage(records: &[AttachmentRecord]) -> NameUsage<'_> {
         // answer to its name.
         let answers_to_service_name = !backends.contains(&(project, compose_service))
             && record
-                .dns_names()
+                .answered_dns_names()
                 .contains(&compose_service.to_ascii_lowercase());
         if answers_to_service_name {
             usage.add_dns_name(
-                record,
                 tenant,
                 NameInNetwork {
                     network,
@@ -140,14 +122,8 @@ fn collect_name_usage(records: &[AttachmentRecord]) -> NameUsage<'_> {
 }
 
 impl<'r> NameUsage<'r> {
-    /// Notes that the container of `record`, which belongs to `project`, answers to a DNS name.
-    fn add_dns_name(
-        &mut self,
-        record: &'r AttachmentRecord,
-        tenant: &'r str,
-        key: NameInNetwork<'r>,
-        project: &'r str,
-    ) {
+    /// Notes that a container of `project` answers to a DNS name.
+    fn add_dns_name(&mut self, tenant: &'r str, key: NameInNetwork<'r>, project: &'r str) {
         let tenant_key = NameInTenant {
             tenant,
             name: key.name,
@@ -157,15 +133,10 @@ impl<'r> NameUsage<'r> {
             .or_default()
             .insert(project);
 
-        let holders = self.holders_in_network.entry(key).or_default();
-        holders.projects.insert(project);
-        if record
-            .compose
-            .as_ref()
-            .is_some_and(|compose| compose.has_volume)
-        {
-            holders.volume_hosts.insert(&record.owner.host);
-        }
+        self.projects_in_network
+            .entry(key)
+            .or_default()
+            .insert(project);
     }
 }
 
@@ -205,21 +176,20 @@ fn find_shared_services(usage: &NameUsage<'_>) -> Vec<Finding> {
 fn check_name_of_several_projects(
     usage: &NameUsage<'_>,
     key: NameInNetwork<'_>,
-    holders: &NameHolders<'_>,
+    projects: &BTreeSet<&str>,
 ) -> Option<Finding> {
     let NameInNetwork { network, name } = key;
     // Report a name clash only if one of the projects has a second service in the network, which
     // might look the name up. This avoids false alarms on a reverse proxy's network, where many
     // projects have a service `web` that no container looks up.
-    let has_client = holders
-        .projects
+    let has_client = projects
         .iter()
         .any(|&project| usage.compose_services[&ProjectInNetwork { network, project }].len() > 1);
-    if holders.projects.len() <= 1 || !has_client {
+    if projects.len() <= 1 || !has_client {
         return None;
     }
 
-    let owners = quote_all(&holders.projects);
+    let owners = quote_all(projects);
     let detail = format!(
         "`{name}` in network `{network}` resolves to containers of the Compose projects {owners}"
     );
@@ -227,25 +197,20 @@ fn check_name_of_several_projects(
     Some(finding.with_fix(SEPARATE_TENANTS_HINT))
 }
 
-/// Returns a finding if `name` resolves to replicas of one project that run on several hosts, each
-/// with its own volume.
-fn check_replicas_with_own_volumes(name: &str, holders: &NameHolders<'_>) -> Option<Finding> {
-    if holders.projects.len() != 1 || holders.volume_hosts.len() <= 1 {
-        return None;
-    }
-
-    let owners = quote_all(&holders.projects);
+/// Returns a finding if a container runs without a name because its start could not be refused.
+fn check_withheld_names(record: &AttachmentRecord) -> Option<Finding> {
+    let name = record.withheld_names.iter().min_by_key(|name| name.len())?;
+    let [name, container, host] = [name, &record.owner.target.to_string(), &record.owner.host]
+        .map(|text| escape_and_truncate(text));
     let detail = format!(
-        "`{name}` of Compose project {owners} runs on {}, each with its own volume, and its name \
-         resolves to all",
-        quote_all(&holders.volume_hosts)
+        "`{name}` does not lead to container `{container}` on `{host}`, because one with its own \
+         volumes had the name first on another host"
     );
     let fix = format!(
-        "on the host of the unwanted copy, run `docker compose rm -sf {name}`, and pass --no-deps \
-         to `up` and `run`; for intended replicas, add the label netpipe.service={name}, or mount \
-         with :ro"
+        "remove the unwanted one, restart `{container}` if it stays, and pass --no-deps to Compose; \
+         for replicas, add the label {REPLICAS_LABEL}=true"
     );
-    Some(FindingCode::NameShared.finding(name, detail).with_fix(fix))
+    Some(FindingCode::NameShared.finding(&name, detail).with_fix(fix))
 }
 
 #[cfg(test)]
@@ -254,14 +219,15 @@ mod tests {
 
     use super::{AttachmentRecord, find_service_name_clashes};
 
-    /// Builds a record from `HOST NETWORK PROJECT SERVICE [volume] [backend] [job]`.
+    /// Builds a record from `HOST NETWORK PROJECT SERVICE [withheld] [backend] [job]`.
     fn parse_test_attachment(text: &str) -> AttachmentRecord {
         let fields = Vec::from_iter(text.split(' '));
         let mut record: AttachmentRecord = serde_json::from_value(json!({
             "version": 1, "host": fields[0], "target": "c", "ifname": "eth0", "state": "active", "boot_id": "b",
             "netns_cookie": 1, "kind": "bridge", "link": "br0", "mac": "02:00:00:00:00:02", "mtu": 1500,
             "tenant": "acme", "network": fields[1], "service": (!fields.contains(&"job")).then_some(fields[3]),
-            "compose": {"project": fields[2], "service": fields[3], "has_volume": fields.contains(&"volume")},
+            "compose": {"project": fields[2], "service": fields[3]},
+            "withheld_names": Vec::from_iter(fields.contains(&"withheld").then_some(fields[3])),
         }))
         .unwrap();
         if fields.contains(&"backend") {
@@ -290,24 +256,16 @@ mod tests {
                 "h1 a live db|h1 a test db|h1 a test app",
                 Some("`db` in network `a`"),
             ),
-            // One project has a `db` with a volume on each of two hosts.
-            (
-                "h1 a live db volume|h2 a live db volume",
-                Some("runs on `h1`, `h2`"),
-            ),
+            // The second `db` of a project runs without the name.
+            ("h1 a live db|h2 a live db withheld", Some("on `h2`")),
             // The projects are in different networks.
-            ("h1 a live db volume|h2 b test db volume", None),
+            ("h1 a live db|h2 b test db", None),
             // No other container could look the name up.
-            ("h1 a live web volume|h2 a test web volume", None),
+            ("h1 a live web|h2 a test web", None),
             // Replicas without volumes are interchangeable.
             ("h1 a live web|h2 a live web", None),
             // A job does not answer to the name.
-            ("h1 a live db volume|h2 a live db volume job", None),
-            // Backends are intended replicas.
-            (
-                "h1 a live web volume backend|h2 a live web volume backend",
-                None,
-            ),
+            ("h1 a live db|h1 a live app|h2 a test db job", None),
         ] {
             let findings = find_service_name_clashes(&Vec::from_iter(
                 records.split('|').map(parse_test_attachment),

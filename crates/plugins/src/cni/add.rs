@@ -170,8 +170,7 @@ impl AddOperation<'_> {
         };
         // A container's labels can set access lists, services and ports. Each group of labels has
         // its own parse result, so a mistake fails only at the step that uses the group.
-        let (labels, compose_identity) =
-            labels::read_container_labels(self.cni_env, self.config, &warn)?;
+        let (labels, identity) = labels::read_container_labels(self.cni_env, self.config, &warn)?;
         let mut attach_args = self.network_options.build_attach_args(ctx, labels.lists?)?;
 
         let Addressing {
@@ -207,6 +206,7 @@ impl AddOperation<'_> {
             &mut ipam_result,
             netns_state,
         )?;
+        request.stateful = identity.stateful;
         // The configuration may limit the addresses from which netpipe itself allocates.
         if let Some(pool) = address_plan.pool {
             restrict_request_to_pool(&mut request, pool);
@@ -222,7 +222,7 @@ impl AddOperation<'_> {
             },
         )?;
         drop(nat_lock);
-        save_compose_identity(ctx, &mut record, compose_identity);
+        save_compose_identity(ctx, &mut record, identity.compose);
         Ok(Connection {
             record,
             ipam_result,

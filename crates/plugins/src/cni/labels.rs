@@ -26,6 +26,7 @@ use netpipe_spec::labels::{
     AttachEntryPointKind, IN_LABEL, OUT_LABEL, PUBLISH_LABEL, SERVICE_LABEL,
     remove_unsupported_and_warn,
 };
+use netpipe_spec::stateful::{StatefulContainer, declares_replicas};
 use netpipe_spec::{AccessLists, ComposeIdentity, ContainerLabels};
 
 /// A label in the format of CNI's conventions for `args.cni.labels`.
@@ -38,15 +39,21 @@ struct Label {
 
 type LabelMap = BTreeMap<String, String>;
 
+pub(super) struct CniContainerIdentity {
+    pub compose: Option<Box<ComposeIdentity>>,
+    /// Only Podman's volumes are known, because CNI does not describe a container's mounts.
+    pub stateful: Option<Box<StatefulContainer>>,
+}
+
 /// Merges the container's labels from all sources. For each label, the first source that has it
 /// wins.
 ///
-/// Also returns the container's Compose project and service, or `None` if the labels name none.
+/// Also returns what identifies the container.
 pub(super) fn read_container_labels(
     cni_env: &CniEnvParameters,
     config: &CniConfig,
     warn: &dyn Fn(&str),
-) -> Result<(ContainerLabels, Option<Box<ComposeIdentity>>)> {
+) -> Result<(ContainerLabels, CniContainerIdentity)> {
     // If the runtime is not Podman, `podman_container` is a placeholder without an ID or labels.
     let podman_container = find_container_if_podman_calls(&cni_env.container, warn)
         .transpose()?
@@ -69,7 +76,7 @@ pub(super) fn read_container_labels(
     // Take the Compose project and service from the Podman container, or else from the merged
     // labels.
     let has_volume = false;
-    let identity = podman_container
+    let compose = podman_container
         .compose_identity()
         .or_else(|| ComposeIdentity::parse(&labels, has_volume).map(Box::new));
     // Services and ports come from the merged labels, but the access lists were merged separately.
@@ -77,7 +84,10 @@ pub(super) fn read_container_labels(
         lists,
         ..ContainerLabels::parse(&labels)
     };
-    Ok((parsed_labels, identity))
+    let stateful = podman_container
+        .to_stateful()
+        .filter(|_| !declares_replicas(&labels));
+    Ok((parsed_labels, CniContainerIdentity { compose, stateful }))
 }
 
 /// Returns the labels from each place where runtimes put them, highest precedence first.
@@ -154,7 +164,7 @@ pub(super) fn reject_access_lists_in_ipam_mode(
     // A list can come from the container's labels, or from the configuration keys `in` and `out`.
     let keys = config.top_level_options();
     let ignore_warning = |_: &str| ();
-    let (labels, _compose_identity) = read_container_labels(cni_env, config, &ignore_warning)?;
+    let (labels, _identity) = read_container_labels(cni_env, config, &ignore_warning)?;
 
     // Lists that may be inherited from the container's image do not count.
     let container_lists = labels.lists?.without_image_lists();

@@ -350,7 +350,7 @@ impl CniPlugin<'_> {
         // STATUS is not about any one container, so warnings about a container's labels are
         // dropped.
         let ignore_warning = |_: &str| ();
-        let (container_labels, _compose_identity) =
+        let (container_labels, _identity) =
             labels::read_container_labels(self.cni_env, self.config, &ignore_warning)?;
         let args = network_options.build_attach_args(ctx, container_labels.lists?)?;
         let (link_request, _network_name, network_spec) =

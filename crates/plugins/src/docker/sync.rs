@@ -25,7 +25,7 @@ use netpipe_attach::engine_network::{
     self, name_taken_by_container_error, owner_mark_step_after_rename,
     rekey_record_and_update_link_mark,
 };
-use netpipe_attach::inspect;
+use netpipe_attach::{inspect, name_claims};
 use netpipe_base::{Result, lock_ignoring_poison};
 use netpipe_containers::Container;
 use netpipe_containers::ListedContainer;
@@ -312,10 +312,14 @@ fn sync_endpoint_record_from_container(
     }
 
     let record = &access::apply_access_lists_after_start(ctx, record, container)?;
-    let record_with_details = with_container_details(record, container, endpoint);
+    let mut record_with_details = with_container_details(record, container, endpoint);
+    record_with_details.stateful = ctx
+        .connect_engine()?
+        .find_stateful(container, &ctx.interrupt)?;
     let is_move_recorded = !record.awaits_engine_move() && record.owner.target == *target;
     // The record already has the right name, and lacked only the details.
     if is_move_recorded {
+        name_claims::claim_or_withhold_names(ctx, &mut record_with_details, record)?;
         registry.update_attachment(record, &record_with_details)?;
         converge(ctx, ConvergeScope::Renamed(record, &record_with_details))?;
         return Ok(None);
@@ -334,6 +338,9 @@ fn sync_endpoint_record_from_container(
     };
     moved_record.dns = record_with_details.dns;
     moved_record.compose = record_with_details.compose;
+    moved_record.stateful = record_with_details.stateful;
+    // `Join` has not seen these names before Docker 28, or if the container was renamed.
+    name_claims::claim_or_withhold_names(ctx, &mut moved_record, record)?;
 
     store_under_container_name(
         ctx,

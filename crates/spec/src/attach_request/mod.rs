@@ -48,6 +48,8 @@ pub struct AttachRequest {
     pub pid_names: bool,
     /// Whether the request comes from a command line in the syntax of the older tool `pipework`.
     pub is_from_pipework: bool,
+    /// The container if it is stateful, for a plugin whose target is only a namespace.
+    pub stateful: Option<Box<crate::stateful::StatefulContainer>>,
     /// The bridge and port flags that the attachment needs on its Linux bridge.
     pub bridge_flags: Vec<BridgeOrPortFlag>,
     /// The other end of the veth pair, if the link connects two targets directly.
@@ -111,6 +113,7 @@ impl AttachRequest {
             config: AttachLinkOptions::default(),
             pid_names: false,
             is_from_pipework: false,
+            stateful: None,
             bridge_flags: Vec::new(),
             peer: None,
             engine_sets_routes: false,

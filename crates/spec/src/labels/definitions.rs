@@ -21,6 +21,7 @@ pub const ADDRESS_LABEL: &str = "netpipe.address";
 pub const OPTIONAL_LABEL: &str = "netpipe.optional";
 pub const DNS_LABEL: &str = "netpipe.dns";
 pub const DISCOVERY_LABEL: &str = "netpipe.discovery";
+pub const REPLICAS_LABEL: &str = "netpipe.replicas";
 pub const COMPOSE_PROJECT_LABEL: &str = "com.docker.compose.project";
 pub const COMPOSE_SERVICE_LABEL: &str = "com.docker.compose.service";
 /// The label that Compose sets to `True` on a container of `docker compose run`.
@@ -99,13 +100,14 @@ const ALL_ENTRY_POINTS: &[AttachEntryPointKind] = &[DockerNetwork, Device, Podma
 const ENGINE_ENTRY_POINTS: &[AttachEntryPointKind] = &[DockerNetwork, Device, Podman, Cni];
 
 #[rustfmt::skip]
-const LABEL_DEFINITIONS: [(&str, LabelValueKind, ImageLabelPolicy, &[AttachEntryPointKind]); 13] = [
+const LABEL_DEFINITIONS: [(&str, LabelValueKind, ImageLabelPolicy, &[AttachEntryPointKind]); 14] = [
     (ATTACH_LABEL,          LabelValueKind::Links,      ImageLabelPolicy::Ignored, &[Device]),
     (ADDRESS_LABEL,         LabelValueKind::Addresses,  ImageLabelPolicy::Ignored, &[Device]),
     (PUBLISH_LABEL,         LabelValueKind::Ports,      ImageLabelPolicy::Ignored, ENGINE_ENTRY_POINTS),
     (OPTIONAL_LABEL,        LabelValueKind::Switch,     ImageLabelPolicy::Ignored, &[Device]),
     (DNS_LABEL,             LabelValueKind::Switch,     ImageLabelPolicy::Ignored, &[DockerNetwork, Device, Attach]),
     (DISCOVERY_LABEL,       LabelValueKind::Switch,     ImageLabelPolicy::Ignored, &[DockerNetwork, Device, Podman, Attach]),
+    (REPLICAS_LABEL,        LabelValueKind::Switch,     ImageLabelPolicy::Ignored, ALL_ENTRY_POINTS),
     (SERVICE_LABEL,         LabelValueKind::Services,   ImageLabelPolicy::Ignored, ENGINE_ENTRY_POINTS),
     (IN_LABEL,              LabelValueKind::AccessList, ImageLabelPolicy::Narrows, ALL_ENTRY_POINTS),
     (OUT_LABEL,             LabelValueKind::AccessList, ImageLabelPolicy::Narrows, ALL_ENTRY_POINTS),

@@ -137,6 +137,9 @@ pub(super) fn recreate_link(
     let mut old_link_ips = Vec::new();
     if is_same_netns {
         old_link_ips = remove_link_from_snapshot(open_target, record)?;
+    } else {
+        // A container asks for all its names again at each start.
+        pending.withheld_names.clear();
     }
     check_addresses_of_new_link(
         ctx,
@@ -370,6 +373,7 @@ fn copy_container_identities(pending: &mut AttachmentRecord, open_target: &OpenT
     pending.service.clone_from(&target.service);
     if target.container.is_some() {
         pending.compose.clone_from(&target.compose);
+        pending.stateful.clone_from(&target.stateful);
     }
 
     if let (Some(peer), Some(open_peer)) = (&mut pending.peer, &open_target.peer) {

@@ -1,0 +1,112 @@
+//! Claims the names of containers that are attached already, as after an upgrade or a move into a
+//! shared store, and settles names that two hosts have.
+
+use std::path::PathBuf;
+
+use super::claim_or_withhold_names;
+use super::engine_view::{EngineWithContainers, list_containers_by_engine};
+use netpipe_base::Result;
+use netpipe_containers::ListedContainer;
+use netpipe_context::Context;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::stateful::StatefulContainer;
+
+/// Claims or withholds the names of all stateful containers of this host. `sockets` are the engines
+/// that may be asked about volumes, which the records of earlier releases lack.
+pub fn claim_names_of_attached_containers(ctx: &Context, sockets: &[PathBuf]) -> Result<()> {
+    let registry = ctx.registry()?;
+    let mut records = registry.attachments()?.records;
+    records.retain(|record| {
+        record.short_container_id().is_some()
+            && !record.is_unfinished()
+            && !record.awaits_engine_move()
+    });
+    if records.is_empty() && registry.networks()?.is_empty() {
+        return Ok(());
+    }
+
+    let mut engines = list_containers_by_engine(ctx, sockets)?;
+    for record in records {
+        let mut claimed = record.clone();
+        if claimed.stateful.is_none() {
+            claimed.stateful = find_stateful(ctx, &mut engines, &record)?;
+        }
+        if claimed.stateful.is_none() {
+            continue;
+        }
+
+        let _lock = ctx.lock_target(&record.owner.target)?;
+        if registry.attachment(&record.owner)?.as_ref() != Some(&record) {
+            continue;
+        }
+        claim_or_withhold_names(ctx, &mut claimed, &record)?;
+        if claimed != record {
+            registry.update_attachment(&record, &claimed)?;
+        }
+    }
+
+    for EngineWithContainers { client, containers } in &mut engines {
+        for stopped in containers.iter().filter(|listed| listed.state == "exited") {
+            if let Some(stateful) = client.find_stateful(&stopped.to_container(), &ctx.interrupt)? {
+                claim_service_of_stopped(ctx, stopped, &stateful)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Claims the Compose service of a container that was stopped before its host made claims. Its
+/// links in the engine's networks have no records then.
+fn claim_service_of_stopped(
+    ctx: &Context,
+    stopped: &ListedContainer,
+    stateful: &StatefulContainer,
+) -> Result<()> {
+    let Some((_, service)) = &stateful.compose else {
+        return Ok(());
+    };
+    let name = service.as_str().to_ascii_lowercase();
+    let registry = ctx.registry()?;
+
+    for endpoint in &stopped.endpoints {
+        let Ok(network) = endpoint.network.parse() else {
+            continue;
+        };
+        if registry.network_record(&network)?.is_none() {
+            continue;
+        }
+        let claims = registry.list_name_claims(&network)?;
+        if claims.iter().any(|claim| claim.name == name) {
+            continue;
+        }
+
+        let members = registry.list_members_on_all_hosts(&network)?;
+        if !members
+            .iter()
+            .any(|member| member.dns_names().contains(&name))
+        {
+            registry.edit_name_claims(&network, std::slice::from_ref(&name), |containers| {
+                if containers.is_empty() {
+                    containers.push(stateful.clone());
+                }
+            })?;
+        }
+    }
+    Ok(())
+}
+
+fn find_stateful(
+    ctx: &Context,
+    engines: &mut [EngineWithContainers],
+    record: &AttachmentRecord,
+) -> Result<Option<Box<StatefulContainer>>> {
+    let Some(id) = record.short_container_id() else {
+        return Ok(None);
+    };
+    for EngineWithContainers { client, containers } in engines {
+        if let Some(listed) = containers.iter().find(|listed| listed.id.starts_with(id)) {
+            return client.find_stateful(&listed.to_container(), &ctx.interrupt);
+        }
+    }
+    Ok(None)
+}

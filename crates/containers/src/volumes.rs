@@ -1,0 +1,120 @@
+//! Decides from a container's mounts and labels whether it has data of its own.
+
+use std::path::Path;
+
+use bollard::models::MountPoint;
+
+use crate::{Container, EngineClient, EngineLabels, ListedContainer};
+use netpipe_base::Result;
+use netpipe_spec::stateful::{StatefulContainer, declares_replicas, replaceable_compose_service};
+use netpipe_sys::signal::Interrupt;
+
+/// The directories for sockets, logs and scratch files.
+const NON_DATA_DIRS: [&str; 7] = [
+    "/run", "/var/run", "/var/log", "/tmp", "/dev", "/proc", "/sys",
+];
+
+const DATA_EXTENSIONS: [&str; 5] = ["db", "sqlite", "sqlite3", "rdb", "aof"];
+
+/// Returns whether a writable mount probably holds data, rather than settings or a socket.
+pub(super) fn mount_likely_holds_data(source: &Path, destination: &Path) -> bool {
+    if NON_DATA_DIRS.iter().any(|dir| destination.starts_with(dir)) {
+        return false;
+    }
+
+    // Both engines keep a volume in `NAME/_data`, and Podman's database gives it no source.
+    let is_engine_volume = source.ends_with("_data") || source.as_os_str().is_empty();
+    let is_settings_file = destination.extension().is_some_and(|extension| {
+        let extension = extension.to_string_lossy();
+        let is_version = extension.starts_with(|c: char| c.is_ascii_digit());
+        !is_version && !DATA_EXTENSIONS.contains(&&*extension)
+    });
+    is_engine_volume || !(is_settings_file || destination.starts_with("/etc"))
+}
+
+/// Returns whether one of the mounts is writable, is no tmpfs, and probably holds data.
+pub(super) fn has_data_volume(mounts: Option<&[MountPoint]>) -> bool {
+    mounts.into_iter().flatten().any(|mount| {
+        let source = mount.source.as_deref().unwrap_or_default();
+        let is_named = mount.name.as_ref().is_some_and(|name| !name.is_empty());
+        let destination = mount.destination.as_deref().unwrap_or_default();
+        mount.rw == Some(true)
+            && (is_named || !source.is_empty())
+            && mount_likely_holds_data(source.as_ref(), destination.as_ref())
+    })
+}
+
+impl Container {
+    /// Describes the container if it is stateful. Its labels must not include its image's.
+    pub fn to_stateful(&self) -> Option<Box<StatefulContainer>> {
+        let is_stateful = self.has_volume && !declares_replicas(&self.labels);
+        is_stateful.then(|| {
+            Box::new(StatefulContainer {
+                id: self.id.clone(),
+                name: self.name.clone(),
+                compose: replaceable_compose_service(&self.labels),
+                engine: None,
+                described_in: self.described_in.clone(),
+            })
+        })
+    }
+}
+
+impl ListedContainer {
+    pub fn to_container(&self) -> Container {
+        Container {
+            labels: self.labels.clone(),
+            has_volume: self.has_volume,
+            ..Container::new(self.id.clone(), &self.name, 0)
+        }
+    }
+}
+
+impl EngineClient {
+    /// Describes one of this engine's containers if it is stateful. An image cannot declare its
+    /// containers replicas.
+    pub fn find_stateful(
+        &mut self,
+        container: &Container,
+        interrupt: &Interrupt,
+    ) -> Result<Option<Box<StatefulContainer>>> {
+        if !container.has_volume {
+            return Ok(None);
+        }
+
+        let mut labels = EngineLabels::clone(&container.labels);
+        if declares_replicas(&labels) {
+            self.remove_image_labels(&mut labels, interrupt)?;
+        }
+        let mut stateful = container.with_labels(labels).to_stateful();
+        if let Some(stateful) = &mut stateful {
+            stateful.engine = Some(self.socket_path_on_host());
+        }
+        Ok(stateful)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn settings_and_sockets_are_no_data() {
+        let volume = "/var/lib/docker/volumes/data/_data";
+        for (source, destination, holds_data) in [
+            ("/srv/db", "/var/lib/postgresql/data", true),
+            ("/srv/db", "/var/lib/postgresql/9.6", true),
+            ("/srv/db", "/runtime", true),
+            ("/srv/app.sqlite", "/app/app.sqlite", true),
+            (volume, "/etc/pihole", true),
+            (volume, "/home/git/repo.git", true),
+            ("", "/etc/pihole", true),
+            (volume, "/run/postgresql", false),
+            ("/srv/Caddyfile", "/etc/caddy/Caddyfile", false),
+            ("/var/lib/docker/containers/4f/hosts", "/etc/hosts", false),
+            ("/run/docker.sock", "/var/run/docker.sock", false),
+            ("/srv/config.yaml", "/app/config.yaml", false),
+        ] {
+            let verdict = super::mount_likely_holds_data(source.as_ref(), destination.as_ref());
+            assert_eq!(verdict, holds_data, "{source} at {destination}");
+        }
+    }
+}

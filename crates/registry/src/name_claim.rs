@@ -1,0 +1,181 @@
+//! Stores which host has each DNS name of a stateful container.
+//!
+//! Each host writes only its own claims. Among the claims to one name, the one that the store
+//! created first counts, so hosts that claim a name at the same moment agree on the winner.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::record::{AttachmentId, AttachmentRecord, RECORD_VERSION, decode, encode};
+use crate::{MAX_CAS_ATTEMPTS, Registry, concurrent_change_error, keys};
+use netpipe_base::Result;
+use netpipe_spec::NetworkName;
+use netpipe_spec::stateful::StatefulContainer;
+use netpipe_store::state::MAX_TXN_OPS;
+use netpipe_store::{Compare, Op, Revision, Txn};
+
+/// A host's claim to a DNS name in a network.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NameClaimRecord {
+    pub version: u32,
+    pub host: String,
+    pub network: NetworkName,
+    pub name: String,
+    /// The host's containers that have the name. The claim ends with the last one.
+    pub containers: Vec<StatefulContainer>,
+}
+
+impl AttachmentRecord {
+    /// Returns the names that DNS resolves to this attachment.
+    pub fn answered_dns_names(&self) -> BTreeSet<String> {
+        let mut names = self.dns_names();
+        names.retain(|name| !self.withheld_names.contains(name));
+        names
+    }
+
+    /// Returns the names for which this attachment's host needs a claim.
+    pub fn names_to_claim(&self) -> BTreeSet<String> {
+        if self.backend.is_some() {
+            return BTreeSet::new();
+        }
+        let Some(container) = &self.stateful else {
+            return BTreeSet::new();
+        };
+
+        let mut names = self.answered_dns_names();
+        names.retain(|name| {
+            Some(name.as_str()) != self.short_container_id() || !container.id.starts_with(name)
+        });
+        names
+    }
+
+    /// Returns whether the container has volumes for which its host makes no claim, as with
+    /// release 0.6.0.
+    pub fn has_unclaimed_volumes(&self) -> bool {
+        let has_volume = self.compose.iter().any(|compose| compose.has_volume);
+        has_volume && self.stateful.is_none() && self.backend.is_none()
+    }
+}
+
+impl Registry<'_> {
+    /// Returns the claims of all hosts in `network`, the earliest first.
+    pub fn list_name_claims(&self, network: &NetworkName) -> Result<Vec<NameClaimRecord>> {
+        let mut pairs = self.kv.get_prefix(&keys::all_name_claims_prefix())?;
+        pairs.retain(|pair| keys::parse_name_claim_network(&pair.key).as_ref() == Some(network));
+        pairs.sort_by_key(|pair| pair.create_revision);
+        pairs
+            .iter()
+            .map(|pair| decode(&pair.key, &pair.value))
+            .collect()
+    }
+
+    /// Returns this host's readable claims.
+    pub fn list_own_name_claims(&self) -> Result<Vec<NameClaimRecord>> {
+        let pairs = self
+            .kv
+            .get_prefix(&keys::host_name_claims_prefix(self.host))?;
+        Ok(pairs
+            .iter()
+            .filter_map(|pair| decode(&pair.key, &pair.value).ok())
+            .collect())
+    }
+
+    /// Edits the containers of this host's claims to `names`, and creates or deletes the claims as
+    /// needed. New claims share one transaction, so that two hosts cannot each win some of them.
+    pub fn edit_name_claims(
+        &self,
+        network: &NetworkName,
+        names: &[String],
+        edit: impl Fn(&mut Vec<StatefulContainer>),
+    ) -> Result<()> {
+        names
+            .chunks(MAX_TXN_OPS / 2)
+            .try_for_each(|batch| self.edit_name_claim_batch(network, batch, &edit))
+    }
+
+    fn edit_name_claim_batch(
+        &self,
+        network: &NetworkName,
+        names: &[String],
+        edit: &impl Fn(&mut Vec<StatefulContainer>),
+    ) -> Result<()> {
+        for _ in 0..MAX_CAS_ATTEMPTS {
+            let mut txn = Txn::default();
+            for name in names {
+                let key = keys::name_claim_key(self.host, network, name);
+                let stored = self.kv.get(&key)?;
+                let before = match &stored {
+                    Some(pair) => decode::<NameClaimRecord>(&key, &pair.value)?.containers,
+                    None => Vec::new(),
+                };
+                let mut containers = before.clone();
+                edit(&mut containers);
+                if containers == before {
+                    continue;
+                }
+
+                txn.compares.push(match stored {
+                    Some(pair) => Compare::value_equals(key.clone(), pair.value),
+                    None => Compare::key_missing(key.clone()),
+                });
+                let claim = NameClaimRecord {
+                    version: RECORD_VERSION,
+                    host: self.host.into(),
+                    network: network.clone(),
+                    name: name.clone(),
+                    containers,
+                };
+                txn.success.push(if claim.containers.is_empty() {
+                    Op::delete(key)
+                } else {
+                    Op::put(key, encode(&claim)?)
+                });
+            }
+
+            if txn.success.is_empty() || self.kv.txn(&txn)?.succeeded {
+                return Ok(());
+            }
+        }
+        Err(concurrent_change_error())
+    }
+
+    /// Returns the store's revision at which an attachment was recorded.
+    pub fn attachment_create_revision(&self, id: &AttachmentId) -> Result<Option<Revision>> {
+        let pair = self.kv.get(&keys::attachment_key(id))?;
+        Ok(pair.map(|pair| pair.create_revision))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use netpipe_store::LocalKv;
+
+    #[test]
+    fn the_earliest_claim_stays_first_until_its_last_container_is_gone() {
+        let dir = tempfile::tempdir().unwrap();
+        let kv = LocalKv::open(dir.path()).unwrap();
+        let shop: NetworkName = "shop".parse().unwrap();
+        let set = |host: &str, network: &NetworkName, ids: &[&str]| {
+            let parse = |id| serde_json::from_value(serde_json::json!({"id": id, "name": "db"}));
+            let edit = |containers: &mut Vec<_>| {
+                *containers = ids.iter().map(|id| parse(id).unwrap()).collect();
+            };
+            let registry = Registry::new(&kv, host);
+            registry
+                .edit_name_claims(network, &["db".into()], edit)
+                .unwrap();
+            let claims = registry.list_name_claims(&shop).unwrap();
+            Vec::from_iter(claims.into_iter().map(|claim| claim.host)).join(" ")
+        };
+
+        assert_eq!(set("h3", &"blog".parse().unwrap(), &["a"]), "");
+        assert_eq!(set("h2", &shop, &["b"]), "h2");
+        assert_eq!(set("h1", &shop, &["c"]), "h2 h1");
+        assert_eq!(set("h2", &shop, &["b", "d"]), "h2 h1");
+        assert_eq!(set("h2", &shop, &[]), "h1");
+        // Release 0.6.0 reads the same prefix in this way.
+        assert_eq!(Registry::new(&kv, "h1").list_veth_owners().unwrap(), []);
+    }
+}
