@@ -103,9 +103,27 @@ pub struct TargetStepsAndReservations<'a, 'p> {
 pub fn reserve_apply_and_commit(
     ctx: &Context,
     targets: Vec<TargetStepsAndReservations<'_, '_>>,
-    mut bridge_locks: Vec<FileLock>,
+    bridge_locks: Vec<FileLock>,
 ) -> Result<ReservationOutcome<PerTargetResults<AttachmentRecord>>> {
     ctx.interrupt.fail_if_interrupted()?;
+    let reservations = targets.iter().flat_map(|target| &target.reservations);
+    let records = reservations.map(|reservation| (reservation.pending, reservation.previous));
+    let name_claims = crate::name_claims::claim_names(ctx, records)?;
+
+    let outcome = reserve_and_run_steps(ctx, targets, bridge_locks);
+    let attached = match &outcome {
+        Ok(ReservationOutcome::Reserved(results)) => results.targets.as_slice(),
+        _ => &[],
+    };
+    name_claims.keep_only(ctx, attached.iter().flatten().flatten());
+    outcome
+}
+
+fn reserve_and_run_steps(
+    ctx: &Context,
+    targets: Vec<TargetStepsAndReservations<'_, '_>>,
+    mut bridge_locks: Vec<FileLock>,
+) -> Result<ReservationOutcome<PerTargetResults<AttachmentRecord>>> {
     if let ReservationOutcome::AddressInUse(conflict) =
         reserve_pending_records_and_ips(ctx, &targets)?
     {

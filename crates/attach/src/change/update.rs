@@ -108,7 +108,9 @@ pub fn update_attachment(
 
     // Create the missing services, and remove them again if the update fails.
     ctx.interrupt.fail_if_interrupted()?;
-    let created_services = services::allocate::ensure_backend_services(ctx, &mut after)?;
+    let name_claims = crate::name_claims::claim_names(ctx, [(&after, Some(before))])?;
+    let created_services = services::allocate::ensure_backend_services(ctx, &mut after)
+        .inspect_err(|_| name_claims.roll_back(ctx))?;
     let pending = AttachmentRecord {
         replaces: Some(Box::new(before.clone())),
         ..after
@@ -116,6 +118,7 @@ pub fn update_attachment(
     let result = reserve_and_apply_update(ctx, resolved_target, prepared, before, &pending);
     if !matches!(result, Ok(ReservationOutcome::Reserved(_))) {
         created_services.remove_if_unused(ctx);
+        name_claims.roll_back(ctx);
     }
     result
 }

@@ -100,6 +100,10 @@ pub(super) fn apply_acls_and_dns_names_at_join(
         lists = lists.reject_misleading()?;
     }
 
+    netpipe_attach::name_claims::claim_names_at_join(ctx, record, &starting, || {
+        join.collect_dns_names(&starting)
+    })?;
+
     // If there is nothing to enforce, the DNS names can wait for Docker's event about the
     // container's start. But a Docker daemon that is itself still starting reports no container
     // until all have started, so the names are then recorded here.

@@ -378,6 +378,7 @@ fn create_link(
     }
 
     let mut attach_request = attach::build_request(ctx, target, args)?;
+    attach_request.stateful = container.to_stateful();
     // Limit netpipe's allocation to the Podman network's ranges, without its gateways.
     attach_request.ranges = podman_network.lease_ranges();
     attach_request.exclude = podman_network.gateway_exclusions();
