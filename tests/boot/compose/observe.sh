@@ -247,8 +247,8 @@ habits() {
   same 'a project starts right after a prune' app-of-test asks test proxy app
   wait
   if [[ $h1 != "$h2" ]]; then
-    compose "$h2" -p test up -d app
-    eventually "$h1" sh -c 'netpipe status | grep "^warning: .db. of Compose project .test."'
+    # Compose would start a second database there.
+    { compose_says "$h2" -p test up -d app 2>&1 || true; } | grep 'already in use.*own volumes' >&2
   fi
   for host in "${hosts[@]}"; do compose "$host" -p test down; done
   compose "$h1" -p live down

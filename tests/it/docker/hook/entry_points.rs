@@ -19,7 +19,7 @@ $netpipe netns add db
 $netpipe attach netns:db net:shop 10.1.0.50/24 --in '80 from app'
 $netpipe exec netns:db -- busybox httpd -f -h /etc >/dev/null 2>&1 &
 declare -A value=([attach]='br9 10.9.0.5/24' [address]=10.1.0.9/24 [publish]=8080:80 [optional]=true [dns]=false
-  [discovery]=true [service]=orders [in]='81 from db' [out]=192.0.2.7:443)
+  [discovery]=true [replicas]=true [service]=orders [in]='81 from db' [out]=192.0.2.7:443)
 works() {
   local given=("netpipe.$1=${value[$1]-}")
   case $1 in
@@ -31,6 +31,7 @@ works() {
   attach | address) inside ip address | grep "${value[$1]#* }" ;;
   publish | service | in | out) shows "${value[$1]}" ;;
   optional) docker exec web true ;;
+  replicas) inside true ;; # tests/guards/names.sh has the second host that shows its effect
   dns) if docker exec web timeout 1 nslookup -type=a db.shop. | grep 10.1.0.50; then false; fi ;;
   discovery) eventually 'inside wget -qO- 127.0.0.11:2375/_ping' ;;
   compose) inside nc -w 20 10.1.0.50 80 -e true; if $netpipe dns | grep -w ^app; then false; fi ;;
