@@ -91,6 +91,12 @@ scene_tests! { engines = "tests/guards/engines.sh" needs "nftables":
     a_tenant_reaches_no_network_of_a_podman_without_rules with PODMAN,
 }
 
+scene_tests! { names = "tests/guards/names.sh" needs "nftables" "vxlan":
+    a_second_up_does_not_split_a_database,
+    no_entry_point_splits_a_name with PODMAN,
+    a_name_that_is_split_already_keeps_leading_to_the_first,
+}
+
 scene_tests! { guards = "tests/guards/cases.sh" needs "nftables" "vxlan":
     a_tenant_reaches_no_network_of_a_docker_without_rules,
     an_empty_bridge_of_docker_is_closed_and_the_users_own_is_open,

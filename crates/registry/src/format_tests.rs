@@ -41,6 +41,8 @@ fn an_attachment() {
         "own_addresses":["10.0.0.5"],"own_subnets":true,"own_gateways":["10.0.0.1"],"own_routes":true,
         "own_port_security":true},
         "compose":{"project":"shop","service":"app","job_of":["app"],"has_volume":true},
+        "stateful":{"id":"c0ffee","name":"web","compose":["shop","app"],"engine":"/run/docker.sock",
+        "described_in":"/var/lib/docker/containers"},"withheld_names":["app"],
         "addresses":["10.0.0.5/24"],"reserved":["10.0.0.5"],
         "adding":["10.0.0.5/24"],
         "leasing":{"asks":["dhcp","dhcp6","slaac"],"adding":["dhcp"],"told":{"hostname":"web"},
@@ -60,6 +62,14 @@ fn an_attachment() {
         "multipath":false,"tos":16,"source_prefix":8,"kept":[[8,"0800"]]}],
         "sysctls":["net/ipv4/ip_forward=0"]},"topology":"shop","pipework_for":"c0ffee",
         "labels_unknown":true}"#,
+    );
+}
+
+#[test]
+fn a_claim_to_a_name() {
+    assert_json_round_trip::<crate::name_claim::NameClaimRecord>(
+        r#"{"version":1,"host":"h1","network":"shop","name":"db",
+        "containers":[{"id":"c0ffee","name":"shop-db-1"}]}"#,
     );
 }
 
