@@ -53,12 +53,14 @@ fn the_words_for_outside_clients_and_destinations_tell_them_apart() {
     scene.add_network("shop", &[]);
     scene.add_network("blog", &["--tenant", "other"]);
     scene.attach("guest", "blog", &[]);
+    let subnets = "198.51.100.0/24 2001:db8:7::/64";
     let one = "203.0.113.1:80 [2001:db8:ff::1]:80";
     for (name, port, inbound, outbound) in [
         ("a", 8001, "80 80/udp from lan", "lan"),
         ("b", 8002, "internet", "internet"),
         ("c", 8003, "host", "none"),
         ("d", 8004, "203.0.113.1 2001:db8:ff::1, a", one),
+        ("e", 8005, subnets, subnets),
     ] {
         let [tcp, udp] = ["tcp", "udp"].map(|protocol| format!("{port}:80/{protocol}"));
         let options = ["--in", inbound, "--out", outbound, "-p", &tcp, "-p", &udp];
@@ -73,6 +75,8 @@ fn the_words_for_outside_clients_and_destinations_tell_them_apart() {
          b a:80 no \n a b:80 no \n a c:80 no \n a d:80 yes    # members are neither `lan` nor `internet`
          a lan:80 yes \n a world:80 no
          b lan:80 no \n b lan:ping no \n b world:80 yes \n b world:ping yes \n b host:8002 no
+         near host:8001 no \n near host:8002 yes \n near host:8005 yes    # a public subnet of the host
+         a near:80 no \n b near:80 no \n e near:80 yes
          c lan:80 no \n c world:80 no
          d world:80/tcp yes \n d world:80/udp no \n d world:81 no \n d world2:80 no",
     );
@@ -158,6 +162,7 @@ fn a_learnt_address_is_open_for_its_client_and_a_connection_outlasts_it() {
         ("pay.example", "world"),
         ("*.cdn.example", "world2"),
         ("*.cdn.example", "lan"),
+        ("*.cdn.example", "near"),
     ] {
         let digest = scene.host.sh(&format!("printf %s '{domain}' | sha256sum"));
         for (family, (client, ip)) in [4, 6]
@@ -176,7 +181,8 @@ fn a_learnt_address_is_open_for_its_client_and_a_connection_outlasts_it() {
         }
     }
     scene.assert_reachability(
-        "api world:80/tcp yes \n api world:81 no \n api world2:81 yes \n api lan:80 no \n web world:80 no",
+        "api world:80/tcp yes \n api world:81 no \n api world2:81 yes \n api lan:80 no \n api near:80 no
+         web world:80 no",
     );
     let held = scene.open_connections("api world:80/tcp");
     scene.add_network("shop", &["--out", "pay.example:80-81"]);

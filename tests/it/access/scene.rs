@@ -14,8 +14,9 @@ use crate::tenants::sockets::{EchoClient, EchoServers, PROTOCOLS, Protocol, REPL
 /// The wait for one try, and for an answer that must not come.
 const TRY: Duration = Duration::from_millis(700);
 
-/// The places `lan`, `world` and `world2` are addresses of the host's router. The LAN's IPv6 addresses are public.
-/// All places but `host` answer at the ports 80 and 81, by TCP and UDP.
+/// The places `lan`, `near`, `world` and `world2` are addresses of the host's router. `near` is in the host's public
+/// subnets.
+/// All places but the host answer at the ports 80 and 81, by TCP and UDP.
 pub struct AccessFixture {
     pub servers: EchoServers,
     /// The namespace of each place, unless that is the host's, and its addresses.
@@ -35,14 +36,16 @@ impl AccessFixture {
         let far = host.add_container("far");
         host.sh(
             "set -e; ip link add eth0 up type veth peer name eth0 netns far
-            ip address add 192.168.7.2/24 dev eth0; ip address add 2001:db8:7::2/64 dev eth0 nodad
-            ip route add default via 192.168.7.9; ip route add default via 2001:db8:7::9",
+            ip address add 192.168.7.2/24 dev eth0; ip address add fd77:7::2/64 dev eth0 nodad
+            ip address add 198.51.100.2/24 dev eth0; ip address add 2001:db8:7::2/64 dev eth0 nodad preferred_lft 0
+            ip route add default via 192.168.7.9; ip route add default via fd77:7::9",
         );
         far.sh("set -e; ip link set eth0 up; ip link set lo up
-            ip address add 192.168.7.9/24 dev eth0; ip address add 2001:db8:7::9/64 dev eth0 nodad
-            ip route add default via 192.168.7.2; ip route add default via 2001:db8:7::2
+            ip address add 192.168.7.9/24 dev eth0; ip address add fd77:7::9/64 dev eth0 nodad
+            ip address add 198.51.100.9/24 dev eth0; ip address add 2001:db8:7::9/64 dev eth0 nodad
+            ip route add default via 192.168.7.2; ip route add default via fd77:7::2
             for n in 1 2; do ip address add 203.0.113.$n dev lo; ip address add 2001:db8:ff::$n dev lo nodad; done");
-        let own = (None, both("192.168.7.2", "2001:db8:7::2"));
+        let own = (None, both("192.168.7.2", "fd77:7::2"));
         let mut scene = Self {
             servers: EchoServers::default(),
             places: [("host".to_owned(), own)].into(),
@@ -51,7 +54,8 @@ impl AccessFixture {
             host,
         };
         for (name, ips) in [
-            ("lan", both("192.168.7.9", "2001:db8:7::9")),
+            ("lan", both("192.168.7.9", "fd77:7::9")),
+            ("near", both("198.51.100.9", "2001:db8:7::9")),
             ("world", both("203.0.113.1", "2001:db8:ff::1")),
             ("world2", both("203.0.113.2", "2001:db8:ff::2")),
         ] {

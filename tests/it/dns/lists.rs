@@ -19,7 +19,7 @@ const GATEWAY: &str = "10.1.0.1";
 const RECORDS: &str = "--listen-address=127.0.0.2 --local=/#/ --log-queries \
     --host-record=edge.cdn.test,203.0.113.1,2001:db8:ff::1 --cname=api.test,edge.cdn.test \
     --host-record=b.a.wild.test,203.0.113.2,2001:db8:ff::2 --host-record=wild.test,203.0.113.1 \
-    --host-record=nas.test,inner.wild.test,192.168.7.9,2001:db8:7::9 --host-record=old.test,192.168.7.9 \
+    --host-record=nas.test,inner.wild.test,192.168.7.9,fd77:7::9 --host-record=old.test,192.168.7.9 \
     --srv-host=_http._tcp.api.test,mirror.far.test,80 --host-record=mirror.far.test,203.0.113.1 \
     --address=/secret.test/203.0.113.2";
 
@@ -203,7 +203,7 @@ fn names_open_their_addresses_and_others_do_not_resolve() {
     let mut scene = AccessFixture::new();
     scene.host.sh(&format!(
         "cd {} && echo nameserver 127.0.0.2 >resolv.conf && mount --bind resolv.conf /etc/resolv.conf && \
-         printf '192.168.7.9 file.test\\n2001:db8:7::9 file.test\\n' >hosts && mount --bind hosts /etc/hosts",
+         printf '192.168.7.9 file.test\\nfd77:7::9 file.test\\n' >hosts && mount --bind hosts /etc/hosts",
         scene.host.directory().display()
     ));
     let server = start_dnsmasq(&scene.host, RECORDS);

@@ -78,7 +78,7 @@ fn a_start_looks_at_no_other_container() {
     agent.wait_for_line("connected: ");
     netpipe("network add shop").status(0);
     let start = |name: &str| {
-        let labels = format!("-l 'netpipe.in=80 from other, web0' -l netpipe.service=of-{name}");
+        let labels = format!("-l 'netpipe.in=80 from other and web0' -l netpipe.service=of-{name}");
         let run = format!("run -d --name {name} --network shop {labels} local/busybox");
         docker(&site, &run).status(0);
         // The warning about the doubtful list is the agent's last work for a start.

@@ -142,6 +142,7 @@ fn a_cni_runtime_gives_lists_in_keys_labels_annotations_or_arguments() {
         (json!({ "args": label("netpipe.inn") }), "", "netpipe.in="),
         (json!({}), "NETPIPE_EGRESS=none", "netpipe.out=none"),
         (json!({ "netpipe.in": "api:80" }), "", list),
+        (json!({ "netpipe.in": "80 from a, b" }), "", "b, 80 from a"),
         (json!({}), "NETPIPE_IN=", "empty"),
         (json!({ "bridge": "br0" }), "NETPIPE_IN=none", "no tenant"),
     ] {

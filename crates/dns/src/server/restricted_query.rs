@@ -31,8 +31,8 @@ use crate::{
     QueryAddressesAndTransport, UpstreamResponseQuality,
 };
 use netpipe_spec::access::DomainPattern;
+use netpipe_spec::access::is_private_address;
 use netpipe_tenants::access::desired::ResolvedIpOrCnameTarget;
-use netpipe_tenants::access::read_host_lan_addresses_by_netlink;
 
 /// A query that netpipe cannot answer itself, and that the client's outbound access lists must
 /// allow.
@@ -372,13 +372,9 @@ fn may_concern_lan_address(query_kind: DnsQueryKind) -> bool {
     }
 }
 
-/// Returns whether all of the addresses count as `lan` in an access list. Returns false if the
-/// host's LAN addresses cannot be read.
+/// Returns whether all of the addresses count as `lan` in an access list.
 fn are_all_lan_addresses(addresses: &[IpAddr]) -> bool {
-    let Ok(lan) = read_host_lan_addresses_by_netlink() else {
-        return false;
-    };
-    addresses.iter().all(|ip| lan.contains(*ip))
+    addresses.iter().copied().all(is_private_address)
 }
 
 /// Returns whether a response is a real answer rather than a server's failure. NXDOMAIN counts as a

@@ -355,7 +355,7 @@ fn peer_node_of_flow(
         }
         FlowClientOrDestination::Destination(to) if merge_destinations => (
             AccessNodeKind::Destination,
-            to.lan_or_internet().to_string(),
+            to.widest_destination().to_string(),
         ),
         FlowClientOrDestination::Destination(_) => {
             (AccessNodeKind::Destination, flow.peer_name.clone())

@@ -141,12 +141,12 @@ impl CollectedDenyLogs {
             LoggedPeer::Destination {
                 address,
                 names,
-                is_lan,
+                is_nearby,
             } => {
                 let to = OutboundPeer {
                     address,
                     names,
-                    is_lan,
+                    is_nearby,
                 };
                 let name = to.preferred_destinations().first().map(ToString::to_string);
                 (

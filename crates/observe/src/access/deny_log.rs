@@ -100,7 +100,8 @@ pub(super) enum LoggedPeer {
     Destination {
         address: Option<IpAddr>,
         names: Vec<DnsAlias>,
-        is_lan: bool,
+        #[serde(rename = "is_lan")]
+        is_nearby: bool,
     },
 }
 
@@ -350,7 +351,7 @@ fn log_entry_to_flow(
             let peer = LoggedPeer::Destination {
                 address: Some(to),
                 names: names.into_iter().flatten().cloned().collect(),
-                is_lan: lan.contains(to),
+                is_nearby: lan.is_nearby(to),
             };
             (from, peer)
         }
@@ -380,7 +381,7 @@ fn refused_lookups_to_flows(
             peer: LoggedPeer::Destination {
                 address: None,
                 names: vec![name.clone()],
-                is_lan: false,
+                is_nearby: false,
             },
             traffic: TrafficProtocolPort::Lookup,
             packets: *queries,

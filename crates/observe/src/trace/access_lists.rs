@@ -136,7 +136,7 @@ impl<'a> PathWalker<'a> {
             let peer = OutboundPeer {
                 address: Some(destination_ip),
                 names: self.list_destination_names(dns_name, tenant, source_ip),
-                is_lan: lan_addresses.contains(destination_ip),
+                is_nearby: lan_addresses.is_nearby(destination_ip),
             };
             if let Some(attachment) = attachments.find_by_address(tenant, source_ip) {
                 checks.push(new_check(
@@ -225,8 +225,8 @@ impl<'a> PathWalker<'a> {
             .source?;
 
         let outer = SocketAddr::new(destination_ip, port);
-        // Find the container on that host to which the port is forwarded. What counts as `lan` is
-        // judged by that host's subnets.
+        // Find the container on that host to which the port is forwarded. What counts as `host` is
+        // judged by that host's addresses.
         for attachment in &topology.tenant_attachments.all {
             if attachment.host() == host
                 && let Some(inner) = attachment_dnat_address(&attachment.record, outer)

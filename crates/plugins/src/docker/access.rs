@@ -93,12 +93,7 @@ pub(super) fn apply_acls_and_dns_names_at_join(
     };
 
     let parsed_labels = starting.container.labels.parse();
-    let mut lists = parsed_labels.lists?;
-    // An access list may have an entry that parses, but is probably a mistake. Only a container's
-    // first start fails on such an entry.
-    if starting.is_new {
-        lists = lists.reject_misleading()?;
-    }
+    let lists = parsed_labels.lists?;
 
     netpipe_attach::name_claims::claim_names_at_join(ctx, record, &starting, || {
         join.collect_dns_names(&starting)

@@ -136,12 +136,6 @@ fn run_attach_operation(
     triggering_network: Option<&NetworkName>,
     warn: WarningPrinter<'_>,
 ) -> Result<Vec<AttachOutcome>> {
-    // An access list may have an entry that parses, but is probably a mistake. Only a container's
-    // first start fails on such an entry.
-    if starting.is_new {
-        labels.lists.clone().reject_misleading()?;
-    }
-
     let mut settings = global_options.load_settings()?;
     // Talk to the engine that is starting this container.
     settings.engine = Some(starting.engine_url(settings.engine.take()));

@@ -155,18 +155,13 @@ impl InboundList {
                 traffic,
             });
         }
-        let (mut list, precision) = build_narrowest_extended_list(
+        build_narrowest_extended_list(
             self,
             &named_traffic,
             // Any inbound entry allows ping, so a ping needs no port.
             TrafficProtocolPort::Ping,
             build_inbound_entries,
-        );
-
-        // Put entries without ports first: after an entry with ports, a reader would assume that
-        // those ports still apply.
-        list.entries.sort_by_key(|entry| !entry.ports.is_empty());
-        (list, precision)
+        )
     }
 }
 
@@ -186,11 +181,8 @@ fn build_narrowest_extended_list<Name: Ord + Clone, E: AccessEntryGrammar>(
             width,
             merging,
         ));
-        // `from_entries` builds a list without `watch`.
-        let candidate = AccessList::from_entries([list.entries.clone(), new_entries].concat());
-
-        // Parsing the list's text checks the size limits.
-        let Ok(extended) = AccessList::parse_lenient(&candidate.to_string()) else {
+        let entries = [list.entries.clone(), new_entries].concat();
+        let Some(extended) = AccessList::from_generated_entries(entries) else {
             continue;
         };
         let precision = match (width, merging) {
@@ -364,7 +356,7 @@ fn destination_names(
     peer: &OutboundPeer,
     preferred: OutboundDestination,
 ) -> PeerNames<OutboundDestination> {
-    let catch_all = peer.lan_or_internet();
+    let catch_all = peer.widest_destination();
     // A destination that is known just by its address has nothing between that address and `lan` or
     // `internet`.
     let OutboundDestination::Domain(domain) = &preferred else {
@@ -378,7 +370,7 @@ fn destination_names(
 
     // A wildcard does not allow addresses on the LAN, so a destination there keeps its exact name.
     let widest = match parent_domain_wildcard(domain) {
-        Some(wildcard) if !peer.is_lan => wildcard,
+        Some(wildcard) if !peer.is_nearby => wildcard,
         _ => preferred.clone(),
     };
     PeerNames {
@@ -420,6 +412,7 @@ fn parent_domain_wildcard(domain: &DomainPattern) -> Option<OutboundDestination>
     Some(OutboundDestination::Domain(DomainPattern {
         name: parent.parse().ok()?,
         is_wildcard: true,
+        excludes_lan: true,
     }))
 }
 

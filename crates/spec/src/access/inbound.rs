@@ -1,7 +1,7 @@
 //! Parses and prints the inbound access list, which says who may connect to a container.
 //!
 //! Users write the list in the label `netpipe.in` or the option `--in`, as in
-//! `80 443 from proxy lan, backup`. Commas separate the entries, each of the form
+//! `backup, 80 443 from proxy lan`. Commas separate the entries, each of the form
 //! `[PORT… from] CLIENT…`. Here the container `proxy` and the LAN may reach ports 80 and 443, and
 //! the container `backup` may reach all ports. The list is enforced by the router of the
 //! container's *tenant*, which is an isolated group of networks.
@@ -16,7 +16,7 @@ use ipnetwork::IpNetwork;
 
 use super::{
     AccessEntryGrammar, AccessList, PortRange, format_subnet, lint, looks_like_address,
-    parse_subnet, suggest,
+    parse_subnet, stray_comma, suggest,
 };
 use crate::{DnsAlias, NetworkName, invalid_value_error};
 use netpipe_base::Result;
@@ -41,7 +41,7 @@ pub struct InboundEntry {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum InboundSource {
     Any,
-    /// A client outside the tenant, with a private address or one in the host's subnets.
+    /// A client outside the tenant, with a private address.
     Lan,
     /// A client outside the tenant that does not count as `Lan`.
     Internet,
@@ -146,6 +146,18 @@ impl AccessEntryGrammar for InboundEntry {
 
     fn reject_misleading(&self) -> Result<()> {
         lint::reject_english_negation_words(self)
+    }
+
+    fn reject_ambiguous(list: &InboundList) -> Result<()> {
+        stray_comma::reject_ambiguous_list(list)
+    }
+
+    fn narrow_ambiguous(list: &mut InboundList) {
+        stray_comma::narrow_ambiguous_entries(list);
+    }
+
+    fn sort_for_printing(entries: &mut [Self]) {
+        stray_comma::move_portless_entries_first(entries);
     }
 
     fn lint_warnings(entries: &[Self]) -> Vec<String> {

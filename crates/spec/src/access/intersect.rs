@@ -47,18 +47,13 @@ impl<E: AccessEntryGrammar> AccessList<E> {
             return self.clone();
         }
 
-        let intersection = Self::from_entries_or_none(narrowing.entries_also_allowed_by(self));
+        // A list beyond the size limits could not be read back from a record.
+        let entries = narrowing.entries_also_allowed_by(self);
+        let intersection = Self::from_generated_entries(entries).unwrap_or(Self::NONE);
         Self {
             only_narrows: self.only_narrows,
             ..intersection
         }
-    }
-
-    /// Returns the list of `entries`, or `none` if that list could not be parsed back from a record
-    /// because it exceeds the size limits.
-    fn from_entries_or_none(entries: Vec<E>) -> Self {
-        let text = Self::from_entries(entries).to_string();
-        Self::parse_lenient(&text).unwrap_or(Self::NONE)
     }
 
     /// Returns entries, without duplicates, for the traffic that both lists are known to allow. If
@@ -167,22 +162,32 @@ pub(super) fn intersect_outbound_entries(
         (Some(a_ports), Some(b_ports)) => Some(intersect_port_ranges(a_ports, b_ports)?),
         (a_ports, b_ports) => a_ports.or(b_ports),
     };
-    let to = narrower_of(&a.to, &b.to, destination_covers)?;
+    let mut to = narrower_of(&a.to, &b.to, destination_covers)?;
+    if let OutboundDestination::Domain(domain) = &mut to {
+        domain.excludes_lan = excludes_lan(&a.to) || excludes_lan(&b.to);
+    }
     Some(OutboundEntry { to, ports })
 }
 
-/// Returns whether `outer` is known to match every destination that `inner` matches.
+fn excludes_lan(destination: &OutboundDestination) -> bool {
+    match destination {
+        OutboundDestination::Domain(domain) => domain.excludes_lan,
+        other => *other == OutboundDestination::Internet,
+    }
+}
+
+/// Returns whether `outer` is known to match every destination that `inner` matches, apart from a
+/// name's addresses in the LAN.
 fn destination_covers(outer: &OutboundDestination, inner: &OutboundDestination) -> bool {
     use OutboundDestination::{Any, Domain, Internet, Subnet};
 
     match (outer, inner) {
         (Subnet(outer), Subnet(inner)) => contains_subnet(*outer, *inner),
-        (Domain(outer), Domain(inner)) => {
+        (Domain(outer), Domain(inner)) if inner.is_wildcard => {
             outer.is_wildcard && outer.matches_name(inner.name.as_str())
         }
-        // A wildcard allows only public addresses, which `internet` covers. An exact name may also
-        // lead into the LAN, which `internet` does not cover.
-        (Internet, Domain(domain)) => domain.is_wildcard,
+        (Domain(outer), Domain(inner)) => outer.matches_name(inner.name.as_str()),
+        (Internet, Domain(_)) => true,
         _ => *outer == Any,
     }
 }
@@ -202,7 +207,7 @@ pub mod record_serde {
             return out.serialize_none();
         };
         let marker = if list.only_narrows { "," } else { "" };
-        Some(format!("{marker}{list}")).serialize(out)
+        Some(format!("{marker}{}", list.to_stored_text())).serialize(out)
     }
 
     pub fn deserialize<'de, E: AccessEntryGrammar, D: Deserializer<'de>>(
@@ -212,7 +217,7 @@ pub mod record_serde {
             return Ok(None);
         };
 
-        let list = AccessList::parse_lenient(text.trim_start_matches(','))
+        let list = AccessList::parse_stored_text(text.trim_start_matches(','))
             .map_err(serde::de::Error::custom)?;
         Ok(Some(AccessList {
             only_narrows: text.starts_with(','),

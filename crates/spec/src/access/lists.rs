@@ -113,19 +113,6 @@ impl AccessLists {
         }
     }
 
-    /// Rejects the lists of a new container if an entry is misleading. Lists that may come from an
-    /// image are not checked.
-    pub fn reject_misleading(self) -> Result<Self> {
-        let Self { inbound, outbound } = self.without_image_lists();
-        if let Some(list) = &inbound {
-            list.reject_misleading()?;
-        }
-        if let Some(list) = &outbound {
-            list.reject_misleading()?;
-        }
-        Ok(self)
-    }
-
     /// Returns a warning for each way in which the lists may not do what their author intended.
     pub fn lint_warnings(&self) -> Vec<String> {
         let inbound = self

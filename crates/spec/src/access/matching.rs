@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     DomainPattern, InboundEntry, InboundList, InboundSource, OutboundDestination, OutboundEntry,
-    OutboundList, PortRange,
+    OutboundList, PortRange, is_private_address,
 };
 use crate::{DnsAlias, PortProtocol};
 
@@ -193,9 +193,9 @@ pub struct OutboundPeer {
     pub address: Option<IpAddr>,
     /// The DNS names, in lower case, that resolved to `address` for the container.
     pub names: Vec<DnsAlias>,
-    /// Whether the address is private or in one of the host's subnets, and so matches `lan` instead
-    /// of `internet`.
-    pub is_lan: bool,
+    /// Whether the address is private or in one of the host's subnets, and so does not match
+    /// `internet`.
+    pub is_nearby: bool,
 }
 
 impl OutboundPeer {
@@ -204,18 +204,24 @@ impl OutboundPeer {
     fn matches_destination(&self, destination: &OutboundDestination) -> bool {
         match destination {
             OutboundDestination::Any => true,
-            OutboundDestination::Lan => self.is_lan,
-            OutboundDestination::Internet => !self.is_lan,
+            OutboundDestination::Lan => self.is_nearby && self.public_neighbour_address().is_none(),
+            OutboundDestination::Internet => !self.is_nearby,
             OutboundDestination::Subnet(subnet) => {
                 self.address.is_some_and(|ip| subnet.contains(ip))
             }
-            // A wildcard never matches a destination on the LAN; only an exact name does.
-            OutboundDestination::Domain(domain) if domain.is_wildcard && self.is_lan => false,
+            OutboundDestination::Domain(domain) if domain.excludes_lan && self.is_nearby => false,
             OutboundDestination::Domain(domain) => self
                 .names
                 .iter()
                 .any(|name| domain.matches_name(name.as_str())),
         }
+    }
+
+    /// Returns the address if it is public and in a subnet of the host, so that no keyword but `any`
+    /// covers it.
+    fn public_neighbour_address(&self) -> Option<IpAddr> {
+        self.address
+            .filter(|ip| self.is_nearby && !is_private_address(*ip))
     }
 
     /// Returns whether an entry for `destination` allows a DNS lookup of this peer's name.
@@ -234,6 +240,7 @@ impl OutboundPeer {
             OutboundDestination::Domain(DomainPattern {
                 name: name.clone(),
                 is_wildcard: false,
+                excludes_lan: false,
             })
         };
 
@@ -243,9 +250,12 @@ impl OutboundPeer {
         }
     }
 
-    /// Returns the one of the keywords `lan` and `internet` that covers this peer.
-    pub fn lan_or_internet(&self) -> OutboundDestination {
-        if self.is_lan {
+    /// Returns the one of the keywords `lan` and `internet` that covers this peer, or else its
+    /// address.
+    pub fn widest_destination(&self) -> OutboundDestination {
+        if let Some(ip) = self.public_neighbour_address() {
+            OutboundDestination::Subnet(ip.into())
+        } else if self.is_nearby {
             OutboundDestination::Lan
         } else {
             OutboundDestination::Internet
@@ -304,7 +314,7 @@ pub(super) mod tests {
         OutboundPeer {
             address: address.parse().ok(),
             names: names.map(|name| name.parse().unwrap()).collect(),
-            is_lan: address.starts_with("192.168."),
+            is_nearby: address.starts_with("192.168."),
         }
     }
 
@@ -318,7 +328,7 @@ pub(super) mod tests {
 
     #[test]
     fn the_entry_that_allows_a_client_is_found() {
-        let list = "80 53/udp from api, 9000-9010 from net:back lan, 10.9.0.0/16, 443 from any";
+        let list = "10.9.0.0/16, 80 53/udp from api, 9000-9010 from net:back lan, 443 from any";
         let list: InboundList = list.parse().unwrap();
         let api = sample_client("10.1.0.5", "api shop-api-1 net:shop");
         let job = sample_client("10.2.0.5", "job net:back");

@@ -21,6 +21,8 @@ mod lists;
 mod matching;
 mod outbound;
 mod ports;
+mod private_ranges;
+mod stray_comma;
 mod suggest;
 
 pub use extend::{ListExtensionPrecision, PING_PLACEHOLDER_PORT};
@@ -30,6 +32,7 @@ pub use lists::AccessLists;
 pub use matching::{InboundClient, OutboundPeer, TrafficProtocolPort};
 pub use outbound::{DomainPattern, OutboundDestination, OutboundEntry, OutboundList};
 pub use ports::PortRange;
+pub use private_ranges::{PRIVATE_SUBNETS, is_private_address};
 
 use std::fmt::{self, Display};
 use std::str::FromStr;
@@ -83,7 +86,14 @@ impl<E> AccessList<E> {
 
 impl<E: Display> Display for AccessList<E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut parts = Vec::from_iter(self.entries.iter().map(E::to_string));
+        let format_entry = |entry: &E| {
+            if f.alternate() {
+                format!("{entry:#}")
+            } else {
+                entry.to_string()
+            }
+        };
+        let mut parts = Vec::from_iter(self.entries.iter().map(format_entry));
         if self.watch {
             parts.push("watch".to_owned());
         }
@@ -106,6 +116,11 @@ pub trait AccessEntryGrammar: Display + PartialEq + Clone {
     /// for error messages.
     fn parse_entry(text: &str, written: &str) -> Result<Self>;
 
+    /// Parses an entry that was printed with `{:#}`.
+    fn parse_stored_entry(text: &str, written: &str) -> Result<Self> {
+        Self::parse_entry(text, written)
+    }
+
     /// Returns how much the entry counts towards `MAX_ENTRIES`. For example, `80 443 from a b`
     /// counts as four.
     fn rule_count(&self) -> usize;
@@ -119,6 +134,17 @@ pub trait AccessEntryGrammar: Display + PartialEq + Clone {
         Ok(())
     }
 
+    /// Rejects a list whose entries can be read in two ways.
+    fn reject_ambiguous(_list: &AccessList<Self>) -> Result<()> {
+        Ok(())
+    }
+
+    /// Gives a list that `reject_ambiguous` rejects the meaning that allows less.
+    fn narrow_ambiguous(_list: &mut AccessList<Self>) {}
+
+    /// Orders generated entries so that their text is not ambiguous.
+    fn sort_for_printing(_entries: &mut [Self]) {}
+
     /// Returns warnings about valid entries that may not do what their author intended.
     fn lint_warnings(_entries: &[Self]) -> Vec<String> {
         Vec::new()
@@ -131,21 +157,45 @@ pub trait AccessEntryGrammar: Display + PartialEq + Clone {
 impl<E: AccessEntryGrammar> FromStr for AccessList<E> {
     type Err = Error;
 
-    /// Parses new user input. Unlike `parse_lenient`, this also rejects misleading entries.
+    /// Parses new user input. Unlike `parse_lenient`, this rejects misleading and ambiguous entries.
     fn from_str(text: &str) -> Result<Self> {
-        let list = Self::parse_lenient(text)?;
+        let list = Self::parse_or_suggest(text)?;
         list.reject_misleading()?;
+        E::reject_ambiguous(&list)?;
         Ok(list)
     }
 }
 
 impl<E: AccessEntryGrammar> AccessList<E> {
-    /// Parses a list, and accepts entries that are valid but misleading, such as
-    /// `80 from any except db`.
-    ///
-    /// An earlier release may have stored such entries, and its records must stay readable. If the
-    /// list is invalid because of a common mistake, the error's hint has the corrected list.
+    /// Parses a list that its user cannot correct: one that an earlier release has stored, or an
+    /// image's. Misleading entries, such as `80 from any except db`, are accepted, and ambiguous
+    /// ones get the meaning that allows less.
     pub fn parse_lenient(text: &str) -> Result<Self> {
+        let mut list = Self::parse_or_suggest(text)?;
+        E::narrow_ambiguous(&mut list);
+        Ok(list)
+    }
+
+    /// Returns the list of generated entries, or `None` if it exceeds the size limits.
+    fn from_generated_entries(mut entries: Vec<E>) -> Option<Self> {
+        E::sort_for_printing(&mut entries);
+        let text = Self::from_entries(entries).to_stored_text();
+        Self::parse_stored_text(&text).ok()
+    }
+
+    /// Formats the list for an attachment's record, which must keep what no user can write.
+    fn to_stored_text(&self) -> String {
+        format!("{self:#}")
+    }
+
+    fn parse_stored_text(text: &str) -> Result<Self> {
+        let mut list = parse_list_with(text, E::parse_stored_entry)?;
+        E::narrow_ambiguous(&mut list);
+        Ok(list)
+    }
+
+    /// If the list is invalid because of a common mistake, the error's hint has the corrected list.
+    fn parse_or_suggest(text: &str) -> Result<Self> {
         if text.len() > MAX_LIST_BYTES {
             return Err(list_exceeds_byte_limit_error());
         }
@@ -159,7 +209,7 @@ impl<E: AccessEntryGrammar> AccessList<E> {
     /// Returns a correction of `text` that parses without warnings and is short enough to quote.
     fn suggest_valid_list(text: &str) -> Option<String> {
         let list = parse_list::<E>(&E::suggest_correction(text)?).ok()?;
-        if !list.lint_warnings().is_empty() {
+        if !list.lint_warnings().is_empty() || E::reject_ambiguous(&list).is_err() {
             return None;
         }
 
@@ -198,9 +248,16 @@ impl<'de, E: AccessEntryGrammar> Deserialize<'de> for AccessList<E> {
     }
 }
 
+fn parse_list<E: AccessEntryGrammar>(text: &str) -> Result<AccessList<E>> {
+    parse_list_with(text, E::parse_entry)
+}
+
 /// Parses the entries and the keywords `watch` and `none`, dropping duplicate entries. Fails if the
 /// list is empty or too large.
-fn parse_list<E: AccessEntryGrammar>(text: &str) -> Result<AccessList<E>> {
+fn parse_list_with<E: AccessEntryGrammar>(
+    text: &str,
+    parse_entry: fn(&str, &str) -> Result<E>,
+) -> Result<AccessList<E>> {
     let mut list = AccessList::NONE;
     let mut has_none = false;
     for written in E::split_entries(text) {
@@ -208,7 +265,7 @@ fn parse_list<E: AccessEntryGrammar>(text: &str) -> Result<AccessList<E>> {
             "watch" => list.watch = true,
             "none" => has_none = true,
             text => {
-                let entry = E::parse_entry(text, written)?;
+                let entry = parse_entry(text, written)?;
                 if !list.entries.contains(&entry) {
                     list.entries.push(entry);
                 }
@@ -253,7 +310,7 @@ fn check_list_as_a_whole<E: AccessEntryGrammar>(
 
     // Records store the list in its printed form, so that form must also be short enough to parse
     // again.
-    if list.to_string().len() > MAX_LIST_BYTES {
+    if list.to_stored_text().len() > MAX_LIST_BYTES {
         return Err(list_exceeds_byte_limit_error());
     }
     Ok(())

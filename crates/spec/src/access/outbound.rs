@@ -43,9 +43,9 @@ pub struct OutboundEntry {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum OutboundDestination {
     Any,
-    /// The private address ranges and the host's subnets.
+    /// The private address ranges.
     Lan,
-    /// Every address that `Lan` does not cover.
+    /// Every address that is neither private nor in a subnet of the host.
     Internet,
     Subnet(IpNetwork),
     /// The addresses that DNS has returned to the container for names that match the pattern.
@@ -59,6 +59,10 @@ pub struct DomainPattern {
     pub name: DnsAlias,
     /// Whether the pattern is a wildcard, written `*.NAME`.
     pub is_wildcard: bool,
+    /// Whether only addresses of `internet` are allowed. That holds for a wildcard, because whoever
+    /// controls a name below it could point that name at the LAN, and for a name that is allowed
+    /// only because a wildcard covers it.
+    pub excludes_lan: bool,
 }
 
 impl DomainPattern {
@@ -116,7 +120,11 @@ impl OutboundDestination {
         if is_container_name || is_internal_dns_name(name.as_str()) {
             return invalid(INSIDE_TENANT_HINT);
         }
-        Ok(Self::Domain(DomainPattern { name, is_wildcard }))
+        Ok(Self::Domain(DomainPattern {
+            name,
+            is_wildcard,
+            excludes_lan: is_wildcard,
+        }))
     }
 }
 
@@ -172,6 +180,14 @@ impl AccessEntryGrammar for OutboundEntry {
         })
     }
 
+    fn parse_stored_entry(text: &str, written: &str) -> Result<Self> {
+        let mut entry = Self::parse_entry(text, written)?;
+        if let OutboundDestination::Domain(domain) = &mut entry.to {
+            domain.excludes_lan |= split_host_and_ports(text).0.ends_with('.');
+        }
+        Ok(entry)
+    }
+
     fn rule_count(&self) -> usize {
         1
     }
@@ -205,7 +221,10 @@ impl fmt::Display for OutboundEntry {
             (to @ OutboundDestination::Subnet(IpNetwork::V6(_)), Some(ports)) => {
                 write!(f, "[{to}]:{ports}")
             }
-            (to, Some(ports)) => write!(f, "{to}:{ports}"),
+            (to, Some(ports)) => {
+                to.fmt(f)?;
+                write!(f, ":{ports}")
+            }
             (to, None) => to.fmt(f),
         }
     }
@@ -226,7 +245,10 @@ impl fmt::Display for OutboundDestination {
 impl fmt::Display for DomainPattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let star = if self.is_wildcard { "*." } else { "" };
-        write!(f, "{star}{}", self.name)
+        // Records mark an exact name's limit with a trailing dot, which earlier releases ignore.
+        let is_marked = f.alternate() && self.excludes_lan && !self.is_wildcard;
+        let dot = if is_marked { "." } else { "" };
+        write!(f, "{star}{}{dot}", self.name)
     }
 }
 

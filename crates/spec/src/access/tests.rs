@@ -262,12 +262,15 @@ fn arbitrary_source(generator: &mut ValueGenerator<'_>) -> InboundSource {
 fn arbitrary_destination(generator: &mut ValueGenerator<'_>) -> OutboundDestination {
     match generator.gen_below(5) {
         0 => OutboundDestination::Subnet(arbitrary_subnet(generator)),
-        1 => OutboundDestination::Domain(DomainPattern {
-            name: format!("{}.com", arbitrary_name(generator))
-                .parse()
-                .unwrap(),
-            is_wildcard: generator.gen_bool(),
-        }),
+        1 => {
+            let is_wildcard = generator.gen_bool();
+            let name = format!("{}.com", arbitrary_name(generator));
+            OutboundDestination::Domain(DomainPattern {
+                name: name.parse().unwrap(),
+                is_wildcard,
+                excludes_lan: is_wildcard,
+            })
+        }
         2 => OutboundDestination::Any,
         3 => OutboundDestination::Lan,
         _ => OutboundDestination::Internet,
@@ -306,6 +309,8 @@ fn a_list_that_excludes_a_client_is_refused_unless_it_is_in_use() {
         "any, but db",
         "block 203.0.113.7",
         "22 from api block internet",
+        "5432 from block api",
+        "80 from drop net:shop",
     ] {
         assert!(text.parse::<InboundList>().is_err(), "{text}");
         let stored: InboundList = serde_json::from_value(text.into()).unwrap();
@@ -316,14 +321,10 @@ fn a_list_that_excludes_a_client_is_refused_unless_it_is_in_use() {
     }
 
     for (text, expected_warning) in [
-        ("5432 from api, worker", "`worker` may connect to all ports"),
         ("80 from api and web", "`and` is not a keyword"),
         ("false", "`false` is not a keyword"),
         ("22 from 10.0.0.1-10.0.0.9", "write a subnet"),
         ("worker, 5432 from api block", ""),
-        ("5432 from block api", "`block` excludes nobody"),
-        ("80 from drop net:shop", "`drop` excludes nobody"),
-        ("block api", "put such a name last"),
     ] {
         let warnings = text
             .parse::<InboundList>()
@@ -336,6 +337,98 @@ fn a_list_that_excludes_a_client_is_refused_unless_it_is_in_use() {
             "{text}: {warnings}"
         );
     }
+}
+
+#[test]
+fn an_ambiguous_list_is_refused_and_a_stored_one_allows_less() {
+    for (text, narrow, wide) in [
+        (
+            "5432 from api, backup",
+            "5432 from api backup",
+            "backup, 5432 from api",
+        ),
+        (
+            "80 from a\nb, c, watch",
+            "80 from a b c, watch",
+            "b, c, 80 from a, watch",
+        ),
+        (
+            "a, 80 from b, lan, 81 from c",
+            "a, 80 from b lan, 81 from c",
+            "a, lan, 80 from b, 81 from c",
+        ),
+    ] {
+        let hints = parse_error_hints::<InboundList>(text);
+        for spelling in [narrow, wide] {
+            assert!(hints.contains(&format!("`{spelling}`")), "{hints}");
+            assert!(spelling.parse::<InboundList>().is_ok(), "{spelling}");
+        }
+
+        let of_network: InboundList = serde_json::from_value(text.into()).unwrap();
+        let of_attachment = record_serde::deserialize(serde_json::Value::from(text)).unwrap();
+        assert_eq!(of_network.to_string(), narrow);
+        assert_eq!(of_attachment, Some(of_network));
+    }
+
+    // With the ports of the entry before it, `b` would exceed the size limit.
+    let ports = Vec::from_iter((1..=40).map(|port: u16| port.to_string())).join(" ");
+    let stored = InboundList::parse_lenient(&format!("{ports} from a, b")).unwrap();
+    assert_eq!(stored.to_string(), format!("{ports} from a"));
+}
+
+#[test]
+fn a_public_subnet_of_the_host_has_to_be_listed() {
+    let neighbour = OutboundPeer {
+        address: "198.51.100.77".parse().ok(),
+        names: vec!["nas.corp.example".parse().unwrap()],
+        is_nearby: true,
+    };
+    let allows = |text: &str| {
+        let list: OutboundList = text.parse().unwrap();
+        list.entries_for_destination(&neighbour).count() > 0
+    };
+
+    assert!(!allows("lan, internet, *.corp.example"));
+    assert!(allows("198.51.100.0/24") && allows("nas.corp.example"));
+    assert!(allows(&neighbour.widest_destination().to_string()));
+}
+
+#[test]
+fn an_images_list_allows_a_destination_only_if_both_lists_do() {
+    const WORDS: [&str; 9] = [
+        "any",
+        "lan",
+        "internet",
+        "192.168.0.0/16",
+        "*.example",
+        "*.corp.example",
+        "nas.corp.example",
+        "nas.corp.example.",
+        "corp.example",
+    ];
+    netpipe_fuzz::fuzz_generated(2000, &|generator| {
+        let [network, mut image] = [(); 2].map(|()| {
+            let entries = [(); 2].map(|()| {
+                let port = generator.pick_one(&["", ":80", ":80-81"]);
+                format!("{}{port}", generator.pick_one(&WORDS))
+            });
+            entries.join(", ").parse::<OutboundList>().unwrap()
+        });
+        image.only_narrows = true;
+        let effective = AccessList::effective_list(Some(&image), Some(&network));
+        let stored = record_serde::serialize(&effective, serde_json::value::Serializer).unwrap();
+        assert_eq!(record_serde::deserialize(stored).unwrap(), effective);
+
+        let name = generator.pick_one(&["nas.corp.example", "corp.example"]);
+        let address = generator.pick_one(&["192.168.0.9", "203.0.113.9"]);
+        let peer = matching::tests::sample_destination(address, name);
+        let traffic = matching::tests::tcp_traffic(generator.pick_one(&[80, 81, 82]));
+        let allows = |list: &OutboundList| list.find_allowing_entry(&peer, traffic).is_some();
+        assert!(
+            !allows(&effective.unwrap()) || allows(&network) && allows(&image),
+            "`{image}` widens `{network}` for {peer:?}"
+        );
+    });
 }
 
 fn suggested_correction<E: AccessEntryGrammar + Debug>(text: &str) -> Option<AccessList<E>> {
@@ -511,6 +604,8 @@ fn a_list_of_an_image_allows_only_what_the_replaced_one_allows_too() {
             "80-90 from api 10.1.0.0/16",
         ),
         ("81 from any", "80 from any", "none"),
+        ("any", "b, 80 from a", "b, 80 from a"),
+        ("a, b", "b, 80 from a", "b, 80 from a"),
     ] {
         assert_eq!(
             narrowed_list_text::<InboundEntry>(image_list, replaced),
@@ -523,7 +618,7 @@ fn a_list_of_an_image_allows_only_what_the_replaced_one_allows_too() {
         (
             "*.a.example, nas.example",
             "internet:443",
-            "*.a.example:443",
+            "*.a.example:443, nas.example:443",
         ),
         ("x.a.example:80, a.example", "*.a.example", "x.a.example:80"),
     ] {

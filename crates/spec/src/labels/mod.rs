@@ -108,11 +108,16 @@ fn parse_access_list<E: AccessEntryGrammar>(
         return Ok(None);
     };
 
-    let list =
-        AccessList::parse_lenient(text).map_err(|error| prefix_error_with_label(label, error))?;
+    // If the label itself is missing, the text came from the image's label.
+    let only_narrows = !labels.contains_key(label);
+    let parsed = if only_narrows {
+        AccessList::parse_lenient(text)
+    } else {
+        text.parse()
+    };
+    let list = parsed.map_err(|error| prefix_error_with_label(label, error))?;
     Ok(Some(AccessList {
-        // If the label itself is missing, the text came from the image's label.
-        only_narrows: !labels.contains_key(label),
+        only_narrows,
         ..list
     }))
 }
@@ -454,9 +459,8 @@ pub fn prefix_error_with_label(label: &str, error: Error) -> Error {
 fn mistyped_access_label_error(name: &str, value: &str, label: &str) -> Error {
     // Parse the value under the correct name. If that works, one of the two lists is set, and its
     // text goes into the hint.
-    let AccessLists { inbound, outbound } = parse_single_access_label(label, value)
-        .and_then(AccessLists::reject_misleading)
-        .unwrap_or_default();
+    let AccessLists { inbound, outbound } =
+        parse_single_access_label(label, value).unwrap_or_default();
     let list = inbound.map(|list| list.to_string());
     let list = list.or(outbound.map(|list| list.to_string()));
 

@@ -1,15 +1,8 @@
-//! Defines what the keywords `lan`, `internet` and `host` mean in an access list, such as
-//! `8080 from lan`.
+//! Defines what the keywords `lan`, `internet` and `host` mean in an access list.
 //!
-//! Suppose that the host has the address `203.0.113.7/24`. `lan` then covers `203.0.113.0/24` and
-//! the private ranges, `host` covers `203.0.113.7`, and `internet` covers what is outside `lan`.
-//! The addresses are kept in two nftables sets per IP family, so that no rule changes when the
-//! host's addresses do.
-//!
-//! There is one twist. A tenant's container that connects to a port published on the same host
-//! arrives with the address of an *uplink*, the veth pair between a tenant's router and the host.
-//! Such a client counts as `internet`, even though the IPv6 addresses of uplinks are in a private
-//! range.
+//! `lan` is the private ranges. As a destination, `internet` also leaves out the host's public
+//! subnets, because an IPv6 LAN has public addresses. A container that connects to a port published
+//! on its own host arrives with an uplink's address, and counts as `internet` in both families.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -17,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnetwork::IpNetwork;
 
 use netpipe_plan::router::names::{self, build_ip_network};
-use netpipe_spec::access::InboundSource;
+use netpipe_spec::access::{InboundSource, PRIVATE_SUBNETS, is_private_address};
 use netpipe_sys::firewall::{
     IpFamily, NftDataType, NftExpr, NftSet, NftValue, PacketSide, SetElement, SetKeyField,
 };
@@ -26,23 +19,14 @@ use netpipe_sys::firewall::{
 /// host's loopback. No uplink has this address, because tenant numbers start at 1.
 pub const HOST_LOOPBACK_SNAT_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 64, 0);
 
-/// The private address ranges of RFC 1918, RFC 6598 and RFC 4193.
-pub const PRIVATE_SUBNETS: [(IpAddr, u8); 5] = [
-    (IpAddr::V4(Ipv4Addr::new(10, 0, 0, 0)), 8),
-    (IpAddr::V4(Ipv4Addr::new(172, 16, 0, 0)), 12),
-    (IpAddr::V4(Ipv4Addr::new(192, 168, 0, 0)), 16),
-    (IpAddr::V4(Ipv4Addr::new(100, 64, 0, 0)), 10),
-    (IpAddr::V6(Ipv6Addr::new(0xfc00, 0, 0, 0, 0, 0, 0, 0)), 7),
-];
-
-/// The host's addresses. `lan` means their subnets and the private ranges, and `host` means the
-/// addresses themselves and `HOST_LOOPBACK_SNAT_ADDRESS`.
+/// The host's addresses. `host` means them and `HOST_LOOPBACK_SNAT_ADDRESS`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostLanAddresses {
     /// The host's addresses, each with its prefix length.
     addresses: BTreeSet<IpNetwork>,
 }
 
+/// The set of the private ranges and the host's subnets.
 pub(super) fn lan_subnets_nft_set(family: IpFamily) -> NftSet {
     NftSet::new_interval(NftSet::name_with_family_suffix("lan", family), family)
 }
@@ -88,16 +72,16 @@ impl HostLanAddresses {
             .chain([HOST_LOOPBACK_SNAT_ADDRESS.into()])
     }
 
-    /// Returns whether a destination address matches `lan`. Every other destination matches
-    /// `internet`.
-    pub fn contains(&self, ip: IpAddr) -> bool {
+    /// Returns whether an address is private or in a subnet of the host. Every other destination
+    /// matches `internet`.
+    pub fn is_nearby(&self, ip: IpAddr) -> bool {
         self.subnets().any(|subnet| subnet.contains(ip))
     }
 
     /// Returns whether an inbound list's `source` matches a client that has connected through the
     /// uplink.
     pub fn client_matches_source(&self, source: &InboundSource, client: IpAddr) -> bool {
-        let is_lan = self.contains(client)
+        let is_lan = is_private_address(client)
             && !all_tenant_router_uplinks_subnet(IpFamily::from_ip(client)).contains(client);
         match source {
             InboundSource::Any => true,
@@ -189,14 +173,15 @@ fn ip_to_u128(ip: IpAddr) -> u128 {
     }
 }
 
-pub(super) fn match_in_lan(family: IpFamily, side: PacketSide) -> NftExpr {
-    NftExpr::In(
-        lan_subnets_nft_set(family).name,
-        vec![SetKeyField::Peer(family, side)],
-    )
+pub(super) fn private_subnets(family: IpFamily) -> impl Iterator<Item = IpNetwork> {
+    PRIVATE_SUBNETS
+        .into_iter()
+        .filter(move |(ip, _)| IpFamily::from_ip(*ip) == family)
+        .map(|(ip, length)| build_ip_network(ip, length))
 }
 
-pub(super) fn match_not_in_lan(family: IpFamily, side: PacketSide) -> NftExpr {
+/// Matches an address that is neither private nor in a subnet of the host.
+pub(super) fn match_not_nearby(family: IpFamily, side: PacketSide) -> NftExpr {
     NftExpr::NotIn(
         lan_subnets_nft_set(family).name,
         vec![SetKeyField::Peer(family, side)],

@@ -28,8 +28,8 @@ use ipnetwork::IpNetwork;
 
 use super::deny_log::UnmatchedPacketAction;
 use super::lan::{
-    HOST_LOOPBACK_SNAT_ADDRESS, all_tenant_router_uplinks_subnet, host_address_set, match_in_lan,
-    match_not_in_lan,
+    HOST_LOOPBACK_SNAT_ADDRESS, all_tenant_router_uplinks_subnet, host_address_set,
+    match_not_nearby, private_subnets,
 };
 use super::member_names::match_member_name;
 use super::resolved_ips::build_domain_accept_rules;
@@ -276,7 +276,7 @@ pub(super) fn access_lists_to_nft_rules(
 }
 
 /// Builds a rule that accepts only the matching packet, not its whole connection.
-fn build_packet_accept_rule(comment: &'static str, parts: &[&[NftExpr]]) -> NftRule {
+pub(super) fn build_packet_accept_rule(comment: &'static str, parts: &[&[NftExpr]]) -> NftRule {
     let mut terms = parts.concat();
     terms.push(NftExpr::Accept);
     NftRule {
@@ -299,7 +299,7 @@ fn build_connection_accept_rule(comment: &'static str, parts: &[&[NftExpr]]) -> 
 
 /// Matches a connection to this protocol and port range. `server_side` is the end of the tracked
 /// connection that counts as the server.
-fn match_server_ports(ports: PortRange, server_side: PacketSide) -> Condition {
+pub(super) fn match_server_ports(ports: PortRange, server_side: PacketSide) -> Condition {
     vec![
         NftExpr::Protocol(to_l4_protocol(ports.protocol) as u8),
         NftExpr::Connection(ConntrackExpr::Ports(server_side, ports.first, ports.last)),
@@ -335,7 +335,7 @@ fn client_conditions(
         // Clients from `lan` or `internet` come through a published port. The reverse check is only
         // for two containers that both send first, so it never matches them.
         InboundSource::Lan | InboundSource::Internet if check == Check::Reverse => Vec::new(),
-        InboundSource::Lan => vec![lan_client_condition(family)],
+        InboundSource::Lan => lan_client_conditions(family),
         InboundSource::Internet => internet_client_conditions(family),
         InboundSource::Host => host_client_conditions(family, check),
         InboundSource::Subnet(subnet) => Vec::from_iter(subnet_match_exprs(family, side, *subnet)),
@@ -355,35 +355,37 @@ fn client_conditions(
 }
 
 /// Matches a client from the LAN at a published port. This host's containers do not count.
-fn lan_client_condition(family: IpFamily) -> Condition {
+fn lan_client_conditions(family: IpFamily) -> Vec<Condition> {
     let uplinks = all_tenant_router_uplinks_subnet(family);
-    vec![
-        ingress::match_published_port_connmark(),
-        match_in_lan(family, Source),
-        NftExpr::Connection(ConntrackExpr::Outside(Source, uplinks)),
-    ]
+    let match_subnet = |subnet| {
+        vec![
+            ingress::match_published_port_connmark(),
+            NftExpr::Connection(ConntrackExpr::Within(Source, subnet)),
+            NftExpr::Connection(ConntrackExpr::Outside(Source, uplinks)),
+        ]
+    };
+    private_subnets(family).map(match_subnet).collect()
 }
 
 /// Matches the clients at a published port that are not from the LAN. They include this host's
 /// containers, which arrive with the address of their tenant's uplink.
 fn internet_client_conditions(family: IpFamily) -> Vec<Condition> {
     let via_published_port = ingress::match_published_port_connmark;
-    let not_in_lan = match_not_in_lan(family, Source);
+    let outside = |subnet| NftExpr::Connection(ConntrackExpr::Outside(Source, subnet));
+    let mut is_public = vec![via_published_port()];
+    is_public.extend(private_subnets(family).map(outside));
+
     match family {
         // A client on the host's loopback has an IPv4 address outside `lan`, but counts as `host`.
         IpFamily::V4 => {
-            let loopback = IpAddr::from(HOST_LOOPBACK_SNAT_ADDRESS).into();
-            let not_loopback = NftExpr::Connection(ConntrackExpr::Outside(Source, loopback));
-            vec![vec![via_published_port(), not_in_lan, not_loopback]]
+            is_public.push(outside(IpAddr::from(HOST_LOOPBACK_SNAT_ADDRESS).into()));
+            vec![is_public]
         }
-        // The uplinks' IPv6 addresses are private, so the `lan` set contains them.
+        // The uplinks' IPv6 addresses are private.
         IpFamily::V6 => {
             let uplinks = all_tenant_router_uplinks_subnet(family);
             let from_uplink = NftExpr::Connection(ConntrackExpr::Within(Source, uplinks));
-            vec![
-                vec![via_published_port(), not_in_lan],
-                vec![via_published_port(), from_uplink],
-            ]
+            vec![is_public, vec![via_published_port(), from_uplink]]
         }
     }
 }
@@ -514,23 +516,20 @@ fn outbound_list_to_nft_rules(list: &OutboundList, family: IpFamily) -> Vec<NftR
             .ports
             .map(|range| match_server_ports(range, Destination))
             .unwrap_or_default();
-        let destination_match = match &entry.to {
-            OutboundDestination::Any => Some(ALWAYS),
-            OutboundDestination::Lan => Some(vec![match_in_lan(family, Destination)]),
-            OutboundDestination::Internet => Some(vec![match_not_in_lan(family, Destination)]),
-            OutboundDestination::Subnet(subnet) => subnet_match_exprs(family, Destination, *subnet),
+        let match_subnet = |subnet| subnet_match_exprs(family, Destination, subnet);
+        let destinations = match &entry.to {
+            OutboundDestination::Any => vec![ALWAYS],
+            OutboundDestination::Lan => private_subnets(family).filter_map(match_subnet).collect(),
+            OutboundDestination::Internet => vec![vec![match_not_nearby(family, Destination)]],
+            OutboundDestination::Subnet(subnet) => Vec::from_iter(match_subnet(*subnet)),
             OutboundDestination::Domain(domain) => {
                 // A domain has no fixed addresses, so it gets rules of another kind.
                 rules.extend(build_domain_accept_rules(domain, &ports, family));
                 continue;
             }
         };
-        // A subnet of the other IP family has no match, and needs no rule in this chain.
-        if let Some(destination_match) = destination_match {
-            rules.push(build_packet_accept_rule(
-                "entry",
-                &[&ports, &destination_match],
-            ));
+        for destination in destinations {
+            rules.push(build_packet_accept_rule("entry", &[&ports, &destination]));
         }
     }
     rules

@@ -28,7 +28,7 @@ pub use deny_log::{
     deny_log_sets,
 };
 pub use full_ruleset::{AccessTableInputs, describe_access_list_drift, has_access_lists};
-pub use lan::{HOST_LOOPBACK_SNAT_ADDRESS, HostLanAddresses, PRIVATE_SUBNETS};
+pub use lan::{HOST_LOOPBACK_SNAT_ADDRESS, HostLanAddresses};
 pub use list_chains::{
     add_desired_chains_for_attachment_ip, chain_names_for_address, nft_set_keys_for_address,
     preserve_lost_network_chains,
@@ -37,6 +37,7 @@ pub use member_names::{
     AddressOwnerAndNames, AddressOwnerHash, find_ips_changing_owner_in_patch,
     owner_map_key_at_position,
 };
+pub use netpipe_spec::access::PRIVATE_SUBNETS;
 pub use resolved_ips::{
     AllowedDnsAnswer, RESOLVED_IP_TIMEOUT, ResolvedIpOrCnameTarget, resolved_ips_set,
 };

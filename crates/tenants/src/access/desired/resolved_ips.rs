@@ -14,7 +14,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::NameHash;
-use super::lan::match_not_in_lan;
+use super::lan::match_not_nearby;
 use netpipe_spec::access::DomainPattern;
 use netpipe_sys::firewall::PacketSide::{Destination, Source};
 use netpipe_sys::firewall::{
@@ -106,11 +106,9 @@ pub(super) fn build_domain_accept_rules(
     let NameHash([domain_hash, _]) = digest;
     let mark = domain_hash | ALLOWED_BY_DNS_CONNMARK_BIT;
 
-    // A wildcard domain never allows LAN addresses: whoever controls one name below the domain
-    // could point that name at the LAN.
     let mut shared_terms = ports.to_vec();
-    if domain.is_wildcard {
-        shared_terms.push(match_not_in_lan(family, Destination));
+    if domain.excludes_lan {
+        shared_terms.push(match_not_nearby(family, Destination));
     }
 
     let key =

@@ -32,9 +32,9 @@ fn each_client_at_a_published_port_has_its_words() {
     for (client, expected) in [
         ("192.168.0.1", "lan"),
         ("100.127.0.1", "lan"),
-        ("198.51.100.9", "lan"),
-        ("2001:db8::9", "lan"),
-        ("198.51.100.2", "lan host"),
+        ("198.51.100.9", "internet"),
+        ("2001:db8::9", "internet"),
+        ("198.51.100.2", "internet host"),
         ("169.254.64.0", "host"),
         ("169.254.64.2", "internet"),
         ("fd6e:6574:7069:7065::2", "internet"),

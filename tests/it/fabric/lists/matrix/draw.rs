@@ -185,8 +185,11 @@ impl Dealer {
 
     fn list(&mut self, direction: usize) -> ModelAccessList {
         let length = [0, 1, 2, 2, 3, 3, 4][self.random.usize(..7)];
+        let mut entries = Vec::from_iter((0..length).map(|_| self.entry(direction)));
+        // After an entry with ports, one without is ambiguous.
+        entries.sort_by_key(|entry| !entry.ports.is_empty());
         ModelAccessList {
-            entries: (0..length).map(|_| self.entry(direction)).collect(),
+            entries,
             watch: self.random.u8(..12) == 0,
         }
     }

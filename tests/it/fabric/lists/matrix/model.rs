@@ -33,7 +33,7 @@ pub fn is_allowed(tenant: &MatrixTenant, it: &MatrixConnection) -> bool {
     let leaves = |from: &MatrixContainer| {
         let default = tenant.defaults[from.network].outbound.as_ref();
         let list = from.lists.outbound.as_ref().or(default);
-        lets(list, &zone(tenant, from.host, to), port, it.is_udp)
+        lets(list, &destination(tenant, from.host, to), port, it.is_udp)
     };
     let enters = |to: &MatrixContainer, port| {
         let default = tenant.defaults[to.network].inbound.as_ref();
@@ -61,24 +61,31 @@ fn client(tenant: &MatrixTenant, it: &MatrixConnection, host: usize) -> Peer {
             )
         }
         (_, Some(from)) if from.host == host => (words("internet"), None),
-        (_, Some(from)) => zone(
-            tenant,
-            host,
-            tenant.hosts[from.host][usize::from(it.from.is_ipv6())],
-        ),
+        (_, Some(from)) => outside_client(tenant.hosts[from.host][usize::from(it.from.is_ipv6())]),
         (MatrixNetns::Host(_), _) if it.from.is_loopback() => (words("host"), None),
-        (MatrixNetns::Host(_), _) => (words("host lan"), Some(it.from)),
-        _ => zone(tenant, host, it.from),
+        (MatrixNetns::Host(_), _) => {
+            let (mut words, ip) = outside_client(it.from);
+            words.push("host".into());
+            (words, ip)
+        }
+        _ => outside_client(it.from),
     }
 }
 
-/// An address outside the tenant, as this host sees it.
-fn zone(tenant: &MatrixTenant, host: usize, ip: IpAddr) -> Peer {
-    let [four, six] = tenant.hosts[host];
-    let lan = format!("{PRIVATE} {four}/24 {six}/64");
-    let is_lan = lan.split(' ').any(|subnet| covers(subnet, ip));
-    let word = if is_lan { "lan" } else { "internet" };
+fn outside_client(ip: IpAddr) -> Peer {
+    let is_private = PRIVATE.split(' ').any(|subnet| covers(subnet, ip));
+    let word = if is_private { "lan" } else { "internet" };
     (vec![word.into()], Some(ip))
+}
+
+/// A destination outside the tenant, as this host sees it. No word covers the host's public subnets.
+fn destination(tenant: &MatrixTenant, host: usize, ip: IpAddr) -> Peer {
+    let [four, six] = tenant.hosts[host];
+    let (mut words, address) = outside_client(ip);
+    if covers(&format!("{four}/24"), ip) || covers(&format!("{six}/64"), ip) {
+        words.retain(|word| word != "internet");
+    }
+    (words, address)
 }
 
 fn guest(tenant: &MatrixTenant, place: MatrixNetns) -> Option<&MatrixContainer> {
