@@ -61,6 +61,22 @@ impl NftExpr {
             // ---- Matches on links and addresses ----
             Self::Link(side, ref name) => emit_ifname_match(attrs, side, NFT_CMP_EQ, name),
             Self::NotLink(side, ref name) => emit_ifname_match(attrs, side, NFT_CMP_NEQ, name),
+            Self::LinkIndex(side, index) => {
+                let key = match side {
+                    PacketSide::Source => NFT_META_IIF,
+                    PacketSide::Destination => NFT_META_OIF,
+                };
+                emit_meta_load(attrs, key, FIRST_REGISTER);
+                emit_cmp(attrs, NFT_CMP_EQ, &index.to_ne_bytes());
+            }
+            Self::LinkType(side, hardware_type) => {
+                let key = match side {
+                    PacketSide::Source => NFT_META_IIFTYPE,
+                    PacketSide::Destination => NFT_META_OIFTYPE,
+                };
+                emit_meta_load(attrs, key, FIRST_REGISTER);
+                emit_cmp(attrs, NFT_CMP_EQ, &hardware_type.to_ne_bytes());
+            }
             Self::LinkKind(side, icmp_type) => {
                 let key = match side {
                     PacketSide::Source => NFT_META_IIFKIND,

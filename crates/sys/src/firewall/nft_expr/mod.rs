@@ -54,6 +54,10 @@ pub enum NftExpr {
     Link(PacketSide, String),
     /// Matches if the name of the input (`Source`) or output link differs from this pattern.
     NotLink(PacketSide, String),
+    /// Matches the index of the input (`Source`) or output link, which a rename keeps.
+    LinkIndex(PacketSide, u32),
+    /// Matches the hardware type (`ARPHRD_*`) of the input (`Source`) or output link.
+    LinkType(PacketSide, u16),
     /// Matches the kind of the input (`Source`) or output link, such as `bridge`.
     LinkKind(PacketSide, &'static str),
     /// Matches if the source or destination address is in the subnet.
