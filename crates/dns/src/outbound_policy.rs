@@ -6,7 +6,7 @@
 //! resolves if all its addresses turn out to be in the LAN.
 //!
 //! A container may have several interfaces, called attachments or links, each with its own list or
-//! none. A name resolves if any link that leads outside allows it. The policy also notes whether
+//! none. A name resolves if the list of any link that leads outside allows it. The policy also notes whether
 //! the container's tenant has an *exit*, a fixed link or address for its outbound traffic, which
 //! the queries have to take too. Start at `OutboundDnsPolicy`.
 
@@ -24,8 +24,6 @@ use netpipe_tenants::access::desired::{AllowedDnsAnswer, ResolvedIpOrCnameTarget
 #[derive(Debug, Clone, Default)]
 pub struct OutboundDnsPolicy {
     pub attachments: Vec<AttachmentWithOutboundList>,
-    /// Whether the container has an attachment without an outbound list that may reach the outside.
-    has_open_link: bool,
     /// The tenant whose exit (its address or link for outbound traffic) the container's queries
     /// must take, if any.
     pub exit_tenant: Option<TenantName>,
@@ -84,28 +82,22 @@ impl OutboundDnsPolicy {
             link.outbound.as_ref(),
             network.and_then(|network| network.outbound.as_ref()),
         );
-        match link.tenant.as_ref().zip(list) {
-            Some((tenant, list)) => self.attachments.push(AttachmentWithOutboundList {
+        if let Some((tenant, list)) = link.tenant.as_ref().zip(list) {
+            self.attachments.push(AttachmentWithOutboundList {
                 tenant: tenant.clone(),
                 clients: link.addresses.iter().map(|address| address.ip()).collect(),
                 list,
                 is_internal,
-            }),
-            None if is_internal => {}
-            None => self.has_open_link = true,
+            });
         }
     }
 
     /// Returns the verdict for the lower-case `name`.
     ///
-    /// Every name is allowed if an attachment without a list reaches the outside. The lists of
+    /// An attachment without a list allows nothing more, as it is bound by the others'. The lists of
     /// internal attachments only count if no other attachment has a list, so they never allow a
     /// name that another list blocks.
     pub fn verdict_for_name(&self, name: &str) -> NamePolicyVerdict {
-        if self.has_open_link {
-            return NamePolicyVerdict::Yes;
-        }
-
         let (internal, external): (Vec<_>, Vec<_>) = self
             .attachments
             .iter()
@@ -297,10 +289,6 @@ mod tests {
                 "{lists:?}"
             );
         }
-
-        let mut open = policy_from_lists(&["none"]);
-        open.has_open_link = true;
-        assert_eq!(open.verdict_for_name("api.test"), NamePolicyVerdict::Yes);
     }
 
     #[test]

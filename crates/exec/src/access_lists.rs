@@ -17,12 +17,14 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use crate::dry_run;
 use crate::kernel_error::wrap_kernel_error;
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_plan::router::stale::VacatedAndTakenAddresses;
 use netpipe_sys::conntrack;
-use netpipe_sys::firewall::{NftSet, NftTablePatch, NftValue, OpenNftTable, SetElement};
+use netpipe_sys::firewall::{NftSet, NftTable, NftTablePatch, NftValue, OpenNftTable, SetElement};
 use netpipe_sys::netlink::{KernelError, KernelResult};
+use netpipe_sys::netns::Netns;
 
 /// Applies a table patch in this thread's network namespace, and first deletes the state left by
 /// addresses that have changed owner.
@@ -59,6 +61,22 @@ pub(super) fn patch_nft_table_and_purge_old_ips(
     patch
         .apply()
         .map_err(|error| table_write_error(patch.table_name(), error))
+}
+
+/// Replaces the table `name` inside a container, or deletes it if `table` is `None`.
+pub fn replace_or_delete_container_table(
+    netns: &Netns,
+    name: &'static str,
+    table: Option<NftTable>,
+) -> Result<()> {
+    if dry_run::is_enabled() {
+        return Ok(());
+    }
+    let result = netns.run_inside(|| match table {
+        Some(table) => table.create_or_replace(),
+        None => NftTable::delete(name).map(drop),
+    })?;
+    result.map_err(|error| table_write_error(name, error))
 }
 
 /// Wraps a failure to write an nftables table. Adds a hint if the kernel may lack a feature.

@@ -487,11 +487,11 @@ fn needs_attachment_check(old: Option<&NetworkSpec>, new: Option<&NetworkSpec>) 
         return true;
     }
 
-    // Whether Docker's DNS server is blocked in a container depends on its network's outbound access
-    // list and `exit` setting.
+    // The tables inside a container depend on its network's access lists and `exit` setting.
+    let [old_inbound, new_inbound] = [old, new].map(|spec| spec?.inbound.as_ref());
     let [old_outbound, new_outbound] = [old, new].map(|spec| spec?.outbound.as_ref());
     let [old_exit, new_exit] = [old, new].map(|spec| spec?.exit.as_ref());
-    old_outbound != new_outbound || old_exit != new_exit
+    old_inbound != new_inbound || old_outbound != new_outbound || old_exit != new_exit
 }
 
 /// Returns the ports of an attachment, or none if it does not exist or is being detached.

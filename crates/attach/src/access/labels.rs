@@ -31,7 +31,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::access::bypass::{format_bypass_warnings, network_has_default_lists};
 use crate::access::{self, LabelOrAccessListWarning};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_containers::{EngineClient, EngineLabels, ListedContainer, compose, starting};
@@ -202,7 +201,7 @@ fn read_attachments_for_containers(
     }
 }
 
-/// Compares a container's labels with its `links`, and checks for networks that bypass its lists.
+/// Compares a container's labels with its `links`.
 fn check_container(
     ctx: &Context,
     engine: &mut EngineClient,
@@ -230,32 +229,10 @@ fn check_container(
         ));
     }
 
-    // Report the networks on which the access lists do not apply.
-    let bypasses = format_bypass_warnings(&container.endpoints, links);
-    if has_own_access_lists(&own_labels, links) {
-        findings.mistakes.extend(bypasses);
-    } else if links
-        .iter()
-        .any(|link| network_has_default_lists(networks, link))
-    {
-        // Bypassing a network's default access lists is only a notice, not a mistake: a reverse
-        // proxy, for example, is deliberately on both a netpipe network and an engine network.
-        findings.notices.extend(bypasses);
-    }
-
     findings
         .notices
         .extend(docker_mac_option_ignored_warning(container, links));
     Ok(findings)
-}
-
-/// Returns whether the container has access lists of its own, in its labels or on a link.
-fn has_own_access_lists(own_labels: &EngineLabels, links: &[AttachmentRecord]) -> bool {
-    let has_labelled_lists = own_labels
-        .parse()
-        .lists
-        .is_ok_and(|lists| !lists.is_empty());
-    has_labelled_lists || links.iter().any(|link| !link.own_access_lists().is_empty())
 }
 
 /// Asks the engine again whether a container is running.
@@ -517,6 +494,13 @@ fn unenforced_list_warnings(
         return Vec::from_iter(lists_differ.then(|| SHARED_NETNS_MESSAGE.to_owned()));
     }
 
+    // An engine does not call netpipe for its own networks, so that start cannot be refused.
+    if links.is_empty() && container.network_mode != "none" && !container.endpoints.is_empty() {
+        return vec![format!(
+            "{NO_NETPIPE_NETWORK_MESSAGE}; {NO_NETPIPE_NETWORK_HINT}"
+        )];
+    }
+
     // The container has links of its own. Report each one that lacks a list for a direction that
     // the labels restrict.
     let mut warnings = Vec::new();
@@ -609,6 +593,11 @@ fn explain_unapplied_service_label(
     };
     format!("its label {SERVICE_LABEL} has no effect, because {reason}")
 }
+
+pub(crate) const NO_NETPIPE_NETWORK_MESSAGE: &str =
+    "its access lists cannot be enforced, because none of its networks is netpipe's";
+pub(crate) const NO_NETPIPE_NETWORK_HINT: &str =
+    "connect it to a network created with `netpipe network add`";
 
 /// The warning for a sidecar or pod member, whose access lists have no effect because it shares
 /// another container's network namespace.

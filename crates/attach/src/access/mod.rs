@@ -17,7 +17,6 @@
 //!   moment.
 //! - Neither is a name that belongs to a stopped container.
 
-pub mod bypass;
 pub mod labels;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,6 +34,7 @@ use netpipe_spec::{
     AccessLists, ComposeIdentity, InboundList, LinkKind, NetworkName, NetworkSpec, Target,
     TenantName, find_similar_name,
 };
+use netpipe_tenants::access::container_guard;
 use netpipe_tenants::{ConvergeScope, access};
 
 /// Replaces an attachment's own access lists with `lists`, without recreating the link, and returns
@@ -136,8 +136,13 @@ fn update_router_and_dns(
     after: &AttachmentRecord,
 ) -> Result<()> {
     // Make the router match the records of the attachment, old and new.
-    let update_router =
-        || netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[before, after])).map(drop);
+    let update_router = || {
+        netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[before, after]))?;
+        if before.own_access_lists() != after.own_access_lists() {
+            container_guard::sync_guard_if_running(ctx, after)?;
+        }
+        Ok(())
+    };
     // An outbound list can also block Docker's DNS, with a rule inside the container's namespace.
     // That rule needs no update if the list is unchanged. It cannot be updated before the engine
     // has moved the link into the container, because the namespace is not known yet.

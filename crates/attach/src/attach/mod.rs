@@ -57,8 +57,8 @@ use std::time::Duration;
 use ipnetwork::IpNetwork;
 
 use crate::change::{recover, remove, transaction};
+use crate::dhcp;
 use crate::link::veth;
-use crate::{access, dhcp};
 use compare::{AttachRequestDiff, already_attached_error, find_matching_attachment};
 use group::{AttachBatchMode, OpenTargetWithRequests, ReplacedRecord};
 use netpipe_base::{Error, Result};
@@ -179,10 +179,6 @@ fn update_dns_and_restart_renewer(
 
     let mut outcome = result?;
     crate::change::resolv_conf::add_netpipe_nameserver(ctx, &mut outcome.record);
-    // Ignore errors from the container engine here: only a warning is lost, and `status` shows that
-    // warning too.
-    let bypasses = access::bypass::find_bypass_warnings(ctx, &outcome.record);
-    outcome.warnings.extend(bypasses.unwrap_or_default());
 
     // If the host itself has joined a network, its own firewall may block the inbound ports.
     if outcome.record.is_host_target() {

@@ -40,6 +40,7 @@ use netpipe_registry::lifecycle::LifecyclePhase;
 use netpipe_registry::record::{AddressRecord, AttachmentRecord};
 use netpipe_spec::{AttachRequest, LinkKind, NetworkName, Target};
 use netpipe_tenants::ConvergeScope;
+use netpipe_tenants::access::container_guard;
 
 /// What crash recovery did with an unfinished record.
 #[derive(Debug)]
@@ -231,11 +232,12 @@ pub fn complete_or_roll_back(
     );
     if drift.is_empty() {
         // The link is complete, but the killed process may not yet have updated the table of VLAN
-        // ports, or the tenant's router.
+        // ports, the tenant's router, or the container's table.
         if record.kind == LinkKind::Bridge {
             vlan_notrack::sync_nft_table_or_warn(&mut open_target.host_netlink);
         }
         netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[record]))?;
+        container_guard::sync_guard(ctx, &[(record, None)], &resolved_target.netns)?;
         return transaction::activate_record(ctx, record).map(AttachmentRecoveryOutcome::Completed);
     }
     roll_back_pending_record(ctx, Some(open_target), record)

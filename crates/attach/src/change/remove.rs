@@ -45,6 +45,7 @@ use netpipe_spec::{AttachRequest, LinkKind, Target};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{addr, firewall};
+use netpipe_tenants::access::container_guard;
 use netpipe_tenants::{ConvergeScope, converge};
 
 /// Detaches one attachment. The caller holds the target's lock. The record is first marked as
@@ -74,10 +75,10 @@ pub fn remove_attachment(
 
     tear_down_kernel_state(ctx, presence, &record)?;
     publish::withdraw_ports_and_access_lists(ctx, &[&record])?;
-    // A link with an outbound access list may have blocked Docker's DNS server in the container.
-    // Release that block.
+    // A link with access lists has tables in the container.
     if let TargetPresence::Here(resolved_target) = presence {
         bypass_guard::release_docker_dns_block_of_link(&record, &resolved_target.netns)?;
+        container_guard::release_guard(ctx, &record, &resolved_target.netns)?;
     }
 
     // Before the record is deleted, pass the routes and sysctls that it has saved for restoring to

@@ -40,6 +40,7 @@ use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
 use netpipe_spec::NetworkSpec;
 use netpipe_sys::lock::FileLock;
 use netpipe_sys::netns::Netns;
+use netpipe_tenants::access::container_guard;
 use netpipe_tenants::mesh::port_claims;
 use netpipe_tenants::{ConvergeScope, services};
 
@@ -406,11 +407,13 @@ impl<'a> OpenTransaction<'a> {
         // The addresses are reserved now. Make sure that what the plan relied on is still there:
         // the network, the load-balanced services, and the ports that all hosts of a fabric
         // publish.
+        let mut networks = Vec::new();
         for record in &pending {
             let network = check_network_unchanged(ctx, record)?;
             services::allocate::recreate_services_if_removed(ctx, record)?;
             port_claims::claim_fabric_ports(ctx, record)?;
             self.restrict_dns(record, network.as_ref())?;
+            networks.push(network);
         }
 
         // Update the tenant's router and the nftables rules before creating the links, so that the
@@ -418,6 +421,11 @@ impl<'a> OpenTransaction<'a> {
         netpipe_tenants::converge(ctx, ConvergeScope::NewAttachments(&pending))?;
         self.executor.run_steps(phases.links)?;
         netpipe_tenants::converge(ctx, ConvergeScope::Linked(&pending))?;
+        let attachments = pending
+            .iter()
+            .copied()
+            .zip(networks.iter().map(Option::as_ref));
+        container_guard::sync_guard(ctx, &Vec::from_iter(attachments), self.netns)?;
         self.request_leases(phases.leases, bridge_locks)?;
 
         for target in involved_targets {
@@ -477,6 +485,14 @@ impl<'a> OpenTransaction<'a> {
                 && let Err(error) =
                     bypass_guard::release_docker_dns_block_of_link(reservation.pending, self.netns)
             {
+                ctx.warn(error.to_string());
+            }
+
+            let guard_rollback = match reservation.previous {
+                Some(previous) => container_guard::sync_guard(ctx, &[(previous, None)], self.netns),
+                None => container_guard::release_guard(ctx, reservation.pending, self.netns),
+            };
+            if let Err(error) = guard_rollback {
                 ctx.warn(error.to_string());
             }
         }

@@ -41,6 +41,7 @@ use netpipe_registry::ReservationOutcome;
 use netpipe_registry::lifecycle::LifecyclePhase;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{LinkKind, Sysctl};
+use netpipe_tenants::access::container_guard;
 use netpipe_tenants::{ConvergeScope, converge, lookup, services};
 
 /// Locks the target, edits its current record, and changes the link to match. Rolls back on
@@ -407,6 +408,9 @@ fn change_link_in_target(
     plan: &LinkUpdatePlan,
     pending: &AttachmentRecord,
 ) -> Result<()> {
+    let netns = &open_target.resolved_target.netns;
+    container_guard::sync_guard(ctx, &[(pending, None)], netns)?;
+
     let mut executor = open_target.executor(ctx);
     let outcome = executor.run_steps(&plan.steps);
     let leave_record_to_caller = || Ok(());

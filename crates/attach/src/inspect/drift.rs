@@ -87,6 +87,9 @@ pub enum Drift {
         /// If true, the table is missing or changed. If false, it is present without need.
         is_needed: bool,
     },
+    /// The nftables table that applies the access lists to the target's other interfaces is
+    /// missing, changed or outdated.
+    AccessGuard,
     /// A route is missing: its destination, and a description.
     NoRoute(ipnetwork::IpNetwork, String),
     /// A policy route or its rule is missing. Holds the command that adds it.
@@ -189,6 +192,10 @@ impl fmt::Display for Drift {
             ),
             Self::DnsGuard { is_needed: false } => f.write_str(
                 "the table `netpipe-dns-guard` is left from an earlier list `out` or exit",
+            ),
+            Self::AccessGuard => f.write_str(
+                "the table `netpipe-access-guard`, which applies its access lists to its other \
+                 interfaces, does not match them",
             ),
             Self::NoRoute(_, route) => write!(f, "route `{route}` is missing"),
             Self::Shape(name, mismatch) => match &**mismatch {

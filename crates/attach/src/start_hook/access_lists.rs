@@ -86,26 +86,8 @@ pub(super) fn check_enforceable(
     let may_get_netpipe_network = starting.uses_docker_dns;
     let has_only_engine_networks = links.is_empty() && resolved_target.has_networks;
     if has_only_engine_networks && !may_get_netpipe_network {
-        let message =
-            "its access lists cannot be enforced, because none of its networks is netpipe's";
-        return Err(Error::usage(message)
-            .with_hint("connect it to a network created with `netpipe network add`"));
+        return Err(Error::usage(labels::NO_NETPIPE_NETWORK_MESSAGE)
+            .with_hint(labels::NO_NETPIPE_NETWORK_HINT));
     }
     Ok(())
-}
-
-/// Warns if a container with access lists is also on one of the engine's own networks, where the
-/// lists do not apply.
-pub(super) fn warn_about_engine_networks(
-    ctx: &Context,
-    resolved_target: &ResolvedTarget,
-    label_lists: &AccessLists,
-) {
-    if resolved_target.has_networks && !label_lists.is_empty() {
-        ctx.warn(
-            "its access lists have no effect on the engine's own networks; `--network none` \
-             leaves those out"
-                .into(),
-        );
-    }
 }

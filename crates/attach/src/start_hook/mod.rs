@@ -119,9 +119,7 @@ fn take_over_and_attach(
 
     // Without a link from this hook, something else must enforce the lists in the labels.
     let gets_link = has_requests || !updated_records.is_empty();
-    if gets_link {
-        access_lists::warn_about_engine_networks(ctx, resolved_target, label_lists);
-    } else {
+    if !gets_link {
         access_lists::check_enforceable(ctx, resolved_target, label_lists)?;
     }
     attach_all_or_roll_back(ctx, resolved_target, requests, &updated_records)

@@ -23,7 +23,7 @@
 //! container's link. The *agent* is netpipe's daemon, which serves Docker's calls and follows its
 //! events.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
 use super::service_labels::JoiningContainer;
@@ -39,6 +39,7 @@ use netpipe_spec::access::AccessList;
 use netpipe_spec::labels::{compose_dns_alias, compose_project_and_service};
 use netpipe_spec::{AccessLists, ContainerLabels, DnsAlias, NetworkSpec, escape_and_truncate};
 use netpipe_sys::netns::Netns;
+use netpipe_tenants::access::container_guard;
 
 /// Lists that allow nothing in either direction. `AccessList::NONE` denies everything, whereas the
 /// value `None` would mean that no list is set.
@@ -120,6 +121,20 @@ pub(super) fn apply_acls_and_dns_names_at_join(
         offer: parsed_labels.services_and_ports,
         is_backend: parsed_labels.is_backend,
     }))
+}
+
+/// Applies the link's access lists to the other interfaces in the namespace at `sandbox`. Does
+/// nothing if that does not exist yet, as before Docker 28.
+pub(super) fn guard_other_interfaces(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    network: Option<&NetworkSpec>,
+    sandbox: &Path,
+) -> Result<()> {
+    match Netns::open(sandbox) {
+        Ok(netns) => container_guard::sync_guard(ctx, &[(record, network)], &netns),
+        Err(_) => Ok(()),
+    }
 }
 
 /// What is known during one `Join` call, before the container is identified.

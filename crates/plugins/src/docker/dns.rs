@@ -148,7 +148,6 @@ fn can_query_gateway_dns(record: &AttachmentRecord) -> bool {
 /// Those are its outbound access list, and its *exit*, the path that its traffic must take to
 /// external networks. This runs at `Join`, where an error still stops the container's start.
 pub fn block_embedded_dns_if_needed(
-    ctx: &Context,
     record: &AttachmentRecord,
     network: Option<&NetworkSpec>,
     sandbox: &str,
@@ -164,9 +163,7 @@ pub fn block_embedded_dns_if_needed(
         return Ok(());
     };
 
-    // Re-read the record: the container's labels were stored after the caller read it.
-    let current = ctx.registry()?.attachment(&record.owner)?;
-    bypass_guard::block_docker_dns_for_new_link(current.as_ref().unwrap_or(record), network, &netns)
+    bypass_guard::block_docker_dns_for_new_link(record, network, &netns)
 }
 
 /// Returns whether the container gets netpipe's DNS server. A label can opt out, unless the

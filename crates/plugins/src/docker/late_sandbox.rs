@@ -1,4 +1,5 @@
-//! Sets up netpipe's DNS in a container before its process starts, for Docker versions before 28.
+//! Sets up netpipe's DNS in a container before its process starts, for Docker versions before 28,
+//! and applies its access lists to its other interfaces.
 //!
 //! netpipe normally does that during one of Docker's driver calls. These versions, however, make
 //! their last call before the container has a network namespace, which Docker calls a *sandbox*.
@@ -10,29 +11,43 @@
 //! over. Docker does not wait for that thread, but its own remaining steps take many times longer.
 //! `FallbackDnsBlockSymlinkDir` tracks such blocks by the namespace's *cookie*, its kernel ID.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use super::endpoint::{NetworkOrEndpointRequest, find_accessible_netns_path};
 use super::{DockerDriver, dns, records};
-use netpipe_base::Result;
+use netpipe_base::{Result, lock_ignoring_poison};
 use netpipe_containers::StartingContainer;
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_host::dns::fallback::FallbackDnsBlockSymlinkDir;
 use netpipe_host::dns::server::is_disabled_by_label;
 use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::NetworkSpec;
 use netpipe_sys::mounts;
 use netpipe_sys::netns::Netns;
 use netpipe_sys::signal::Interrupt;
+use netpipe_tenants::access::container_guard;
 
 /// How long to wait for a starting container's namespace. A failed start never creates one.
 const SANDBOX_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Spawns a thread that waits for the container's namespace and then sets up DNS, if the endpoint
+/// A tenant's link that has joined a namespace which does not exist yet.
+struct WaitingLink {
+    sandbox_key: String,
+    record: AttachmentRecord,
+    network: Option<NetworkSpec>,
+}
+
+/// The table for access lists must name all links of a container at once. They all join before its
+/// namespace exists, so the first thread that sees the namespace finds them here.
+static WAITING_LINKS: Mutex<Vec<WaitingLink>> = Mutex::new(Vec::new());
+
+/// Spawns a thread that waits for the container's namespace and then sets it up, if the endpoint
 /// joined before the namespace existed.
 ///
-/// Does nothing unless this host is marked as using netpipe's DNS server.
+/// Does nothing unless the link is in a tenant, or this host is marked as using netpipe's DNS
+/// server.
 pub(super) fn spawn_dns_setup_if_needed(
     driver: &Arc<DockerDriver>,
     ctx: &Context,
@@ -44,16 +59,29 @@ pub(super) fn spawn_dns_setup_if_needed(
         .sandboxes
         .read_netns_path(&request.endpoint)
         .is_none();
-    if is_late
-        && FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).is_active()
-        && let Some(record) = records::find_endpoint_attachment(ctx, &request.endpoint)?
-    {
-        let driver = Arc::clone(driver);
-        // If the thread cannot be spawned, the agent sets up DNS when it repairs the container
-        // after its start.
-        let _ = std::thread::Builder::new()
-            .spawn(move || await_sandbox_and_set_up_dns(&driver, &request, &record));
+    if !is_late {
+        return Ok(());
     }
+    let Some(record) = records::find_endpoint_attachment(ctx, &request.endpoint)? else {
+        return Ok(());
+    };
+
+    if record.tenant.is_some() {
+        let link = WaitingLink {
+            sandbox_key: request.sandbox_key.clone(),
+            network: records::managed_network_of_attachment(ctx, &record)?,
+            record: record.clone(),
+        };
+        lock_ignoring_poison(&WAITING_LINKS).push(link);
+    } else if !FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).is_active() {
+        return Ok(());
+    }
+
+    let driver = Arc::clone(driver);
+    // If the thread cannot be spawned, the agent does its work when it repairs the container after
+    // its start.
+    let _ = std::thread::Builder::new()
+        .spawn(move || await_sandbox_and_set_up(&driver, &request, &record));
     Ok(())
 }
 
@@ -63,21 +91,30 @@ struct Sandbox {
     netns: Netns,
 }
 
-/// Waits for the container's namespace, and sets up DNS in it. Gives up silently on any failure.
-fn await_sandbox_and_set_up_dns(
+/// Waits for the container's namespace, and sets it up. Gives up silently on any failure.
+fn await_sandbox_and_set_up(
     driver: &DockerDriver,
     request: &NetworkOrEndpointRequest,
     record: &AttachmentRecord,
 ) {
-    let Ok(ctx) = driver
+    let ctx = driver
         .settings
-        .build_context(StoreAccessMode::Report, Interrupt::default())
-    else {
+        .build_context(StoreAccessMode::Report, Interrupt::default());
+    let sandbox = wait_for_sandbox(driver, &request.sandbox_key);
+    let is_in_sandbox = |link: &mut WaitingLink| link.sandbox_key == request.sandbox_key;
+    let links = Vec::from_iter(lock_ignoring_poison(&WAITING_LINKS).extract_if(.., is_in_sandbox));
+    let (Ok(ctx), Some(sandbox)) = (ctx, sandbox) else {
         return;
     };
-    let Some(sandbox) = wait_for_sandbox(driver, &request.sandbox_key) else {
+
+    let attachments = links
+        .iter()
+        .map(|link| (&link.record, link.network.as_ref()));
+    let _ = container_guard::sync_guard(&ctx, &Vec::from_iter(attachments), &sandbox.netns);
+
+    if !FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).is_active() {
         return;
-    };
+    }
     let Some(starting) = StartingContainer::find_by_netns_or_none(&sandbox.netns) else {
         return;
     };

@@ -5,6 +5,7 @@
 //! Every change to the table holds the routes lock, except for updates to the addresses resolved
 //! through DNS.
 
+pub mod container_guard;
 pub mod desired;
 mod full_sync;
 mod incremental_sync;

@@ -402,7 +402,19 @@ fn converge_network_change(
 ) -> Result<()> {
     let before = to_named_specs(old);
     let after = to_named_specs(new);
-    let converge = || crate::converge(ctx, ConvergeScope::Networks(&before, &after)).map(drop);
+    let converge = || {
+        crate::converge(ctx, ConvergeScope::Networks(&before, &after))?;
+        for (name, new_spec) in &after {
+            let has_other_lists = |(old_name, old_spec): &(NetworkName, NetworkSpec)| {
+                old_name == name
+                    && old_spec.default_access_lists() != new_spec.default_access_lists()
+            };
+            if before.iter().any(has_other_lists) {
+                crate::access::container_guard::sync_guards_of_network(ctx, name)?;
+            }
+        }
+        Ok(())
+    };
 
     // The containers' DNS must follow a change of the network's outbound list.
     if let [(_, old_spec)] = before.as_slice()

@@ -219,6 +219,7 @@ fn drift_to_repair_steps(
         Drift::Lease(..)
         | Drift::NoRenewer
         | Drift::DnsGuard { .. }
+        | Drift::AccessGuard
         | Drift::TargetGone(_)
         | Drift::TargetUnreadable(_)
         | Drift::Stopped(_)

@@ -48,6 +48,7 @@ use netpipe_plan::{Step, lease};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, LinkKind};
 use netpipe_tenants::ConvergeScope;
+use netpipe_tenants::access::container_guard;
 use recreate::recreate_link;
 
 /// How much a repair changes in a container with `NET_ADMIN`. In other targets, a repair always
@@ -164,7 +165,13 @@ pub fn repair_attachment(
     netpipe_tenants::converge(ctx, ConvergeScope::ForRecord(record))?;
     repair_docker_dns_block(ctx, open_target, record)?;
 
-    let repaired = repair_link_with_probes(ctx, open_target, record, records, net_admin_mode)?;
+    let repair_result = repair_link_with_probes(ctx, open_target, record, records, net_admin_mode);
+    // The table names the link by its index, and is needed even if the link cannot be repaired.
+    let current = repair_result.as_ref().ok().and_then(Option::as_ref);
+    let guard_result = repair_access_guard(ctx, open_target, current.unwrap_or(record));
+    let repaired = repair_result?;
+    guard_result?;
+
     // The link has changed, so update what refers to it on the host.
     if repaired.is_some() {
         netpipe_tenants::converge(ctx, ConvergeScope::Linked(&[record]))?;
@@ -209,6 +216,19 @@ fn repair_docker_dns_block(
         bypass_guard::hide_or_show_resolv_conf_servers(ctx, record);
     }
     Ok(())
+}
+
+/// Applies the access lists to the container's other interfaces, if the link belongs in the target's
+/// current namespace.
+fn repair_access_guard(
+    ctx: &Context,
+    open_target: &OpenTarget<'_>,
+    record: &AttachmentRecord,
+) -> Result<()> {
+    if !record.is_in_netns(ctx.boot_id()?, open_target.netns_state.cookie) {
+        return Ok(());
+    }
+    container_guard::sync_guard(ctx, &[(record, None)], &open_target.resolved_target.netns)
 }
 
 /// Repairs the link, and tries again after sending the address probes that an attempt has queued.

@@ -8,10 +8,13 @@ use netpipe_base::{ErrorKind, Result, lock_ignoring_poison};
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_context::{Context, NetworkDriverCall, RequestOrigin};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
+use netpipe_sys::netns::Netns;
+use netpipe_tenants::access::container_guard;
 
 /// Handles `DeleteEndpoint`: deletes the link. Succeeds if the link does not exist.
 pub fn delete(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()> {
     ifname::delete_requested_name_symlink(ctx, endpoint);
+    let sandbox = driver.sandboxes.read_netns_path(endpoint);
     driver.sandboxes.remove(endpoint);
 
     let mut has_container_started = false;
@@ -22,7 +25,15 @@ pub fn delete(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()
         if !record.awaits_engine_move() {
             has_container_started = true;
         }
-        detach_recorded_link(ctx, endpoint, record)?;
+        detach_recorded_link(ctx, endpoint, record.clone())?;
+
+        // `Join` has written a table into a container that the record does not name yet.
+        if record.awaits_engine_move()
+            && let Some(Ok(netns)) = sandbox.as_deref().map(Netns::open)
+            && let Err(error) = container_guard::release_guard(ctx, &record, &netns)
+        {
+            ctx.warn(error.to_string());
+        }
     }
 
     // Remove the endpoint's state file again: the thread in `late_sandbox` may have rewritten it

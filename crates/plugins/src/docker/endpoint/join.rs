@@ -78,7 +78,13 @@ pub fn handle_join(
         network.internal = true;
     }
     let gateways = choose_gateways(ctx, &mut network, managed_network.as_ref(), &record)?;
-    dns::block_embedded_dns_if_needed(ctx, &record, managed_network.as_ref(), &sandbox)?;
+    if record.tenant.is_some() {
+        // Read the record again, now with the lists from the container's labels.
+        let labelled = ctx.registry()?.attachment(&record.owner)?;
+        let labelled = labelled.as_ref().unwrap_or(&record);
+        dns::block_embedded_dns_if_needed(labelled, managed_network.as_ref(), &sandbox)?;
+        access::guard_other_interfaces(ctx, labelled, managed_network.as_ref(), sandbox.as_ref())?;
+    }
 
     // Docker names the interface with a prefix and a number. The endpoint's own prefix wins over
     // the network's.
@@ -315,6 +321,9 @@ fn finish_link_name_routes_and_dns(
     };
 
     let managed_network = records::managed_network_of_attachment(ctx, &record)?;
+    // The link has got another index than at `Join` if that was taken in the container.
+    let guard_result =
+        access::guard_other_interfaces(ctx, &record, managed_network.as_ref(), &sandbox);
     // Docker has put its own addresses on the link. Swap them for those that netpipe chose at
     // `CreateEndpoint`.
     if may_replace_addresses && managed_network.is_some() {
@@ -331,7 +340,10 @@ fn finish_link_name_routes_and_dns(
 
     let routes_result = service_labels::restore_service_routes(driver, ctx, &record, &sandbox);
     let dns_result = dns::set_up_after_join(driver, ctx, &record, &sandbox);
-    rename_result.and(routes_result).and(dns_result)
+    guard_result
+        .and(rename_result)
+        .and(routes_result)
+        .and(dns_result)
 }
 
 /// Adds the default routes for the link of an internal network, if Docker has moved the link into

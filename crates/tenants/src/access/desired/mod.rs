@@ -12,6 +12,7 @@
 //! share. `docs/design/access.md` explains the design.
 
 mod base_ruleset;
+mod container_guard;
 mod deny_log;
 mod full_ruleset;
 mod lan;
@@ -23,6 +24,7 @@ mod simultaneous_open;
 pub use base_ruleset::{
     base_chain_and_set_count, build_base_ruleset, build_nft_table_skeleton, lan_and_host_sets,
 };
+pub(super) use container_guard::{GUARD_TABLE, GuardedLink, build_guard_table};
 pub use deny_log::{
     DENY_LOG_BURST, DENY_LOG_TIMEOUT, DeniedFlowLogEntry, DeniedPacketTotals, MAX_DENY_LOG_ENTRIES,
     deny_log_sets,

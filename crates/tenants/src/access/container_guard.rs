@@ -1,0 +1,321 @@
+//! Keeps the table inside a container, which applies its access lists to its other interfaces, in
+//! sync with the records of the container's links.
+
+use super::desired::{GUARD_TABLE, GuardedLink, build_guard_table};
+use netpipe_base::{Result, ResultExt as _};
+use netpipe_context::targets::target_state::{self, TargetState};
+use netpipe_context::{Context, links};
+use netpipe_exec::access_lists::replace_or_delete_container_table;
+use netpipe_registry::query::AttachmentFilter;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::{AccessLists, NetworkName, NetworkSpec};
+use netpipe_sys::firewall::{NftFamily, NftReadScope, NftTable, NftTableSnapshot};
+use netpipe_sys::link::Link;
+use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::netns::Netns;
+
+/// An attachment, and its network if the caller has read that already.
+pub type AttachmentAndNetwork<'a> = (&'a AttachmentRecord, Option<&'a NetworkSpec>);
+
+/// The table as read from a container.
+#[derive(Debug, Default)]
+pub struct GuardTableState(Option<NftTableSnapshot>);
+
+impl GuardTableState {
+    /// A table that cannot be read counts as missing: links without lists must work on a kernel
+    /// without nftables, and the others fail when they write the table.
+    pub fn read(netns: &Netns) -> Result<Self> {
+        let read = || NftTableSnapshot::read(NftFamily::Inet, GUARD_TABLE, NftReadScope::Chains);
+        Ok(Self(netns.run_inside(read)?.unwrap_or(None)))
+    }
+
+    /// Returns whether [`sync_guard`] would change the table of the attachment's container, which
+    /// has the links `present`.
+    pub fn has_drift(
+        &self,
+        ctx: &Context,
+        attachment: AttachmentAndNetwork<'_>,
+        present: &[Link],
+    ) -> Result<bool> {
+        let (record, _) = attachment;
+        if !affects_guard(record) || record.netns_cookie == record.host_cookie {
+            return Ok(false);
+        }
+        let Some(known) = self.select_relevant(ctx, &[attachment])? else {
+            return Ok(false);
+        };
+
+        let container = ContainerLinks {
+            cookie: record.netns_cookie,
+            present,
+        };
+        let links = container.describe(ctx, &known, None)?;
+        Ok(links.is_some_and(|links| !self.is_equal_to(build_guard_table(&links).as_ref())))
+    }
+
+    fn is_equal_to(&self, desired: Option<&NftTable>) -> bool {
+        match (&self.0, desired) {
+            (Some(actual), Some(desired)) => actual.diff_against_desired(desired).is_none(),
+            (actual, desired) => actual.is_none() && desired.is_none(),
+        }
+    }
+
+    /// Returns `None` if the table is to stay as it is: it is absent and the attachments have no
+    /// lists, or a network has lost its record, and with it the default lists.
+    fn select_relevant<'a>(
+        &self,
+        ctx: &Context,
+        attachments: &[AttachmentAndNetwork<'a>],
+    ) -> Result<Option<Vec<KnownAttachment<'a>>>> {
+        let mut known = Vec::new();
+        for &(record, network) in attachments {
+            let Some(lists) = read_effective_lists(ctx, record, network)? else {
+                return Ok(None);
+            };
+            known.push(KnownAttachment {
+                record,
+                lists,
+                index_on_host: None,
+            });
+        }
+
+        let has_lists = known.iter().any(|attachment| !attachment.lists.is_empty());
+        Ok((has_lists || self.0.is_some()).then_some(known))
+    }
+}
+
+struct KnownAttachment<'a> {
+    record: &'a AttachmentRecord,
+    lists: AccessLists,
+    /// The index of a link that its engine has yet to move.
+    index_on_host: Option<u32>,
+}
+
+/// Makes the table in `netns` follow `attachments`, and the other links of netpipe's in it. An
+/// attachment's link may still be waiting for the engine to move it there.
+pub fn sync_guard(
+    ctx: &Context,
+    attachments: &[AttachmentAndNetwork<'_>],
+    netns: &Netns,
+) -> Result<()> {
+    if !attachments.iter().any(|(record, _)| affects_guard(record)) {
+        return Ok(());
+    }
+    update_guard(ctx, attachments, None, netns)
+}
+
+/// Updates the table in `netns` after the removal of an attachment's link.
+pub fn release_guard(ctx: &Context, removed: &AttachmentRecord, netns: &Netns) -> Result<()> {
+    if !affects_guard(removed) {
+        return Ok(());
+    }
+    update_guard(ctx, &[], Some(removed), netns)
+}
+
+/// Updates the table in an attachment's target, if that is running and has the link.
+pub fn sync_guard_if_running(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    if affects_guard(record)
+        && let TargetState::Here(target) = target_state::query_for_record(ctx, record)?
+        && record.is_in_netns(ctx.boot_id()?, target.netns.cookie()?)
+    {
+        sync_guard(ctx, &[(record, None)], &target.netns)?;
+    }
+    Ok(())
+}
+
+/// Updates the tables in this host's containers after a change of a network's default lists.
+pub(crate) fn sync_guards_of_network(ctx: &Context, name: &NetworkName) -> Result<()> {
+    let members = [AttachmentFilter::Network(name)];
+    for record in ctx.registry()?.find_attachments(&members)? {
+        // The router has the list by now, and one container must not keep it from the others.
+        if let Err(error) = sync_guard_if_running(ctx, &record) {
+            ctx.warn(format!(
+                "the other interfaces of `{}` get the lists only after `netpipe check --repair`: \
+                 {error}",
+                record.owner.target
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether the table may have rules for the attachment. Any other link is filtered like one
+/// that is not netpipe's.
+pub fn affects_guard(record: &AttachmentRecord) -> bool {
+    !record.is_host_target() && (record.tenant.is_some() || has_leases(record))
+}
+
+fn has_leases(record: &AttachmentRecord) -> bool {
+    !record.leasing.requested_kinds.is_empty()
+}
+
+fn update_guard(
+    ctx: &Context,
+    attachments: &[AttachmentAndNetwork<'_>],
+    removed: Option<&AttachmentRecord>,
+    netns: &Netns,
+) -> Result<()> {
+    // A link is in the host's namespace until its engine moves it.
+    if netns.is_current()? {
+        return Ok(());
+    }
+    let state = GuardTableState::read(netns)?;
+    let Some(mut known) = state.select_relevant(ctx, attachments)? else {
+        return Ok(());
+    };
+
+    // Look on the host first, so that a link is not missed while the engine moves it.
+    for attachment in &mut known {
+        attachment.index_on_host = find_index_on_host(ctx, attachment.record)?;
+    }
+    let netlink = netns.run_inside(NetlinkSocket::open)?;
+    let mut netlink =
+        netlink.or_fail_with(|| "cannot open a netlink socket inside the namespace".into())?;
+    let container = ContainerLinks {
+        cookie: netns.cookie()?,
+        present: &links::list(&mut netlink)?,
+    };
+    let Some(links) = container.describe(ctx, &known, removed)? else {
+        return Ok(());
+    };
+
+    let desired = build_guard_table(&links);
+    if state.is_equal_to(desired.as_ref()) {
+        return Ok(());
+    }
+    replace_or_delete_container_table(netns, GUARD_TABLE, desired)
+}
+
+/// The links in a container's network namespace.
+struct ContainerLinks<'a> {
+    cookie: u64,
+    present: &'a [Link],
+}
+
+impl ContainerLinks<'_> {
+    /// Describes the `known` attachments, and all others in the namespace but `removed`. Returns
+    /// `None` if the record of a network is lost.
+    fn describe(
+        &self,
+        ctx: &Context,
+        known: &[KnownAttachment<'_>],
+        removed: Option<&AttachmentRecord>,
+    ) -> Result<Option<Vec<GuardedLink>>> {
+        let mut links = Vec::new();
+        for attachment in known.iter().filter(|known| affects_guard(known.record)) {
+            // A moved link keeps its index if that is free (`__dev_change_net_namespace` in
+            // net/core/dev.c).
+            let is_free = |index: &u32| self.present.iter().all(|link| link.index != *index);
+            let index = self.find_index(attachment.record);
+            let index = index.or(attachment.index_on_host.filter(is_free));
+            links.push(to_guarded_link(
+                attachment.record,
+                attachment.lists.clone(),
+                index,
+            ));
+        }
+
+        let excluded = Vec::from_iter(known.iter().map(|known| known.record).chain(removed));
+        for record in self.find_other_attachments(ctx, &excluded)? {
+            let Some(lists) = read_effective_lists(ctx, &record, None)? else {
+                return Ok(None);
+            };
+            links.push(to_guarded_link(&record, lists, self.find_index(&record)));
+        }
+        links.sort_by_key(|link| link.index);
+        Ok(Some(links))
+    }
+
+    /// Finds an attachment's link under any name. Its owner mark lags behind a renamed record, so
+    /// the MAC counts too, once the link is known to be in this container.
+    fn find_index(&self, record: &AttachmentRecord) -> Option<u32> {
+        let mark = Some(record.owner_mark());
+        let mut link = self.present.iter().find(|link| link.alias == mark);
+        if link.is_none() && !record.awaits_engine_move() {
+            let same_mac = self
+                .present
+                .iter()
+                .filter(|link| link.mac == Some(record.mac));
+            link = same_mac.max_by_key(|link| link.alias.is_some());
+        }
+        Some(link?.index)
+    }
+
+    /// Returns the attachments of the links that no record in `excluded` describes. They may belong
+    /// to other targets that share the namespace.
+    fn find_other_attachments(
+        &self,
+        ctx: &Context,
+        excluded: &[&AttachmentRecord],
+    ) -> Result<Vec<AttachmentRecord>> {
+        let described =
+            Vec::from_iter(excluded.iter().filter_map(|record| self.find_index(record)));
+        let others = self
+            .present
+            .iter()
+            .filter(|link| !described.contains(&link.index));
+        let macs = others
+            .filter_map(|link| link.mac)
+            .filter(|mac| mac.0 != [0; 6]);
+        let filters = Vec::from_iter(macs.map(AttachmentFilter::Mac));
+        if filters.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let boot_id = ctx.boot_id()?;
+        let mut records = ctx.registry()?.find_attachments(&filters)?;
+        records.retain(|record| {
+            (record.awaits_engine_move() || record.is_in_netns(boot_id, self.cookie))
+                && affects_guard(record)
+                && excluded.iter().all(|other| other.owner != record.owner)
+                && self.find_index(record).is_some()
+        });
+        Ok(records)
+    }
+}
+
+/// Returns `None` if the record of the attachment's network is lost.
+fn read_effective_lists(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    known_network: Option<&NetworkSpec>,
+) -> Result<Option<AccessLists>> {
+    let (Some(_), Some(name)) = (&record.tenant, &record.network) else {
+        return Ok(Some(AccessLists::default()));
+    };
+    let apply_defaults = |network: &NetworkSpec| {
+        let own_lists = record
+            .own_access_lists()
+            .applicable_to_network(Some(network));
+        own_lists.with_defaults(network.default_access_lists())
+    };
+    Ok(match known_network {
+        Some(network) => Some(apply_defaults(network)),
+        None => ctx.registry()?.network(name)?.as_ref().map(apply_defaults),
+    })
+}
+
+fn find_index_on_host(ctx: &Context, record: &AttachmentRecord) -> Result<Option<u32>> {
+    if !record.awaits_engine_move() {
+        return Ok(None);
+    }
+    let link = links::find(&mut ctx.open_host_netlink()?, &record.owner.ifname)?;
+    Ok(link.map(|link| link.index))
+}
+
+fn to_guarded_link(
+    record: &AttachmentRecord,
+    lists: AccessLists,
+    index: Option<u32>,
+) -> GuardedLink {
+    let mut tenant_subnets = Vec::new();
+    if record.tenant.is_some() {
+        tenant_subnets.clone_from(&record.addresses);
+    }
+    GuardedLink {
+        index,
+        lists,
+        tenant_subnets,
+        dhcp_ifname: has_leases(record).then(|| record.owner.ifname.clone()),
+    }
+}

@@ -1,0 +1,252 @@
+//! Builds the table inside a container that applies its access lists to its other interfaces, such
+//! as one that `docker network connect` adds later.
+//!
+//! The table names only the links whose lists a router enforces, so every other interface is
+//! filtered from its first packet. Entries that need a router's knowledge match nothing here.
+
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use ipnetwork::IpNetwork;
+
+use super::lan::private_subnets;
+use super::list_chains::{build_packet_accept_rule, match_server_ports};
+use super::{goto_verdict, icmp_protocol_number};
+use crate::nft::{FILTER_PRIORITY, base_chain, match_ifname, regular_chain, rule};
+use netpipe_plan::router::names::build_ip_network;
+use netpipe_spec::access::{AccessEntryGrammar, AccessList, InboundSource, OutboundDestination};
+use netpipe_spec::{AccessLists, IfName, InboundList, OutboundList};
+use netpipe_sys::firewall::ConntrackExpr::{self, Outside, Related, SentBy, Untracked, Within};
+use netpipe_sys::firewall::NftExpr::{Accept, Connection, LinkIndex, Protocol};
+use netpipe_sys::firewall::PacketSide::{self, Destination, Source};
+use netpipe_sys::firewall::{IpFamily, L4Protocol, NfHook, NftExpr, NftRule, NftTable};
+
+pub const GUARD_TABLE: &str = "netpipe-access-guard";
+
+const INBOUND_CHAIN: &str = "entering";
+const OUTBOUND_CHAIN: &str = "leaving";
+
+/// The ports of the client and the server, for DHCP (RFC 2131) and DHCPv6 (RFC 8415).
+const DHCP_PORTS: [[u16; 2]; 2] = [[68, 67], [546, 547]];
+
+/// One of netpipe's links in a container.
+#[derive(Debug, Clone, Default)]
+pub struct GuardedLink {
+    /// The link's index in the container, or `None` if the link is missing.
+    pub index: Option<u32>,
+    /// The lists that the tenant's router enforces on this link.
+    pub lists: AccessLists,
+    /// The link's subnets, if it is in a tenant.
+    pub tenant_subnets: Vec<IpNetwork>,
+    /// The link's name, if netpipe renews DHCP leases on it.
+    pub dhcp_ifname: Option<IfName>,
+}
+
+/// Returns the table for a container with these links, or `None` if their lists deny nothing.
+pub fn build_guard_table(links: &[GuardedLink]) -> Option<NftTable> {
+    let inbound = intersect_lists(links.iter().map(|link| &link.lists.inbound))
+        .filter(|list| !allows_all_clients(list));
+    let outbound = intersect_lists(links.iter().map(|link| &link.lists.outbound))
+        .filter(|list| !allows_all_destinations(list));
+    if inbound.is_none() && outbound.is_none() {
+        return None;
+    }
+
+    let lists = AccessLists { inbound, outbound };
+    let hook_chain = |name, hook, side| {
+        let rules = build_hook_rules(links, &lists, side);
+        base_chain(name, hook, FILTER_PRIORITY, rules)
+    };
+    let chains = vec![
+        hook_chain("input", NfHook::Input, Source),
+        hook_chain("output", NfHook::Output, Destination),
+        regular_chain(INBOUND_CHAIN, build_inbound_rules(lists.inbound.as_ref())),
+        regular_chain(
+            OUTBOUND_CHAIN,
+            build_outbound_rules(lists.outbound.as_ref()),
+        ),
+    ];
+    Some(NftTable::new(GUARD_TABLE, "netpipe".into(), chains))
+}
+
+/// Returns what all of the lists allow, or `None` if none of them is enforced.
+fn intersect_lists<'l, E: AccessEntryGrammar + 'l>(
+    lists: impl Iterator<Item = &'l Option<AccessList<E>>>,
+) -> Option<AccessList<E>> {
+    let mut intersection = None;
+    for list in lists.flatten().filter(|list| !list.watch) {
+        let narrowing = AccessList {
+            only_narrows: true,
+            ..list.clone()
+        };
+        intersection = AccessList::effective_list(Some(&narrowing), intersection.as_ref());
+    }
+    intersection
+}
+
+fn allows_all_clients(list: &InboundList) -> bool {
+    let mut entries = list.entries.iter();
+    entries.any(|entry| entry.ports.is_empty() && entry.from.contains(&InboundSource::Any))
+}
+
+fn allows_all_destinations(list: &OutboundList) -> bool {
+    let mut entries = list.entries.iter();
+    entries.any(|entry| entry.ports.is_none() && entry.to == OutboundDestination::Any)
+}
+
+/// Builds the rules of the input (`Source`) or output hook. `remote` is the packet's side that is
+/// not the container.
+fn build_hook_rules(
+    links: &[GuardedLink],
+    lists: &AccessLists,
+    remote: PacketSide,
+) -> Vec<NftRule> {
+    let local = if remote == Source {
+        Destination
+    } else {
+        Source
+    };
+    let is_inbound = || Connection(SentBy(remote));
+    let is_outbound = || Connection(SentBy(local));
+
+    // The tenant's links come first, so that their packets usually pass only one rule.
+    let mut rules = Vec::new();
+    for link in links {
+        let Some(index) = link.index else { continue };
+        let on_link = || LinkIndex(remote, index);
+        let is_in_settled = link.lists.inbound.is_some() || lists.inbound.is_none();
+        let is_out_settled = link.lists.outbound.is_some() || lists.outbound.is_none();
+        match (is_in_settled, is_out_settled) {
+            (true, true) => rules.push(rule!("its router decides" => on_link(), Accept)),
+            (true, false) => {
+                rules.push(rule!("its router decides" => on_link(), is_inbound(), Accept));
+            }
+            (false, true) => {
+                rules.push(rule!("its router decides" => on_link(), is_outbound(), Accept));
+            }
+            (false, false) => {}
+        }
+        if !is_out_settled {
+            for subnet in &link.tenant_subnets {
+                let to_subnet = Connection(Within(Destination, *subnet));
+                rules.push(
+                    rule!("stays in the tenant" => on_link(), is_outbound(), to_subnet, Accept),
+                );
+            }
+        }
+    }
+
+    // Tunnels and bridges are the container's own. A tunnel's outer packets meet the lists.
+    rules.extend([
+        rule!("loopback" => NftExpr::LinkType(remote, libc::ARPHRD_LOOPBACK), Accept),
+        rule!("its own VPN" => NftExpr::LinkType(remote, libc::ARPHRD_NONE), Accept),
+        rule!("its own bridge" => NftExpr::LinkKind(remote, "bridge"), Accept),
+    ]);
+    for ifname in links.iter().filter_map(|link| link.dhcp_ifname.as_ref()) {
+        for [client, server] in DHCP_PORTS {
+            let on_link = match_ifname(remote, ifname.as_str());
+            let client = NftExpr::Port(L4Protocol::Udp, local, client);
+            let server = NftExpr::Port(L4Protocol::Udp, remote, server);
+            rules.push(rule!("leases" => on_link, client, server, Accept));
+        }
+    }
+
+    let icmp = |family| Protocol(icmp_protocol_number(family));
+    rules.extend(
+        IpFamily::ALL.map(|family| rule!("errors" => Connection(Related), icmp(family), Accept)),
+    );
+    rules.extend([
+        rule!("neighbour discovery" => Connection(Untracked), icmp(IpFamily::V6), Accept),
+        rule!("the list in" => is_inbound(), goto_verdict(INBOUND_CHAIN.into())),
+        rule!("the list out" => is_outbound(), goto_verdict(OUTBOUND_CHAIN.into())),
+        rule!("no connection" => NftExpr::Drop),
+    ]);
+    rules
+}
+
+/// `lan`, `internet` and `host` match nothing, because an engine's proxy hides a client's address.
+fn build_inbound_rules(list: Option<&InboundList>) -> Vec<NftRule> {
+    let Some(list) = list else {
+        return vec![rule!("no list" => Accept)];
+    };
+
+    let mut rules = Vec::new();
+    for entry in &list.entries {
+        let mut services = Vec::new();
+        if entry.ports.is_empty() {
+            services.push(Vec::new());
+        } else {
+            services.extend(
+                entry
+                    .ports
+                    .iter()
+                    .map(|range| match_server_ports(*range, Destination)),
+            );
+            services
+                .extend(IpFamily::ALL.map(|family| vec![Protocol(icmp_protocol_number(family))]));
+        }
+
+        for source in &entry.from {
+            let client = match source {
+                InboundSource::Any => Vec::new(),
+                InboundSource::Subnet(subnet) => vec![Connection(Within(Source, *subnet))],
+                _ => continue,
+            };
+            for service in &services {
+                rules.push(build_packet_accept_rule("entry", &[service, &client]));
+            }
+        }
+    }
+    rules.push(rule!("all others" => NftExpr::Drop));
+    rules
+}
+
+fn build_outbound_rules(list: Option<&OutboundList>) -> Vec<NftRule> {
+    let Some(list) = list else {
+        return vec![rule!("no list" => Accept)];
+    };
+
+    let mut rules = Vec::new();
+    for entry in &list.entries {
+        let ports = entry
+            .ports
+            .map(|range| match_server_ports(range, Destination));
+        let ports = ports.unwrap_or_default();
+        for destination in destination_conditions(&entry.to) {
+            let destination = Vec::from_iter(destination.into_iter().map(Connection));
+            rules.push(build_packet_accept_rule("entry", &[&ports, &destination]));
+        }
+    }
+    rules.extend([
+        rule!("all others" => Protocol(L4Protocol::Tcp as u8), NftExpr::Reset),
+        rule!("all others" => NftExpr::Drop),
+    ]);
+    rules
+}
+
+/// Returns the conditions of which a connection to `destination` meets one.
+fn destination_conditions(destination: &OutboundDestination) -> Vec<Vec<ConntrackExpr>> {
+    let within = |subnet| vec![Within(Destination, subnet)];
+    let is_public = |family| {
+        let subnets = private_subnets(family).chain(link_local_and_multicast_subnets(family));
+        subnets.map(|subnet| Outside(Destination, subnet)).collect()
+    };
+
+    let families = IpFamily::ALL.into_iter();
+    match destination {
+        OutboundDestination::Any => vec![Vec::new()],
+        OutboundDestination::Lan => families.flat_map(private_subnets).map(within).collect(),
+        OutboundDestination::Internet => families.map(is_public).collect(),
+        OutboundDestination::Subnet(subnet) => vec![within(*subnet)],
+        OutboundDestination::Domain(_) => Vec::new(),
+    }
+}
+
+/// The IPv4 range for multicast is extended to the broadcast address.
+fn link_local_and_multicast_subnets(family: IpFamily) -> [IpNetwork; 2] {
+    let v4 = |a, b, length| build_ip_network(Ipv4Addr::new(a, b, 0, 0).into(), length);
+    let v6 = |a, length| build_ip_network(Ipv6Addr::new(a, 0, 0, 0, 0, 0, 0, 0).into(), length);
+    match family {
+        IpFamily::V4 => [v4(169, 254, 16), v4(224, 0, 3)],
+        IpFamily::V6 => [v6(0xfe80, 10), v6(0xff00, 8)],
+    }
+}
