@@ -43,6 +43,7 @@ use netpipe_registry::attachment_list::AttachmentList;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
 use netpipe_spec::{IfName, NetworkName, Target, escape_and_truncate};
 use netpipe_tenants::ComparisonDepth;
+use netpipe_tenants::access::container_guard::{self, GuardTableState};
 
 /// An attachment's record, and how reality differs from it. `drift` is empty if all is well.
 #[derive(Debug)]
@@ -56,6 +57,7 @@ struct TargetSnapshot {
     netns_state: NetnsSnapshot,
     /// The state of the nftables table that blocks Docker's DNS server in the target.
     dns_reject_table: DockerDnsRejectTableState,
+    access_guard: GuardTableState,
     /// The container's namespace inode and main process, if known.
     processes: Option<NetnsInodeAndMainPid>,
     /// The target's attachments.
@@ -212,6 +214,7 @@ impl<'a> DriftChecker<'a> {
         let TargetSnapshot {
             netns_state,
             dns_reject_table,
+            access_guard,
             processes,
             records,
         } = snapshot;
@@ -229,12 +232,15 @@ impl<'a> DriftChecker<'a> {
 
         let ctx = self.ctx;
         let network = self.read_network(record);
-        // Check the rule that blocks Docker's DNS only if the link is intact.
+        // Check the container's nftables tables only if the link is intact.
         if drift.is_empty() {
             let spec = network.map(|network| &network.spec);
             let block_drift =
                 bypass_guard::find_docker_dns_block_drift(ctx, record, spec, dns_reject_table)?;
             drift.extend(block_drift.map(|is_needed| Drift::DnsGuard { is_needed }));
+            if access_guard.has_drift(ctx, (record, spec), &netns_state.links)? {
+                drift.push(Drift::AccessGuard);
+            }
         }
         if let Some(network) = network {
             drift.extend(compare_with_network(ctx, record, network)?);
@@ -445,9 +451,15 @@ fn read_target_snapshot(
     } else {
         DockerDnsRejectTableState::default()
     };
+    let access_guard = if records.iter().any(container_guard::affects_guard) {
+        GuardTableState::read(&resolved_target.netns)?
+    } else {
+        GuardTableState::default()
+    };
     let snapshot = TargetSnapshot {
         netns_state,
         dns_reject_table,
+        access_guard,
         processes: resolved_target.container_processes(),
         records,
     };
