@@ -146,45 +146,35 @@ END
   shows '^no answer$' cat listed/got
 }
 
-# The pattern of a line that says that `db` is also on Docker's bridge.
-bypass='^(warning|problem).*(\bdb\b.*(bridge|docker0|Docker)|(bridge|docker0|Docker).*\bdb\b)'
-
-# Lists do not apply on Docker's own networks, so a stranger there reaches `db`.
-bypass_is_reported() {
-  local address
-  address=$(here ask_docker containers/db/json | jq -er .NetworkSettings.Networks.bridge.IPAddress)
-  eventually says stranger "$address" db
-  eventually shows "$bypass" print_status
-  here docker network disconnect bridge db
-  eventually omits "$bypass" print_status
+# A stranger on Docker's bridge does not reach `db` there, and `status` finds nothing wrong.
+bridge_is_closed() {
+  is_kept_from stranger "$(here ask_docker containers/db/json | jq -er .NetworkSettings.Networks.bridge.IPAddress)"
+  omits '^(warning|problem).*\bdb\b.*(bridge|list)' print_status
   here docker rm -f db
 }
 
-a_list_that_dockers_bridge_bypasses_is_reported() {
+a_list_holds_on_dockers_bridge() {
   create_connected_host
   add_network shop
   add_network vault --in none
   serve stranger
 
+  echo 'the list is an option of attach' >&2
   serve db
   here netpipe attach db net:shop
-  omits "$bypass" print_status
-  here docker rm -f db
+  eventually says stranger "$(here ask_docker containers/db/json | jq -er .NetworkSettings.Networks.bridge.IPAddress)" db
+  here netpipe attach db net:shop --in none --out none
+  bridge_is_closed
 
   echo 'the list is a label' >&2
   serve db --network shop --label netpipe.in=none
   here docker network connect bridge db
-  bypass_is_reported
-
-  echo 'the list is an option of attach' >&2
-  serve db
-  here netpipe attach db net:shop --in none --out none
-  bypass_is_reported
+  bridge_is_closed
 
   echo "the list is a network's default" >&2
   serve db --network vault
   here docker network connect bridge db
-  bypass_is_reported
+  bridge_is_closed
 }
 
 # The scenes with kills need neither Docker nor an agent, which would finish the killed command's work.

@@ -105,7 +105,7 @@ scene_tests! { guards = "tests/guards/cases.sh" needs "nftables" "vxlan":
     an_empty_bridge_of_docker_without_ipv4_and_ip6tables_is_closed,
     docker_28_decides_what_its_own_networks_allow,
     a_pre_start_hook_has_the_lists_of_its_service with COMPOSE_5_ENV_VAR,
-    a_list_that_dockers_bridge_bypasses_is_reported,
+    a_list_holds_on_dockers_bridge,
     a_killed_detach_leaves_no_way_into_the_next_container,
     a_killed_change_of_a_service_leaves_no_flow_at_the_old_backend,
     a_killed_change_of_an_exit_leaves_no_flow_at_the_old_address,

@@ -7,6 +7,7 @@ mod entries;
 mod hosts;
 mod member;
 mod mishaps;
+mod other_links;
 mod programs;
 mod reused;
 pub mod scene;

@@ -78,6 +78,11 @@ impl AccessFixture {
         self.places.insert(name.into(), (Some(container), ips));
     }
 
+    /// Adds a place for further addresses of a container that answers already.
+    pub fn add_addresses(&mut self, name: &str, container: Container, ips: [IpAddr; 2]) {
+        self.places.insert(name.into(), (Some(container), ips));
+    }
+
     fn number(&self, network: &str) -> usize {
         1 + self.networks.iter().position(|it| it == network).unwrap()
     }

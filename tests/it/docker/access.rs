@@ -119,7 +119,8 @@ fn labels_hold_before_the_first_instruction() {
 
     // The newest processes in the namespace are a sidecar's, and a child of the container's own.
     serve(&site, "late", &format!("{OUT} -l netpipe.in=none"), "");
-    site.agent.wait_for_line("no effect on network `bridge`");
+    site.agent
+        .wait_for_line("none of its networks is netpipe's");
     docker(&site, "exec -d late sh -c 'sleep 1000; true'").status(0);
     let sidecar = "--network container:late -l netpipe.in=any";
     docker(
@@ -131,8 +132,8 @@ fn labels_hold_before_the_first_instruction() {
         .wait_for_line("`side`: its access lists cannot be enforced");
     docker(&site, "network connect --ip 10.1.0.8 shop late").status(0);
     script(&site, "exec web", "no 10.1.0.8 80").status(0);
-    let doctor = netpipe(&site, "doctor").stdout_has("`late`: its access lists");
-    doctor.stdout_has("`side`: its").stdout_lacks("`db`: its");
+    let doctor = netpipe(&site, "doctor").stdout_has("`side`: its");
+    doctor.stdout_lacks("`db`: its");
 
     // The list of an image narrows. Its other labels have no effect, and a warning says so.
     let labels = "-c 'LABEL netpipe.out=none' -c 'LABEL netpipe.inn=x'";
@@ -174,6 +175,7 @@ fn mistakes_fail_the_start(site: &DriverFixture) {
         for (options, why) in [
             ("shop -l netpipe-in=api", "`netpipe.in=api`"),
             ("shop -l netpipe.in=api:80", "`80 from api`"),
+            ("shop -l 'netpipe.in=80 from a, b'", "`b, 80 from a`"),
             ("flat -l netpipe.in=none", "layer 2"),
         ] {
             let run = first(site, &format!("{way}{options}"), "true");
@@ -216,6 +218,70 @@ fn the_hook_and_attach_obey(site: &DriverFixture) {
     )
     .status(0);
     comes_to(site, "hand", "yes 192.0.2.2 444; no 192.0.2.2 443");
+}
+
+/// Claims that a container which is on the network `shop` has its lists on a bridge of Docker's too.
+fn lists_hold_on_dockers_bridge(site: &DriverFixture) {
+    docker(site, "network create --subnet 10.8.0.0/24 other").status(0);
+    serve(site, "stranger", "--network other --ip 10.8.0.9", "");
+    let lists = format!("{OUT} -l 'netpipe.in=80 from api, 81 from any'");
+    let create =
+        format!("create --stop-timeout 0 --name both --network shop {lists} local/busybox");
+    script(site, &create, &format!("no 10.8.0.9 80\n{SERVE}")).status(0);
+    docker(site, "network connect --ip 10.8.0.5 other both").status(0);
+    docker(site, "start both").status(0);
+    listens(site, "both");
+    comes_to(site, "stranger", "yes 10.8.0.5 81");
+    script(site, "exec stranger", "no 10.8.0.5 80").status(0);
+    until("the lists", || netpipe(site, "check").into_result());
+
+    docker(site, "network disconnect shop both").status(0);
+    comes_to(site, "stranger", "yes 10.8.0.5 80");
+}
+
+#[test]
+fn lists_hold_on_dockers_networks_also_without_the_agent() {
+    let mut site = start_fixture();
+    let _world = shop(&site);
+    lists_hold_on_dockers_bridge(&site);
+
+    serve(&site, "db", &format!("--network shop {DB} {OUT}"), "");
+    site.agent.wait_for_line("attached: db ");
+    // Docker would need the agent to move the default route, which stays with the first network by name.
+    docker(&site, "network create --subnet 10.9.0.0/24 side").status(0);
+    docker(&site, "network connect --ip 10.9.0.9 side stranger").status(0);
+    site.agent.kill();
+    docker(&site, "network connect --ip 10.9.0.6 side db").status(0);
+    script(&site, "exec stranger", "no 10.9.0.6 80").status(0);
+    script(&site, "exec db", "no 10.9.0.9 80").status(0);
+    site.restart_agent("");
+    site.agent.wait_for_line("connected: ");
+    remove_all_containers(&site);
+}
+
+#[test]
+fn an_images_name_keeps_the_limit_of_the_networks_wildcard() {
+    let site = start_fixture();
+    let (world, _servers) = shop(&site);
+    add_network(&site, "shop --out *.corp.example");
+    TestCommand::new(&world, "ip", "address add 203.0.113.1/32 dev eth0")
+        .run()
+        .status(0);
+    site.host.sh("ip route add 203.0.113.1 via 192.0.2.2");
+    docker(&site, "create --name base local/busybox").status(0);
+    let label = "-c 'LABEL netpipe.out=nas.corp.example'";
+    docker(&site, &format!("commit {label} base local/nas")).status(0);
+    let run = "run -d --stop-timeout 0 --name app --network shop --ip 10.1.0.9 local/nas";
+    docker(&site, run).status(0);
+    site.agent.wait_for_line("attached: app ");
+
+    // netpipe's DNS server writes the same elements.
+    site.host.sh(r#"set -e; digest=$(printf nas.corp.example | sha256sum)
+        name="0x$(echo "$digest" | cut -c 1-8) . 0x$(echo "$digest" | cut -c 9-16) . 10.1.0.9"
+        ip netns exec $(cd /run/netns; ls netpipe-acme-*) \
+            nft "add element inet netpipe-access learnt4 { $name . 192.0.2.2, $name . 203.0.113.1 }""#);
+    comes_to(&site, "app", "yes 203.0.113.1 443; no 192.0.2.2 443");
+    remove_all_containers(&site);
 }
 
 #[test]
@@ -341,6 +407,7 @@ fn before_docker_28_labels_hold_from_the_first_instruction_too() {
     serve(&site, "api", "--network shop", "");
     comes_to(&site, "api", "yes 10.1.0.9 80; no 10.1.0.9 81");
     comes_to(&site, "db", KEPT_IN);
+    lists_hold_on_dockers_bridge(&site);
     serve(
         &site,
         "typo",
