@@ -159,13 +159,11 @@ define_finding_codes! {
     LinkDiffers: Problem after 20 s, check "records";
     /// An attached container is stopped or removed, or its lease is released.
     LinkUnused: Warning after 0 s, check "records";
-    /// A label for a list, service or port is wrong or not applied, or an engine's network bypasses
-    /// a container's list.
+    /// A label for a list, service or port is wrong or not applied.
     LabelMistake: Problem after 8 s, check "access labels", explained by [
         ContainerCrashing, ContainerDisconnected
     ];
-    /// Another label or `mac_address` has no effect, or an engine's network bypasses a network's
-    /// list.
+    /// Another label or `mac_address` has no effect.
     LabelIgnored: Warning after 0 s, check "access labels";
     /// netpipe has not found a container in Podman's database, so it may lack its lists.
     LabelsUnknown: Problem after 0 s, check "access labels";
