@@ -24,6 +24,11 @@ use netpipe_tenants::access::desired::{AllowedDnsAnswer, ResolvedIpOrCnameTarget
 #[derive(Debug, Clone, Default)]
 pub struct OutboundDnsPolicy {
     pub attachments: Vec<AttachmentWithOutboundList>,
+    /// Whether the container has a routed attachment without an outbound list that may reach the
+    /// outside.
+    has_open_link: bool,
+    /// Whether a label or an option has set a list, which then binds such an attachment too.
+    has_own_list: bool,
     /// The tenant whose exit (its address or link for outbound traffic) the container's queries
     /// must take, if any.
     pub exit_tenant: Option<TenantName>,
@@ -89,15 +94,23 @@ impl OutboundDnsPolicy {
                 list,
                 is_internal,
             });
+            self.has_own_list |= link.outbound.is_some();
+        } else if !is_internal {
+            self.has_open_link |=
+                network.is_some_and(|network| network.router_bypass_reason().is_none());
         }
     }
 
     /// Returns the verdict for the lower-case `name`.
     ///
-    /// An attachment without a list allows nothing more, as it is bound by the others'. The lists of
+    /// A network's default does not bind a routed attachment without a list. The lists of
     /// internal attachments only count if no other attachment has a list, so they never allow a
     /// name that another list blocks.
     pub fn verdict_for_name(&self, name: &str) -> NamePolicyVerdict {
+        if self.has_open_link && !self.has_own_list {
+            return NamePolicyVerdict::Yes;
+        }
+
         let (internal, external): (Vec<_>, Vec<_>) = self
             .attachments
             .iter()
@@ -289,6 +302,12 @@ mod tests {
                 "{lists:?}"
             );
         }
+
+        let mut open = policy_from_lists(&["none"]);
+        open.has_open_link = true;
+        assert_eq!(open.verdict_for_name("api.test"), NamePolicyVerdict::Yes);
+        open.has_own_list = true;
+        assert_eq!(open.verdict_for_name("api.test"), NamePolicyVerdict::No);
     }
 
     #[test]

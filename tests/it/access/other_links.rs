@@ -74,7 +74,7 @@ fn lists_hold_on_a_link_that_comes_later_until_they_go() {
 }
 
 #[test]
-fn a_networks_lists_hold_on_each_link_without_its_own() {
+fn defaults_hold_on_foreign_links_and_options_also_in_other_tenants() {
     if !needs("nftables") {
         return;
     }
@@ -91,6 +91,9 @@ fn a_networks_lists_hold_on_each_link_without_its_own() {
     scene.host.netpipe(attach).status(0);
     let ips = ["10.2.0.50", "fd00:2::50"].map(|ip| ip.parse().unwrap());
     scene.add_addresses("second", scene.container("db"), ips);
+    scene.assert_reachability("guest second:80 yes \n stranger side:80 no \n side stranger:80 no");
+
+    scene.attach("db", "shop", &["--in", "none", "--out", "none"]);
     scene.assert_reachability(
         "second guest:80 yes    # `out` is only for what leaves the tenant
          guest second:80 no \n second world:80 no \n stranger side:80 no \n side stranger:80 no",
@@ -101,7 +104,7 @@ fn a_networks_lists_hold_on_each_link_without_its_own() {
     scene.assert_reachability("guest second:80/tcp yes \n stranger side:80 no");
     scene.host.netpipe("check").status(0);
 
-    scene.add_network("shop", &["--in", "any", "--out", "any"]);
+    scene.attach("db", "shop", &["--in", "any", "--out", "any"]);
     scene.assert_reachability("side stranger:80 yes \n stranger side:80 no");
     scene.host.netpipe("detach netns:db eth2").status(0);
     scene.assert_reachability("stranger side:80 yes");

@@ -8,7 +8,7 @@ use netpipe_context::{Context, links};
 use netpipe_exec::access_lists::replace_or_delete_container_table;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{AccessLists, NetworkName, NetworkSpec};
+use netpipe_spec::{NetworkName, NetworkSpec};
 use netpipe_sys::firewall::{NftFamily, NftReadScope, NftTable, NftTableSnapshot};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
@@ -69,24 +69,26 @@ impl GuardTableState {
     ) -> Result<Option<Vec<KnownAttachment<'a>>>> {
         let mut known = Vec::new();
         for &(record, network) in attachments {
-            let Some(lists) = read_effective_lists(ctx, record, network)? else {
+            let Some(link) = read_guarded_link(ctx, record, network)? else {
                 return Ok(None);
             };
             known.push(KnownAttachment {
                 record,
-                lists,
+                link,
                 index_on_host: None,
             });
         }
 
-        let has_lists = known.iter().any(|attachment| !attachment.lists.is_empty());
+        let has_lists = known
+            .iter()
+            .any(|attachment| !attachment.link.lists.is_empty());
         Ok((has_lists || self.0.is_some()).then_some(known))
     }
 }
 
 struct KnownAttachment<'a> {
     record: &'a AttachmentRecord,
-    lists: AccessLists,
+    link: GuardedLink,
     /// The index of a link that its engine has yet to move.
     index_on_host: Option<u32>,
 }
@@ -208,19 +210,19 @@ impl ContainerLinks<'_> {
             let is_free = |index: &u32| self.present.iter().all(|link| link.index != *index);
             let index = self.find_index(attachment.record);
             let index = index.or(attachment.index_on_host.filter(is_free));
-            links.push(to_guarded_link(
-                attachment.record,
-                attachment.lists.clone(),
+            links.push(GuardedLink {
                 index,
-            ));
+                ..attachment.link.clone()
+            });
         }
 
         let excluded = Vec::from_iter(known.iter().map(|known| known.record).chain(removed));
         for record in self.find_other_attachments(ctx, &excluded)? {
-            let Some(lists) = read_effective_lists(ctx, &record, None)? else {
+            let Some(link) = read_guarded_link(ctx, &record, None)? else {
                 return Ok(None);
             };
-            links.push(to_guarded_link(&record, lists, self.find_index(&record)));
+            let index = self.find_index(&record);
+            links.push(GuardedLink { index, ..link });
         }
         links.sort_by_key(|link| link.index);
         Ok(Some(links))
@@ -274,24 +276,38 @@ impl ContainerLinks<'_> {
     }
 }
 
-/// Returns `None` if the record of the attachment's network is lost.
-fn read_effective_lists(
+/// Describes an attachment's link, but for its index. Returns `None` if the record of its network is
+/// lost.
+fn read_guarded_link(
     ctx: &Context,
     record: &AttachmentRecord,
     known_network: Option<&NetworkSpec>,
-) -> Result<Option<AccessLists>> {
-    let (Some(_), Some(name)) = (&record.tenant, &record.network) else {
-        return Ok(Some(AccessLists::default()));
+) -> Result<Option<GuardedLink>> {
+    let link = GuardedLink {
+        dhcp_ifname: has_leases(record).then(|| record.owner.ifname.clone()),
+        ..GuardedLink::default()
     };
-    let apply_defaults = |network: &NetworkSpec| {
+    let (Some(_), Some(name)) = (&record.tenant, &record.network) else {
+        return Ok(Some(link));
+    };
+
+    let complete_link = |network: &NetworkSpec| {
         let own_lists = record
             .own_access_lists()
             .applicable_to_network(Some(network));
-        own_lists.with_defaults(network.default_access_lists())
+        GuardedLink {
+            lists: own_lists
+                .clone()
+                .with_defaults(network.default_access_lists()),
+            own_lists,
+            is_routed: network.router_bypass_reason().is_none(),
+            tenant_subnets: record.addresses.clone(),
+            ..link
+        }
     };
     Ok(match known_network {
-        Some(network) => Some(apply_defaults(network)),
-        None => ctx.registry()?.network(name)?.as_ref().map(apply_defaults),
+        Some(network) => Some(complete_link(network)),
+        None => ctx.registry()?.network(name)?.as_ref().map(complete_link),
     })
 }
 
@@ -301,21 +317,4 @@ fn find_index_on_host(ctx: &Context, record: &AttachmentRecord) -> Result<Option
     }
     let link = links::find(&mut ctx.open_host_netlink()?, &record.owner.ifname)?;
     Ok(link.map(|link| link.index))
-}
-
-fn to_guarded_link(
-    record: &AttachmentRecord,
-    lists: AccessLists,
-    index: Option<u32>,
-) -> GuardedLink {
-    let mut tenant_subnets = Vec::new();
-    if record.tenant.is_some() {
-        tenant_subnets.clone_from(&record.addresses);
-    }
-    GuardedLink {
-        index,
-        lists,
-        tenant_subnets,
-        dhcp_ifname: has_leases(record).then(|| record.owner.ifname.clone()),
-    }
 }

@@ -35,6 +35,10 @@ pub struct GuardedLink {
     pub index: Option<u32>,
     /// The lists that the tenant's router enforces on this link.
     pub lists: AccessLists,
+    /// The lists from labels and options, without the network's defaults.
+    pub own_lists: AccessLists,
+    /// Whether the link's network can have default lists.
+    pub is_routed: bool,
     /// The link's subnets, if it is in a tenant.
     pub tenant_subnets: Vec<IpNetwork>,
     /// The link's name, if netpipe renews DHCP leases on it.
@@ -43,15 +47,11 @@ pub struct GuardedLink {
 
 /// Returns the table for a container with these links, or `None` if their lists deny nothing.
 pub fn build_guard_table(links: &[GuardedLink]) -> Option<NftTable> {
-    let inbound = intersect_lists(links.iter().map(|link| &link.lists.inbound))
-        .filter(|list| !allows_all_clients(list));
-    let outbound = intersect_lists(links.iter().map(|link| &link.lists.outbound))
-        .filter(|list| !allows_all_destinations(list));
-    if inbound.is_none() && outbound.is_none() {
+    let lists = combine_restrictions(links.iter().map(|link| &link.lists));
+    if lists.is_empty() {
         return None;
     }
 
-    let lists = AccessLists { inbound, outbound };
     let hook_chain = |name, hook, side| {
         let rules = build_hook_rules(links, &lists, side);
         base_chain(name, hook, FILTER_PRIORITY, rules)
@@ -66,6 +66,16 @@ pub fn build_guard_table(links: &[GuardedLink]) -> Option<NftTable> {
         ),
     ];
     Some(NftTable::new(GUARD_TABLE, "netpipe".into(), chains))
+}
+
+/// Returns what all of the lists allow. A direction in which they deny nothing has no list.
+fn combine_restrictions<'l>(lists: impl Iterator<Item = &'l AccessLists> + Clone) -> AccessLists {
+    AccessLists {
+        inbound: intersect_lists(lists.clone().map(|lists| &lists.inbound))
+            .filter(|list| !allows_all_clients(list)),
+        outbound: intersect_lists(lists.map(|lists| &lists.outbound))
+            .filter(|list| !allows_all_destinations(list)),
+    }
 }
 
 /// Returns what all of the lists allow, or `None` if none of them is enforced.
@@ -108,13 +118,18 @@ fn build_hook_rules(
     let is_inbound = || Connection(SentBy(remote));
     let is_outbound = || Connection(SentBy(local));
 
+    let own_lists = combine_restrictions(links.iter().map(|link| &link.own_lists));
+
     // The tenant's links come first, so that their packets usually pass only one rule.
     let mut rules = Vec::new();
     for link in links {
         let Some(index) = link.index else { continue };
         let on_link = || LinkIndex(remote, index);
-        let is_in_settled = link.lists.inbound.is_some() || lists.inbound.is_none();
-        let is_out_settled = link.lists.outbound.is_some() || lists.outbound.is_none();
+        // Each routed network has its own defaults. Otherwise one tenant's default would close a
+        // shared proxy for all.
+        let imposed = if link.is_routed { &own_lists } else { lists };
+        let is_in_settled = link.lists.inbound.is_some() || imposed.inbound.is_none();
+        let is_out_settled = link.lists.outbound.is_some() || imposed.outbound.is_none();
         match (is_in_settled, is_out_settled) {
             (true, true) => rules.push(rule!("its router decides" => on_link(), Accept)),
             (true, false) => {
