@@ -19,14 +19,14 @@ in_old_example() { here "$NETPIPE_TEST_COMPOSE" -f "$WORK/examples/compose/provi
 # The commands are those of each example's README.
 old_examples_work() {
   git --git-dir "$NETPIPE_TEST_GIT" archive cace0272 examples/compose/provider | tar -x
-  create_bare_host
+  create_host
   in_old_example lamp up -d
   eventually shows '^row 1 ' here curl -fsS -m 5 10.50.0.10/cgi-bin/index
   in_old_example lamp restart web
   eventually shows '^row 1 ' here curl -fsS -m 5 10.50.0.10/cgi-bin/index
   shows lamp here netpipe compose list
   in_old_example lamp down
-  has_no_link br-lamp
+  eventually has_no_link br-lamp
 
   ip address add 192.0.2.9/24 dev switch
   start dhcp.log dnsmasq --keep-in-foreground --conf-file=/dev/null --user=root --pid-file= --port=0 --no-ping \
@@ -36,7 +36,7 @@ old_examples_work() {
   here netpipe dhcp list --json | jq -e 'map(select(.holder)) | length == 2'
   in_old_example macvlan-dhcp down
   eventually omits lan- cat leases
-  shows '^$' list_addresses
+  eventually shows '^$' list_addresses
 }
 
 the_examples_files_work_without_setup() {
