@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 
 use super::output_view::AttachmentView;
 use super::{RunCommand, needs_root};
-use netpipe_attach::{access, check};
+use netpipe_attach::access;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::{ConsolePrinter, StatusColour};
 use netpipe_context::{Context, RequestOrigin, StoreAccessMode};
@@ -40,8 +40,8 @@ use netpipe_topology::hooks::{self, SyncReport};
 /// links that have netpipe's mark but no record. An address with two owners is reported but not
 /// repaired.
 ///
-/// `check` also compares the inside of a container with NET_ADMIN, which `status` and the agent
-/// leave alone. --repair then undoes that container's own changes, such as a VPN's default route.
+/// A container with NET_ADMIN, such as a VPN client, manages its own interfaces and routes. Only the
+/// host's side of its links is checked and repaired, unless you pass --inside.
 ///
 /// An access list that refers to a name or network that the tenant does not have causes only a
 /// warning. So does a tenant's exit that this host cannot use.
@@ -64,6 +64,10 @@ pub struct CheckDriftCommand {
     /// Restore everything that differs from the records
     #[arg(long)]
     repair: bool,
+    /// Include the inside of containers with NET_ADMIN; --repair then undoes their own changes, even
+    /// a VPN's default route
+    #[arg(long, conflicts_with = "host")]
+    inside: bool,
 }
 
 impl RunCommand for CheckDriftCommand {
@@ -116,7 +120,6 @@ impl RunCommand for CheckDriftCommand {
         }
 
         self.print_outcomes(ctx, &outcomes, out);
-        self.warn_of_net_admin_targets(ctx, &outcomes, out);
         self.warn_of_other_problems(ctx, scope, out);
 
         // A repair of everything also covers Compose containers that started after their project's
@@ -151,7 +154,11 @@ impl CheckDriftCommand {
             let progress_bar = progress_bar.get_or_init(|| out.progress_bar(total, "checking"));
             progress_bar.set_position(position as u64);
         };
-        let check_ctx = ctx.for_origin(RequestOrigin::Check);
+        let check_ctx = if self.inside {
+            ctx.for_origin(RequestOrigin::CheckInside)
+        } else {
+            ctx.clone()
+        };
         let run_check = |outcomes: &mut _| {
             netpipe_reconcile::check_or_repair_scope(
                 &check_ctx,
@@ -238,38 +245,6 @@ impl CheckDriftCommand {
         }
     }
 
-    /// Warns of each drifted target that has NET_ADMIN: the target may have changed its network on
-    /// purpose, and a repair undoes that change.
-    fn warn_of_net_admin_targets(
-        &self,
-        ctx: &Context,
-        outcomes: &[ObjectReconcileOutcome],
-        out: &ConsolePrinter,
-    ) {
-        // Consider the attachments whose remedy is a repair. Skip a target that has restarted,
-        // because the restart explains its drift.
-        let needs_repair = |outcome: &&ObjectReconcileOutcome| {
-            outcome.diff.remedy == Some(DriftRemedy::Repair) && !outcome.diff.restarted
-        };
-        let records = outcomes
-            .iter()
-            .filter(needs_repair)
-            .filter_map(|outcome| outcome.object.attachment_record())
-            .filter(|record| check::has_net_admin(ctx, record));
-
-        // Warn once for each target, even if several of its attachments have drifted.
-        for target in BTreeSet::from_iter(records.map(|record| record.owner.target.to_string())) {
-            let advice = if self.repair {
-                "if the repair has undone its VPN or its routes, restart it"
-            } else {
-                "--repair would undo that, even a VPN's default route, and --host leaves it alone"
-            };
-            out.print_warning(&format!(
-                "`{target}` has NET_ADMIN, and may have changed its network itself; {advice}"
-            ));
-        }
-    }
-
     /// Returns one object's row of the `--json` output. Its `repaired` field is null if no repair
     /// was attempted.
     fn object_drift_to_json(&self, ctx: &Context, outcome: &ObjectReconcileOutcome) -> Value {
@@ -327,6 +302,9 @@ impl CheckDriftCommand {
 
     /// Returns the hint for the `drifted` objects whose remedy is a repair.
     fn repair_hint(&self, drifted: &[&ObjectReconcileOutcome]) -> &'static str {
+        if !self.repair && self.inside {
+            return "the same command with --repair restores them";
+        }
         if !self.repair {
             return "`netpipe check --repair` restores them";
         }

@@ -126,7 +126,7 @@ may_differ='(..:){5}..'
 
 # shellcheck disable=SC2016 # the containers expand it
 owners_keep_their_inside() {
-  local name first
+  local name first changed
   first=$(describe_owners)
 
   stays "$reroute" "$rerouted"
@@ -136,7 +136,10 @@ owners_keep_their_inside() {
   stays 'ip link set $link name wan; ip link set wan up' 'wan .* mtu 1300 up [0-9.]+'
   host_ends_are_put_back
 
+  changed=$(describe_owners)
   here netpipe check --repair
+  diff <(echo "$changed") <(describe_owners)
+  here netpipe check --repair --inside
   owners_are_as "$first"
   for name in "${owners[@]}"; do here ip link del "$(find_host_end "$name")"; done
   eventually owners_are_as "$first"
@@ -238,7 +241,50 @@ no_change_leads_an_owner_past_its_tunnel() {
   here netpipe attach vpn net:lan 10.0.0.10/24 -i eth1 --mtu 1400 --exact
   shows 'mtu 1400' inside vpn ip link show eth1
   uses_only_the_tunnel vpn
-  shows 'vpn. has NET_ADMIN' here sh -c '! netpipe check 2>&1'
+}
+
+only_a_repair_of_the_inside_leads_past_a_tunnel() {
+  local name
+  create_lan
+  by_apply applied 10.0.0.10 "${admin[@]}"
+  by_label labelled 10.0.0.11 "${admin[@]}"
+  stop_daemon h1 agent
+  for name in applied labelled; do
+    here docker exec $name sh -ec "$tunnel"
+    here ip link set "$(find_host_end $name)" nomaster
+  done
+
+  here netpipe apply -f "$WORK/applied.yaml"
+  here netpipe check labelled --repair
+  here netpipe check --repair
+  for name in applied labelled; do
+    is_in_the_bridge $name
+    uses_only_the_tunnel $name
+  done
+
+  fails here netpipe check --inside
+  here netpipe check labelled --repair --inside
+  shows '^default via 10.0.0.254' inside labelled ip route
+  uses_only_the_tunnel applied
+}
+
+a_vpn_sidecar_that_ends_opens_no_way_around_it() {
+  create_lan
+  by_attach shared 10.0.0.10
+  by_attach control 10.0.0.11
+  here docker run -d --name vpn --network container:shared "${admin[@]}" nginx
+  here docker exec vpn sh -ec "$tunnel"
+  await_repairs control
+
+  here docker rm -f vpn
+  inside shared ip link del tun0
+  await_repairs control
+  here netpipe check --repair
+  omits default inside shared ip route
+
+  here docker restart shared
+  eventually shows '^default via 10.0.0.254' inside shared ip route
+  await_repairs shared
 }
 
 the_capability_counts_as_the_engine_has_granted_it() {

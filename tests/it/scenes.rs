@@ -67,6 +67,8 @@ scene_tests! { inside = "tests/guards/inside.sh" needs "macvlan" "nftables":
     containers_of_podman_own_their_inside with PODMAN,
     an_owner_neither_loses_its_changes_to_a_request_nor_blocks_one,
     no_change_leads_an_owner_past_its_tunnel,
+    only_a_repair_of_the_inside_leads_past_a_tunnel,
+    a_vpn_sidecar_that_ends_opens_no_way_around_it,
     the_capability_counts_as_the_engine_has_granted_it,
     a_restarted_owner_is_configured_again,
     a_new_agent_leaves_an_owner_alone,

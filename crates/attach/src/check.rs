@@ -498,16 +498,6 @@ fn nothing_attached_error(ctx: &Context, target: &Target, ifname: Option<&IfName
     }
 }
 
-/// Returns whether a record's target is a running container with the `NET_ADMIN` capability.
-pub fn has_net_admin(ctx: &Context, record: &AttachmentRecord) -> bool {
-    let Ok(TargetState::Here(resolved_target)) = target_state::query_for_record(ctx, record) else {
-        return false;
-    };
-    resolved_target
-        .container_processes()
-        .is_some_and(|processes| processes.has_net_admin())
-}
-
 /// Loads the records to check: one target's, or all records of this host if `target` is `None`.
 pub fn load_attachments_to_check(ctx: &Context, target: Option<&Target>) -> Result<AttachmentList> {
     let list = match target {

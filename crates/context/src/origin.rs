@@ -24,8 +24,8 @@ pub enum RequestOrigin {
     Netpipe,
     /// The `attach` command, whose arguments hints can quote and correct.
     Typed(command_line::AttachArgvGetter),
-    /// The `check` command.
-    Check,
+    /// The command `check --inside`.
+    CheckInside,
     /// A file of `netpipe apply`, called a topology. It owns everything that the request creates.
     Topology(TopologyName),
     /// An engine's hook, for a container that is starting.
@@ -83,10 +83,10 @@ impl RequestOrigin {
     /// Returns whether the request checks and repairs a container's namespace even if the container
     /// has `NET_ADMIN`, and so may have changed its network on purpose.
     ///
-    /// True for `check`, because the user asked for it, and for an engine's request, which usually
-    /// comes before the container's programs start.
+    /// True if the user has asked for that, and while the container's programs cannot have changed
+    /// the link: they have not started, or the link is still on the host.
     pub fn forces_netns_repair(&self) -> bool {
-        matches!(self, Self::Check) || self.is_from_engine()
+        matches!(self, Self::CheckInside | Self::Hook(_)) || self.leaves_link_on_host()
     }
 
     /// Returns whether the engine's API is blocked until this request finishes.

@@ -10,18 +10,21 @@
 //! host side, the leases and the link's existence. That costs no security, because all isolation is
 //! enforced on the host side.
 
+use std::path::PathBuf;
+
 use super::drift::Drift;
 use super::{HostSideState, find_attachment_drift, find_attachment_link};
-use netpipe_base::Result;
+use netpipe_base::{Result, file};
 use netpipe_context::Context;
+use netpipe_context::agent::per_boot_state_dir_path;
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_lookup::net_admin::NetnsInodeAndMainPid;
 use netpipe_plan::update::default_routes_from_record;
 use netpipe_registry::record::AttachmentRecord;
 
-/// Returns whether the container manages the record's link itself: it has `NET_ADMIN`, and netpipe
-/// has finished configuring the link in this namespace.
+/// Returns whether the container manages the record's link itself: it has or had `NET_ADMIN`, and
+/// netpipe has finished configuring the link in this namespace.
 ///
 /// Always `false` if the request forces a repair inside the container. `processes` leads to the
 /// container's processes, and is `None` if the target is not a container.
@@ -37,7 +40,30 @@ pub fn is_self_managed(
     {
         return Ok(false);
     }
-    Ok(processes.is_some_and(NetnsInodeAndMainPid::has_net_admin))
+    Ok(processes.is_some_and(|processes| has_or_had_net_admin(ctx, processes, record)))
+}
+
+/// Remembers a `true` for as long as the namespace lasts. When a VPN sidecar ends, its tunnel's
+/// default route goes with it, and restoring netpipe's would send the traffic in the clear.
+fn has_or_had_net_admin(
+    ctx: &Context,
+    processes: &NetnsInodeAndMainPid,
+    record: &AttachmentRecord,
+) -> bool {
+    // One link for each container, which leads to the cookie of its namespace.
+    let directory = per_boot_state_dir_path(&ctx.state_dir, "self-managed");
+    let mark = directory.join(record.owner.target.to_string().replace('/', "_"));
+    let cookie = PathBuf::from(record.netns_cookie.to_string());
+    if std::fs::read_link(&mark).is_ok_and(|marked| marked == cookie) {
+        return true;
+    }
+
+    let has_net_admin = processes.has_net_admin();
+    if has_net_admin && file::create_private_dir(&directory).is_ok() {
+        // Without the mark, the answer is still right while the capability lasts.
+        let _ = file::replace_symlink(&mark, cookie);
+    }
+    has_net_admin
 }
 
 /// Returns whether an open target manages the record's link itself; see `is_self_managed`.
