@@ -273,7 +273,7 @@ fn remove_networks(ctx: &Context, warn: &dyn Fn(&str)) -> Result<()> {
 /// Stops netpipe's DNS service, and removes the files that the agent keeps for one boot.
 fn remove_agent_leftovers(state_dir: &Path) {
     netpipe_host::dns::fallback::stop_dns_and_unblock_fallbacks(state_dir);
-    for kind in ["endpoints", "disconnected", "flows"] {
+    for kind in ["endpoints", "disconnected", "flows", "self-managed"] {
         let _ = std::fs::remove_dir_all(agent::per_boot_state_dir_path(state_dir, kind));
     }
 }
