@@ -177,8 +177,8 @@ pub const FLAGS: &[ServerFlagDefinition] = &[
         "new: start a new cluster; existing: join --initial-cluster after `member add` there \
          [default: new]"),
     define_bool_flag("insecure", "false",
-        "Accept connections from other hosts without TLS; anyone who reaches the port can read \
-         and write everything"),
+        "Accept connections from all users, and from other hosts without TLS; anyone who reaches \
+         the port can read and write everything"),
     define_bool_flag("force-new-cluster", "false",
         "Start a new cluster of this member alone with its existing data, after the majority is \
          permanently lost"),

@@ -66,6 +66,7 @@ pub mod sudo_user;
 pub mod sysctl;
 pub mod syslog;
 pub mod tcp_connections;
+pub mod tcp_peer;
 pub mod tunnel;
 pub mod unix_socket;
 pub mod wait_notice;

@@ -8,6 +8,7 @@ mod login;
 mod network_changes;
 mod own_member;
 mod owners;
+mod root_only;
 mod three_hosts;
 mod unreachable;
 mod upkeep;

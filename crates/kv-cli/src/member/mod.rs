@@ -8,6 +8,7 @@
 mod certs;
 mod proxy;
 mod restore;
+mod root_only;
 mod serve;
 mod take_back;
 

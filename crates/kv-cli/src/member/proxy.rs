@@ -35,6 +35,9 @@ use netpipe_sys::boot;
 /// netpipe or etcd, with --endpoints; the proxy discovers the others. If the store uses
 /// authentication, this discovery needs a user for the proxy (--user). Clients always log in with
 /// their own credentials.
+///
+/// If this host keeps its records in a shared store or in a member, the proxy admits only root.
+/// Others need a client certificate (--trusted-ca-file), or --insecure.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -109,7 +112,7 @@ pub struct KvProxyArgs {
     /// The maximum size of a request in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 2 << 20)]
     max_send_bytes: u32,
-    /// Allow listening without TLS on addresses that other hosts can reach
+    /// Admit all users, and allow listening without TLS on addresses that other hosts can reach
     #[arg(long)]
     insecure: bool,
     /// End with the process that started this one.
@@ -248,6 +251,7 @@ impl KvProxyArgs {
             tls_policy,
             directory: self.data_dir.join(SELF_SIGNED_CERT_SUBDIR),
             insecure: self.insecure,
+            gate: (!self.insecure).then(|| super::root_only::build_proxy_gate(global)),
             max_request_bytes: self.max_send_bytes as usize,
             max_streams: self.max_concurrent_streams,
             keepalive: (self.grpc_keepalive_interval, self.grpc_keepalive_timeout),

@@ -118,7 +118,8 @@ fn serve_until_stopped(config: MemberConfig) -> Result<()> {
     let runtime = netpipe_sys::watch::new_current_thread_runtime()?;
     runtime.spawn(netpipe_sys::watchdog::start_systemd_pings_and_hang_killer());
     let fabric_state_dir = state_dir_if_fabric_member(&config);
-    let result = runtime.block_on(serve::run_member(config));
+    let gate = super::root_only::build_member_gate(&config);
+    let result = runtime.block_on(serve::run_member(config, gate));
 
     if let Err(error) = &result
         && let Some(state_dir) = fabric_state_dir
@@ -230,7 +231,9 @@ impl Args for KvServeArgs {
                  variables (ETCD_NAME for --name) are those of etcd; etcd options that are not \
                  listed here work too. Called as `etcd`, the program also has etcd's defaults. \
                  `netpipe setup --member` keeps the options in the host's settings, and runs the \
-                 member as a systemd unit.",
+                 member as a systemd unit.\n\nWithout --data-dir, the member serves this host's \
+                 records, and admits only root. Others need a client certificate, a user after \
+                 `netpipe kv auth enable`, or --insecure.",
             )
             .after_long_help(
                 "\

@@ -41,7 +41,9 @@ use super::serve::{
     MAX_METRICS_CONNECTIONS, bind_listeners, install_shutdown_signals, with_shared_connection_limit,
 };
 use super::service::MAX_STREAMS;
-use super::tls::{self, ConnectionListener, TlsListenerKind, TlsVersionsAndCiphers};
+use super::tls::{
+    self, ConnectionGate, ConnectionListener, TlsListenerKind, TlsVersionsAndCiphers,
+};
 use super::{fd_limit, sd_notify};
 use netpipe_base::{Error, Result, escape_and_truncate};
 use netpipe_store::etcd::{KvClientConfig, WriteCoalescingStream};
@@ -73,6 +75,8 @@ pub struct ProxyConfig {
     pub directory: PathBuf,
     /// Whether the proxy may listen on non-loopback addresses without TLS.
     pub insecure: bool,
+    /// The check for clients without a certificate; `None` admits all.
+    pub gate: Option<ConnectionGate>,
     /// The maximum size of a request, in bytes.
     pub max_request_bytes: usize,
     pub max_streams: u32,
@@ -183,8 +187,11 @@ impl ProxyConfig {
         )?;
 
         let insecure = self.insecure;
-        let client_listeners =
+        let mut client_listeners =
             bind_listeners("--listen-addr", &mut self.listen, tls.clone(), insecure).await?;
+        for listener in &mut client_listeners {
+            listener.set_gate(self.gate.as_ref());
+        }
         let metrics_listeners =
             bind_listeners("--metrics-addr", &mut self.listen_metrics, tls, insecure).await?;
         let max_clients = fd_limit::raise_fd_limit_for_clients()?;

@@ -39,7 +39,9 @@ use super::config::{MemberConfig, MemberUrl};
 use super::connection_threads::ConnectionThreads;
 use super::node::NodeStopReason;
 use super::service::{CLUSTER_VERSION, EtcdServices};
-use super::tls::{self, ConnectionListener, PeerConnector, ReloadingTls, TlsListenerKind};
+use super::tls::{
+    self, ConnectionGate, ConnectionListener, PeerConnector, ReloadingTls, TlsListenerKind,
+};
 use super::{RaftNode, fd_limit, sd_notify};
 use netpipe_base::{Error, Result, ResultExt as _, since_epoch};
 use netpipe_store::local_member::{custom_data_dir_member_socket_path, host_store_socket_path};
@@ -87,10 +89,15 @@ enum ShutdownCause {
 }
 
 /// Runs a member until it receives a shutdown signal, is removed from the cluster, or fails.
-pub async fn run_member(mut config: MemberConfig) -> Result<()> {
+///
+/// Peers and clients without a certificate must pass `gate`. The metrics show no data, and stay open.
+pub async fn run_member(mut config: MemberConfig, gate: Option<ConnectionGate>) -> Result<()> {
     let client_tls = load_or_create_tls(&config, TlsListenerKind::Client)?;
     let peer_tls = load_or_create_tls(&config, TlsListenerKind::Peer)?;
-    let listeners = bind_all_listeners(&mut config, client_tls, peer_tls.clone()).await?;
+    let mut listeners = bind_all_listeners(&mut config, client_tls, peer_tls.clone()).await?;
+    for listener in &mut listeners.peers {
+        listener.set_gate(gate.as_ref());
+    }
     // A URL with port 0 now has its real port, which the advertised URLs need too.
     config.fill_in_bound_ports();
     let mut shutdown_signal = install_shutdown_signals()?;
@@ -108,6 +115,13 @@ pub async fn run_member(mut config: MemberConfig) -> Result<()> {
     };
     if let Err(reason) = readiness.result {
         return report_stop_reason(&config, &reason);
+    }
+
+    // While authentication is enabled, the store's users and roles decide instead.
+    let gate_node = node.clone();
+    let gate = gate.map(|gate| gate.open_while(move || gate_node.state_machine().auth().enabled()));
+    for listener in &mut listeners.clients {
+        listener.set_gate(gate.as_ref());
     }
 
     // Serve clients until something ends the member. Their connections are spread over `threads`.

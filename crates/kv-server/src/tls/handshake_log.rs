@@ -1,4 +1,4 @@
-//! Rate-limited logging of failed TLS handshakes.
+//! Rate-limited logging of failed TLS handshakes, and of other refused connections.
 
 use netpipe_base::lock_ignoring_poison;
 use std::collections::HashMap;

@@ -37,7 +37,7 @@ use super::h2_authority::AuthorityRewriter;
 use super::revalidation::{
     CertNameAndRevokingAuthRole, ClientAllowedPredicate, ClientCertRevalidator, FilteredClient,
 };
-use super::{AsyncByteStream, ReloadingTls, cert_names, tcp_keepalive};
+use super::{AsyncByteStream, ConnectionGate, ReloadingTls, cert_names, tcp_keepalive};
 use crate::stats;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -62,6 +62,7 @@ pub struct ConnectionListener {
     /// Decides whether a client with a certificate may stay connected; `None` applies no such
     /// check.
     client_filter: Option<ClientAllowedPredicate>,
+    gate: Option<ConnectionGate>,
 }
 
 impl ConnectionListener {
@@ -71,6 +72,7 @@ impl ConnectionListener {
             tls,
             connection_permits: None,
             client_filter: None,
+            gate: None,
         }
     }
 
@@ -80,6 +82,7 @@ impl ConnectionListener {
             tls: None,
             connection_permits: None,
             client_filter: None,
+            gate: None,
         }
     }
 
@@ -98,6 +101,13 @@ impl ConnectionListener {
             client_filter,
             ..self
         }
+    }
+
+    /// Makes TCP connections pass `gate`, unless the listener requires a client certificate.
+    pub fn set_gate(&mut self, gate: Option<&ConnectionGate>) {
+        let tls = self.tls.as_ref();
+        let requires_certificate = tls.is_some_and(|tls| tls.files.trusted_ca.is_some());
+        self.gate = gate.filter(|_| !requires_certificate).cloned();
     }
 
     /// Limits the TCP segment size of accepted connections to `bytes`; 0 means no limit.
@@ -144,7 +154,7 @@ impl ConnectionListener {
         // The runtime for the next connection is chosen before that connection arrives.
         while let Some(queue) = RuntimeAcceptQueue::least_loaded(&queues) {
             let accepted = tokio::select! {
-                accepted = self.socket.accept() => accepted,
+                accepted = self.accept_admitted() => accepted,
                 // The server that takes the connections has stopped.
                 () = queue.sender.closed() => return,
             };
@@ -182,7 +192,7 @@ impl ConnectionListener {
     pub async fn accept_one(
         &self,
     ) -> Option<impl Future<Output = Option<IncomingConnection>> + Send + 'static> {
-        let socket = self.socket.accept().await.ok()?;
+        let socket = self.accept_admitted().await.ok()?;
         let tls = self.tls.clone();
         let client_filter = None;
         let uncounted_permit = ConnectionPermit {
@@ -196,6 +206,15 @@ impl ConnectionListener {
             client_filter,
             uncounted_permit,
         ))
+    }
+
+    async fn accept_admitted(&self) -> io::Result<AcceptedSocket> {
+        loop {
+            match (self.socket.accept().await?, &self.gate) {
+                (AcceptedSocket::Tcp(stream), Some(gate)) if !gate.admits(&stream) => {}
+                (socket, _) => return Ok(socket),
+            }
+        }
     }
 
     /// Waits for a connection permit. Returns `None` if connections are not limited.

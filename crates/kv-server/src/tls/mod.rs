@@ -17,6 +17,7 @@ mod cert_names;
 mod connector;
 mod files;
 mod flags;
+mod gate;
 mod h2_authority;
 mod handshake_log;
 mod listener;
@@ -41,6 +42,7 @@ pub use flags::{
     TlsListenerKind, load_or_create_from_flags, reject_non_loopback_plaintext,
     require_https_cert_or_loopback,
 };
+pub use gate::ConnectionGate;
 use handshake_log::HandshakeFailureLog;
 pub use listener::{ConnectionListener, IncomingConnection, RemoteAddrAndTlsInfo};
 pub use policy::TlsVersionsAndCiphers;

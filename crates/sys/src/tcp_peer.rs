@@ -1,0 +1,98 @@
+//! Finds the local user at the other end of a TCP connection, as `SO_PEERCRED` does for a Unix
+//! socket. Source: sock_diag(7), linux/inet_diag.h.
+
+use std::net::{IpAddr, SocketAddr, TcpStream};
+
+use netlink_sys::protocols::NETLINK_SOCK_DIAG;
+use nix::unistd::Uid;
+
+use crate::firewall::L4Protocol;
+use crate::listeners::{INET_DIAG_MSG_BYTES, SOCK_DIAG_BY_FAMILY, build_inet_diag_request};
+use crate::netlink::attribute::parse_u32;
+use crate::netlink::{KernelResult, NetlinkRequest, NetlinkSocket};
+
+const ANY_TCP_STATE: u32 = u32::MAX;
+const INET_DIAG_NOCOOKIE: [u8; 8] = [0xff; 8];
+const ANY_IFINDEX: [u8; 4] = [0; 4];
+
+/// The offset of `id` in `struct inet_diag_req_v2`.
+const REQUEST_SOCKET_ID_OFFSET: usize = 8;
+
+// The positions of fields in `struct inet_diag_msg`.
+const REMOTE_PORT_FIELD: std::ops::Range<usize> = 6..8;
+const UID_FIELD: std::ops::Range<usize> = 64..68;
+const INODE_FIELD: std::ops::Range<usize> = 68..72;
+
+/// Returns the owner of the socket at the other end of `stream`. Returns `None` if that socket is
+/// closed, or is not in the calling thread's network namespace.
+pub fn find_peer_owner(stream: &TcpStream) -> KernelResult<Option<Uid>> {
+    let (Ok(local), Ok(peer)) = (stream.local_addr(), stream.peer_addr()) else {
+        return Ok(None);
+    };
+
+    let family = match peer.ip().to_canonical() {
+        IpAddr::V4(_) => libc::AF_INET,
+        IpAddr::V6(_) => libc::AF_INET6,
+    };
+    let mut body = build_inet_diag_request(family as u8, L4Protocol::Tcp, ANY_TCP_STATE);
+    body[REQUEST_SOCKET_ID_OFFSET..].copy_from_slice(&encode_socket_id(peer, local));
+    let request = NetlinkRequest::new(SOCK_DIAG_BY_FAMILY, 0, &body);
+    let reply = NetlinkSocket::open_protocol(NETLINK_SOCK_DIAG)?
+        .send_request(request, |message| parse_owner(message, local.port()));
+    let owner = match reply {
+        Err(error) if error.is_not_found() => None,
+        reply => reply?.pop(),
+    };
+
+    // After a reset, the same addresses and ports may belong to another user's connection.
+    Ok(owner.filter(|_| stream.peer_addr().is_ok()))
+}
+
+/// Encodes a `struct inet_diag_sockid`.
+fn encode_socket_id(source: SocketAddr, destination: SocketAddr) -> Vec<u8> {
+    let encode_ip = |address: SocketAddr| match address.ip().to_canonical() {
+        IpAddr::V4(ip) => [&ip.octets()[..], &[0; 12]].concat(),
+        IpAddr::V6(ip) => ip.octets().to_vec(),
+    };
+    [
+        &source.port().to_be_bytes()[..],
+        &destination.port().to_be_bytes(),
+        &encode_ip(source),
+        &encode_ip(destination),
+        &ANY_IFINDEX,
+        &INET_DIAG_NOCOOKIE,
+    ]
+    .concat()
+}
+
+fn parse_owner(message: &[u8], remote_port: u16) -> Option<Uid> {
+    let header = message.first_chunk::<INET_DIAG_MSG_BYTES>()?;
+    // Without such a connection, the kernel describes the listener on that port.
+    let is_connection = header[REMOTE_PORT_FIELD] == remote_port.to_be_bytes();
+    // A closed socket has no inode, and the kernel may report it as root's.
+    let is_open = parse_u32(&header[INODE_FIELD])? != 0;
+    let owner = Uid::from_raw(parse_u32(&header[UID_FIELD])?);
+    (is_connection && is_open).then_some(owner)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Shutdown, TcpListener};
+
+    use super::{TcpStream, Uid, find_peer_owner};
+
+    #[test]
+    fn a_client_has_an_owner_until_it_closes_its_socket() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (accepted, _) = listener.accept().unwrap();
+        assert_eq!(find_peer_owner(&accepted).unwrap(), Some(Uid::effective()));
+
+        client.shutdown(Shutdown::Write).unwrap();
+        assert_eq!(find_peer_owner(&accepted).unwrap(), Some(Uid::effective()));
+
+        drop(client);
+        // Another test's fork may hold the socket for a moment.
+        assert!((0..10_000).any(|_| find_peer_owner(&accepted).unwrap().is_none()));
+    }
+}
