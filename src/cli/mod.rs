@@ -244,6 +244,18 @@ fn parse_args_and_run(
     args: Vec<OsString>,
     run_command: impl FnOnce(Cli, &ConsolePrinter) -> Result<()>,
 ) -> ExitCode {
+    #[cfg(feature = "etcd")]
+    if let [name, guard_args @ ..] = &args[..]
+        && name == netpipe_kv_cli::LOCK_GUARD_NAME
+    {
+        return ExitCode::from(netpipe_kv_cli::run_lock_guard(guard_args).unwrap_or_else(
+            |error| {
+                text_printer().print_error(&error);
+                u8::try_from(error.exit_code()).unwrap_or(1)
+            },
+        ));
+    }
+
     // Before parsing, adapt the arguments that other programs pass in their own style: etcd's
     // options, and the empty options of a Compose provider.
     #[cfg(feature = "cluster")]

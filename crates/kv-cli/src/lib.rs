@@ -9,7 +9,7 @@ pub mod member;
 
 use clap::{ArgMatches, Args, FromArgMatches, Subcommand};
 
-pub use client::{TenantServiceListOutput, TenantServiceLister};
+pub use client::{LOCK_GUARD_NAME, TenantServiceListOutput, TenantServiceLister, run_lock_guard};
 
 use netpipe_base::Result;
 use netpipe_console::GlobalOptions;

@@ -3,6 +3,7 @@
 mod etcdctl;
 mod live;
 mod local;
+mod lock;
 mod members;
 mod pair;
 mod proxy;

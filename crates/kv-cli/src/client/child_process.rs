@@ -22,6 +22,9 @@ use nix::unistd::Pid;
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_spec::escape_and_truncate;
 
+/// A shell reports a program that a signal has ended with this status plus the signal's number.
+pub const SIGNAL_STATUS_BASE: u8 = 128;
+
 #[derive(Debug)]
 pub struct SpawnedCommand {
     name: String,
@@ -36,9 +39,12 @@ impl SpawnedCommand {
         (program, arguments): (&OsString, &[OsString]),
         variables: &[(&str, OsString)],
     ) -> Result<Self> {
-        let name = escape_and_truncate(&program.to_string_lossy());
         let mut command = Command::new(program);
-        command.args(arguments).envs(variables.iter().cloned());
+        Self::spawn(command.args(arguments).envs(variables.iter().cloned()))
+    }
+
+    pub fn spawn(command: &mut Command) -> Result<Self> {
+        let name = escape_and_truncate(&command.get_program().to_string_lossy());
         let child = command.spawn().map_err(|cause| {
             // Use the shell's exit codes for a program that is missing, or cannot be executed.
             let status = match cause.kind() {
@@ -50,6 +56,15 @@ impl SpawnedCommand {
 
         let pid = Pid::from_raw(i32::try_from(child.id()).unwrap_or(i32::MAX));
         Ok(Self { name, pid, child })
+    }
+
+    pub fn pid(&self) -> Pid {
+        self.pid
+    }
+
+    /// Returns the program's status as a shell reports it, if it has exited.
+    pub fn poll_exit_status(&mut self) -> Option<u8> {
+        self.child.try_wait().ok()?.map(exit_status_to_shell_code)
     }
 
     /// Waits for the program to exit, without blocking other async tasks.
@@ -89,17 +104,22 @@ pub struct SignalableChild {
     exit: Pin<Box<dyn Future<Output = Result<ExitStatus>>>>,
 }
 
+impl From<SpawnedCommand> for SignalableChild {
+    fn from(running: SpawnedCommand) -> Self {
+        Self {
+            pid: running.pid,
+            got_sigint: Cell::new(false),
+            exit: Box::pin(running.wait_for_exit()),
+        }
+    }
+}
+
 impl SignalableChild {
     pub fn start(
         command: (&OsString, &[OsString]),
         variables: &[(&str, OsString)],
     ) -> Result<Self> {
-        let running = SpawnedCommand::start(command, variables)?;
-        Ok(Self {
-            pid: running.pid,
-            got_sigint: Cell::new(false),
-            exit: Box::pin(running.wait_for_exit()),
-        })
+        SpawnedCommand::start(command, variables).map(Self::from)
     }
 
     /// Forwards a signal that this process has received to the child, except the first SIGINT on a
@@ -159,6 +179,6 @@ impl SignalableChild {
 fn exit_status_to_shell_code(status: ExitStatus) -> u8 {
     let code = status
         .code()
-        .unwrap_or_else(|| 128 + status.signal().unwrap_or(0));
+        .unwrap_or_else(|| i32::from(SIGNAL_STATUS_BASE) + status.signal().unwrap_or(0));
     u8::try_from(code).unwrap_or(1)
 }

@@ -24,8 +24,8 @@ use netpipe_store::proto::v3electionpb::{
 /// Take part in a leader election, or show the leader
 ///
 /// With VALUE, `elect` waits until this client is the leader, prints its key, and stays the leader
-/// until SIGINT or SIGTERM. With --listen, it prints the leader's key and value each time they
-/// change.
+/// until SIGINT or SIGTERM. If the store does not respond, it fails before another client can lead.
+/// With --listen, it prints the leader's key and value each time they change.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -65,6 +65,11 @@ impl ElectArgs {
             LeaseSession::start_and_acquire(&remote, self.ttl, campaign).await?;
         let leader = response.leader.unwrap_or_default();
         let outcome = lead_until_signal_then_resign(&remote, &mut session, leader, printer).await;
+        // The exit tells others that this client leads no more, so it must not wait for the store.
+        if session.is_lost() {
+            return outcome;
+        }
+
         let revoked = session.revoke_lease().await;
         outcome.and(revoked)
     }
@@ -80,7 +85,7 @@ async fn lead_until_signal_then_resign(
 ) -> Result<()> {
     let request = pb::RangeRequest::from(RangeRequest::for_key(leader.key.clone()));
     printer.print_stream_item(&call_rpc!(remote.call_at_most_once(kv.range(request)))?)?;
-    if let SessionStopReason::Lost(error) = session.keep_alive_until_stopped().await {
+    if let SessionStopReason::Lost(error) = session.hold_until_stopped(drop).await {
         return Err(error);
     }
     let request = ResignRequest {

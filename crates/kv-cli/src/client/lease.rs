@@ -13,12 +13,15 @@ use std::time::{Duration, Instant};
 use clap::Subcommand;
 
 use super::json::{self, header_to_json};
+use super::lease_deadlines::read_time_since_boot;
 use super::prelude::*;
 use super::store::{LocalOrRemoteStore, StoreReadOrWriteMode};
 use super::value_format::{format_go_quoted, parse_lease_id};
 
 /// How long to wait before retrying a server that did not answer.
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+pub const ETCDCTL_RENEWALS_PER_TTL: u32 = 3;
 
 /// Manage leases, which delete their keys when they expire
 ///
@@ -122,7 +125,7 @@ async fn renew_and_print_until_expiry(
     lease: i64,
     printer: ResponsePrinter<'_>,
 ) -> Result<()> {
-    run_keep_alive_loop(&remote, lease, |response| {
+    run_keep_alive_loop(&remote, lease, ETCDCTL_RENEWALS_PER_TTL, |response, _| {
         printer.print_stream_item(&response)
     })
     .await?;
@@ -133,20 +136,21 @@ async fn renew_and_print_until_expiry(
     Ok(())
 }
 
-/// Renews a lease three times per TTL, and passes each response to `on_renewal`. Returns once the
-/// lease has expired or been revoked.
+/// Renews a lease, and passes each response to `on_renewal`, with the time since the boot at which
+/// the request was sent. Returns once the lease has expired or been revoked.
 ///
 /// After the first success, a failed renewal is retried for as long as the lease can still be
 /// alive.
 pub async fn run_keep_alive_loop(
     remote: &KvServerConnection,
     lease: i64,
-    mut on_renewal: impl FnMut(pb::LeaseKeepAliveResponse) -> Result<()>,
+    renewals_per_ttl: u32,
+    mut on_renewal: impl FnMut(pb::LeaseKeepAliveResponse, Duration) -> Result<()>,
 ) -> Result<()> {
     let mut expiry: Option<Instant> = None;
     let mut timeout = remote.request_timeout();
     loop {
-        let sent_at = Instant::now();
+        let (sent_at, sent_since_boot) = (Instant::now(), read_time_since_boot());
         let renewal = remote.renew_lease_with_failover(lease, timeout);
         let renewal = match expiry {
             // Give up when the lease expires, because a later response would be useless.
@@ -163,10 +167,11 @@ pub async fn run_keep_alive_loop(
                 if ttl.is_zero() {
                     return Ok(());
                 }
-                on_renewal(response)?;
+                on_renewal(response, sent_since_boot)?;
                 expiry = Some(sent_at + ttl);
-                timeout = ttl / 3;
-                timeout
+                // If one member hangs, the next must answer before a lock's holder gives up.
+                timeout = ttl / 4;
+                ttl / renewals_per_ttl
             }
             Err(_) if expiry.is_some_and(|expiry| Instant::now() < expiry) => RETRY_INTERVAL,
             Err(error) => return Err(error),

@@ -1,18 +1,17 @@
 //! `netpipe kv lock`: holds a distributed lock while a command runs, or until a signal arrives.
 //!
-//! With `netpipe kv lock nightly -- backup --all` on several hosts, the backups run one at a time.
 //! The server's lock service does the queueing. The lock is tied to a lease that this process keeps
-//! alive, so a host that dies loses it after `--ttl`.
-//!
-//! The lease can also be lost while the command is still running, as when the host is cut off. The
-//! command is not killed then, but the user gets a warning and a non-zero exit status.
+//! alive, and `lock_guard` stops the command before that lease can end.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
+use std::time::Duration;
 
 use clap::Args;
 
-use super::child_process::SignalableChild;
+use super::child_process::SIGNAL_STATUS_BASE;
+use super::descendants::Descendants;
+use super::lock_guard::{self, LOCK_LOST_STATUS};
 use super::prelude::*;
 use super::session::{LeaseSession, SessionStopReason};
 use super::value_format::os_string_into_bytes;
@@ -23,6 +22,9 @@ use netpipe_store::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
 /// The command gets the key of the lock in ETCD_LOCK_KEY and its revision in ETCD_LOCK_REV, and
 /// its exit status becomes that of `lock`. Without a COMMAND, `lock` prints the key and holds the
 /// lock until SIGINT or SIGTERM. If the holder dies, the lock is released after --ttl.
+///
+/// If the lock is not renewed for two thirds of --ttl, or if `lock` is killed, the command and all
+/// its children get SIGTERM, and a sixth of --ttl later SIGKILL. The exit status is then 1.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -54,6 +56,10 @@ impl KvLockArgs {
         let has_command = !self.command.is_empty();
         let outcome =
             hold_then_unlock(&self.command, lock_response, &remote, &mut session, printer).await;
+        if session.is_lost() {
+            return outcome;
+        }
+
         let released = session.revoke_lease().await;
         outcome.and(if has_command {
             warn_if_unlock_failed(released, printer)
@@ -71,10 +77,14 @@ async fn hold_then_unlock(
     session: &mut LeaseSession<'_>,
     printer: ResponsePrinter<'_>,
 ) -> Result<()> {
-    let outcome = match command.split_first() {
-        Some(program) => run_command_under_lock(program, &lock_response, session, printer).await,
-        None => print_key_and_wait_for_signal(&lock_response, remote, session, printer).await,
+    let outcome = match command {
+        [] => print_key_and_wait_for_signal(&lock_response, remote, session, printer).await,
+        _ => run_command_under_lock(command, &lock_response, session, printer).await,
     };
+    // The exit tells others that the lock is lost, so it must not wait for the store.
+    if session.is_lost() {
+        return outcome;
+    }
 
     let request = UnlockRequest {
         key: lock_response.key,
@@ -112,7 +122,7 @@ async fn print_key_and_wait_for_signal(
     }
 
     printer.print_stream_item(&response)?;
-    match session.keep_alive_until_stopped().await {
+    match session.hold_until_stopped(drop).await {
         SessionStopReason::Signal(_) => Ok(()),
         SessionStopReason::Lost(error) => Err(error),
     }
@@ -120,7 +130,7 @@ async fn print_key_and_wait_for_signal(
 
 /// Runs the program while the lock is held, and forwards signals to it.
 async fn run_command_under_lock(
-    program: (&OsString, &[OsString]),
+    command: &[OsString],
     lock_response: &LockResponse,
     session: &mut LeaseSession<'_>,
     printer: ResponsePrinter<'_>,
@@ -131,23 +141,38 @@ async fn run_command_under_lock(
         ("ETCD_LOCK_KEY", key),
         ("ETCD_LOCK_REV", revision.to_string().into()),
     ];
-    let mut program = SignalableChild::start(program, &variables)?;
+    let descendants = Descendants::adopt()?;
+    let (mut guard, sender) = lock_guard::start_guard(command, &variables)?;
 
-    let mut lock_lost = false;
+    let mut sender = Some(sender);
     let status = loop {
+        let send_deadlines = |deadlines| {
+            if let Some(sender) = &sender {
+                sender.send(deadlines);
+            }
+        };
         tokio::select! {
-            status = program.wait_for_exit() => break status?,
-            stop = session.keep_alive_until_stopped() => match stop {
-                SessionStopReason::Signal(signal) => program.forward_signal(signal),
+            biased;
+            stop = session.hold_until_stopped(send_deadlines) => match stop {
+                SessionStopReason::Signal(signal) => guard.forward_signal(signal),
                 SessionStopReason::Lost(error) => {
-                    lock_lost = true;
-                    printer.out.print_warning(&format!("lost the lock while the command runs: {error}"));
+                    sender = None;
+                    printer.out.print_warning(&format!("lost the lock, so the command is stopped: {error}"));
                 }
             },
+            status = guard.wait_for_exit() => break status?,
         }
     };
-    // Exit with at least 1 if the lock was lost, because another client may have acquired it before
-    // the command ended.
-    printer.out.set_exit_status(status.max(lock_lost.into()));
+
+    // The guard itself may have been killed.
+    if status > SIGNAL_STATUS_BASE {
+        descendants.stop(Duration::ZERO).await;
+    }
+    let status = if session.is_lost() {
+        LOCK_LOST_STATUS
+    } else {
+        status
+    };
+    printer.out.set_exit_status(status);
     Ok(())
 }

@@ -29,7 +29,7 @@ use super::announced_address::{
 };
 use super::child_process::SignalableChild;
 use super::connect::KvConnectionArgs;
-use super::lease::{RETRY_INTERVAL, run_keep_alive_loop};
+use super::lease::{ETCDCTL_RENEWALS_PER_TTL, RETRY_INTERVAL, run_keep_alive_loop};
 use super::prelude::*;
 use super::print::WriteOutFormat;
 use super::service_discovery::{pick_address_and_print_or_run, print_address_changes};
@@ -284,7 +284,11 @@ impl ServiceRegisterArgs {
                     }
                     // This returns when the lease is lost, and the loop then announces the address
                     // again.
-                    let result = run_keep_alive_loop(remote, lease_id, |_| Ok(())).await;
+                    let result =
+                        run_keep_alive_loop(remote, lease_id, ETCDCTL_RENEWALS_PER_TTL, |_, _| {
+                            Ok(())
+                        })
+                        .await;
                     tracing::info!("the address is announced again: {result:?}");
                 }
                 Err(error) if is_first_attempt => return Err(error),

@@ -14,10 +14,15 @@ use std::pin::Pin;
 
 use nix::sys::signal::Signal;
 use tokio::signal::unix::{Signal as SignalStream, SignalKind, signal};
+use tokio::sync::watch;
 
 use super::lease::{RETRY_INTERVAL, run_keep_alive_loop};
+use super::lease_deadlines::{LeaseDeadlines, read_time_since_boot};
 use super::prelude::*;
 use netpipe_base::ErrorKind;
+
+/// A holder gives up after two thirds of the TTL, so it survives an outage of half the TTL.
+const RENEWALS_PER_TTL: u32 = 6;
 
 /// A lease, and the signals that end the session. The lease is renewed only while a method such as
 /// `keep_alive_until_stopped` is being awaited.
@@ -25,6 +30,7 @@ pub struct LeaseSession<'a> {
     remote: &'a KvServerConnection,
     lease_id: i64,
     keep_alive: Pin<Box<dyn Future<Output = Result<()>> + 'a>>,
+    deadlines: watch::Receiver<LeaseDeadlines>,
     is_lost: bool,
     signals: TerminationSignals,
 }
@@ -42,12 +48,25 @@ impl<'a> LeaseSession<'a> {
     pub async fn start(remote: &'a KvServerConnection, ttl: i64) -> Result<Self> {
         let signals = TerminationSignals::install_handlers()?;
         let request = pb::LeaseGrantRequest { ttl, id: 0 };
+        let sent_at = read_time_since_boot();
         // Retrying is safe: a lease whose grant got no reply expires by itself.
-        let lease_id = call_rpc!(remote.call_with_failover(lease.lease_grant(request)))?.id;
+        let grant = call_rpc!(remote.call_with_failover(lease.lease_grant(request)))?;
+
+        let (sender, deadlines) = watch::channel(LeaseDeadlines::new(sent_at, grant.ttl));
+        let keep_alive = run_keep_alive_loop(
+            remote,
+            grant.id,
+            RENEWALS_PER_TTL,
+            move |renewal, sent_at| {
+                sender.send_replace(LeaseDeadlines::new(sent_at, renewal.ttl));
+                Ok(())
+            },
+        );
         Ok(Self {
             remote,
-            lease_id,
-            keep_alive: Box::pin(run_keep_alive_loop(remote, lease_id, |_| Ok(()))),
+            lease_id: grant.id,
+            keep_alive: Box::pin(keep_alive),
+            deadlines,
             is_lost: false,
             signals,
         })
@@ -70,6 +89,10 @@ impl<'a> LeaseSession<'a> {
         self.lease_id
     }
 
+    pub fn is_lost(&self) -> bool {
+        self.is_lost
+    }
+
     /// Starts a session, and waits until `acquire` gets a lock or leadership with its lease. While
     /// it waits, the client has a key in the store that keeps its place in the queue.
     ///
@@ -89,7 +112,15 @@ impl<'a> LeaseSession<'a> {
         let mut signals = TerminationSignals::install_handlers()?;
         let mut session = Self::start(remote, ttl).await?;
         loop {
-            let acquisition = acquire(session.lease_id);
+            let (lease_id, mut deadlines) = (session.lease_id, session.deadlines.clone());
+            let acquisition = async {
+                let acquired = acquire(lease_id).await?;
+                // Right after an outage, the lease may still need its renewal.
+                let _ = deadlines
+                    .wait_for(|deadlines| !deadlines.is_overdue())
+                    .await;
+                Ok(acquired)
+            };
             let error = match session.run_with_keep_alive(acquisition).await {
                 Ok(acquired) => return Ok((session, acquired)),
                 Err(error) => error,
@@ -137,6 +168,28 @@ impl<'a> LeaseSession<'a> {
                 })
             }
         }
+    }
+
+    /// Like `keep_alive_until_stopped`, for something that must never have two holders: the lease
+    /// counts as lost before the server can end it. `on_renewal` also gets the current deadlines.
+    pub async fn hold_until_stopped(
+        &mut self,
+        on_renewal: impl Fn(LeaseDeadlines),
+    ) -> SessionStopReason {
+        let mut renewals = self.deadlines.clone();
+        loop {
+            let deadlines = *renewals.borrow_and_update();
+            on_renewal(deadlines);
+            tokio::select! {
+                biased;
+                () = deadlines.wait_until_overdue(), if !self.is_lost => break,
+                Ok(()) = renewals.changed() => {}
+                stop = self.keep_alive_until_stopped() => return stop,
+            }
+        }
+
+        self.is_lost = true;
+        SessionStopReason::Lost(Error::unreachable("no server renewed the lease in time"))
     }
 
     /// Waits for `work`, and keeps the lease alive meanwhile.

@@ -1,0 +1,99 @@
+//! Ends all processes that descend from this one, whatever their process group or session.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::time::Duration;
+
+use nix::sys::prctl;
+use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{WaitPidFlag, waitpid};
+use nix::unistd::Pid;
+
+use super::lease_deadlines::read_time_since_boot;
+use netpipe_base::{Result, ResultExt as _};
+
+/// No event reports a grandchild's fork or exit.
+const SCAN_INTERVAL: Duration = Duration::from_millis(50);
+
+pub struct Descendants {
+    /// The children of a shell that has replaced itself with this program.
+    inherited: Vec<Pid>,
+}
+
+impl Descendants {
+    /// Makes this process the parent of its orphaned descendants, so that no daemon escapes.
+    pub fn adopt() -> Result<Self> {
+        prctl::set_child_subreaper(true).or_fail_with(|| "cannot adopt processes".into())?;
+        let children = fs::read_to_string("/proc/thread-self/children").unwrap_or_default();
+        let pids = children.split_whitespace().flat_map(str::parse);
+        Ok(Self {
+            inherited: pids.map(Pid::from_raw).collect(),
+        })
+    }
+
+    /// Sends SIGTERM, and from `kill_at` on SIGKILL. Returns when no descendant is left.
+    pub async fn stop(&self, kill_at: Duration) {
+        for pid in self.list() {
+            // Errors are ignored here and below, because the process may have just exited.
+            let _ = kill(pid, Signal::SIGTERM);
+            let _ = kill(pid, Signal::SIGCONT);
+        }
+
+        // A child stays in /proc until it is reaped here, so an empty list has missed nothing.
+        loop {
+            let pids = self.list();
+            if pids.is_empty() {
+                return;
+            }
+
+            let time_left = kill_at.saturating_sub(read_time_since_boot());
+            for pid in pids {
+                if time_left.is_zero() {
+                    let _ = kill(pid, Signal::SIGKILL);
+                }
+                let _ = waitpid(pid, Some(WaitPidFlag::WNOHANG));
+            }
+            let pause = Some(time_left).filter(|time| !time.is_zero());
+            tokio::time::sleep(pause.unwrap_or(SCAN_INTERVAL).min(SCAN_INTERVAL)).await;
+        }
+    }
+
+    /// Lists parents before their children.
+    fn list(&self) -> Vec<Pid> {
+        let mut children = read_children_by_parent();
+        let mut pids = children.remove(&Pid::this()).unwrap_or_default();
+        pids.retain(|pid| !self.inherited.contains(pid));
+
+        let mut next = 0;
+        while let Some(parent) = pids.get(next) {
+            pids.extend(children.remove(parent).unwrap_or_default());
+            next += 1;
+        }
+        pids
+    }
+}
+
+fn read_children_by_parent() -> BTreeMap<Pid, Vec<Pid>> {
+    let mut children = BTreeMap::<_, Vec<_>>::new();
+    // The numbers in the /proc of another PID namespace would name other processes.
+    let own_entry = fs::read_link("/proc/self").unwrap_or_default();
+    if own_entry.as_os_str() != Pid::this().to_string().as_str() {
+        return children;
+    }
+
+    for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
+        if let Ok(pid) = entry.file_name().to_string_lossy().parse()
+            && let Ok(stat) = fs::read(entry.path().join("stat"))
+            && let Some(parent) = parse_parent(&String::from_utf8_lossy(&stat))
+        {
+            children.entry(parent).or_default().push(Pid::from_raw(pid));
+        }
+    }
+    children
+}
+
+/// The line is `PID (NAME) STATE PARENT …`, and the name may contain anything (proc(5)).
+fn parse_parent(stat: &str) -> Option<Pid> {
+    let (_, fields) = stat.rsplit_once(") ")?;
+    fields.split(' ').nth(1)?.parse().ok().map(Pid::from_raw)
+}
