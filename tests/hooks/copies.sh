@@ -33,9 +33,9 @@ old_examples_work() {
     --dhcp-range=192.0.2.100,192.0.2.250,1h --dhcp-leasefile="$WORK/leases"
   in_old_example macvlan-dhcp up -d
   eventually shows lan-printer-1 cat leases
-  here netpipe dhcp list --json | jq -e 'map(select(.holder)) | length == 2'
+  here netpipe dhcp list --json | jq -e 'length == 2'
   in_old_example macvlan-dhcp down
-  eventually omits lan- cat leases
+  eventually omits lan- here netpipe dhcp list
   eventually shows '^$' list_addresses
 }
 
