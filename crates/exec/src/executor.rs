@@ -17,7 +17,7 @@ use std::os::fd::OwnedFd;
 use std::time::Instant;
 
 use crate::dhcp::KeptLeaseOrNoReplyError;
-use crate::{dry_run, fault_injection, vlan_notrack};
+use crate::{dry_run, fault_injection, link_local, vlan_notrack};
 use netpipe_base::{Error, Result, ResultExt};
 use netpipe_lookup::router::RouterNetnsHandle;
 use netpipe_plan::port_security::SecuredPort;
@@ -103,6 +103,7 @@ impl<'a> Executor<'a> {
             if has_changed && let Some(undo) = undo {
                 self.undo.push(undo);
             }
+            link_local::sync_link_after_step(self.host, step)?;
             fault_injection::inject_if_due("a step")?;
         }
 
@@ -116,7 +117,7 @@ impl<'a> Executor<'a> {
         let mut failed = FailedSteps::new();
         for step in steps {
             if let Err(error) = self
-                .apply_step(step)
+                .apply_step_and_sync_link(step)
                 .and_then(|_| fault_injection::inject_if_due("a step"))
             {
                 failed.push((step.clone(), error));
@@ -129,7 +130,7 @@ impl<'a> Executor<'a> {
     /// Runs one step that cannot be undone, such as a conditional deletion. Returns whether it
     /// changed anything.
     pub fn run_step_without_undo(&mut self, step: &Step) -> Result<bool> {
-        let changed = self.apply_step(step)?;
+        let changed = self.apply_step_and_sync_link(step)?;
         vlan_notrack::sync_nft_table_after_vlan_steps(self.host, std::slice::from_ref(step));
         fault_injection::inject_if_due("a step").map(|()| changed)
     }
@@ -141,12 +142,18 @@ impl<'a> Executor<'a> {
         let steps = std::mem::take(&mut self.undo);
         for step in steps.iter().rev() {
             tracing::debug!(command = step.to_shell_command("@target"), "undo");
-            if let Err(error) = self.apply_step(step) {
+            if let Err(error) = self.apply_step_and_sync_link(step) {
                 failed.push((step.clone(), error));
             }
         }
         vlan_notrack::sync_nft_table_after_vlan_steps(self.host, &steps);
         failed
+    }
+
+    fn apply_step_and_sync_link(&mut self, step: &Step) -> Result<bool> {
+        let changed = self.apply_step(step)?;
+        link_local::sync_link_after_step(self.host, step)?;
+        Ok(changed)
     }
 
     /// Makes the steps run so far permanent, by dropping their undo steps.

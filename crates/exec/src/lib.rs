@@ -17,6 +17,7 @@ mod executor;
 pub mod fault_injection;
 mod host_ip_config;
 mod kernel_error;
+pub mod link_local;
 mod link_steps;
 mod new_link;
 mod nic;

@@ -15,6 +15,7 @@
 //!   kernel such as a link's alias.
 
 use crate::bridge_defaults::SnoopingAndConntrackObject;
+use crate::link_local::LinkLocalAddressesObject;
 use crate::object::{PruneReport, ReconciledObject, ReconciledObjects, box_as_reconciled_objects};
 use crate::{attachment, cdi_devices, host_network, orphans, ovs_orphans, record_problems, router};
 use netpipe_attach::stray_links;
@@ -200,6 +201,9 @@ fn list_shared_rule_objects(ctx: &Context) -> Result<ReconciledObjects> {
     // needs that.
     if let Some(bridge_settings) = SnoopingAndConntrackObject::new_if_needed(ctx)? {
         objects.push(Box::new(bridge_settings));
+    }
+    if let Some(addresses) = LinkLocalAddressesObject::new_if_needed(ctx)? {
+        objects.push(Box::new(addresses));
     }
     Ok(objects)
 }

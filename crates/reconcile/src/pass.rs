@@ -17,6 +17,7 @@ use std::collections::HashSet;
 
 use crate::bridge_defaults::{LegacyDefaults, SnoopingAndConntrackObject};
 use crate::kind::ObjectKind;
+use crate::link_local::LinkLocalAddressesObject;
 use crate::object::{
     DriftRemedy, ObjectDiff, PruneOutcome, PruneReport, ReconciledObject, ReconciledObjects,
     WatchKey,
@@ -129,6 +130,17 @@ pub fn check_or_repair_scope(
             &mut checker,
             should_repair,
         )?);
+        // Like those settings, the link-local addresses of earlier releases fail no plain check.
+        if should_repair && let Some(object) = LinkLocalAddressesObject::new_if_needed(ctx)? {
+            let (kind, object) = (ObjectKind::Rules, Box::new(object));
+            outcomes.push(check_or_repair_object(
+                ctx,
+                &mut checker,
+                kind,
+                object,
+                should_repair,
+            )?);
+        }
     }
     Ok(())
 }

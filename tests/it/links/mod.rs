@@ -11,6 +11,7 @@ mod graph;
 mod gre;
 mod ipoib;
 mod ipvlan;
+mod link_local;
 mod macvlan;
 mod mesh;
 mod mixed;

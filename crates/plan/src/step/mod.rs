@@ -16,6 +16,7 @@
 //! - The variants from `Router` onward each wrap the step type of one feature, such as `OvsStep`
 //!   for Open vSwitch, which has an `inverse` of its own.
 
+pub mod created_link;
 pub mod dhcp_step;
 pub mod host_ip_config_step;
 pub mod ipoib_step;

@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use crate::placeholder_address::PLACEHOLDER_LIFETIME_SECS;
-use crate::step::HostToTargetVeth;
+use crate::step::{HostToTargetVeth, created_link};
 use crate::{NetnsSide, RouteWithIfName, Step};
 use netpipe_spec::{BridgeOrPortFlag, IfName, Mac};
 
@@ -24,6 +24,12 @@ impl Step {
     /// Returns the equivalent iproute2, sysctl, iptables or arping commands. `enter` is the command
     /// prefix that runs a program in the target, such as `nsenter --net=/run/netns/blue`.
     pub fn to_shell_command(&self, enter: &str) -> String {
+        let mut commands = vec![self.format_own_command(enter)];
+        commands.extend(created_link::format_setup_commands(self));
+        commands.join("\n")
+    }
+
+    fn format_own_command(&self, enter: &str) -> String {
         match self {
             Self::AddBridge {
                 name,

@@ -16,6 +16,7 @@
 //!
 //! `Link::matches_mac_or_owner_mark` tries them in this order.
 
+pub mod addr_gen;
 pub mod new_link;
 mod parse;
 
@@ -105,6 +106,7 @@ pub struct Link {
     pub flags: Vec<BridgeOrPortFlag>,
     /// Whether the link supports IPv6, even if a sysctl has disabled it.
     pub ipv6: bool,
+    pub addr_gen_mode: addr_gen::AddrGenMode,
 }
 
 /// A bridge's multicast snooping mode (net/bridge/br_multicast.c).
@@ -384,6 +386,10 @@ pub fn set_alias(netlink: &mut NetlinkSocket, name: &IfName, alias: &str) -> Ker
         netlink,
         message_builder_for_name(name).append_extra_attribute(attribute),
     )
+}
+
+pub fn set_group(netlink: &mut NetlinkSocket, name: &IfName, group: u32) -> KernelResult<()> {
+    send_setlink(netlink, message_builder_for_name(name).link_group(group))
 }
 
 pub fn set_master(netlink: &mut NetlinkSocket, name: &IfName, master: u32) -> KernelResult<()> {

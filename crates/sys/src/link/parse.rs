@@ -9,6 +9,7 @@
 //! The message is parsed by hand because netpipe needs only a fifth of the attributes, and parsing
 //! all of them takes longer than the kernel takes to write them.
 
+use super::addr_gen::{AddrGenMode, IFLA_INET6_ADDR_GEN_MODE};
 use super::{BridgeNfCallFlags, Link, MulticastSnooping};
 use crate::netlink::attribute::{
     AttributeReader, find_attribute, parse_string_lossy, parse_u32, strip_trailing_nul,
@@ -94,7 +95,7 @@ pub(crate) fn parse_link_message(body: &[u8]) -> Option<Link> {
             libc::IFLA_GROUP => link.group = parse_u32(value)?,
             libc::IFLA_TXQLEN => link.tx_queue_len = parse_u32(value)?,
             libc::IFLA_LINKINFO => fill_from_linkinfo(&mut link, value),
-            libc::IFLA_AF_SPEC => link.ipv6 = find_attribute(value, AF_INET6).is_some(),
+            libc::IFLA_AF_SPEC => fill_ipv6_fields(&mut link, value),
             _ => {}
         }
     }
@@ -105,6 +106,16 @@ pub(crate) fn parse_link_message(body: &[u8]) -> Option<Link> {
     let is_unsettled_veth = oper_state == IF_OPER_UNKNOWN && link.kind.as_deref() == Some("veth");
     link.running = has_flag(libc::IFF_RUNNING) && !is_unsettled_veth;
     Some(link)
+}
+
+fn fill_ipv6_fields(link: &mut Link, families: &[u8]) {
+    let Some(ipv6) = find_attribute(families, AF_INET6) else {
+        return;
+    };
+    link.ipv6 = true;
+    if let Some(&[mode]) = find_attribute(ipv6, IFLA_INET6_ADDR_GEN_MODE) {
+        link.addr_gen_mode = AddrGenMode(mode);
+    }
 }
 
 fn parse_altnames(properties: &[u8]) -> Vec<String> {

@@ -1,0 +1,46 @@
+//! Finds the steps that create a host link which starts without an IPv6 link-local address.
+
+use super::nic_subinterface_step::NicSubinterfaceStep;
+use crate::router::names;
+use crate::{NetnsSide, OvsStep, RouterStep, Step};
+use netpipe_spec::{IPV6_MIN_MTU, IfName};
+
+/// Open vSwitch keeps a bridge's owner mark in its database. The bridge's link shows its owner by
+/// this interface group, "npov" in ASCII.
+pub const OVS_BRIDGE_GROUP: u32 = 0x6e70_6f76;
+
+/// Returns the link that `step` creates, unless its MTU is too small for IPv6.
+pub fn find_created_link(step: &Step) -> Option<&IfName> {
+    let (name, mtu) = match step {
+        Step::AddBridge { name, mtu, .. } => (name, *mtu),
+        Step::AddVeth(pair) => (&pair.host_ifname, Some(pair.host_mtu)),
+        Step::Ovs(OvsStep::AddBridge { bridge, .. }) => (&bridge.name, bridge.mtu),
+        Step::Nic(NicSubinterfaceStep::AddVlan(vlan)) => (&vlan.name, None),
+        Step::Router(_, step) => match &**step {
+            RouterStep::AddPort {
+                side: NetnsSide::Host,
+                name,
+                mtu,
+                ..
+            } if names::is_vlan_link_ifname(name.as_str()) => (name, Some(*mtu)),
+            _ => return None,
+        },
+        _ => return None,
+    };
+    mtu.is_none_or(|mtu| mtu >= IPV6_MIN_MTU).then_some(name)
+}
+
+/// Returns the commands for what the executor does to the link that `step` creates.
+pub(super) fn format_setup_commands(step: &Step) -> Vec<String> {
+    let mut commands = Vec::new();
+    if let Step::Ovs(OvsStep::AddBridge { bridge, .. }) = step {
+        commands.push(format!(
+            "ip link set {} group {OVS_BRIDGE_GROUP}",
+            bridge.name
+        ));
+    }
+    if let Some(name) = find_created_link(step) {
+        commands.push(format!("ip link set {name} addrgenmode none"));
+    }
+    commands
+}

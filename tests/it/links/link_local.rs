@@ -1,0 +1,123 @@
+//! netpipe's links on the host have an IPv6 link-local address only beside another address.
+
+use crate::converge::agent::Agent;
+use crate::support::poll::until;
+use crate::support::{Container, Host, needs};
+
+/// Returns the names of the host's links that have a link-local address.
+fn list_links_with_address(host: &Host) -> String {
+    host.sh("ip -6 -o address show scope link | awk '{ print $2 }' | sort | xargs")
+        .trim()
+        .to_owned()
+}
+
+/// Returns whether any machine but the container itself answers a ping to all nodes.
+fn finds_neighbour(container: &Container) -> bool {
+    let ping = "ping -n -L -c 1 -W 1 ff02::1%eth1";
+    container.try_sh(ping).code() == Some(0)
+}
+
+/// Gives the links the address that they had with release 0.6.0.
+fn generate_addresses(host: &Host, links: &str) {
+    host.sh(&format!(
+        "set -e; for link in {links}; do ip link set $link group default
+        echo 0 >/proc/sys/net/ipv6/conf/$link/addr_gen_mode; done"
+    ));
+}
+
+fn find_host_end(host: &Host) -> String {
+    let name = host.sh("ip -j link show type veth | jq -r '.[].ifname // empty'");
+    name.trim().to_owned()
+}
+
+#[test]
+fn a_bridge_has_one_only_while_it_has_another_address() {
+    let host = Host::new();
+    let web = host.add_container("web");
+    host.netpipe("bridge add br0").status(0);
+    host.netpipe("attach netns:web br0 fd00::5/64").status(0);
+    assert!(!finds_neighbour(&web));
+    assert_eq!(list_links_with_address(&host), "");
+
+    host.netpipe("bridge add br0 --address fd00::1/64")
+        .status(0);
+    assert_eq!(list_links_with_address(&host), "br0");
+    until("no answer", || {
+        finds_neighbour(&web).then_some(()).ok_or("silence")
+    });
+
+    host.netpipe("bridge add br0 --exact").status(0);
+    assert_eq!(list_links_with_address(&host), "");
+
+    host.sh("ip address add fd00::2/64 dev br0 nodad");
+    assert!(web.eventually_reaches("fd00::2"));
+    host.netpipe("check --repair").status(0);
+    assert_eq!(list_links_with_address(&host), "br0");
+}
+
+#[test]
+fn older_links_lose_theirs_and_foreign_ones_keep_them() {
+    let host = Host::new();
+    host.add_container("web");
+    host.netpipe("attach netns:web br9 10.9.0.5/24").status(0);
+    assert_eq!(list_links_with_address(&host), "");
+    let links = format!("br9 {}", find_host_end(&host));
+    host.sh("ip link add mine up type bridge");
+    host.netpipe("attach netns:web mine 10.8.0.5/24").status(0);
+    let has_only_mine = || {
+        let found = list_links_with_address(&host);
+        if found == "mine" { Ok(()) } else { Err(found) }
+    };
+    until("a link has an address", has_only_mine);
+
+    generate_addresses(&host, &links);
+    assert_eq!(list_links_with_address(&host).split(' ').count(), 3);
+    host.netpipe("check").status(0);
+    host.netpipe("check --repair")
+        .status(0)
+        .stdout_has("containers reach the host on `br9`");
+    has_only_mine().unwrap();
+
+    generate_addresses(&host, &links);
+    let _agent = Agent::start_settled(&host);
+    until("the agent leaves an address", has_only_mine);
+}
+
+#[test]
+fn open_vswitch_and_a_routers_port_have_none() {
+    if !needs("nftables") {
+        return;
+    }
+    let host = Host::new();
+    host.start_ovs();
+    let web = host.add_container("web");
+    host.netpipe("bridge add ovs0 --datapath netdev").status(0);
+    host.netpipe(
+        "network add office --tenant acme --bridge ovs0 --vlan 30 --subnet 10.2.0.0/24 --internal",
+    )
+    .status(0);
+    host.netpipe("attach netns:web net:office").status(0);
+    assert!(web.eventually_reaches("10.2.0.1"));
+    assert_eq!(list_links_with_address(&host), "");
+
+    host.vsctl("add-br mine -- set Bridge mine datapath_type=netdev");
+    host.sh("ip link set mine up");
+    generate_addresses(
+        &host,
+        &format!("ovs0 {}", find_host_end(&host).replace('\n', " ")),
+    );
+    until("an address is missing", || {
+        let found = list_links_with_address(&host);
+        if found.split(' ').count() == 4 {
+            Ok(())
+        } else {
+            Err(found)
+        }
+    });
+    host.netpipe("check --repair").status(0);
+    assert_eq!(list_links_with_address(&host), "mine");
+
+    host.netpipe("bridge add ovs0 --datapath netdev --address fd00::1/64")
+        .status(0);
+    assert_eq!(list_links_with_address(&host), "mine ovs0");
+}
