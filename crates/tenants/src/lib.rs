@@ -52,6 +52,7 @@ pub mod router;
 mod router_snapshot;
 pub mod services;
 pub mod underlay_firewall;
+mod uplink_seal;
 
 pub use change_plan::ConvergePlan;
 pub use converge::{

@@ -8,6 +8,7 @@ mod bound;
 mod changes;
 mod engines;
 mod exit;
+mod flush;
 mod host_rules;
 mod in_place;
 mod limits;

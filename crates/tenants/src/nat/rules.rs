@@ -35,7 +35,7 @@ use crate::nft::{
     match_ipv6, match_link_kind_bridge, match_not_ifname, published_port_dnat_rules, regular_chain,
     rule,
 };
-use crate::{access, connection_rate_limit};
+use crate::{access, connection_rate_limit, uplink_seal};
 use netpipe_plan::router::DnatPortMapKind;
 use netpipe_plan::router::names::{UPLINK_IFNAME_PATTERN, build_ip_network};
 use netpipe_spec::{IfName, StoreId};
@@ -235,7 +235,7 @@ impl HostNatConfig {
     /// Builds the rules that run before conntrack. They drop containers' packets from or to a
     /// loopback address, and leave tenants' bridged frames untracked.
     fn build_raw_prerouting_rules(&self) -> Vec<NftRule> {
-        let mut rules = Vec::new();
+        let mut rules = uplink_seal::build_unseal_rules(self.needs_forwarding(true));
         // Each rule is built twice: for the packet's source address, and for its destination
         // address.
         for side in [Source, Destination] {

@@ -27,7 +27,7 @@ use super::proxy_arp_mac_rewrite;
 use super::rules::{RouterTableInputs, build_router_nft_table};
 use crate::managed_network::{ManagedNetworks, gateway_addresses};
 use crate::mesh::model::Mesh;
-use crate::{exit, underlay_firewall};
+use crate::{exit, underlay_firewall, uplink_seal};
 use netpipe_plan::router::port::{build_route_object, port_master_and_up_objects};
 use netpipe_plan::router::{DesiredOverlayLink, LocalOverlayConfig, NetnsConfigObject, names};
 use netpipe_spec::{IfName, Mac, NetworkName, NetworkSpec, StoreId, TenantName, VlanId};
@@ -283,26 +283,23 @@ impl ManagedNetworks {
             None
         };
 
-        if self.exits.contains_key(tenant) {
-            // The tenant has an exit, a fixed link or source address that its outbound traffic must
-            // not bypass. These neighbour entries make the router send its frames for the host to a
-            // multicast MAC. The host forwards such frames only while it has the exit's rules.
-            for subnet in outbound_subnets {
-                objects
-                    .inside
-                    .insert(exit::desired::kill_switch_multicast_mac_neighbour(
-                        &pair.inside,
-                        tenant_number,
-                        subnet.is_ipv6(),
-                    ));
-            }
-        } else if host_route.is_some() {
-            // Add a static neighbour entry: the host ignores ARP from a link-local address that a
-            // VPN's rules route elsewhere.
-            let [host, _] = names::uplink_address_pair(tenant_number, IpFamily::V4);
-            let neighbour =
-                NetnsConfigObject::Neighbour(pair.inside.clone(), host.ip(), pair.outside_mac);
-            objects.inside.insert(neighbour);
+        // The router sends its frames for the host to a multicast MAC, which the host accepts only
+        // while it has NAT's table, or the exit's table if the tenant has an exit.
+        for subnet in outbound_subnets {
+            let uplink = &pair.inside;
+            objects.inside.insert(if self.exits.contains_key(tenant) {
+                exit::desired::kill_switch_multicast_mac_neighbour(
+                    uplink,
+                    tenant_number,
+                    subnet.is_ipv6(),
+                )
+            } else {
+                uplink_seal::build_host_neighbour(
+                    uplink,
+                    tenant_number,
+                    IpFamily::from_ip(subnet.ip()),
+                )
+            });
         }
         objects.outside.extend(host_route);
         objects
@@ -583,6 +580,7 @@ fn desired_host_end_settings(link: &IfName, has_ipv6: bool) -> BTreeSet<NetnsCon
     let mut objects = BTreeSet::from([
         NetnsConfigObject::Up(link.clone()),
         sysctl("ipv4/conf", "forwarding", "1"),
+        uplink_seal::build_host_end_sysctl(link),
         // Ports that are published on 127.0.0.1 need `route_localnet`. It is safe because a router
         // forwards nothing to loopback addresses.
         sysctl("ipv4/conf", "route_localnet", "1"),

@@ -21,7 +21,7 @@ use crate::nft::{
     match_not_ifname, regular_chain, rule,
 };
 use crate::ports::ingress;
-use crate::underlay_firewall;
+use crate::{underlay_firewall, uplink_seal};
 use netpipe_plan::router::names::ROUTER_UPLINK_IFNAME;
 use netpipe_plan::router::{DnatPortMapKind, LocalOverlayConfig};
 use netpipe_spec::StoreId;
@@ -183,6 +183,9 @@ fn build_forward_rules(
         rules.push(rule!("link-local addresses" => to_uplink(), to_subnet, Drop));
     }
 
+    if inputs.translated.iter().any(IpNetwork::is_ipv6) {
+        rules.push(uplink_seal::build_datagram_seal_rule());
+    }
     if !inputs.internal.is_empty() {
         rules.extend(build_internal_network_rules(inputs));
     }

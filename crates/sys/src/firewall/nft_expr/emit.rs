@@ -583,6 +583,24 @@ pub(super) fn emit_port_rewrite(
     });
 }
 
+/// Overwrites a UDP header's length with `length`, or else with IPv6's payload length, and updates
+/// the checksum.
+pub(super) fn emit_udp_length_rewrite(attrs: &mut AttributeWriter, length: Option<u16>) {
+    // Both headers have their length at the same place (RFC 768, RFC 8200 section 3).
+    const OFFSET: u32 = 4;
+    const BYTES: u32 = 2;
+    match length {
+        Some(length) => emit_immediate(attrs, &length.to_be_bytes()),
+        None => emit_payload_load(attrs, NFT_PAYLOAD_NETWORK_HEADER, OFFSET, BYTES),
+    }
+    emit_named_expr_element(attrs, "payload", |data| {
+        data.put_be32(NFTA_PAYLOAD_SREG, NFT_REG32_00);
+        put_payload_base_offset_len(data, NFT_PAYLOAD_TRANSPORT_HEADER, OFFSET, BYTES);
+        data.put_be32(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET);
+        data.put_be32(NFTA_PAYLOAD_CSUM_OFFSET, UDP_CHECKSUM_OFFSET);
+    });
+}
+
 /// Matches a UDP datagram whose checksum is 0, which means that it has none, and rewrites its port.
 pub(super) fn emit_port_rewrite_without_checksum(
     attrs: &mut AttributeWriter,

@@ -29,8 +29,8 @@ use super::emit::{
     emit_over_rate_limit_match, emit_payload_load, emit_payload_match, emit_port_rewrite,
     emit_port_rewrite_without_checksum, emit_set_key_load, emit_set_lookup,
     emit_socket_exists_match, emit_subnet_match, emit_transport_header_load,
-    emit_transport_header_match, emit_ttl_range_match, emit_ttl_rewrite, emit_verdict,
-    ifname_pattern_to_bytes, put_rate_limit_attributes,
+    emit_transport_header_match, emit_ttl_range_match, emit_ttl_rewrite, emit_udp_length_rewrite,
+    emit_verdict, ifname_pattern_to_bytes, put_rate_limit_attributes,
 };
 use super::{NftExpr, PacketSide, SetKeyField, conntrack};
 use crate::firewall::accept_rule::IpFamily;
@@ -241,6 +241,8 @@ impl NftExpr {
             Self::SetPortWithoutChecksum(side, port) => {
                 emit_port_rewrite_without_checksum(attrs, side, port);
             }
+            Self::SetUdpLength(length) => emit_udp_length_rewrite(attrs, Some(length)),
+            Self::CopyIpv6LengthToUdp => emit_udp_length_rewrite(attrs, None),
 
             // ---- NAT and connection tracking ----
             Self::KeepDestination(family) => {

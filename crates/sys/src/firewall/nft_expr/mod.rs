@@ -183,6 +183,11 @@ pub enum NftExpr {
     /// Matches a UDP datagram that has no checksum (RFC 768), and rewrites its port.
     /// [`Self::SetPort`] would give such a datagram a wrong checksum.
     SetPortWithoutChecksum(PacketSide, u16),
+    /// Overwrites the length in a UDP header. The rule must match the protocol first.
+    SetUdpLength(u16),
+    /// Overwrites the length in a UDP header with IPv6's payload length. The rule must match the
+    /// family and the protocol first.
+    CopyIpv6LengthToUdp,
 
     // ---- NAT and connection tracking ----
     /// Translates the connection's destination address to itself. This no-op DNAT prevents any
@@ -252,7 +257,11 @@ impl NftExpr {
     pub(super) fn is_header_rewrite(&self) -> bool {
         matches!(
             self,
-            Self::SetHops(..) | Self::SetArpSender(_) | Self::ClampMss
+            Self::SetHops(..)
+                | Self::SetArpSender(_)
+                | Self::ClampMss
+                | Self::SetUdpLength(_)
+                | Self::CopyIpv6LengthToUdp
         )
     }
 
