@@ -147,6 +147,9 @@ impl SetupCommand {
 
         self.print_file_changes(&plan.steps, &man_steps, out);
         self.converge_if_store_moved(&plan, out);
+        if !global.remote.kv.is_empty() && plan.count_moving_records().is_none() && !self.dry_run {
+            close_store_to_containers(&plan.ctx, out);
+        }
         print_units("running", &started_units, out);
         self.print_advice_after_install(&plan, paths, out);
         Ok(())
@@ -400,6 +403,24 @@ fn is_edited_unit_file(step: &SetupFileStep) -> bool {
 }
 
 /// Prints the units that are now in `state`, if there are any.
+/// Updates NAT, whose rules have the store's endpoints. These can change while the records stay.
+fn close_store_to_containers(ctx: &Context, out: &ConsolePrinter) {
+    if !netpipe_host::nat_undo::state_file_exists(ctx) {
+        return;
+    }
+
+    let store = RecordStore::open(ctx.records.config().clone(), StoreAccessMode::Claim);
+    let ctx = ctx.with_record_store(store, Interrupt::default());
+    // A store that lacks the host's networks is no reason to take NAT down.
+    let networks = netpipe_tenants::lookup::read_managed_networks(&ctx);
+    if networks.is_ok_and(|networks| networks.nat_config().is_needed()) {
+        netpipe_tenants::sync_nat_with_host_routing(&ctx);
+    }
+    for warning in ctx.take_warnings() {
+        out.print_warning(&warning);
+    }
+}
+
 fn print_units(state: &str, units: &[&str], out: &ConsolePrinter) {
     if !units.is_empty() {
         out.print_line(&format!("{state}: {}", units.join(" ")));

@@ -171,6 +171,7 @@ fn nat_watch_keys(ctx: &Context) -> Vec<WatchKey> {
         exits.filter_map(TenantExitSelector::link),
     ));
 
+    keys.extend(nat::store_endpoints::find_members_file(ctx).map(WatchKey::File));
     if nat::engine_isolation::has_non_engine_non_netpipe_bridge(ctx).unwrap_or(true) {
         keys.push(WatchKey::BridgePorts);
     }

@@ -51,7 +51,7 @@ pub use types::{
     KeyValue, LeaseGrant, LeaseId, LeaseTtl, RangeRequest, RangeResponse, Revision, SortOrder,
     SortTarget, prefix_range_end,
 };
-pub use url::MemberEndpointUrl;
+pub use url::{DEFAULT_CLIENT_PORT, MemberEndpointUrl};
 
 pub type KvResult<T, E = KvError> = std::result::Result<T, E>;
 

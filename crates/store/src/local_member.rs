@@ -33,7 +33,7 @@ pub fn custom_data_dir_member_socket_path(state_dir: &Path) -> PathBuf {
     state_dir.join("member.sock")
 }
 
-fn members_file_path(socket: &Path) -> PathBuf {
+pub fn members_file_path(socket: &Path) -> PathBuf {
     socket.with_extension("members")
 }
 

@@ -7,12 +7,13 @@
 //! members that DNS lists for the domain.
 
 use std::fmt;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::str::FromStr;
 
 use netpipe_base::{Error, Result, escape_and_truncate};
 
 /// etcd's default client port (IANA: etcd-client).
-const DEFAULT_CLIENT_PORT: u16 = 2379;
+pub const DEFAULT_CLIENT_PORT: u16 = 2379;
 
 /// The maximum length of a DNS name (RFC 1035, 2.3.4).
 const MAX_HOSTNAME_LEN: usize = 253;
@@ -78,6 +79,39 @@ impl MemberEndpointUrl {
                 format!("{scheme}://{}:{}", self.host, self.port)
             }
         }
+    }
+
+    /// Returns `None` for a Unix socket and for an `srv:` endpoint.
+    pub fn tcp_port(&self) -> Option<u16> {
+        matches!(self.kind(), EndpointKind::Tcp).then_some(self.port)
+    }
+
+    /// Returns whether `resolve_addresses` has to look up a name.
+    pub fn needs_dns(&self) -> bool {
+        let is_socket = matches!(self.kind(), EndpointKind::UnixSocket);
+        !is_socket && self.bare_host().parse::<IpAddr>().is_err()
+    }
+
+    /// Returns all TCP addresses of this endpoint, or none if its name does not resolve.
+    pub fn resolve_addresses(&self) -> Vec<SocketAddr> {
+        #[cfg(feature = "etcd")]
+        if let Some((domain, name)) = self.srv_domain_and_name() {
+            use crate::etcd::srv::{CLIENT_SERVICE_NAME, lookup_service_urls};
+
+            let urls = lookup_service_urls(CLIENT_SERVICE_NAME, name, domain).unwrap_or_default();
+            let members = urls.iter().filter_map(|url| url.parse::<Self>().ok());
+            return members.flat_map(|url| url.resolve_addresses()).collect();
+        }
+
+        let Some(port) = self.tcp_port() else {
+            return Vec::new();
+        };
+        let addresses = (self.bare_host(), port).to_socket_addrs();
+        addresses.into_iter().flatten().collect()
+    }
+
+    fn bare_host(&self) -> &str {
+        self.host.trim_matches(['[', ']'])
     }
 
     fn kind(&self) -> EndpointKind {

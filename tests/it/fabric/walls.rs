@@ -75,6 +75,33 @@ fn only_published_ports(scene: &FabricFixture) -> [TenantContainer; 2] {
     [server, guest]
 }
 
+#[test]
+fn a_nat_network_does_not_reach_the_fabrics_store() {
+    let scene = FabricFixture::with_joined_hosts(2, 2, "--transport vxlan");
+    scene.run_until_ok(1, "network add lan --bridge br0 --subnet 10.5.0.0/24 --nat");
+    let guests = [1, 2].map(|number| {
+        let guest = scene.host(number).add_container("guest");
+        scene.run_until_ok(number, "attach netns:guest net:lan --default-route");
+        guest
+    });
+    let connect = |from: &Namespaces, to: &str, wait| {
+        EchoClient::connect(from, Protocol::Tcp, None, to.parse().unwrap(), wait).map(drop)
+    };
+
+    for guest in &guests {
+        until_within(FAILOVER_TIMEOUT, "no way to the host", || {
+            connect(guest.namespaces(), "192.0.1.2:7471", MOMENT)
+        });
+        for store in ["192.0.1.2:7472", "192.0.1.2:7473"] {
+            connect(scene.host(2).namespaces(), store, REPLY_TIMEOUT).unwrap();
+            assert!(
+                connect(guest.namespaces(), store, MOMENT).is_err(),
+                "{store}"
+            );
+        }
+    }
+}
+
 /// A datagram from 10.1.0.6 to 10.1.0.5 in VXLAN, for the first tenant's routes or for its first segment.
 fn forged(segment: u8, to: [u8; 6], text: &str) -> Vec<u8> {
     let inner = etherparse::PacketBuilder::ethernet2([2, 0x6e, 0x70, 0, 0, 2], to);

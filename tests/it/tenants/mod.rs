@@ -19,6 +19,7 @@ mod recovery;
 mod router;
 pub mod site;
 pub mod sockets;
+mod store;
 mod uplinks;
 mod vlan;
 mod walls;

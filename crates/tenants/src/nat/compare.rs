@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnetwork::IpNetwork;
 
 use super::engine_isolation::EngineBridgeFilter;
-use super::{forward_policy, forwarding, tunnel_guard, uplink_addressing};
+use super::{forward_policy, forwarding, store_guard, tunnel_guard, uplink_addressing};
 use crate::change_plan::{ConvergePlan, PlannedChange};
 use crate::managed_network::ManagedNetworks;
 use crate::managed_network::nat::HostNatConfig;
@@ -267,7 +267,7 @@ impl<'a> NatComparison<'a> {
         Ok(changes)
     }
 
-    /// Builds the desired NAT table. A quick comparison leaves out the tunnel guard.
+    /// Builds the desired NAT table. A quick comparison leaves out the guards' elements.
     fn build_table(
         &self,
         undo_state: &NatUndoState,
@@ -287,7 +287,7 @@ impl<'a> NatComparison<'a> {
         if self.is_full {
             table
                 .elements
-                .extend(desired_tunnel_guard_elements(ctx, existing)?);
+                .extend(desired_guard_elements(ctx, existing)?);
         }
         Ok(table)
     }
@@ -408,12 +408,15 @@ pub(crate) fn plan_published_port_changes(
         table
             .elements
             .extend(existing_tunnel_guard_elements(existing));
+        table
+            .elements
+            .extend(store_guard::list_existing_elements(existing));
     } else {
         let bridges = EngineBridgeFilter::from_host_bridges(ctx, &nat, old_undo_state.as_ref())?;
         table = build_table_with(bridges)?;
         table
             .elements
-            .extend(desired_tunnel_guard_elements(ctx, existing.as_ref())?);
+            .extend(desired_guard_elements(ctx, existing.as_ref())?);
     }
 
     let table_change = plan_nat_table_change(&nat, existing, table);
@@ -442,7 +445,7 @@ pub(crate) fn plan_container_to_tunnel_drop_rules(ctx: &Context) -> Result<Conve
     let mut table = build_desired_nat_table(ctx, &nat, &undo_state, &forwards, &bridges)?;
     table
         .elements
-        .extend(desired_tunnel_guard_elements(ctx, Some(&existing))?);
+        .extend(desired_guard_elements(ctx, Some(&existing))?);
     // `Vec::from_iter` turns the optional change into a list of one change or none.
     Ok(ConvergePlan::from(Vec::from_iter(plan_nat_table_change(
         &nat,
@@ -456,7 +459,7 @@ fn read_nat_table_with_elements() -> Result<Option<NftTableSnapshot>> {
     nft_diff::read_table(NAT_TABLE, with_elements)
 }
 
-/// Builds the NAT table with the port `forwards`, but without the tunnel guard's elements.
+/// Builds the NAT table with the port `forwards`, but without the guards' elements.
 fn build_desired_nat_table(
     ctx: &Context,
     nat: &HostNatConfig,
@@ -497,6 +500,16 @@ fn existing_tunnel_guard_elements(existing: &NftTableSnapshot) -> impl Iterator<
         .iter()
         .filter(|element| tunnel_guard::is_tunnel_set_element(element))
         .cloned()
+}
+
+/// Returns the NAT table's set elements that keep containers out of the tunnels and the store.
+fn desired_guard_elements(
+    ctx: &Context,
+    existing: Option<&NftTableSnapshot>,
+) -> Result<Vec<SetElement>> {
+    let mut elements = desired_tunnel_guard_elements(ctx, existing)?;
+    elements.extend(store_guard::build_set_elements(ctx, existing)?);
+    Ok(elements)
 }
 
 /// Returns the NAT table's set elements for the host's tunnels. While Open vSwitch does not

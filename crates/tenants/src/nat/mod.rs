@@ -5,5 +5,7 @@ pub mod engine_isolation;
 pub mod forward_policy;
 pub mod forwarding;
 pub mod rules;
+pub mod store_endpoints;
+mod store_guard;
 pub mod tunnel_guard;
 pub mod uplink_addressing;

@@ -12,8 +12,8 @@
 //!
 //! | Chain | Job |
 //! |---|---|
-//! | `source` | protects the loopback addresses, and exempts tenants' bridged frames from conntrack |
-//! | `publish`, `publish_own` | DNAT published ports, for others and for the host itself |
+//! | `source` | unseals routers' packets, protects the loopback, and untracks tenants' bridged frames |
+//! | `publish`, `publish_own` | close the store, and DNAT published ports, also for the host itself |
 //! | `input` | keeps tenants away from the host's own services |
 //! | `forward` | decides what the host routes |
 //! | `clients` | stops other programs from masquerading the tenants' clients |
@@ -26,7 +26,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnetwork::IpNetwork;
 
 use super::engine_isolation::{BRIDGES_SET, EngineBridgeFilter};
-use super::tunnel_guard;
+use super::{store_guard, tunnel_guard};
 use crate::managed_network::nat::HostNatConfig;
 use crate::nft::{
     AFTER_SRCNAT_PRIORITY, DSTNAT_PRIORITY, EARLY_SRCNAT_PRIORITY, FILTER_PRIORITY,
@@ -78,7 +78,7 @@ fn ipv6_link_local_subnet() -> IpNetwork {
 }
 
 impl HostNatConfig {
-    /// Builds the whole table, except for the set elements of published ports and tunnels.
+    /// Builds the whole table, except for the set elements of published ports, tunnels and the store.
     ///
     /// In the builders below, `rule!("text" => …)` is a rule with the comment `text`, followed by
     /// its matches and its action. Applied to a link, `Source` means the link on which a packet has
@@ -150,6 +150,7 @@ impl HostNatConfig {
             ),
             tunnel_chain,
             engine_chain,
+            store_guard::build_drop_chain(),
         ];
         if let Some(chain) = inter_bridge_chain {
             chains.push(chain);
@@ -159,6 +160,7 @@ impl HostNatConfig {
         // The set of bridges has keys but no values, hence the empty slice.
         let mut sets = DnatPortMapKind::build_all_nft_maps();
         sets.extend(tunnel_guard::build_nft_sets());
+        sets.extend(store_guard::build_nft_sets());
         sets.push(NftSet::new(BRIDGES_SET, &[NftDataType::Link], &[]));
         if let Some((limit_chains, limit_sets)) = rate_limit {
             chains.extend(limit_chains);
@@ -182,6 +184,9 @@ impl HostNatConfig {
             let from_uplink = match_ifname(Source, UPLINK_IFNAME_PATTERN);
             rules.push(rule!("new connections" => from_uplink, jump_to_limits));
         }
+
+        let nat_subnets = Vec::from_iter(self.masqueraded_bridge_subnets());
+        rules.extend(store_guard::build_jump_rules(&nat_subnets));
 
         // Do not DNAT packets for 127.0.0.1 from other machines: after translation the kernel would
         // no longer drop them as martians.
@@ -232,8 +237,8 @@ impl HostNatConfig {
             .map(|(link, subnet)| (link.as_str(), *subnet))
     }
 
-    /// Builds the rules that run before conntrack. They drop containers' packets from or to a
-    /// loopback address, and leave tenants' bridged frames untracked.
+    /// Builds the rules that run before conntrack. They unseal routers' packets, drop containers'
+    /// packets from or to a loopback address, and leave tenants' bridged frames untracked.
     fn build_raw_prerouting_rules(&self) -> Vec<NftRule> {
         let mut rules = uplink_seal::build_unseal_rules(self.needs_forwarding(true));
         // Each rule is built twice: for the packet's source address, and for its destination
@@ -274,8 +279,9 @@ impl HostNatConfig {
             rule!("no way in" => match_ifname(Destination, UPLINK_IFNAME_PATTERN), Drop),
         ];
 
-        // Close the NAT networks to connections from other links.
+        // Close a fabric's store to the NAT networks, and those to connections from other links.
         for (bridge, subnet) in self.masqueraded_bridge_subnets() {
+            rules.push(store_guard::build_fabric_marker_rule(bridge, subnet));
             rules.extend(self.build_inbound_block_rules(bridge, subnet));
         }
 
