@@ -7,7 +7,7 @@
 //! own record of its fabric), and the links that lead to the hosts.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
 use super::desired::ControlPlanePortsAndLanLinks;
 use crate::change_plan::PlannedChange;
@@ -19,7 +19,6 @@ use netpipe_context::{Context, links};
 use netpipe_plan::HostOrRouterNetns;
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_spec::IfName;
-use netpipe_store::KvClientConfig;
 use netpipe_sys::link;
 
 /// Plans the change to the nftables table that protects the fabric's traffic on this host.
@@ -59,7 +58,6 @@ pub(crate) fn plan_host_table_change(
     let control_plane = ControlPlanePortsAndLanLinks {
         control_port: membership.fabric.control_port,
         store_ports: membership.etcd.is_none().then_some(store_ports),
-        etcd: external_etcd_addresses(membership),
         lans: find_fabric_lan_links(ctx, membership, hosts)?,
         private_link: membership.fixed.link.clone(),
     };
@@ -90,23 +88,6 @@ pub(crate) fn plan_host_table_deletion(ctx: &Context) -> Result<Option<PlannedCh
     let subject = "nothing";
     Ok(existing
         .map(|table| nft_diff::plan_host_table_deletion(UNDERLAY_FIREWALL_TABLE, table, subject)))
-}
-
-/// Returns the external etcd's endpoints that are IP addresses. Host names are skipped, because
-/// they may resolve differently at each comparison.
-fn external_etcd_addresses(membership: &FabricMembership) -> Vec<SocketAddr> {
-    let config = membership
-        .etcd
-        .as_ref()
-        .and_then(|etcd| KvClientConfig::parse_endpoints(&etcd.urls).ok());
-    let urls = config.into_iter().flat_map(|config| config.endpoints);
-    urls.filter_map(|url| parse_socket_address(&url.to_string()))
-        .collect()
-}
-
-/// Parses the `IP:PORT` that follows the scheme of an endpoint's URL.
-fn parse_socket_address(url: &str) -> Option<SocketAddr> {
-    url.rsplit('/').next()?.parse().ok()
 }
 
 /// Returns the host's links that have a subnet which contains a host of the fabric, including this

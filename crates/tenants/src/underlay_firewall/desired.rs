@@ -30,7 +30,7 @@
 //! packet leaves.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
 use crate::nft::{
     AFTER_SRCNAT_PRIORITY, FILTER_PRIORITY, RAW_PRIORITY, ROUTER_TABLE, UNDERLAY_FIREWALL_TABLE,
@@ -89,8 +89,6 @@ pub struct ControlPlanePortsAndLanLinks {
     /// The client port and the peer port of netpipe's built-in store. `None` if the store is an
     /// external etcd.
     pub store_ports: Option<[u16; 2]>,
-    /// The endpoints of the external etcd, if the fabric uses one.
-    pub etcd: Vec<SocketAddr>,
     /// The links whose subnet contains a host of the fabric. A bridge in this set counts as a LAN,
     /// even if containers are on it too.
     pub lans: BTreeSet<IfName>,
@@ -143,7 +141,7 @@ pub fn build_host_nft_table(
             "forward",
             NfHook::Forward,
             FILTER_PRIORITY,
-            build_forward_rules(control_plane, tenant_to_host_chain.name),
+            build_forward_rules(tenant_to_host_chain.name),
         ),
         base_chain(
             "leaving",
@@ -347,23 +345,15 @@ fn build_output_rules(
     untracked.into_iter().chain(drop_on_other_links).collect()
 }
 
-/// Builds the rules for tenants' packets to the fabric's hosts and to an external etcd.
-fn build_forward_rules(
-    control_plane: &ControlPlanePortsAndLanLinks,
-    tenant_to_host_chain: &'static str,
-) -> Vec<NftRule> {
+/// Builds the rules for tenants' packets to the fabric's hosts.
+fn build_forward_rules(tenant_to_host_chain: &'static str) -> Vec<NftRule> {
     // Let everything pass that does not come from a tenant. Send a tenant's packets for a fabric
-    // host to the `services` chain, and drop those for the external etcd.
+    // host to the `services` chain.
     let mut rules =
         vec![rule!("no tenant" => match_not_ifname(Source, UPLINK_IFNAME_PATTERN), Accept)];
     for family in IpFamily::ALL {
         let to_fabric_host = match_fabric_host_destination(family);
         rules.push(rule!("other hosts" => to_fabric_host, Jump(tenant_to_host_chain)));
-    }
-    for endpoint in &control_plane.etcd {
-        let to = NftExpr::Within(Destination, endpoint.ip().into());
-        let port = NftExpr::Port(Tcp, Destination, endpoint.port());
-        rules.push(rule!("the fabric's store" => to, port, Drop));
     }
     rules
 }
