@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::keyed_record::KeyedRecord;
 use crate::record::{AttachmentRecord, EngineNetworkMembership, NetworkRecord};
+use crate::segment::Segment;
 use crate::{Registry, keys};
 use netpipe_base::Result;
 use netpipe_spec::options::DriverOptions;
@@ -92,6 +93,15 @@ pub struct DockerNetworkRecord {
 }
 
 impl DockerNetworkRecord {
+    /// Returns the link and VLAN that the network's own options name.
+    pub fn vlan_segment(&self) -> Option<Segment> {
+        let Ok(LinkArg::Link(link)) = self.link_arg() else {
+            return None;
+        };
+        let vlan = self.link_config().ok()?.vlan?;
+        Some(Segment::new(&link.name, Some(vlan)))
+    }
+
     /// Returns the name of the tenant network that the option `tenant` declared.
     ///
     /// `None` means that the Docker network has no such option, or that Docker has not reported the

@@ -377,41 +377,47 @@ fn a_container_that_is_gone_holds_nothing() {
 }
 
 #[test]
-fn an_address_that_a_tunnels_other_end_may_choose_too_is_warned_of() {
-    const WARNING: &str = "on `ovs0` in VLAN 10: use a shared store";
+fn a_second_network_does_not_get_the_vlan_of_the_first() {
     let host = Host::new();
-    create_lan(&host);
-    host.start_ovs();
-    for line in [
-        "bridge add ovs0",
-        "tunnel add vxlan wan --remote 192.168.7.9 --vni 7 --bridge ovs0 --vlan 10",
-        "network add far --bridge ovs0 --vlan 10 --subnet 10.8.0.0/24",
-        "network add part --bridge ovs0 --vlan 10 --subnet 10.9.0.0/24 --range 10.9.0.50-10.9.0.59",
-        "network add near --bridge ovs0 --vlan 20 --subnet 10.8.0.0/24",
-    ] {
-        host.netpipe(line).status(0);
+    let add = |name: &str, options: &str| {
+        host.netpipe(format!(
+            "network add {name} --bridge br0 --subnet 10.0.0.0/24 {options}"
+        ))
+    };
+    add("acme", "--vlan 10").status(0);
+    add("emca", "--vlan 20").status(0);
+    let before = host.snapshot();
+
+    let taken = "network `acme` is on `br0` in VLAN 10 already";
+    add("other", "--vlan 10").status(3).stderr_has(taken);
+    add("emca", "--vlan 10 --exact").stderr_has(taken);
+    let file = "version: 1\nnetworks: {a: {bridge: br0, vlan: 30, subnet: 10.3.0.0/24}, \
+                b: {bridge: br0, vlan: 30, subnet: 10.4.0.0/24}}";
+    apply(&host, file).stderr_has("in VLAN 30 already");
+    before.assert_same(&host.snapshot());
+
+    // 0.6.0 let them share it.
+    host.rewrite_store_values(|value| value.replace("\"vlan\":20", "\"vlan\":10"));
+    add("emca", "--vlan 10").status(0);
+    add("emca", "--vlan 10 --gateway 10.0.0.254 --exact").status(0);
+    add("emca", "--vlan 20 --exact").status(0);
+}
+
+#[test]
+fn a_topology_can_rename_the_network_of_a_vlan() {
+    let host = Host::new();
+    let file = host.directory().join("topology.yaml");
+    for name in ["acme", "emca"] {
+        let network = format!("{name}: {{bridge: br0, vlan: 10, subnet: 10.0.0.0/24}}");
+        std::fs::write(
+            &file,
+            format!("version: 1\nname: site\nnetworks: {{{network}}}"),
+        )
+        .unwrap();
+        host.netpipe(format!("apply --prune -f {}", file.display()))
+            .status(0);
     }
-    for (name, words, warns) in [
-        ("a", "net:far auto", true),
-        ("b", "ovs0 auto --vlan 10 --network far", true),
-        ("c", "net:part auto", false),
-        ("d", "net:far 10.8.0.99/24", false),
-        ("e", "net:near auto", false),
-    ] {
-        host.add_container(name);
-        let said = host
-            .netpipe(format!("attach netns:{name} {words}"))
-            .status(0)
-            .err;
-        assert_eq!(said.contains("shared store"), warns, "{words}: {said}");
-    }
-    let up = "compose --project-name=p up --bridge=ovs0 --vlan=10 --network=far --subnet=10.8.0.0/24 --address=auto net";
-    let run = host.netpipe(up).status(0);
-    let said = run.out + &run.err;
-    assert!(said.contains(WARNING), "{said}");
-    let ipam =
-        serde_json::json!({ "type": "bridge", "ipam": { "type": "netpipe", "network": "far" } });
-    let runtime = crate::plugin::cni::FakeCniRuntime::new(&host, &ipam);
-    let call = runtime.call("netpipe", "ADD", "one", "/run/netns/a");
-    call.run().status(0).stderr_has(WARNING);
+    host.netpipe("network list")
+        .stdout_has("emca")
+        .stdout_lacks("acme");
 }

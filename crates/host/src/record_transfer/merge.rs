@@ -83,6 +83,30 @@ struct Merge<'a> {
 }
 
 impl Merge<'_> {
+    /// Notes each network that would share a VLAN only because of the merge. Networks with a tenant are
+    /// checked later.
+    fn find_shared_vlans(
+        &mut self,
+        host_networks: &NamedNetworkRecords,
+        stored: &NamedNetworkRecords,
+    ) {
+        let list_unmanaged_only_in = |these: &NamedNetworkRecords, those: &NamedNetworkRecords| {
+            let mut networks = these.clone();
+            networks.retain(|(name, record)| {
+                !record.spec.is_managed() && those.iter().all(|(other, _)| other != name)
+            });
+            networks
+        };
+
+        let others = list_unmanaged_only_in(stored, host_networks);
+        for (name, record) in list_unmanaged_only_in(host_networks, stored) {
+            let others = others.iter().map(|(name, other)| (name, &other.spec));
+            if let Err(error) = allocation::reject_shared_vlan(&record.spec, others) {
+                self.conflicts.push(format!("network `{name}`: {error}"));
+            }
+        }
+    }
+
     /// Merges the host's networks with the destination's, and notes the tenants' new numbers.
     fn merge_networks(&mut self, host_networks: NamedNetworkRecords) -> Result<()> {
         // Start with the destination's networks, and add the host's to that list one by one.
@@ -93,6 +117,7 @@ impl Merge<'_> {
             None => UsedOrRetiredTenantNumbers::default(),
         };
 
+        self.find_shared_vlans(&host_networks, &merged_networks);
         for (name, record) in host_networks {
             let number_on_host = record.router;
             match merge_network_into_list(

@@ -21,6 +21,7 @@ use md5::{Digest, Md5};
 use super::names::{self, MAX_TENANTS, build_ip_network};
 use netpipe_base::{Error, Result};
 use netpipe_registry::record::NetworkRecord;
+use netpipe_registry::segment::Segment;
 use netpipe_registry::tenant_numbers::{REUSE_DELAY_SECS, UsedOrRetiredTenantNumbers};
 use netpipe_spec::{NetworkName, NetworkSpec, TenantName, subnets_overlap};
 use netpipe_sys::firewall::IpFamily;
@@ -178,8 +179,8 @@ pub fn choose_layer2_segment_number(
 }
 
 /// Fails if a network's subnets or VLAN conflict with one of `others`, or with the ranges of the
-/// links between routers and the host. Two unmanaged networks never conflict. Also fails if the
-/// tenant already has the maximum number of networks.
+/// links between routers and the host. Two unmanaged networks never conflict here, so that stored ones
+/// keep opening. Also fails if the tenant already has the maximum number of networks.
 pub fn reject_subnet_or_vlan_conflict<'n>(
     spec: &NetworkSpec,
     others: impl Iterator<Item = (&'n NetworkName, &'n NetworkSpec)>,
@@ -200,6 +201,30 @@ pub fn reject_subnet_or_vlan_conflict<'n>(
         return Err(Error::conflict(message));
     }
     Ok(())
+}
+
+/// Fails if a network that is new to its VLAN would share it with one of `others`.
+pub fn reject_shared_vlan<'n>(
+    spec: &NetworkSpec,
+    mut others: impl Iterator<Item = (&'n NetworkName, &'n NetworkSpec)>,
+) -> Result<()> {
+    if let (Some(bridge), Some(_)) = (&spec.bridge, spec.vlan)
+        && let Some((name, other)) =
+            others.find(|(_, other)| are_on_same_bridge(spec, other) && other.vlan == spec.vlan)
+    {
+        reject_shared_tenant_vlan(spec, name, other)?;
+        let segment = Segment::new(bridge, spec.vlan);
+        return Err(shared_vlan_error(&format!("network `{name}`"), &segment)
+            .with_hint(format!("or add the subnet to `{name}`")));
+    }
+    Ok(())
+}
+
+pub fn shared_vlan_error(owner: &str, segment: &Segment) -> Error {
+    Error::conflict(format!(
+        "{owner} is on {segment} already, and the containers of both would reach each other"
+    ))
+    .with_hint("choose another VLAN")
 }
 
 /// Fails if a managed network overlaps the ranges of the links between routers and hosts.

@@ -15,6 +15,7 @@ pub mod network_defaults;
 mod network_records;
 pub mod network_update;
 pub mod resolve_request;
+pub mod shared_vlan;
 pub mod tenant;
 mod update_blockers;
 

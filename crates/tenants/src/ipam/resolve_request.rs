@@ -12,6 +12,7 @@
 
 use ipnetwork::IpNetwork;
 
+use super::shared_vlan::reject_network_in_used_vlan;
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::{ovs_bridge, vlan_filtering};
@@ -74,6 +75,8 @@ pub fn complete_network_spec(
     if auto_vlan && let Some(bridge) = &spec.bridge {
         spec.vlan = Some(resolver.choose_vlan(&mut netlink, bridge)?);
     }
+
+    reject_network_in_used_vlan(ctx, &spec, existing, &resolver.others)?;
 
     // An unmanaged network, whose gateway netpipe does not provide, gets no subnet or gateway.
     if !spec.is_managed() {

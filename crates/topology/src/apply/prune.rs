@@ -52,14 +52,13 @@ pub(super) struct PruneSet {
     /// The bridge and port of each recorded VLAN setting to remove.
     vlans: Vec<(IfName, IfName)>,
     bridges: Vec<IfName>,
-    /// All networks to remove, including those in `early_managed` and `late_managed`.
+    /// All networks to remove, including those in `early_networks` and `late_networks`.
     pub networks: Vec<NetworkName>,
-    /// The managed networks among `networks` that will have no attachments. They are removed before
-    /// new objects are created, because a managed network occupies subnets and VLANs, and has links
-    /// in its bridge.
-    early_managed: Vec<NetworkName>,
-    /// The other managed networks among `networks`, which are removed after the apply.
-    late_managed: Vec<NetworkName>,
+    /// The managed networks and VLANs among `networks` that will have no attachments. They are removed
+    /// before new objects are created, because they occupy subnets, VLANs or links in their bridge.
+    early_networks: Vec<NetworkName>,
+    /// The other managed networks and VLANs among `networks`, which are removed after the apply.
+    late_networks: Vec<NetworkName>,
     /// The objects that stay because they have other users.
     shared: Vec<(NetworkBridgeOrTunnelName, ResourceChange)>,
     /// The topology that is taken off the recorded users of the pruned objects. `None` with
@@ -118,7 +117,7 @@ pub(super) fn select_objects_to_prune(host_records: &HostRecordsSnapshot<'_>) ->
         names.dedup();
     }
 
-    to_prune.schedule_managed_networks(host_records);
+    to_prune.schedule_exclusive_networks(host_records);
     Ok(to_prune)
 }
 
@@ -144,18 +143,20 @@ impl PruneSet {
         Ok(())
     }
 
-    /// Divides the pruned managed networks into those removed before and after the apply.
-    fn schedule_managed_networks(&mut self, host_records: &HostRecordsSnapshot<'_>) {
+    /// Divides the pruned networks that occupy a subnet or VLAN into those removed before and after the
+    /// apply.
+    fn schedule_exclusive_networks(&mut self, host_records: &HostRecordsSnapshot<'_>) {
         for name in &self.networks {
             let record = host_records.find_network(name);
-            if !record.is_some_and(|record| record.spec.is_managed()) {
+            if !record.is_some_and(|record| record.spec.is_managed() || record.spec.vlan.is_some())
+            {
                 continue;
             }
 
             if will_network_be_unused(host_records, self, name) {
-                self.early_managed.push(name.clone());
+                self.early_networks.push(name.clone());
             } else {
-                self.late_managed.push(name.clone());
+                self.late_networks.push(name.clone());
             }
         }
     }
@@ -309,18 +310,18 @@ impl PruneSet {
     }
 
     pub fn is_network_removed_early(&self, network: &NetworkName) -> bool {
-        self.early_managed.contains(network)
+        self.early_networks.contains(network)
     }
 
-    fn unmanaged_networks(&self) -> impl Iterator<Item = &NetworkName> {
-        self.networks
-            .iter()
-            .filter(|name| !self.early_managed.contains(name) && !self.late_managed.contains(name))
+    fn other_networks(&self) -> impl Iterator<Item = &NetworkName> {
+        self.networks.iter().filter(|name| {
+            !self.early_networks.contains(name) && !self.late_networks.contains(name)
+        })
     }
 
     /// Returns whether anything is removed before new objects are created.
     pub fn has_early_removals(&self) -> bool {
-        !self.attachments.is_empty() || !self.tunnels.is_empty() || !self.early_managed.is_empty()
+        !self.attachments.is_empty() || !self.tunnels.is_empty() || !self.early_networks.is_empty()
     }
 
     /// Removes the pruned attachments and tunnels, and the managed networks that are unused
@@ -343,7 +344,7 @@ impl PruneSet {
             );
         }
 
-        self.remove_networks(ctx, self.early_managed.iter(), report);
+        self.remove_networks(ctx, self.early_networks.iter(), report);
     }
 
     /// Removes the remaining pruned networks, port VLANs and bridges, and takes the topology off
@@ -353,7 +354,7 @@ impl PruneSet {
             return;
         }
 
-        self.remove_networks(ctx, self.late_managed.iter(), report);
+        self.remove_networks(ctx, self.late_networks.iter(), report);
         for (bridge, port) in &self.vlans {
             let dry_run = false;
             let result = ctx
@@ -373,7 +374,7 @@ impl PruneSet {
             );
         }
 
-        self.remove_networks(ctx, self.unmanaged_networks(), report);
+        self.remove_networks(ctx, self.other_networks(), report);
         for (object, change) in &self.shared {
             report.add_result(
                 change.clone(),
@@ -483,13 +484,13 @@ impl PruneSet {
             let change = build_removal_report_entry(ResourceKind::Tunnel, name);
             removals.push((change, tunnels::dry_run_delete(ctx, name)));
         }
-        removals.extend(self.early_managed.iter().map(dry_run_network_removal));
+        removals.extend(self.early_networks.iter().map(dry_run_network_removal));
         removals
     }
 
     /// Lists the changes that `remove_after_apply` would make, in the same order.
     fn dry_run_late_removals(&self, ctx: &Context) -> Vec<ChangeWithCommands> {
-        let mut removals = Vec::from_iter(self.late_managed.iter().map(dry_run_network_removal));
+        let mut removals = Vec::from_iter(self.late_networks.iter().map(dry_run_network_removal));
         for (bridge, port) in &self.vlans {
             let change = build_removal_report_entry(ResourceKind::Vlan, port);
             let dry_run = true;
@@ -502,7 +503,7 @@ impl PruneSet {
             let change = build_removal_report_entry(ResourceKind::Bridge, name);
             removals.push((change, dry_run_bridge_deletion(ctx, name)));
         }
-        removals.extend(self.unmanaged_networks().map(dry_run_network_removal));
+        removals.extend(self.other_networks().map(dry_run_network_removal));
         // An object that others still use only loses the topology from its record, so there is no
         // command to show.
         for (_, change) in &self.shared {

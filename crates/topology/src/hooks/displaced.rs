@@ -22,7 +22,7 @@ use netpipe_base::{Error, Result};
 use netpipe_context::{Context, RequestOrigin};
 use netpipe_host::bridge::port;
 use netpipe_host::direct_route;
-use netpipe_plan::router::allocation::reject_subnet_or_vlan_conflict;
+use netpipe_plan::router::allocation::{reject_shared_vlan, reject_subnet_or_vlan_conflict};
 use netpipe_reconcile::{ObjectId, ObjectKind};
 use netpipe_registry::compose_hooks::HookHostObjectId;
 use netpipe_registry::keyed_record::KeyedRecord as _;
@@ -198,7 +198,9 @@ impl HostObjectReplacedByHook {
                 continue;
             }
 
-            let check = reject_subnet_or_vlan_conflict(spec, once((&old_name, &record.spec)));
+            let old = || once((&old_name, &record.spec));
+            let check = reject_subnet_or_vlan_conflict(spec, old())
+                .and_then(|()| reject_shared_vlan(spec, old()));
             if check.is_err_and(|error| error.kind() == netpipe_base::ErrorKind::Conflict) {
                 return Ok(Some(Self::Network(old_name, record.spec.into())));
             }

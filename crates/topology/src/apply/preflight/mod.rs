@@ -115,12 +115,13 @@ fn complete_networks_and_check(
 /// cases:
 ///
 /// - A network in the file or in the store has a tenant or NAT.
-/// - A network in the file leaves the choice of its VLAN to netpipe.
+/// - A network in the file has a VLAN, which no other may have.
 /// - An attachment has published ports, a route metric, access lists or services.
 /// - The file changes a network in a way that affects the network's attachments.
 fn needs_preflight_checks(ctx: &Context, topology: &Topology) -> Result<bool> {
-    let needs_choices =
-        |item: &NetworkItem| item.request.spec.is_managed() || item.request.auto_vlan;
+    let needs_choices = |NetworkItem { request, .. }: &NetworkItem| {
+        request.spec.is_managed() || request.auto_vlan || request.spec.vlan.is_some()
+    };
     let needs_gateway = |AttachmentItem { request, .. }: &AttachmentItem| {
         !request.publish.is_empty()
             || request.metric.is_some()
