@@ -248,6 +248,14 @@ fn vlans_of_a_switch_never_meet() {
              -o ovs=ovs0 -o vlan={vlan} {name}"
         ));
     }
+    site.host
+        .netpipe("network add green --bridge ovs0 --vlan 10 --subnet 10.95.0.0/24")
+        .status(3)
+        .stderr_has("in VLAN 10 already");
+    site.engine
+        .run_cli("network create -d netpipe -o ovs=ovs0 -o vlan=10 --subnet 10.95.0.0/24 green")
+        .status(1)
+        .stderr_has("in VLAN 10 already");
     let of = |network: &str, ip: u8| {
         site.engine
             .run(&format!("--network {network} --ip 10.94.0.{ip}"))

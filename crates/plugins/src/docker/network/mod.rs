@@ -116,6 +116,7 @@ pub(super) fn create(
 
     let _lock = lock_networks_and_delete_unfinished(ctx)?;
     let network = request.build_record(driver, ctx, &attach_args, network_options)?;
+    ipam::shared_vlan::reject_docker_network_in_used_vlan(ctx, &network)?;
     if network.gives_addresses {
         reject_mode_sharing_parent_mac(&attach_args)?;
     }
