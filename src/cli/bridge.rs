@@ -418,7 +418,8 @@ fn format_ovs_port(port: &OvsPortView<'_>) -> String {
     if let Some(tag) = port.tag {
         parts.push(format!("VLAN {tag}"));
     }
-    if !port.trunks.is_empty() {
+    // A trunk of VLAN 0 alone is a port without a VLAN.
+    if port.trunks.iter().any(|id| *id != 0) {
         parts.push(format!("trunk {}", comma_list_or_dash(port.trunks)));
     }
     if port.owner != UNKNOWN_OWNER {

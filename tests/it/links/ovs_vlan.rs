@@ -1,6 +1,6 @@
 //! VLANs on a bridge of Open vSwitch.
 
-use crate::support::{Container, Host, tcp_transfer};
+use crate::support::{Container, Host, poll, tcp_transfer};
 
 fn host() -> Host {
     let host = Host::new();
@@ -65,6 +65,41 @@ fn vlans_with_the_same_addresses_never_meet() {
     tcp_transfer::assert_transfers(b20.namespaces(), a20.namespaces(), "10.0.0.1");
     let shown = host.netpipe("show netns:a10 --json").json();
     assert_eq!(shown[0]["vlan"], "10");
+}
+
+#[test]
+fn a_port_without_a_vlan_carries_only_untagged_frames() {
+    let host = host();
+    let [web, plain, second] = ["web", "plain", "second"].map(|name| host.add_container(name));
+    host.netpipe("attach netns:web ovs0 10.0.0.5/24 --vlan 10")
+        .status(0);
+    host.netpipe("attach netns:plain ovs0 10.9.0.1/24 --host-ifname plain0")
+        .status(0);
+    host.netpipe("attach netns:second ovs0 10.9.0.2/24")
+        .status(0);
+    let hears_vlan = || {
+        let seen = sees(&plain, "arp or (vlan and arp)", || {
+            web.try_sh("ip neigh flush all; ping -n -q -c 1 -W 1.2 10.0.0.99");
+        });
+        seen.contains("10.0.0.99")
+    };
+    assert!(!hears_vlan());
+    assert!(second.eventually_reaches("10.9.0.1"));
+
+    // 0.6.0 left the port like this.
+    host.vsctl("clear Port plain0 trunks");
+    poll::until("the port is a trunk", hears_vlan);
+    let row = host.vsctl("get Port plain0 _uuid");
+    host.netpipe("check")
+        .status(1)
+        .stdout_has("port `plain0` is in all VLANs");
+    host.netpipe("check --repair").status(0);
+    poll::until("the port has left the VLAN", || !hears_vlan());
+    assert_eq!(host.vsctl("get Port plain0 _uuid"), row);
+
+    host.vsctl("set Port plain0 tag=10");
+    host.netpipe("check --repair").status(0);
+    poll::until("the administrator's tag holds", hears_vlan);
 }
 
 #[test]

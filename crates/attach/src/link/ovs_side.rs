@@ -54,6 +54,8 @@ pub enum OvsDrift {
     NoPort(IfName),
     /// The named port's VLANs differ from the recorded ones.
     Vlans(IfName),
+    /// The named port should have no VLAN, but lacks VLAN settings, which puts it into all.
+    InAllVlans(IfName),
     /// Open vSwitch cannot use the named port as recorded. Holds the reason.
     Unusable(IfName, String),
 }
@@ -67,6 +69,7 @@ impl fmt::Display for OvsDrift {
                 write!(f, "the host's end is not in Open vSwitch bridge `{name}`")
             }
             Self::Vlans(name) => write!(f, "the VLANs of port `{name}` are not the recorded ones"),
+            Self::InAllVlans(name) => write!(f, "port `{name}` is in all VLANs"),
             Self::Unusable(name, reason) => {
                 write!(
                     f,
@@ -165,7 +168,10 @@ pub fn find_bridge_and_port_drift(record: &AttachmentRecord, side: &OvsSideState
         drifts.push(OvsDrift::Unusable(name.clone(), reason.to_string()));
     }
     if !port.matches_vlan_config(record.vlan.as_ref()) {
-        drifts.push(OvsDrift::Vlans(name.clone()));
+        drifts.push(match record.vlan {
+            Some(_) => OvsDrift::Vlans(name.clone()),
+            None => OvsDrift::InAllVlans(name.clone()),
+        });
     }
     let error = port
         .first_interface()
@@ -190,7 +196,7 @@ fn find_recorded_port<'p>(
     is_recorded.then_some(port)
 }
 
-/// Returns the steps that repair any drift in Open vSwitch, by recreating the port.
+/// Returns the steps that repair any drift in Open vSwitch, usually by recreating the port.
 pub fn plan_port_repair(record: &AttachmentRecord, side: &OvsSideState) -> Result<Vec<Step>> {
     let bridge = match &side.ovsdb {
         OvsdbState::Unreachable(reason) => {
@@ -202,6 +208,10 @@ pub fn plan_port_repair(record: &AttachmentRecord, side: &OvsSideState) -> Resul
         OvsdbState::Reachable(bridge, _) => bridge,
     };
     port_security::reject_userspace_ovs(record, bridge)?;
+
+    if let [OvsDrift::InAllVlans(_)] = find_bridge_and_port_drift(record, side)[..] {
+        return Ok(Vec::from_iter(plan::confine_port_step(record)));
+    }
 
     let mut steps: Vec<_> = plan::delete_port_step(record).into_iter().collect();
     if bridge.row.is_none() {

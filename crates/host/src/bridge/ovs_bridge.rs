@@ -178,7 +178,7 @@ pub(crate) fn plan_add(
             name: port.clone(),
             kind: None,
             options: [].into(),
-            vlan: None,
+            vlan: ovsdb::OvsPortVlans::All,
             protected: false,
             mark: PORT_OWNER_MARK.into(),
         };

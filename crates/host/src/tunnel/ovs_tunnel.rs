@@ -36,7 +36,7 @@ use netpipe_spec::{
     IfName, LinkKind, LinkSpec, PortVlanMode, PortVlans, TunnelEncapParams, TunnelKind, TunnelSpec,
     VlanId, escape_and_truncate,
 };
-use netpipe_sys::ovsdb::{self, OvsPortConfig, OvsPortRow};
+use netpipe_sys::ovsdb::{self, OvsPortConfig, OvsPortRow, OvsPortVlans};
 use netpipe_sys::sysctl;
 
 /// The default TTL of a tunnel, in both Open vSwitch and netpipe.
@@ -189,7 +189,11 @@ impl PortPlanner<'_> {
         current_mode: Option<PortVlanMode>,
     ) -> OvsPortConfig {
         OvsPortConfig {
-            vlan: desired_port_vlan(self.old_record, self.record, current_mode),
+            vlan: OvsPortVlans::for_uplink(desired_port_vlan(
+                self.old_record,
+                self.record,
+                current_mode,
+            )),
             // Protected ports do not forward to each other, which prevents loops in a mesh.
             protected: self.record.is_mesh(),
             ..build_port_config(link, self.bridge_name)
@@ -272,7 +276,7 @@ fn with_current_settings(port: &OvsPortConfig, port_row: &OvsPortRow) -> OvsPort
     OvsPortConfig {
         kind: Some(interface.kind),
         options: interface.options,
-        vlan: port_row.access_or_trunk_vlan(),
+        vlan: OvsPortVlans::for_uplink(port_row.access_or_trunk_vlan()),
         protected: port_row.protected,
         ..port.clone()
     }
@@ -365,7 +369,7 @@ fn build_port_config(link: &TunnelRecord, bridge: &IfName) -> OvsPortConfig {
         name: link.name.clone(),
         kind: Some(kind.into()),
         options: build_interface_options(link),
-        vlan: None,
+        vlan: OvsPortVlans::All,
         protected: false,
         mark: TUNNEL_OWNER_MARK.into(),
     }

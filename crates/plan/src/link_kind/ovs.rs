@@ -12,7 +12,7 @@ use netpipe_base::Result;
 use netpipe_lookup::ovs::OvsBridge;
 use netpipe_registry::record::{AttachmentRecord, auto_bridge_owner_mark};
 use netpipe_spec::{IPV6_MIN_MTU, Mac, StoreId};
-use netpipe_sys::ovsdb::{OvsBridgeConfig, OvsPortConfig};
+use netpipe_sys::ovsdb::{OvsBridgeConfig, OvsPortConfig, OvsPortVlans};
 
 /// Plans connecting the target to the bridge, without addresses. The port is added before the
 /// target's end comes up, so that the bridge forwards the target's announcements.
@@ -93,11 +93,25 @@ pub fn add_port_step(record: &AttachmentRecord) -> Option<Step> {
             name,
             kind: None,
             options: [].into(),
-            vlan: record.vlan.clone(),
+            vlan: OvsPortVlans::for_container(record.vlan.clone()),
             protected: false,
             mark: record.owner_mark(),
         },
     }))
+}
+
+/// Plans taking the attachment's port, which has no VLAN settings, out of all VLANs. The port keeps its
+/// OpenFlow number and its other settings.
+pub fn confine_port_step(record: &AttachmentRecord) -> Option<Step> {
+    let Step::Ovs(OvsStep::AddPort { db, port }) = add_port_step(record)? else {
+        return None;
+    };
+    let before = Box::new(OvsPortConfig {
+        vlan: OvsPortVlans::All,
+        ..port.clone()
+    });
+    let port = Box::new(port);
+    Some(Step::Ovs(OvsStep::SetPort { db, port, before }))
 }
 
 /// Plans removing the attachment's host-side link from Open vSwitch. Returns `None` for other kinds

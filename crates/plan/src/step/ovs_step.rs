@@ -204,7 +204,7 @@ fn format_vsctl_port_command(db: &OvsdbRemote, verb: &str, port: &OvsPortConfig)
         ..
     } = port;
 
-    let mut columns = vsctl_vlan_column_values(vlan.as_ref());
+    let mut columns = vsctl_vlan_column_values(vlan);
     if port.protected {
         columns.push(("protected", "true".into()));
     }
@@ -240,7 +240,7 @@ fn format_owner_mark_arg(mark: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::OvsStep;
-    use netpipe_sys::ovsdb::OvsPortConfig;
+    use netpipe_sys::ovsdb::{OvsPortConfig, OvsPortVlans};
 
     fn sample_add_port_step(vlan: Option<&str>) -> OvsStep {
         OvsStep::AddPort {
@@ -250,7 +250,7 @@ mod tests {
                 name: "p0".parse().unwrap(),
                 kind: None,
                 options: [].into(),
-                vlan: vlan.map(|text| text.parse().unwrap()),
+                vlan: OvsPortVlans::for_container(vlan.map(|text| text.parse().unwrap())),
                 protected: false,
                 mark: "netpipe:x".into(),
             },
@@ -261,7 +261,7 @@ mod tests {
     fn a_port_is_the_command_it_equals() {
         let mark = "external_ids:netpipe-mark='\"netpipe:x\"'";
         for (vlan, columns) in [
-            (None, ""),
+            (None, " trunks=0"),
             (Some("10"), " tag=10"),
             (Some("trunk:10,20-21"), " vlan_mode=trunk trunks=10,20,21"),
             (

@@ -32,7 +32,7 @@ use super::read::{self, OWNER_MARK_EXTERNAL_ID};
 use super::{value, vlan};
 use crate::signal::Interrupt;
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_spec::{IfName, Mac, PortVlanMode, escape_and_truncate};
+use netpipe_spec::{IfName, Mac, escape_and_truncate};
 
 /// How long to wait for ovs-vswitchd to apply a deletion.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -59,8 +59,7 @@ pub struct OvsPortConfig {
     pub kind: Option<String>,
     /// The options for the interface type, such as `remote_ip`.
     pub options: BTreeMap<String, String>,
-    /// The port's VLAN mode; `None` for a trunk that carries all VLANs with their tags unchanged.
-    pub vlan: Option<PortVlanMode>,
+    pub vlan: vlan::OvsPortVlans,
     /// Whether the port is isolated from other protected ports. The column is written only if
     /// needed, because Open vSwitch before 2.7 lacks it.
     pub protected: bool,
@@ -504,7 +503,7 @@ impl OvsPortConfig {
 
     /// Builds the operations that give the port this configuration in place of `replaced`. They set
     /// `protected` only if either configuration has it, and the VLAN columns only if those differ.
-    fn build_update_ops(&self, name: &str, replaced: &Self) -> [Value; 2] {
+    fn build_update_ops(&self, name: &str, replaced: &Self) -> Vec<Value> {
         let mut port_row = json!({});
         if self.protected || replaced.protected {
             port_row["protected"] = json!(self.protected);
@@ -514,14 +513,15 @@ impl OvsPortConfig {
             for column in ["tag", "trunks", "vlan_mode"] {
                 port_row[column] = value::encode_set([]);
             }
-            vlan::fill_port_row_vlan_columns(self.vlan.as_ref(), &mut port_row);
+            vlan::fill_port_row_vlan_columns(&self.vlan, &mut port_row);
         }
 
-        let interface = json!({ "type": self.kind, "options": value::encode_map(&self.options) });
-        [
-            build_update_op("Port", name, &port_row),
-            build_update_op("Interface", name, &interface),
-        ]
+        let mut operations = vec![build_update_op("Port", name, &port_row)];
+        if let Some(kind) = &self.kind {
+            let interface = json!({ "type": kind, "options": value::encode_map(&self.options) });
+            operations.push(build_update_op("Interface", name, &interface));
+        }
+        operations
     }
 
     /// Builds the OVSDB operations that create the port.
@@ -543,7 +543,7 @@ impl OvsPortConfig {
         if self.protected {
             port_row["protected"] = json!(true);
         }
-        vlan::fill_port_row_vlan_columns(self.vlan.as_ref(), &mut port_row);
+        vlan::fill_port_row_vlan_columns(&self.vlan, &mut port_row);
 
         let by_name = json!([["name", "==", bridge]]);
         let insert = json!([[

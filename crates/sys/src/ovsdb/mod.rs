@@ -19,7 +19,7 @@ pub use read::{
     OWNER_MARK_EXTERNAL_ID, OvsBridgeAndDatapathTypes, OvsBridgeRow, OvsInterfaceRow, OvsPortRow,
     find_port_and_bridge, list_bridges, query_bridge_and_datapaths,
 };
-pub use vlan::vsctl_vlan_column_values;
+pub use vlan::{OvsPortVlans, vsctl_vlan_column_values};
 
 #[cfg(test)]
 mod properties;

@@ -97,12 +97,9 @@ fn port_vlans_round_trip_through_any_row() {
             for column in ["tag", "trunks", "vlan_mode"] {
                 row[column] = json!(["set", []]);
             }
-            vlan::fill_port_row_vlan_columns(Some(&vlan), &mut row);
+            vlan::fill_port_row_vlan_columns(&vlan::OvsPortVlans::Only(vlan.clone()), &mut row);
             let port = read::parse_port_row(&row, &mut interfaces);
-            assert!(
-                port.matches_vlan_config(Some(&vlan)) && !port.matches_vlan_config(None),
-                "{port:?}"
-            );
+            assert!(port.matches_vlan_config(Some(&vlan)), "{port:?}");
         }
     });
 }

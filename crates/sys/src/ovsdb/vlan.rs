@@ -6,14 +6,36 @@
 //! and may have an untagged *native* one, which is again in `tag`. The column `vlan_mode` tells
 //! these cases apart. If it is unset, Open vSwitch infers the mode from whether there is a tag, so
 //! different rows can mean the same thing, and a comparison has to allow for that.
-//!
-//! A `vlan` parameter of `None` means a port that carries all VLANs unchanged.
 
 use serde_json::{Value, json};
 
 use super::read::OvsPortRow;
 use super::value;
 use netpipe_spec::{PortVlanMode, PortVlans, VlanId, VlanSet};
+
+/// The VLAN of untagged frames on a trunk (ovs-vswitchd.conf.db(5), `trunks`).
+const UNTAGGED_VLAN: u16 = 0;
+
+/// The frames that a port carries.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum OvsPortVlans {
+    /// Every frame, with its tag unchanged. This is the default of Open vSwitch, and suits an uplink.
+    All,
+    /// Only frames that are in no VLAN. `vlan_mode` stays unset, so that a `tag` from an
+    /// administrator makes an access port.
+    Untagged,
+    Only(PortVlanMode),
+}
+
+impl OvsPortVlans {
+    pub fn for_container(vlan: Option<PortVlanMode>) -> Self {
+        vlan.map_or(Self::Untagged, Self::Only)
+    }
+
+    pub fn for_uplink(vlan: Option<PortVlanMode>) -> Self {
+        vlan.map_or(Self::All, Self::Only)
+    }
+}
 
 /// Returns the `vlan_mode` for a trunk. A trunk without a native VLAN drops untagged frames.
 fn trunk_vlan_mode(native: Option<VlanId>) -> &'static str {
@@ -24,11 +46,12 @@ fn trunk_vlan_mode(native: Option<VlanId>) -> &'static str {
 }
 
 /// Returns the name and value of each column that `ovs-vsctl` must set for `vlan`.
-pub fn vsctl_vlan_column_values(vlan: Option<&PortVlanMode>) -> Vec<(&'static str, String)> {
+pub fn vsctl_vlan_column_values(vlan: &OvsPortVlans) -> Vec<(&'static str, String)> {
     match vlan {
-        None => Vec::new(),
-        Some(PortVlanMode::Access(id)) => vec![("tag", id.to_string())],
-        Some(PortVlanMode::Trunk(trunk)) => {
+        OvsPortVlans::All => Vec::new(),
+        OvsPortVlans::Untagged => vec![("trunks", UNTAGGED_VLAN.to_string())],
+        OvsPortVlans::Only(PortVlanMode::Access(id)) => vec![("tag", id.to_string())],
+        OvsPortVlans::Only(PortVlanMode::Trunk(trunk)) => {
             let native = trunk.native();
             let tagged_ids: Vec<_> = trunk.tagged().ids().map(|id| id.to_string()).collect();
             let mut columns = vec![("vlan_mode", trunk_vlan_mode(native).to_owned())];
@@ -42,11 +65,12 @@ pub fn vsctl_vlan_column_values(vlan: Option<&PortVlanMode>) -> Vec<(&'static st
 }
 
 /// Sets the columns of `row` that `vlan` needs, and leaves the others as they are.
-pub(super) fn fill_port_row_vlan_columns(vlan: Option<&PortVlanMode>, row: &mut Value) {
+pub(super) fn fill_port_row_vlan_columns(vlan: &OvsPortVlans, row: &mut Value) {
     match vlan {
-        None => {}
-        Some(PortVlanMode::Access(id)) => row["tag"] = json!(id.get()),
-        Some(PortVlanMode::Trunk(trunk)) => {
+        OvsPortVlans::All => {}
+        OvsPortVlans::Untagged => row["trunks"] = value::encode_set([json!(UNTAGGED_VLAN)]),
+        OvsPortVlans::Only(PortVlanMode::Access(id)) => row["tag"] = json!(id.get()),
+        OvsPortVlans::Only(PortVlanMode::Trunk(trunk)) => {
             row["vlan_mode"] = json!(trunk_vlan_mode(trunk.native()));
             row["trunks"] = value::encode_set(trunk.tagged().ids().map(|id| json!(id.get())));
             if let Some(native) = trunk.native() {
@@ -90,7 +114,8 @@ impl OvsPortRow {
     pub fn to_linux_bridge_vlans(&self) -> Option<PortVlans> {
         let mut vlans = PortVlans::from(&self.access_or_trunk_vlan()?);
         // VLAN 0 in `trunks` stands for untagged frames, which a Linux bridge admits only to a PVID.
-        let passes_untagged_without_pvid = self.trunks.contains(&0) && vlans.pvid.is_none();
+        let passes_untagged_without_pvid =
+            self.trunks.contains(&UNTAGGED_VLAN) && vlans.pvid.is_none();
         if passes_untagged_without_pvid {
             return None;
         }
@@ -106,6 +131,9 @@ impl OvsPortRow {
 
     /// Returns whether the port's VLAN columns match those that netpipe writes for `vlan`. An unset
     /// `vlan_mode` matches the mode that Open vSwitch infers.
+    ///
+    /// Where no VLAN was requested, an administrator may choose one. So `None` matches every port but
+    /// one without VLAN settings, which is in all VLANs.
     pub fn matches_vlan_config(&self, vlan: Option<&PortVlanMode>) -> bool {
         let is_mode_unset_or = |allowed_modes: &[&str]| match self.vlan_mode.as_deref() {
             None => true,
@@ -113,12 +141,7 @@ impl OvsPortRow {
         };
 
         match vlan {
-            None => {
-                // The modes `access` and `dot1q-tunnel` confine a port to one VLAN, even if it has
-                // no tag.
-                let is_trunk = is_mode_unset_or(&["trunk", "native-tagged", "native-untagged"]);
-                is_trunk && self.tag.is_none() && self.trunks.is_empty()
-            }
+            None => self.tag.is_some() || self.vlan_mode.is_some() || !self.trunks.is_empty(),
             Some(PortVlanMode::Access(id)) => {
                 self.tag == Some(id.get()) && is_mode_unset_or(&["access"])
             }
@@ -132,6 +155,7 @@ impl OvsPortRow {
                     Some(_) => self.vlan_mode.as_deref() == Some(trunk_vlan_mode(native)),
                 };
                 has_expected_mode
+                    && !self.trunks.contains(&UNTAGGED_VLAN)
                     && self.tag == native.map(VlanId::get)
                     && trunks == *trunk.tagged()
             }
@@ -180,12 +204,11 @@ mod tests {
     }
 
     #[test]
-    fn an_access_port_without_a_tag_does_not_carry_all_vlans() {
-        let carries_all = |mode| with_mode(OvsPortRow::default(), mode).matches_vlan_config(None);
-
-        assert!(carries_all("trunk"));
-        assert!(!carries_all("access"));
-        assert!(!carries_all("dot1q-tunnel"));
+    fn a_port_without_a_requested_vlan_needs_some_setting() {
+        assert!(!OvsPortRow::default().matches_vlan_config(None));
+        assert!(trunk_port(&[0]).matches_vlan_config(None));
+        assert!(tagged_port(10).matches_vlan_config(None));
+        assert!(with_mode(OvsPortRow::default(), "access").matches_vlan_config(None));
     }
 
     #[test]
@@ -195,8 +218,7 @@ mod tests {
             port.matches_vlan_config(Some(&vlan))
         };
 
-        assert!(OvsPortRow::default().matches_vlan_config(None));
-        assert!(!tagged_port(1).matches_vlan_config(None));
+        assert!(!matches_spec(&trunk_port(&[0, 10]), "trunk:10"));
         assert!(matches_spec(&tagged_port(10), "10"));
         assert!(!matches_spec(
             &with_mode(tagged_port(10), "native-tagged"),

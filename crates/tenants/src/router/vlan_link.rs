@@ -330,7 +330,7 @@ fn add_veth_to_ovs_vlan_steps(
         name: name.clone(),
         kind: None,
         options: [].into(),
-        vlan,
+        vlan: ovsdb::OvsPortVlans::for_container(vlan),
         protected: false,
         mark: router.mark.clone(),
     };
