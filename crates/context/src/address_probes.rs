@@ -10,23 +10,39 @@
 //! plans again, this time with the real answer.
 
 use std::cell::{OnceCell, RefCell};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
 use netpipe_base::{Error, Result};
-use netpipe_spec::Mac;
+use netpipe_spec::{Mac, VlanId, VlanProtocol};
 use netpipe_sys::link::Link;
 
-/// A link's interface index, and an IP address on that link's segment.
-type IfindexAndIp = (u32, IpAddr);
+/// The layer 2 segment that a probe is sent into.
+#[derive(Debug, Clone)]
+pub struct ProbeSegment {
+    pub link: Link,
+    /// The VLAN on `link`, or `None` for the segment that the link itself is in.
+    pub vlan: Option<(VlanId, VlanProtocol)>,
+}
+
+/// A link's interface index, and a VLAN on that link.
+pub type ProbeSegmentId = (u32, Option<VlanId>);
+
+impl ProbeSegment {
+    pub fn of_link(link: Link) -> Self {
+        Self { link, vlan: None }
+    }
+
+    pub fn id(&self) -> ProbeSegmentId {
+        (self.link.index, self.vlan.map(|(id, _)| id))
+    }
+}
 
 /// A probe that has not been sent yet.
 #[derive(Debug)]
 pub struct QueuedAddressProbe {
     pub ip: IpAddr,
-    pub link: Link,
-    /// The source MAC of the probe.
-    pub mac: Mac,
+    pub segment: ProbeSegment,
 }
 
 /// This command's probe results and pending probes, with two caches for the same address checks.
@@ -34,7 +50,7 @@ pub struct QueuedAddressProbe {
 pub struct ProbeResultsAndQueue {
     /// The result of each probe that was sent: the MAC that answered, or `None` if the address is
     /// free.
-    pub answers: RefCell<HashMap<IfindexAndIp, Option<Mac>>>,
+    pub answers: RefCell<BTreeMap<(ProbeSegmentId, IpAddr), Option<Mac>>>,
     /// The probes that the current planning pass has requested.
     pub requested: RefCell<Vec<QueuedAddressProbe>>,
     /// The probes to send before planning again.
@@ -57,18 +73,17 @@ impl ProbeResultsAndQueue {
             .collect()
     }
 
-    /// Returns the MAC that answered for an address on a link. Returns `None` if the address is
-    /// free, and also if it has not been probed yet, in which case a probe from `mac` is requested.
-    pub fn owner_mac_or_queue_probe(&self, ip: IpAddr, link: &Link, mac: Mac) -> Option<Mac> {
-        if let Some(answer) = self.answers.borrow().get(&(link.index, ip)) {
+    /// Returns the MAC that answered for an address on a segment. Returns `None` if the address is
+    /// free, and also if it has not been probed yet, in which case a probe is requested.
+    pub fn owner_mac_or_queue_probe(&self, ip: IpAddr, segment: &ProbeSegment) -> Option<Mac> {
+        if let Some(answer) = self.answers.borrow().get(&(segment.id(), ip)) {
             return *answer;
         }
 
-        self.requested.borrow_mut().push(QueuedAddressProbe {
-            ip,
-            link: link.clone(),
-            mac,
-        });
+        let segment = segment.clone();
+        self.requested
+            .borrow_mut()
+            .push(QueuedAddressProbe { ip, segment });
         None
     }
 

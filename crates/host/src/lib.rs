@@ -10,7 +10,6 @@ pub mod bridge;
 pub mod direct_route;
 pub mod dns;
 pub mod firewall_check;
-pub mod ipam_warning;
 pub mod lifecycle;
 mod lifecycle_plan;
 pub mod nat_undo;

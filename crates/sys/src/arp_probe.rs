@@ -14,6 +14,10 @@
 //!
 //! Start at `query_with_retransmits`. The socket functions follow it, and then the frame formats.
 
+mod vlan;
+
+pub use vlan::probe_addresses_in_vlan;
+
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::time::{Duration, Instant};

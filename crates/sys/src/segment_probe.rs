@@ -87,7 +87,7 @@ pub struct ProbeLinkAndVlanTag<'a> {
 impl ProbeLinkAndVlanTag<'_> {
     /// Sends the untagged `frame` on this outlet, after inserting the VLAN tag if the outlet has
     /// one.
-    fn send_frame(&self, socket: &OwnedFd, mut frame: Vec<u8>) {
+    pub(super) fn send_frame(&self, socket: &OwnedFd, mut frame: Vec<u8>) {
         if let Some(id) = self.tag {
             let tag = [
                 self.protocol.ethertype().to_be_bytes(),

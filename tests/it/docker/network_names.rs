@@ -191,11 +191,7 @@ fn vlans_with_one_subnet_have_their_own_names() {
         site.wait_until_recorded(&db);
         db
     });
-    site.host.sh("ip link add wan0 up type veth peer name wan1; ip link set wan1 up; ip address add 192.0.2.1/24 dev wan0");
-    let tunnel = "tunnel add vxlan wan --remote 192.0.2.2 --vni 7 --bridge ovs0 --vlan 20";
-    site.host.netpipe(tunnel).status(0);
     let web = site.engine.run("--network emca");
-    site.agent.wait_for_line("in VLAN 20: use a shared store");
     site.wait_until_recorded(&web);
     site.host.netpipe("check").status(0);
     // Only the agent knows these containers of another host, whose switch has another name.

@@ -39,6 +39,7 @@ mod tunnel_traffic;
 mod tunnel_upkeep;
 mod veth_pair;
 mod vlan;
+mod vlan_addresses;
 mod vlan_attach;
 mod vlan_isolation;
 mod vlan_nic;

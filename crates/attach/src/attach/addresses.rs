@@ -27,10 +27,10 @@ use super::compare::AttachRequestDiff;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::{Context, links};
+use netpipe_host::address::probe_segment::require_probe_for_auto_address;
 use netpipe_host::address::{
     self, AddressConflictQuery, AddressRequesterKind, ip_and_mac_in_use, neighbour_probe,
 };
-use netpipe_host::ipam_warning;
 use netpipe_lookup::attach_point::AttachPoint;
 use netpipe_registry::pool;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
@@ -83,15 +83,7 @@ pub fn choose_and_validate_ips(
     if missing.needs_auto_address
         && let Some(name) = network
     {
-        let auto_addresses = choose_auto_ips(
-            ctx,
-            open_target,
-            request,
-            &query,
-            name,
-            record,
-            attach_point,
-        )?;
+        let auto_addresses = choose_auto_ips(ctx, open_target, request, &query, name, record)?;
         addresses.extend(auto_addresses);
     }
 
@@ -122,25 +114,23 @@ fn check_unused_on_segment(
     let mut query = AddressConflictQuery {
         ips,
         segment_link: None,
-        probe_links: &[],
+        probe_segments: &[],
         ..*base_query
     };
 
-    // Unless the user passed `--no-probe`, find the link to send the probes from. Without such a
-    // link, nothing is probed.
-    if !request.no_probe && !ips.is_empty() {
+    let probe_segment = if request.no_probe || ips.is_empty() {
+        None
+    } else {
         let vlan = request.port_vlan();
-        let link_and_mac = neighbour_probe::find_probe_link(
+        neighbour_probe::find_probe_segment(
             ctx,
             netlink,
             request.nic_mode(),
             vlan.as_ref(),
             attach_point,
-        )?;
-        if let Some((link, _mac)) = link_and_mac {
-            query.probe_links = std::slice::from_ref(link);
-        }
-    }
+        )?
+    };
+    query.probe_segments = probe_segment.as_slice();
     // Also tell the check which of the host's links is on the segment.
     if !request.no_probe {
         query.segment_link = ip_and_mac_in_use::find_host_link_on_segment(request, attach_point);
@@ -167,24 +157,6 @@ fn check_no_overlap_with_other_links(
     Ok(())
 }
 
-/// Returns the link's segment if the host cannot send probes there, as on Open vSwitch or in a VLAN
-/// in which the host has no interface.
-///
-/// Another host could then use the same address unnoticed.
-fn find_unprobed_segment(
-    request: &AttachRequest,
-    record: &AttachmentRecord,
-    attach_point: &AttachPoint,
-) -> Option<Segment> {
-    let is_vlan_without_host_link = record.vlan.is_some()
-        && ip_and_mac_in_use::find_host_link_on_segment(request, attach_point).is_none();
-    if record.kind == LinkKind::Ovs || is_vlan_without_host_link {
-        Segment::from_attachment(record)
-    } else {
-        None
-    }
-}
-
 /// Returns the IPs of `addresses`, except those of the attachment that `record` replaces.
 fn list_ips_new_to_attachment(record: &AttachmentRecord, addresses: &[IpNetwork]) -> Vec<IpAddr> {
     let previous_ips: Vec<IpAddr> = record
@@ -208,7 +180,6 @@ fn choose_auto_ips(
     query: &AddressConflictQuery<'_>,
     name: &NetworkName,
     record: &AttachmentRecord,
-    attach_point: &AttachPoint,
 ) -> Result<Vec<IpNetwork>> {
     let registry = ctx.registry()?;
     let registered_network = query
@@ -268,10 +239,12 @@ fn choose_auto_ips(
         Err(error) => return Err(error),
     };
 
-    // Where no probe can be sent, another host might pick the same address unnoticed, which may
-    // deserve a warning.
-    if let Some(segment) = find_unprobed_segment(request, record, attach_point) {
-        ipam_warning::warn_if_tunnel_peers_may_reuse_ip(ctx, &segment, &remaining_network);
+    if record.kind == LinkKind::Ovs
+        && !request.no_probe
+        && let Some(segment) = Segment::from_attachment(record)
+    {
+        let netlink = &mut open_target.host_netlink;
+        require_probe_for_auto_address(ctx, netlink, &segment, &remaining_network)?;
     }
 
     let mut addresses = [kept, allocated].concat();

@@ -18,6 +18,7 @@ use super::{
     neighbour_probe, reclaim_probe_and_check_free,
 };
 use netpipe_base::Result;
+use netpipe_context::address_probes::ProbeSegment;
 use netpipe_context::{Context, links};
 use netpipe_registry::host_address::{HostAddress, HostLinkId};
 use netpipe_spec::IfName;
@@ -60,11 +61,12 @@ pub fn reclaim_and_check_addresses(
         HostLinkIpAssignmentStage::Planned => Vec::new(),
         _ => find_links_to_probe_for_duplicates(ctx, &mut netlink, &query, existing_link, ports)?,
     };
+    let probe_segments = Vec::from_iter(probe_links.into_iter().map(ProbeSegment::of_link));
     reclaim_probe_and_check_free(
         ctx,
         &mut netlink,
         &AddressConflictQuery {
-            probe_links: &probe_links,
+            probe_segments: &probe_segments,
             ..query
         },
     )

@@ -23,6 +23,7 @@ pub mod host_link;
 pub mod ip_and_mac_in_use;
 pub mod migration;
 pub mod neighbour_probe;
+pub mod probe_segment;
 
 pub use conflicts::is_owner_gone;
 
@@ -30,6 +31,7 @@ use std::net::IpAddr;
 
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
+use netpipe_context::address_probes::ProbeSegment;
 use netpipe_registry::host_address::HostLinkId;
 use netpipe_registry::record::{AddressRecord, AttachmentRecord};
 use netpipe_registry::segment::{NamedNetworkSpecs, Segment};
@@ -81,8 +83,8 @@ pub struct AddressConflictQuery<'a> {
     /// The host's link on the segment. If `None`, the host's own addresses and routers are not
     /// checked.
     pub segment_link: Option<&'a Link>,
-    /// The links on which to send ARP or neighbour discovery probes.
-    pub probe_links: &'a [Link],
+    /// The segments on which to send ARP or neighbour discovery probes.
+    pub probe_segments: &'a [ProbeSegment],
 }
 
 impl<'a> AddressConflictQuery<'a> {
@@ -98,7 +100,7 @@ impl<'a> AddressConflictQuery<'a> {
             address_spaces: spaces,
             networks: &[],
             segment_link: None,
-            probe_links: &[],
+            probe_segments: &[],
         }
     }
 

@@ -18,8 +18,10 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
+use super::probe_segment::{find_segment_to_probe, list_vlan_outlets};
 use super::{AddressConflictQuery, AddressRequesterKind, conflicts};
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
+use netpipe_context::address_probes::{ProbeSegment, ProbeSegmentId};
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
 use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
@@ -45,16 +47,17 @@ pub(super) fn reject_used_or_queue_probes(
     ctx: &Context,
     query: &AddressConflictQuery<'_>,
 ) -> Result<()> {
-    for link in query.probe_links {
-        let Some(source_mac) = mac_if_running(link) else {
-            continue;
-        };
+    for segment in query
+        .probe_segments
+        .iter()
+        .filter(|segment| can_send_probes(segment))
+    {
         for ip in query.ips {
             // No MAC means that the address is free, or that its probe has only now been queued.
-            let Some(owner_mac) = ctx.probes.owner_mac_or_queue_probe(*ip, link, source_mac) else {
+            let Some(owner_mac) = ctx.probes.owner_mac_or_queue_probe(*ip, segment) else {
                 continue;
             };
-            let error = address_in_use_error(*ip, owner_mac, link);
+            let error = address_in_use_error(*ip, owner_mac, segment);
             // For an attachment, `reserved` has the addresses that the user has allowed with
             // `--reserved`. Any other requester fails at once.
             let AddressRequesterKind::Attachment(reserved) = query.requester else {
@@ -110,7 +113,7 @@ pub fn reject_ips_taken_before_restore(
         return Ok(());
     }
 
-    let Some((link, source_mac)) = find_probe_link(
+    let Some(segment) = find_probe_segment(
         ctx,
         netlink,
         record.nic_mode(),
@@ -123,10 +126,10 @@ pub fn reject_ips_taken_before_restore(
 
     for ip in ips {
         // Ignore the attachment's own MAC: its old link may still answer from a dying namespace.
-        let responder = ctx.probes.owner_mac_or_queue_probe(ip, link, source_mac);
+        let responder = ctx.probes.owner_mac_or_queue_probe(ip, &segment);
         if let Some(owner_mac) = responder.filter(|owner_mac| *owner_mac != record.mac) {
             let AttachmentId { target, ifname, .. } = &record.owner;
-            return Err(address_in_use_error(ip, owner_mac, link)
+            return Err(address_in_use_error(ip, owner_mac, &segment)
                 .with_hint("remove it from that machine, and repair again")
                 .with_hint(format!(
                     "or free it, and attach with another: netpipe detach {target} {ifname}"
@@ -136,14 +139,16 @@ pub fn reject_ips_taken_before_restore(
     ctx.probes.fail_and_schedule_if_pending()
 }
 
-fn address_in_use_error(ip: IpAddr, owner_mac: Mac, link: &Link) -> Error {
-    let name = &link.name;
+fn address_in_use_error(ip: IpAddr, owner_mac: Mac, segment: &ProbeSegment) -> Error {
+    let name = &segment.link.name;
+    let in_vlan = segment.vlan.map(|(id, _)| format!(" in VLAN {id}"));
     Error::conflict(format!(
-        "{ip} is in use: {owner_mac} replies for it on `{name}`"
+        "{ip} is in use: {owner_mac} replies for it on `{name}`{}",
+        in_vlan.unwrap_or_default()
     ))
 }
 
-/// Sends the ARP and neighbour discovery probes in `ctx.probes.scheduled`, in one batch per link.
+/// Sends the ARP and neighbour discovery probes in `ctx.probes.scheduled`, in one batch per segment.
 /// Returns whether there were any.
 pub fn send_queued_address_probes(ctx: &Context) -> Result<bool> {
     // Discard the probes that were requested but not scheduled. The next planning pass requests
@@ -152,17 +157,14 @@ pub fn send_queued_address_probes(ctx: &Context) -> Result<bool> {
     let mut scheduled = ctx.probes.scheduled.take();
     let had_probes = !scheduled.is_empty();
 
-    // Each round takes all probes for the first probe's link out of `scheduled`, and sends them
-    // together.
     while let Some(first_probe) = scheduled.first() {
-        let link_index = first_probe.link.index;
-        let source = ProbeSourceInterface::new(link_index, first_probe.mac);
-        let link_name = first_probe.link.name.parse()?;
-        let batch = scheduled.extract_if(.., |probe| probe.link.index == link_index);
+        let segment = first_probe.segment.clone();
+        let link_name = segment.link.name.parse()?;
+        let batch = scheduled.extract_if(.., |probe| probe.segment.id() == segment.id());
         let ips: Vec<IpAddr> = batch.map(|probe| probe.ip).collect();
 
-        let replies = probe_link_or_warn(ctx, &link_name, link_index, source, &ips)?;
-        store_answers(ctx, link_index, &ips, &replies);
+        let replies = probe_segment_or_warn(ctx, &link_name, &segment, &ips)?;
+        store_answers(ctx, segment.id(), &ips, &replies);
         reject_too_many_answers(ctx, &link_name)?;
     }
     Ok(had_probes)
@@ -171,17 +173,17 @@ pub fn send_queued_address_probes(ctx: &Context) -> Result<bool> {
 /// Stores, for each probed address, the MAC that replied, or `None` if the address is free.
 fn store_answers(
     ctx: &Context,
-    link_index: u32,
+    segment: ProbeSegmentId,
     probed_ips: &[IpAddr],
     replies: &arp_probe::NeighbourReplies,
 ) {
     let mut answers = ctx.probes.answers.borrow_mut();
     // Mark every address as free first, and then overwrite those for which a machine has replied.
     for ip in probed_ips {
-        answers.insert((link_index, *ip), None);
+        answers.insert((segment, *ip), None);
     }
     for (ip, mac) in replies.responders.iter().zip(&replies.macs) {
-        answers.insert((link_index, *ip), Some(*mac));
+        answers.insert((segment, *ip), Some(*mac));
     }
 }
 
@@ -209,19 +211,26 @@ fn wait_for_link(ctx: &Context, netlink: &mut NetlinkSocket, name: &IfName) -> R
     Ok(())
 }
 
-/// Probes the addresses on one link. If probing fails, warns and returns no replies.
-fn probe_link_or_warn(
+/// Probes the addresses on one segment. If probing fails, warns and returns no replies.
+fn probe_segment_or_warn(
     ctx: &Context,
     name: &IfName,
-    link_index: u32,
-    source: ProbeSourceInterface,
+    segment: &ProbeSegment,
     ips: &[IpAddr],
 ) -> Result<arp_probe::NeighbourReplies> {
+    let link = &segment.link;
     let mut netlink = ctx.open_host_netlink()?;
-    wait_for_link(ctx, &mut netlink, name)?;
+    if !is_probed_from_ports(segment) {
+        wait_for_link(ctx, &mut netlink, name)?;
+    }
 
-    let router = find_default_gateway(&mut netlink, link_index);
-    match probe_with_retries(ctx, source, ips, router) {
+    let outcome = if let (None, Some(mac)) = (segment.vlan, link.mac) {
+        let router = find_default_gateway(&mut netlink, link.index);
+        probe_with_retries(ctx, ProbeSourceInterface::new(link.index, mac), ips, router)
+    } else {
+        probe_vlan(ctx, segment, ips)
+    };
+    match outcome {
         Ok(replies) => Ok(replies),
         Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => Err(error),
         Err(error) => {
@@ -232,6 +241,26 @@ fn probe_link_or_warn(
             Ok(arp_probe::NeighbourReplies::default())
         }
     }
+}
+
+fn probe_vlan(
+    ctx: &Context,
+    segment: &ProbeSegment,
+    ips: &[IpAddr],
+) -> Result<arp_probe::NeighbourReplies> {
+    let outlets = list_vlan_outlets(ctx, segment)?;
+    let egresses = Vec::from_iter(outlets.iter().map(|outlet| outlet.as_probe_egress(segment)));
+    let mut replies = arp_probe::probe_addresses_in_vlan(&egresses, ips, &ctx.interrupt)?;
+    process::close_sockets_in_background(std::mem::take(&mut replies.used_sockets));
+    Ok(replies)
+}
+
+fn is_probed_from_ports(segment: &ProbeSegment) -> bool {
+    segment.vlan.is_some() && segment.link.is_bridge()
+}
+
+fn can_send_probes(segment: &ProbeSegment) -> bool {
+    is_probed_from_ports(segment) || mac_if_running(&segment.link).is_some()
 }
 
 /// Returns the link's MAC if the link is up and has carrier, so that it can send probes.
@@ -329,16 +358,26 @@ pub fn find_link_in_subnets(
         .or_fail_with(|| "cannot look up the host's links".into())
 }
 
-/// Returns the host link to probe on, with its MAC. Returns `None` if no unrecorded machine can be
-/// on the segment, or if the segment cannot be probed.
-pub fn find_probe_link<'l>(
+/// Returns the segment of an attachment's addresses. Returns `None` if no unrecorded machine can be
+/// there, or if the segment cannot be probed.
+pub fn find_probe_segment(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     mode: Option<NicSubinterfaceMode>,
     vlan: Option<&PortVlanMode>,
-    attach_point: &'l AttachPoint,
-) -> Result<Option<(&'l Link, Mac)>> {
-    let link = match attach_point {
+    attach_point: &AttachPoint,
+) -> Result<Option<ProbeSegment>> {
+    let mut find_on_bridge = |bridge: &Link| match vlan {
+        None => find_segment_to_probe(ctx, netlink, bridge, None),
+        Some(PortVlanMode::Access(id)) => find_segment_to_probe(ctx, netlink, bridge, Some(*id)),
+        // The addresses of a trunk are in its native VLAN.
+        Some(PortVlanMode::Trunk(trunk)) => match trunk.native() {
+            Some(id) => find_segment_to_probe(ctx, netlink, bridge, Some(id)),
+            None => Ok(None),
+        },
+    };
+
+    let segment = match attach_point {
         // A sub-interface of a NIC, such as an ipvlan, in a mode that routes instead of bridging.
         AttachPoint::OnNic(nic) if mode.is_some_and(NicSubinterfaceMode::is_routed) => {
             tracing::debug!(
@@ -347,24 +386,26 @@ pub fn find_probe_link<'l>(
             );
             None
         }
-        // A VLAN that does not exist yet has no link to probe on.
-        AttachPoint::OnNic(nic) => nic.parent_link(),
-        // A NIC that is about to move into the container is probed while the host still has it.
-        AttachPoint::Nic(LinkKind::Phys, link) => Some(link),
-        AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)) => {
-            // The host sends the probe from the bridge itself, so it must be in the container's
-            // VLAN.
-            let needs_probe =
-                is_host_in_vlan(vlan, link) && has_ports_to_unrecorded_hosts(ctx, netlink, link)?;
-            needs_probe.then_some(link)
+        AttachPoint::OnNic(nic) => {
+            let link = nic.topmost_existing_link().clone();
+            let mut missing_vlans = nic.vlans.iter().filter(|vlan| vlan.existing_link.is_none());
+            let vlan = missing_vlans.next().map(|vlan| (vlan.id, vlan.protocol));
+            // A probe has at most one tag of its own.
+            missing_vlans
+                .next()
+                .is_none()
+                .then_some(ProbeSegment { link, vlan })
         }
+        // A NIC that is about to move into the container is probed while the host still has it.
+        AttachPoint::Nic(LinkKind::Phys, link) => Some(ProbeSegment::of_link(link.clone())),
+        AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)) => find_on_bridge(link)?,
+        AttachPoint::Ovs(bridge) => match &bridge.link {
+            Some(link) => find_on_bridge(link)?,
+            None => None,
+        },
         _ => None,
     };
-
-    let Some(link) = link else {
-        return Ok(None);
-    };
-    Ok(mac_if_running(link).map(|mac| (link, mac)))
+    Ok(segment.filter(can_send_probes))
 }
 
 /// Returns whether frames that the host sends on the bridge reach a port with the VLAN mode `vlan`.
@@ -408,7 +449,11 @@ pub fn has_ports_to_unrecorded_hosts(
 /// - A port that a netpipe with another store has created: yes.
 /// - A tunnel: yes, unless the store has the other hosts' records.
 /// - Any other port of this store, such as a container's veth: no.
-fn may_lead_to_unrecorded_hosts(ctx: &Context, port: &Link, local_store_id: StoreId) -> bool {
+pub(super) fn may_lead_to_unrecorded_hosts(
+    ctx: &Context,
+    port: &Link,
+    local_store_id: StoreId,
+) -> bool {
     if !links::has_owner_mark(port) {
         return true;
     }

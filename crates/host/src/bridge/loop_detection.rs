@@ -162,7 +162,7 @@ impl PortWithVlansAndIsolation {
     /// Returns whether the port forwards frames or is about to. A port that has just come up is in
     /// the disabled state until the kernel notices its carrier, so a disabled port counts if it is
     /// up. An Open vSwitch port always counts.
-    fn may_forward(&self) -> bool {
+    pub(crate) fn may_forward(&self) -> bool {
         let is_forwarding = |link: &Link| {
             link.up
                 && matches!(

@@ -45,7 +45,6 @@ use crate::builtin_driver_options::first_usable_ip_of_subnet;
 use netpipe_base::{Error, ErrorKind, Result, lock_ignoring_poison};
 use netpipe_containers::runc_init;
 use netpipe_context::Context;
-use netpipe_host::ipam_warning;
 use netpipe_registry::MAX_CAS_ATTEMPTS;
 use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_registry::reservation_note::DockerContainerReservation;
@@ -495,18 +494,14 @@ fn reserve_free_or_stopped_container_ip(
     let skipped_ips = Vec::from_iter(guess_router_ip(&spec, pool.subnet));
 
     let link = find_bridge_of_network_containing_ip(ctx, &spec, pool.subnet.network())?;
-    // With no bridge to probe on, nothing would reveal that another host has allocated the same
-    // address.
-    if link.is_none() && !spec.is_routed() {
-        warn_if_no_shared_store(ctx, pool, &spec)?;
-    }
     let request = container_addresses::ContainerAddressRequest::new_on_link(
         ctx,
         &pool.network,
         &spec,
         &note,
         link.as_ref(),
-    )?;
+    )?
+    .with_vlan_segments(list_vlan_segments_of_pool(ctx, pool, &spec)?);
 
     let error = match request.reserve_free_addresses(&skipped_ips, &other_networks) {
         Ok(chosen) => {
@@ -591,21 +586,24 @@ fn take_ip_of_stopped_container(
     Ok(None)
 }
 
-/// Warns if hosts behind a tunnel may allocate the same address. Checks every Docker network that
-/// has the pool's subnet, because Docker does not say which network the request is for.
-fn warn_if_no_shared_store(ctx: &Context, pool: &DockerPool, spec: &NetworkSpec) -> Result<()> {
-    let mut segments = Vec::from_iter(Segment::from_network(&pool.network, Some(spec)));
-    let networks = ctx.registry()?.docker_networks()?.into_iter();
-    for network in networks.filter(|network| network.subnets.contains(&pool.subnet)) {
-        if let (Ok(LinkArg::Link(link)), Ok(options)) = (network.link_arg(), network.link_config())
-        {
-            segments.push(Segment::new(&link.name, options.vlan));
-        }
+/// Returns the VLAN of every Docker network that has the pool's subnet, because Docker does not say
+/// which network a request is for.
+fn list_vlan_segments_of_pool(
+    ctx: &Context,
+    pool: &DockerPool,
+    spec: &NetworkSpec,
+) -> Result<Vec<Segment>> {
+    if spec.is_managed() {
+        return Ok(Vec::new());
     }
-    for segment in &segments {
-        ipam_warning::warn_if_tunnel_peers_may_reuse_ip(ctx, segment, spec);
-    }
-    Ok(())
+
+    let mut networks = ctx.registry()?.docker_networks()?;
+    networks.retain(|network| network.subnets.contains(&pool.subnet));
+    Ok(Vec::from_iter(
+        networks
+            .iter()
+            .filter_map(DockerNetworkRecord::vlan_segment),
+    ))
 }
 
 /// Returns the host bridge on which to probe whether another machine uses `ip`.

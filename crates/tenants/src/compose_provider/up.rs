@@ -76,23 +76,7 @@ pub(super) fn create_missing_network_objects(
         return Err(operation.roll_back(running, error));
     }
 
-    warn_if_auto_addresses_may_collide(ctx, declared);
     Ok(operation.outcome)
-}
-
-/// Warns if hosts behind a tunnel may choose the same `auto` addresses as this host.
-fn warn_if_auto_addresses_may_collide(ctx: &Context, declared: &DeclaredNetworkResources) {
-    let has_auto_address = declared
-        .addresses
-        .iter()
-        .any(|address| address.ip.is_none());
-    if has_auto_address
-        && let Some(bridge) = &declared.bridge
-        && let Some((_, spec)) = &declared.network
-    {
-        let segment = netpipe_registry::segment::Segment::new(&bridge.link.name, declared.vlan);
-        netpipe_host::ipam_warning::warn_if_tunnel_peers_may_reuse_ip(ctx, &segment, spec);
-    }
 }
 
 /// Creates the objects that a service's changed options add, and commits those options. On failure,

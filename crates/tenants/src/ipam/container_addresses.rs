@@ -22,7 +22,9 @@ use ipnetwork::IpNetwork;
 use super::network::{self, address_with_subnet_prefix};
 use crate::services::allocate::retry_after_reclaiming_addresses;
 use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_context::address_probes::ProbeSegment;
 use netpipe_context::{Context, links};
+use netpipe_host::address::probe_segment::{find_segment_to_probe, require_probe_for_auto_address};
 use netpipe_host::address::{
     self, AddressConflictQuery, AddressRequesterKind, ip_and_mac_in_use, neighbour_probe,
 };
@@ -47,6 +49,8 @@ pub struct ContainerAddressRequest<'a> {
     spaces: Vec<NetworkName>,
     /// The host's link on the network's segment, or `None` if the host has no link there.
     host_link: Option<Link>,
+    /// The VLANs in which an address must be free, although the host has no link there.
+    vlan_segments: Vec<Segment>,
 }
 
 impl<'a> ContainerAddressRequest<'a> {
@@ -96,6 +100,9 @@ impl<'a> ContainerAddressRequest<'a> {
             spaces.dedup();
         }
 
+        let vlan_segments = Vec::from_iter(
+            network_segment.filter(|segment| segment.vlan.is_some() && host_link.is_none()),
+        );
         Ok(Self {
             ctx,
             name,
@@ -104,7 +111,19 @@ impl<'a> ContainerAddressRequest<'a> {
             networks,
             spaces,
             host_link,
+            vlan_segments,
         })
+    }
+
+    /// Also probes in these VLANs, any of which the container may be about to join.
+    #[must_use]
+    pub fn with_vlan_segments(mut self, segments: Vec<Segment>) -> Self {
+        for segment in segments {
+            if !self.vlan_segments.contains(&segment) {
+                self.vlan_segments.push(segment);
+            }
+        }
+        self
     }
 
     /// Describes the check of `ips` against the address spaces of the segment. The query names no
@@ -175,21 +194,29 @@ impl<'a> ContainerAddressRequest<'a> {
     }
 
     /// Fails if another machine on the segment uses one of the addresses in `query`. Does nothing
-    /// if the host has no link there, or if no unknown machine can be on that link.
+    /// if no unknown machine can be there.
     fn probe_for_duplicates(
         &self,
         host: &mut NetlinkSocket,
         query: &AddressConflictQuery<'_>,
     ) -> Result<()> {
-        let Some(link) = &self.host_link else {
-            return Ok(());
-        };
-        if !neighbour_probe::may_reach_unrecorded_hosts(self.ctx, host, link)? {
+        let mut probe_segments = Vec::new();
+        if let Some(link) = &self.host_link
+            && neighbour_probe::may_reach_unrecorded_hosts(self.ctx, host, link)?
+        {
+            probe_segments.push(ProbeSegment::of_link(link.clone()));
+        }
+        for segment in &self.vlan_segments {
+            if let Some(link) = links::find(host, &segment.link)? {
+                probe_segments.extend(find_segment_to_probe(self.ctx, host, &link, segment.vlan)?);
+            }
+        }
+        if probe_segments.is_empty() {
             return Ok(());
         }
 
         let probe_query = AddressConflictQuery {
-            probe_links: std::slice::from_ref(link),
+            probe_segments: &probe_segments,
             ..*query
         };
         address::reclaim_probe_and_check_free(self.ctx, host, &probe_query)
@@ -205,6 +232,12 @@ impl<'a> ContainerAddressRequest<'a> {
         excluded_ips: &[IpAddr],
         other_spaces: &[NetworkName],
     ) -> Result<Vec<IpNetwork>> {
+        let own_segment = Segment::from_network(self.name, Some(self.spec));
+        for segment in own_segment.iter().chain(&self.vlan_segments) {
+            let host = &mut self.ctx.open_host_netlink()?;
+            require_probe_for_auto_address(self.ctx, host, segment, self.spec)?;
+        }
+
         let mut excluded_ips = excluded_ips.to_vec();
         excluded_ips.extend(self.list_host_and_gateway_ips()?);
         let other_spaces = self.merge_other_spaces(other_spaces);

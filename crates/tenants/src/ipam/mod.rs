@@ -26,10 +26,8 @@ use ipnetwork::IpNetwork;
 use container_addresses::ContainerAddressRequest;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_host::ipam_warning;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AddressRecord, decode};
-use netpipe_registry::segment::Segment;
 use netpipe_spec::{NetworkName, NetworkSpec, OWNER_MARK_PREFIX};
 pub use network::address_with_subnet_prefix;
 
@@ -75,13 +73,7 @@ pub fn get_or_reserve_addresses(
     };
     let request = ContainerAddressRequest::new(ctx, name, spec, &note)?;
     if requested.is_empty() {
-        let addresses = request.reserve_free_addresses(&[], &[])?;
-        if let Some(segment) = Segment::from_network(name, Some(spec))
-            && segment.vlan.is_some()
-        {
-            ipam_warning::warn_if_tunnel_peers_may_reuse_ip(ctx, &segment, spec);
-        }
-        Ok(addresses)
+        request.reserve_free_addresses(&[], &[])
     } else {
         request.reserve_addresses(requested)
     }

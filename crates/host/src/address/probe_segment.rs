@@ -1,0 +1,166 @@
+//! Decides where to probe for the addresses of a segment: on the host's own link there, or with a
+//! VLAN's frames on the ports that lead to machines of which the store has no record.
+
+use crate::bridge::loop_detection::LiveBridge;
+use crate::bridge::ovs_port_owner::{OvsPortOwner, TUNNEL_OWNER_MARK};
+use netpipe_base::{Error, Result};
+use netpipe_context::address_probes::ProbeSegment;
+use netpipe_context::{Context, links};
+use netpipe_lookup::ovs::may_be_internal_port;
+use netpipe_registry::segment::Segment;
+use netpipe_spec::{NetworkSpec, VlanId};
+use netpipe_sys::link::Link;
+use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::ovsdb::{self, OvsPortRow};
+use netpipe_sys::segment_probe::ProbeLinkAndVlanTag;
+
+use super::neighbour_probe::{has_ports_to_unrecorded_hosts, may_lead_to_unrecorded_hosts};
+
+/// Returns the segment of a bridge or NIC in `vlan`, if it may have machines without a record.
+pub fn find_segment_to_probe(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    link: &Link,
+    mut vlan: Option<VlanId>,
+) -> Result<Option<ProbeSegment>> {
+    // The bridge's own interface is in the default VLAN.
+    vlan.take_if(|id| link.vlan_filtering && link.default_pvid == Some(*id));
+    let segment = ProbeSegment {
+        link: link.clone(),
+        vlan: vlan.map(|id| (id, link.vlan_protocol)),
+    };
+
+    let needs_probe = if link.is_bridge() {
+        has_ports_to_unrecorded_hosts(ctx, netlink, link)?
+            && (vlan.is_none() || !list_vlan_outlets(ctx, &segment)?.is_empty())
+    } else if may_be_internal_port(link) {
+        has_ovs_ports_to_unrecorded_hosts(ctx, link, vlan)?
+    } else {
+        true
+    };
+    Ok(needs_probe.then_some(segment))
+}
+
+/// A link that carries a VLAN's frames, and the tag that they have there.
+pub(super) struct VlanOutlet {
+    link: Link,
+    tag: Option<VlanId>,
+}
+
+impl VlanOutlet {
+    pub(super) fn as_probe_egress(&self, segment: &ProbeSegment) -> ProbeLinkAndVlanTag<'_> {
+        ProbeLinkAndVlanTag {
+            link: &self.link,
+            tag: self.tag,
+            protocol: segment
+                .vlan
+                .map(|(_, protocol)| protocol)
+                .unwrap_or_default(),
+        }
+    }
+}
+
+/// Lists the links on which to probe in the segment's VLAN. A Linux bridge passes only the VLANs that
+/// the host is in, so its ports are used instead. Open vSwitch floods what its own interface sends.
+pub(super) fn list_vlan_outlets(ctx: &Context, segment: &ProbeSegment) -> Result<Vec<VlanOutlet>> {
+    let vlan = segment.vlan.map(|(id, _)| id);
+    if !segment.link.is_bridge() {
+        let link = segment.link.clone();
+        return Ok(vec![VlanOutlet { link, tag: vlan }]);
+    }
+    // The first VLAN turns filtering on, and then no other port carries that VLAN.
+    if !segment.link.vlan_filtering {
+        return Ok(Vec::new());
+    }
+
+    let store = ctx.store_id()?;
+    let bridge = LiveBridge::read(ctx, &segment.link.name).unwrap_or_default();
+    let mut outlets = Vec::new();
+    for port in &bridge.ports {
+        let ProbeLinkAndVlanTag { link, tag, .. } = bridge.probe_egress(port, vlan);
+        if port.may_forward()
+            && port.carries_vlan(vlan)
+            && may_lead_to_unrecorded_hosts(ctx, link, store)
+        {
+            let link = link.clone();
+            outlets.push(VlanOutlet { link, tag });
+        }
+    }
+    Ok(outlets)
+}
+
+/// Lists the ports of the Open vSwitch bridge `link` that carry `vlan`. Returns `None` if the link is
+/// no such bridge.
+fn list_ovs_ports_in_vlan(
+    ctx: &Context,
+    link: &Link,
+    vlan: Option<VlanId>,
+) -> Result<Option<Vec<OvsPortRow>>> {
+    if !ctx.has_ovs() {
+        return Ok(None);
+    }
+
+    let bridges = ovsdb::list_bridges(&mut ctx.connect_ovsdb()?)?;
+    let carries_vlan = |port: &&OvsPortRow| {
+        let port_vlans = port.to_linux_bridge_vlans();
+        port_vlans.is_none_or(|vlans| vlan.is_some_and(|id| vlans.contains(id)))
+    };
+    let bridge = bridges.iter().find(|bridge| bridge.name == link.name);
+    Ok(bridge
+        .map(|bridge| Vec::from_iter(bridge.ports_except_local().filter(carries_vlan).cloned())))
+}
+
+fn has_ovs_ports_to_unrecorded_hosts(
+    ctx: &Context,
+    link: &Link,
+    vlan: Option<VlanId>,
+) -> Result<bool> {
+    let Some(ports) = list_ovs_ports_in_vlan(ctx, link, vlan)? else {
+        return Ok(true);
+    };
+
+    let store = ctx.store_id()?;
+    Ok(ports
+        .iter()
+        .any(|port| match OvsPortOwner::from_port(port) {
+            OvsPortOwner::Attachment(port_store, _) => port_store.is_some_and(|id| id != store),
+            _ if port.owner_mark() == Some(TUNNEL_OWNER_MARK) => {
+                !ctx.records.has_other_hosts_records()
+            }
+            _ => true,
+        }))
+}
+
+/// Fails if `auto` could choose an address of a host behind a tunnel, because Open vSwitch passes no
+/// probe while the bridge's own interface is down. A network's ranges show that the hosts have divided
+/// its subnet.
+pub fn require_probe_for_auto_address(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    segment: &Segment,
+    network: &NetworkSpec,
+) -> Result<()> {
+    if ctx.records.is_shared() || !network.ranges.is_empty() {
+        return Ok(());
+    }
+    let bridge = links::find(netlink, &segment.link)?;
+    let Some(bridge) = bridge.filter(|link| may_be_internal_port(link) && !link.up) else {
+        return Ok(());
+    };
+
+    let ports = list_ovs_ports_in_vlan(ctx, &bridge, segment.vlan)?.unwrap_or_default();
+    let is_tunnel = |port: &OvsPortRow| {
+        port.interfaces
+            .iter()
+            .any(|interface| interface.is_tunnel())
+    };
+    if !ports.iter().any(is_tunnel) {
+        return Ok(());
+    }
+    let name = &segment.link;
+    Err(Error::failed(format!(
+        "cannot ask the hosts behind the tunnels of `{name}` which addresses they use, because it is down"
+    ))
+    .with_hint(format!("bring it up: ip link set {name} up"))
+    .with_hint("or give each host its own `network add --range`"))
+}
