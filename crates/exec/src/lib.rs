@@ -33,6 +33,7 @@ pub mod stale_flows;
 mod tenant_exit;
 pub mod trial_hub;
 mod tunnel;
+pub mod tunnel_firewall;
 mod veth;
 mod vlan;
 pub mod vlan_notrack;

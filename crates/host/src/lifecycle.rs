@@ -71,6 +71,11 @@ pub trait RecordedPortRouteOrTunnel: KeyedRecord + Clone {
     /// Plans removing the parts of the object that exist in the kernel.
     fn plan_deletion(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>>;
 
+    /// Prepares the installation, once the record is stored and before any step runs.
+    fn prepare_install(&self, _ctx: &Context) -> Result<()> {
+        Ok(())
+    }
+
     /// Completes the installation after the steps of [`install_port_route_or_tunnel`] have run. If
     /// this method fails, the steps are rolled back. `is_new` is false if a previous record is
     /// being replaced.
@@ -301,6 +306,7 @@ impl<T: RecordedPortRouteOrTunnel> Installation<'_, T> {
         )?;
 
         write_guards(ctx)?;
+        self.record.prepare_install(ctx)?;
         executor.run_steps(steps)?;
         let is_new = self.previous.is_none();
         self.record.finish_install(ctx, executor, is_new)?;

@@ -9,6 +9,7 @@ pub mod net_admin;
 pub mod netns_snapshot;
 pub mod nic;
 pub mod ovs;
+pub mod peer_paths;
 pub mod router;
 pub mod target;
 pub mod underlay;

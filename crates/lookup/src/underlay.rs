@@ -11,8 +11,8 @@
 //! - `read_first_tunnel_link_state` and its helpers read what the kernel has of a tunnel that
 //!   netpipe has recorded, for checks and repairs.
 //! - `detect_moved_or_lost_source_ip` notices that the host's address has changed, as with DHCP, so
-//!   that the tunnel sends from an address that is gone. It proposes a new one unless the user
-//!   chose the address.
+//!   that the tunnel sends from an address that is gone. It proposes a new one of the same
+//!   interface, unless the user chose the address.
 
 use std::net::IpAddr;
 
@@ -346,19 +346,19 @@ pub fn detect_moved_or_lost_source_ip(
 }
 
 /// Returns the source address of the host's route to the remote end, unless that route is local or
-/// leads into the tunnel itself.
+/// leaves the tunnel's path.
 fn find_route_source_ip(netlink: &mut NetlinkSocket, record: &TunnelRecord) -> Option<IpAddr> {
     let dev_index = record
         .dev
         .as_ref()
         .and_then(|dev| find_link_index(netlink, dev));
-    let tunnel_index = find_link_index(netlink, &record.name);
+    let remote = record.encap.remote?;
+    let route = route_get::lookup_route_to_ip(netlink, remote, dev_index).ok()?;
+    let link = link::get_by_index(netlink, route.link).ok()??;
 
-    let route = route_get::lookup_route_to_ip(netlink, record.encap.remote?, dev_index).ok()?;
-    if route.is_local || Some(route.link) == tunnel_index {
-        return None;
-    }
-    route.source
+    // A multicast group is reached through `--dev`.
+    let is_on_path = !record.has_listed_peers() || record.path_to(remote)?.allows(&link.name);
+    route.source.filter(|_| is_on_path && !route.is_local)
 }
 
 /// Returns the link's index, or `None` if the link is missing or the lookup fails.

@@ -18,6 +18,7 @@ pub mod shaping;
 pub mod step;
 pub mod teardown;
 pub mod tunnel;
+pub mod tunnel_firewall;
 pub mod update;
 pub mod vlan_notrack;
 

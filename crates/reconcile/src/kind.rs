@@ -17,6 +17,7 @@
 use crate::bridge_defaults::SnoopingAndConntrackObject;
 use crate::link_local::LinkLocalAddressesObject;
 use crate::object::{PruneReport, ReconciledObject, ReconciledObjects, box_as_reconciled_objects};
+use crate::tunnel_firewall::TunnelFirewallObject;
 use crate::{attachment, cdi_devices, host_network, orphans, ovs_orphans, record_problems, router};
 use netpipe_attach::stray_links;
 use netpipe_base::Result;
@@ -204,6 +205,9 @@ fn list_shared_rule_objects(ctx: &Context) -> Result<ReconciledObjects> {
     }
     if let Some(addresses) = LinkLocalAddressesObject::new_if_needed(ctx)? {
         objects.push(Box::new(addresses));
+    }
+    if let Some(tunnel_firewall) = TunnelFirewallObject::new_if_outdated(ctx)? {
+        objects.push(Box::new(tunnel_firewall));
     }
     Ok(objects)
 }

@@ -25,6 +25,7 @@ mod port_security;
 mod record_problems;
 mod router;
 mod services;
+mod tunnel_firewall;
 
 pub use attachment::AttachmentObject;
 pub use kind::{ObjectId, ObjectKind};

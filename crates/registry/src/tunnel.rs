@@ -108,6 +108,9 @@ pub struct TunnelRecord {
     /// The remote hosts in addition to `encap.remote`.
     #[serde(default)]
     pub peers: Vec<IpAddr>,
+    /// How the tunnel reaches its remote hosts. Releases up to 0.6.0 did not record this.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub paths: Vec<PeerPath>,
     /// Whether the tunnel is being removed. After a crash, the removal is finished.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub removing: bool,
@@ -121,7 +124,43 @@ pub struct TunnelRecord {
     pub sharing: SharedObjectOwnership,
 }
 
+/// The only interface through which a tunnel's packets may leave for one peer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerPath {
+    pub peer: IpAddr,
+    /// `None` allows every interface.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub link: Option<String>,
+    /// The address of `link` from which the tunnel sends, by which a renamed interface is recognised.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub address: Option<IpAddr>,
+}
+
+impl PeerPath {
+    pub fn allows(&self, link: &str) -> bool {
+        self.link.as_deref().is_none_or(|name| name == link)
+    }
+}
+
 impl TunnelRecord {
+    /// Returns false for a multicast group, whose members are unknown.
+    pub fn has_listed_peers(&self) -> bool {
+        !self.encap.remote.is_some_and(|ip| ip.is_multicast())
+    }
+
+    pub fn path_to(&self, peer: IpAddr) -> Option<&PeerPath> {
+        self.paths.iter().find(|path| path.peer == peer)
+    }
+
+    /// Returns the source address of the outer packets, unless their route selects it.
+    pub fn fixed_source_ip(&self) -> Option<IpAddr> {
+        let is_selected_by_route = self.ovs && self.chosen_local.is_some();
+        self.encap
+            .to_kernel_form()
+            .local
+            .filter(|_| !is_selected_by_route)
+    }
+
     /// Returns the tunnel's remote endpoints: hosts, or a multicast group.
     pub fn remotes(&self) -> impl Iterator<Item = IpAddr> {
         self.encap.remote.iter().chain(&self.peers).copied()
@@ -150,6 +189,7 @@ impl TunnelRecord {
         // The first link goes to `encap.remote`. Each further host in `peers` gets a copy of that
         // link's record.
         first_link.peers.clear();
+        first_link.paths.clear();
         let peer_links = self
             .peers
             .iter()

@@ -13,7 +13,7 @@ mod step;
 
 use std::time::{Duration, Instant};
 
-use model::Layer2Model;
+use model::{Layer2Model, VxlanSenders};
 use scene::BridgedHosts;
 use step::{HOST_COUNT, HostStep};
 
@@ -22,7 +22,7 @@ use crate::model::shrink_failing_steps;
 use crate::support::{Host, env_number, needs, poll};
 
 /// Only even seeds have Open vSwitch.
-const SEEDS: [u64; 4] = [111, 84, 118, 120];
+const SEEDS: [u64; 4] = [111, 84, 118, 308];
 
 /// Shrinking ends after so many seconds, so that the test reports before the runner's limit ends it.
 const SHRINKING: u64 = 180;
@@ -108,6 +108,9 @@ fn play(
     patience: Duration,
 ) -> Result<(), (usize, BrokenRule)> {
     let (mut scene, mut model) = (BridgedHosts::new(program, kind, ovs), Layer2Model::new(ovs));
+    if Host::new().try_sh("nft add table inet probe").code() != Some(0) {
+        model.1 = VxlanSenders::All;
+    }
     for (length, step) in (1..).zip(steps) {
         if !model.try_apply_step(step) {
             continue;
@@ -128,6 +131,8 @@ fn lines_that_matter(seed: u64) -> Vec<String> {
     let (ovs, steps) = choose::generate_random_steps(seed, false);
     let reach_without = |left_out: usize| {
         let mut model = Layer2Model::new(ovs);
+        // As under the light kernel, which runs these seeds in CI.
+        model.1 = VxlanSenders::All;
         for (_, step) in steps.iter().enumerate().filter(|(nth, _)| *nth != left_out) {
             model.try_apply_step(step);
         }

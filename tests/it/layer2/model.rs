@@ -15,7 +15,15 @@ pub struct Station {
 }
 
 #[derive(Clone)]
-pub struct Layer2Model(pub [ModelBridge; HOST_COUNT]);
+pub struct Layer2Model(pub [ModelBridge; HOST_COUNT], pub VxlanSenders);
+
+/// The hosts from which a VXLAN link of Linux accepts packets.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum VxlanSenders {
+    Peers,
+    /// The kernel lacks the family `inet` of nftables.
+    All,
+}
 
 #[derive(Clone, Default)]
 pub struct ModelBridge {
@@ -37,7 +45,7 @@ pub struct ModelPort {
 
 impl Layer2Model {
     pub fn new(ovs: [bool; HOST_COUNT]) -> Self {
-        Self(ovs.map(ModelBridge::new))
+        Self(ovs.map(ModelBridge::new), VxlanSenders::Peers)
     }
 
     /// Takes a step, unless it makes no sense now or may close a loop. netpipe must accept all others.
@@ -104,7 +112,7 @@ impl Layer2Model {
                 reached.insert(Station { host, port, tag });
             }
             for &host in &exit.remotes {
-                if self.0[host].accepts(port, from.host) {
+                if self.0[host].accepts(port, from.host, self.1) {
                     self.flood(Station { host, port, tag }, reached);
                 }
             }
@@ -130,7 +138,7 @@ impl ModelBridge {
         }
     }
 
-    /// Linux has one VXLAN link for all remotes, which accepts frames from anywhere.
+    /// Linux has one VXLAN link for all remotes.
     fn has_one_link(&self, port: &ModelPort) -> bool {
         !self.ovs && port.tunnel.as_ref().is_some_and(|it| it.kind == "vxlan")
     }
@@ -139,9 +147,12 @@ impl ModelBridge {
         port.remotes.len() > 1 && !self.has_one_link(port)
     }
 
-    fn accepts(&self, tunnel: PortName, sender: usize) -> bool {
+    fn accepts(&self, tunnel: PortName, sender: usize, senders: VxlanSenders) -> bool {
         let port = self.ports.get(&tunnel);
-        port.is_some_and(|port| self.has_one_link(port) || port.remotes.contains(&sender))
+        port.is_some_and(|port| {
+            self.has_one_link(port) && senders == VxlanSenders::All
+                || port.remotes.contains(&sender)
+        })
     }
 
     fn take(&mut self, action: &HostAction) -> Option<()> {
@@ -209,8 +220,10 @@ impl ModelBridge {
         only_if(!self.ports.contains_key(&name))?;
         self.filtering |= *tagging != Tagging::Plain;
         let (pvid, tagged) = match tagging {
-            // A port of Open vSwitch is a trunk of all VLANs by default.
-            Tagging::Plain if self.ovs => (Some(DEFAULT_VLAN), TENANT_VLANS.into()),
+            // An uplink of Open vSwitch is a trunk of all VLANs by default.
+            Tagging::Plain if self.ovs && !matches!(name, PortName::Container(_)) => {
+                (Some(DEFAULT_VLAN), TENANT_VLANS.into())
+            }
             Tagging::Plain => (Some(DEFAULT_VLAN), BTreeSet::new()),
             Tagging::Access(vlan) => (Some(*vlan), BTreeSet::new()),
             Tagging::Trunk(vlans) => (None, vlans.clone()),

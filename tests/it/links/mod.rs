@@ -35,6 +35,7 @@ mod snooping;
 pub mod traffic;
 mod tunnel;
 mod tunnel_changes;
+mod tunnel_confinement;
 mod tunnel_traffic;
 mod tunnel_upkeep;
 mod veth_pair;

@@ -128,6 +128,9 @@ fn the_commands_of_a_dry_run_make_the_same() {
             .stdout_has("link vx10: removed");
         before.assert_same(&site.host.snapshot());
         site.netpipe(&line).status(0);
+        // The firewall's table follows the records, and has no command.
+        let rules = site.host.sh("nft list ruleset && nft flush ruleset");
+        assert_eq!(rules.is_empty(), line.contains("--group"));
         by_hand.assert_same_kernel(&site.host.snapshot());
         site.netpipe("tunnel del vx10").status(0);
         before.assert_same_kernel(&site.host.snapshot());

@@ -20,8 +20,8 @@
 //!   caller has added a peer or VLAN that only the kernel has.
 
 use super::{
-    TunnelAddOutcome, key_conflict, lock_bridge_if_any, mtu, ovs_tunnel, port_mtu, reconcile,
-    validate,
+    TunnelAddOutcome, firewall, key_conflict, lock_bridge_if_any, mtu, ovs_tunnel, port_mtu,
+    reconcile, validate,
 };
 use crate::bridge::{loop_detection, repair};
 use crate::lifecycle::WriteFirewallGuardsFn;
@@ -251,6 +251,7 @@ impl PeerAndVlanChange {
         let restore = || {
             if is_record_updated {
                 registry.update_record(after, stored)?;
+                firewall::sync_table_or_warn(ctx);
             }
             // The executor cannot roll back a deletion, so recreate what was deleted.
             if steps.has_deletions() {
@@ -281,6 +282,7 @@ impl PeerAndVlanChange {
         write_guards: WriteFirewallGuardsFn,
     ) -> Result<()> {
         write_guards(ctx)?;
+        firewall::sync_table(ctx)?;
         executor.run_steps(steps)?;
         self.reject_new_loop(ctx)
     }

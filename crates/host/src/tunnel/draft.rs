@@ -24,6 +24,7 @@ use crate::address::host_link::{self, HostLinkIpAssignmentStage};
 use crate::bridge::{linux_bridge, reject_differing_options};
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
+use netpipe_lookup::peer_paths::find_current_paths;
 use netpipe_lookup::underlay::{self, TunnelKernelState};
 use netpipe_plan::{Step, tunnel as plan};
 use netpipe_registry::keyed_record::KeyedRecord as _;
@@ -75,6 +76,7 @@ pub fn reclaim_ips_and_plan_tunnel(
     let underlay_interface = underlay::resolve_for_tunnel_spec(netlink, spec)?;
 
     let mut record = build_pending_record(ctx, spec, ovs, underlay_interface.local)?;
+    record.paths = find_current_paths(netlink, &record)?.paths;
 
     // Validate the record and complete its MTU settings.
     let previous_record = None;

@@ -276,6 +276,7 @@ fn merge_old_record_into_requested(before: &TunnelRecord, requested: TunnelRecor
     // The order matters: the MAC depends on the local address, and the MTU on the local address and
     // the first peer.
     keep_chosen_local_address(before, &mut after);
+    keep_paths(before, &mut after);
     keep_mac(before, &mut after);
     keep_peer_order(before, &mut after);
     keep_lowered_mtu(before, &mut after);
@@ -292,6 +293,16 @@ fn keep_chosen_local_address(before: &TunnelRecord, after: &mut TunnelRecord) {
     if keeps_a_peer && was_and_is_chosen && after.dev == before.dev {
         after.chosen_local = before.chosen_local;
         after.encap.local = before.encap.local;
+    }
+}
+
+/// Keeps the interfaces of the remaining peers, unless `--local` or `--dev` changes. The command may be
+/// repeated while a VPN is down.
+fn keep_paths(before: &TunnelRecord, after: &mut TunnelRecord) {
+    let has_same_local =
+        after.encap.local == before.encap.local && after.chosen_local == before.chosen_local;
+    if has_same_local && after.dev == before.dev {
+        after.paths.clone_from(&before.paths);
     }
 }
 

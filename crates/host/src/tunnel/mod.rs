@@ -25,6 +25,7 @@ pub mod amend;
 mod draft;
 mod dry_run;
 pub mod exact;
+pub mod firewall;
 mod key_conflict;
 mod link_changes;
 mod mtu;
@@ -204,6 +205,7 @@ fn lock_and_add(
 
 /// Warns about firewall rules and systemd-networkd files that would interfere with the tunnel.
 fn warn_of_firewall_and_networkd(ctx: &Context, spec: &TunnelSpec, record: &TunnelRecord) {
+    firewall::warn_if_unsupported(ctx, record);
     if !spec.routes.is_empty() {
         crate::firewall_check::warn_nat_networks_unreachable_by_route(ctx);
     }
@@ -594,6 +596,7 @@ fn build_minimal_record(
         addresses: Vec::new(),
         routes: Vec::new(),
         peers: Vec::new(),
+        paths: Vec::new(),
         removing: false,
         replaces: None,
         topology: None,

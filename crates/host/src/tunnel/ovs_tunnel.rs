@@ -26,6 +26,7 @@ use crate::bridge::{bridge_record, linux_bridge};
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_lookup::ovs::{self, OvsBridge, interface_type_to_tunnel_kind};
+use netpipe_lookup::peer_paths::find_current_paths;
 use netpipe_lookup::underlay;
 use netpipe_plan::link_kind::bridge::disable_accept_ra_step;
 use netpipe_plan::link_kind::ovs as plan;
@@ -640,6 +641,7 @@ fn build_record_from_port(
         record.chosen_local = path.and_then(|path| path.local);
         record.encap.local = record.chosen_local;
     }
+    record.paths = find_current_paths(&mut ctx.open_host_netlink()?, &record)?.paths;
     Ok(record)
 }
 

@@ -105,6 +105,7 @@ fn with_next_peer_as_remote(record: &TunnelRecord, leaving_ip: IpAddr) -> Option
 
     let mut after = record.clone();
     after.encap.remote = Some(after.peers.remove(0));
+    after.paths.retain(|path| path.peer != leaving_ip);
     Some(after)
 }
 

@@ -15,7 +15,8 @@
 use std::net::IpAddr;
 
 use super::{
-    ExistingTunnelPolicy, build_minimal_record, key_conflict, lock_bridge_if_any, ovs_tunnel,
+    ExistingTunnelPolicy, build_minimal_record, firewall, key_conflict, lock_bridge_if_any,
+    ovs_tunnel,
 };
 use crate::address_drift;
 use crate::bridge::loop_detection::LoopCheck;
@@ -26,12 +27,13 @@ use netpipe_context::messages::describe_drift_fixed_by_step;
 use netpipe_context::undo::{first_failed_step_error, run_steps_or_roll_back};
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
+use netpipe_lookup::peer_paths::{Detour, find_current_paths};
 use netpipe_lookup::underlay::{self, SourceAddressStatus};
 use netpipe_plan::{HostIpConfigStep, Step, TunnelStep, tunnel as plan};
 use netpipe_registry::keys;
 use netpipe_registry::lifecycle::RecordLifecycle;
 use netpipe_registry::record::decode;
-use netpipe_registry::tunnel::{TunnelRecord, peer_link_name};
+use netpipe_registry::tunnel::{PeerPath, TunnelRecord, peer_link_name};
 use netpipe_spec::{IfName, VlanEdits};
 use netpipe_sys::link::Link;
 use netpipe_sys::lock::FileLock;
@@ -119,6 +121,24 @@ fn describe_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
         &record.addresses,
     )?);
 
+    let current = find_current_paths(&mut netlink, record)?;
+    let is_recorded = |path: &&PeerPath| {
+        record
+            .path_to(path.peer)
+            .is_some_and(|old| old.link == path.link)
+    };
+    if let Some(path) = current.paths.iter().find(|path| !is_recorded(path)) {
+        problems.push(format!(
+            "its record lacks the interface that leads to {}",
+            path.peer
+        ));
+    }
+    problems.extend(current.detours.first().map(format_detour));
+    let record = &TunnelRecord {
+        paths: current.paths,
+        ..record.clone()
+    };
+
     // Compare the address from which the tunnel sends with the host's addresses now. The host may
     // have moved to another one, as after a new DHCP lease, or have lost it without a replacement.
     match underlay::detect_moved_or_lost_source_ip(&mut netlink, record)? {
@@ -181,6 +201,19 @@ fn describe_broken_links(
     Ok(problems)
 }
 
+fn format_detour(detour: &Detour) -> String {
+    let Detour {
+        peer,
+        route_link,
+        recorded_link,
+    } = detour;
+    let expected = match recorded_link {
+        Some(link) => format!("`{link}`"),
+        None => "the network of the tunnel's address".into(),
+    };
+    format!("it sends nothing to {peer}, whose route leaves through `{route_link}`, not {expected}")
+}
+
 fn format_lost_local_address(local: IpAddr) -> String {
     format!("it sends from {local}, which is not an address of this host")
 }
@@ -213,6 +246,10 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
 
     fn lock_for_removal(&self, ctx: &Context) -> Result<Option<FileLock>> {
         lock_bridge_if_any(ctx, self.bridge.as_ref())
+    }
+
+    fn prepare_install(&self, ctx: &Context) -> Result<()> {
+        firewall::sync_table(ctx)
     }
 
     /// Restores the recorded VLANs of the bridge's ports, and probes for a loop if the tunnel is
@@ -259,6 +296,7 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
         if updated_record != *self {
             ctx.registry()?.update_record(self, &updated_record)?;
         }
+        firewall::sync_table(ctx)?;
 
         // Recreate the links, and then the subnet routes of their addresses.
         let steps = plan_missing_parts(ctx, netlink, &updated_record)?;
@@ -278,6 +316,15 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
         )?;
         run_steps_or_roll_back(ctx, netlink, &route_steps)?;
         crate::direct_route::enable_forwarding_on_new_link(ctx, &updated_record.name);
+
+        if let Some(detour) = find_current_paths(netlink, &updated_record)?
+            .detours
+            .first()
+        {
+            return Err(Error::failed(format_detour(detour)).with_hint(
+                "restore the route, or repeat `netpipe tunnel add` with --exact and another --local",
+            ));
+        }
 
         // The links are restored, but cannot work while the host lacks their source address.
         match underlay::detect_moved_or_lost_source_ip(netlink, &updated_record)? {
@@ -302,7 +349,9 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
     }
 
     fn delete_record(&self, ctx: &Context) -> Result<()> {
-        ctx.registry()?.delete_tunnel(self)
+        ctx.registry()?.delete_tunnel(self)?;
+        firewall::sync_table_or_warn(ctx);
+        Ok(())
     }
 }
 
@@ -322,6 +371,7 @@ pub fn load_and_recover(ctx: &Context, name: &IfName) -> Result<Option<TunnelRec
 /// Returns a copy of the record in which the facts about the host are up to date:
 ///
 /// - The boot ID, and the cookie that identifies the host's network namespace.
+/// - The paths to the peers.
 /// - The local address, if the host's source address has changed.
 /// - `bridge_mtu`, the bridge's MTU from before the tunnel lowered it. A value from this boot is
 ///   kept. Otherwise it is the bridge's present MTU, if that is larger than the tunnel's.
@@ -347,12 +397,14 @@ pub(super) fn record_with_current_boot_and_local_ip(
         boot_id: ctx.boot_id()?.to_owned(),
         host_cookie: ctx.host_cookie,
         bridge_mtu: recorded_bridge_mtu.or(current_bridge_mtu),
+        paths: find_current_paths(netlink, record)?.paths,
         ..record.clone()
     };
     if let SourceAddressStatus::Moved { to, .. } =
-        underlay::detect_moved_or_lost_source_ip(netlink, record)?
+        underlay::detect_moved_or_lost_source_ip(netlink, &after)?
     {
         after.encap.local = Some(to);
+        after.paths = find_current_paths(netlink, &after)?.paths;
     }
     Ok(after)
 }

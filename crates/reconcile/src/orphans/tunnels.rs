@@ -23,6 +23,10 @@ pub fn remove_orphan_tunnels(ctx: &Context, force: bool, report: &mut PruneRepor
             .and_then(|name| tunnel::delete_own_unrecorded_tunnel(ctx, &name));
         report.add_outcome(format!("link {name}: removed, it has no record"), removed);
     }
+
+    if tunnel::firewall::is_table_outdated(ctx)? {
+        tunnel::firewall::sync_table(ctx)?;
+    }
     Ok(())
 }
 

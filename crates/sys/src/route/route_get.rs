@@ -35,10 +35,38 @@ pub fn lookup_route_to_ip(
     destination: IpAddr,
     link: Option<u32>,
 ) -> KernelResult<RouteLookupResult> {
+    send_lookup(netlink, build_lookup(destination), link)
+}
+
+/// Looks up the route of packets to `destination` that have the address `source`, if one is given.
+pub fn lookup_route_from_ip(
+    netlink: &mut NetlinkSocket,
+    source: Option<IpAddr>,
+    destination: IpAddr,
+) -> KernelResult<RouteLookupResult> {
+    let mut message = build_lookup(destination);
+    if let Some(source) = source {
+        message.header.source_prefix_length = message.header.destination_prefix_length;
+        message
+            .attributes
+            .push(RouteAttribute::Source(source.into()));
+    }
+    send_lookup(netlink, message, None)
+}
+
+fn build_lookup(destination: IpAddr) -> RouteMessage {
     let mut message = RouteMessage::default();
     message.header.address_family = destination.into();
     message.header.destination_prefix_length = if destination.is_ipv4() { 32 } else { 128 };
     message.attributes = vec![RouteAttribute::Destination(destination.into())];
+    message
+}
+
+fn send_lookup(
+    netlink: &mut NetlinkSocket,
+    mut message: RouteMessage,
+    link: Option<u32>,
+) -> KernelResult<RouteLookupResult> {
     if let Some(link) = link {
         message.attributes.push(RouteAttribute::Oif(link));
     }

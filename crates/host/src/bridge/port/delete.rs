@@ -37,6 +37,7 @@ pub fn delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
         remove_from_bridge_record(ctx, bridge, nic)?;
         Ok(true)
     })
+    .inspect(|_| crate::tunnel::firewall::follow_moved_addresses_or_warn(ctx))
 }
 
 /// Removes a port that has no record of its own. Returns whether it was a port.

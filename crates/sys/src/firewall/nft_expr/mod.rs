@@ -93,8 +93,8 @@ pub enum NftExpr {
     // ---- Sets and maps, and the expressions of the submodules ----
     /// Matches if the named set contains the key made of these fields.
     In(String, Vec<SetKeyField>),
-    /// Matches if the named set does not contain the key. The key must not include a
-    /// [`SetKeyField::Address`].
+    /// Matches if the named set does not contain the key. If the key includes a
+    /// [`SetKeyField::Address`], the rule must check the family first.
     NotIn(String, Vec<SetKeyField>),
     /// `(set, key, timeout in seconds)`: adds or refreshes the key in the
     /// [set](super::NftSet::new_with_timeouts), and counts the key's packets. Matches unless the

@@ -1,0 +1,227 @@
+//! Builds the nftables table that confines the tunnels of `netpipe tunnel` to their peers.
+//!
+//! A VXLAN link takes packets from any sender, so `input` drops those of strangers. The other kinds,
+//! and Open vSwitch, compare the sender themselves. `output` drops the packets that would leave through
+//! another interface than the recorded one. It matches names, so it outlasts a VPN's restart.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use netpipe_registry::tunnel::TunnelRecord;
+use netpipe_spec::TunnelKind;
+use netpipe_sys::firewall::L4Protocol::{Tcp, Udp};
+use netpipe_sys::firewall::NftExpr::{self, Accept, Bits, Drop, IsFamily, Port, Protocol};
+use netpipe_sys::firewall::PacketSide::{self, Destination, Source};
+use netpipe_sys::firewall::{
+    IpFamily, NfHook, NftChain, NftRule, NftSet, NftTable, NftValue, SetElement, SetKeyField,
+};
+
+/// The set of each tunnel's peers.
+const PEERS_SET: &str = "peers";
+/// The set of each tunnel's peers, each with its interface.
+const PATHS_SET: &str = "paths";
+
+/// The priority that nft calls `filter`.
+const CHAIN_PRIORITY: i32 = 0;
+
+/// The offset of the VNI in a UDP packet (RFC 7348 section 5, RFC 8926 section 3.1).
+const VNI_OFFSET: u32 = 12;
+const VNI_BYTES: usize = 3;
+
+const IPPROTO_GRE: u8 = 47;
+/// The bit in a GRE header's first byte that announces a key, and that key's offset (RFC 2890 section 2).
+const GRE_KEY_FLAG: u8 = 0x20;
+const GRE_KEY_OFFSET: u32 = 4;
+
+/// What tells a tunnel's packets from others. Tunnels to different peers may share it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct PacketSelector {
+    family: IpFamily,
+    /// `None` for GRE.
+    port: Option<u16>,
+    id: Option<u32>,
+}
+
+impl PacketSelector {
+    fn of(record: &TunnelRecord) -> Self {
+        let encap = &record.encap;
+        Self {
+            family: IpFamily::from_is_ipv6(encap.is_over_ipv6()),
+            port: encap.port.or(encap.kind.default_udp_port()),
+            id: encap.id,
+        }
+    }
+
+    fn build_rule(self, description: &'static str, further_terms: Vec<NftExpr>) -> NftRule {
+        let id = self.id.unwrap_or_default().to_be_bytes();
+        let mut terms = match (self.port, self.id) {
+            (Some(port), _) => vec![
+                Port(Udp, Destination, port),
+                Bits(VNI_OFFSET, vec![0xff; VNI_BYTES], id[1..].into()),
+            ],
+            (None, Some(_)) => vec![
+                Protocol(IPPROTO_GRE),
+                Bits(GRE_KEY_OFFSET, vec![0xff; id.len()], id.into()),
+            ],
+            (None, None) => vec![Protocol(IPPROTO_GRE), Bits(0, vec![GRE_KEY_FLAG], vec![0])],
+        };
+        terms.push(IsFamily(self.family));
+        terms.extend(further_terms);
+        NftRule { description, terms }
+    }
+
+    fn format_set_name(self, stem: &str) -> String {
+        NftSet::name_with_family_suffix(stem, self.family)
+    }
+}
+
+/// The peers of the tunnels that have one selector.
+#[derive(Default)]
+struct AllowedPeers<'a> {
+    /// Whether one kernel VXLAN link has all packets of the selector, whatever their peer.
+    is_vxlan_link: bool,
+    /// Whether a tunnel may use any interface.
+    is_unbound: bool,
+    peers: BTreeSet<IpAddr>,
+    paths: BTreeSet<(IpAddr, &'a str)>,
+}
+
+/// Builds the table for these records, which during a change include the replaced ones. Returns `None`
+/// if no tunnel needs it. A peer without a path gets no packets.
+pub fn build_tunnel_table(
+    name: &'static str,
+    owner: String,
+    records: &[TunnelRecord],
+) -> Option<NftTable> {
+    let allowed_by_selector = collect_allowed_peers(records);
+    if allowed_by_selector.is_empty() {
+        return None;
+    }
+
+    let mut table = NftTable::new(name, owner, Vec::new());
+    let mut sets = BTreeSet::new();
+    let (mut input, mut output) = (Vec::new(), Vec::new());
+    for (number, (selector, allowed)) in (1..).zip(&allowed_by_selector) {
+        let peers_set = selector.format_set_name(PEERS_SET);
+        let paths_set = selector.format_set_name(PATHS_SET);
+        let peer_key = |side: PacketSide| {
+            vec![
+                SetKeyField::Number(number),
+                SetKeyField::Address(selector.family, side),
+            ]
+        };
+        let path_key = [peer_key(Destination), vec![SetKeyField::Link(Destination)]].concat();
+        sets.insert(declare_set(&peers_set, &peer_key(Source)));
+        sets.insert(declare_set(&paths_set, &path_key));
+
+        for peer in &allowed.peers {
+            let key = [NftValue::Number(number), NftValue::Address(*peer)];
+            table
+                .elements
+                .insert(SetElement::new(&peers_set, &key, &[]));
+        }
+        for (peer, link) in &allowed.paths {
+            let link = NftValue::Link((*link).into());
+            let key = [NftValue::Number(number), NftValue::Address(*peer), link];
+            table
+                .elements
+                .insert(SetElement::new(&paths_set, &key, &[]));
+        }
+
+        if allowed.is_vxlan_link {
+            let is_stranger = NftExpr::NotIn(peers_set.clone(), peer_key(Source));
+            input.push(selector.build_rule("only from peers", vec![is_stranger, Drop]));
+        }
+        if !allowed.is_unbound {
+            let mut terms = vec![NftExpr::NotIn(paths_set, path_key)];
+            // Another program's tunnel may have the same key to another host.
+            if !allowed.is_vxlan_link {
+                terms.push(NftExpr::In(peers_set, peer_key(Destination)));
+            }
+            terms.push(Drop);
+            output.push(selector.build_rule("only by the peer's interface", terms));
+        }
+    }
+    input.extend(build_short_fragment_rules(&allowed_by_selector));
+
+    table.sets = Vec::from_iter(sets);
+    table
+        .chains
+        .extend(build_chain("input", NfHook::Input, input));
+    table
+        .chains
+        .extend(build_chain("output", NfHook::Output, output));
+    Some(table)
+}
+
+fn collect_allowed_peers(records: &[TunnelRecord]) -> BTreeMap<PacketSelector, AllowedPeers<'_>> {
+    let mut allowed_by_selector = BTreeMap::<_, AllowedPeers<'_>>::new();
+    for record in records.iter().filter(|record| record.has_listed_peers()) {
+        let allowed = allowed_by_selector
+            .entry(PacketSelector::of(record))
+            .or_default();
+        allowed.is_vxlan_link |= record.encap.kind == TunnelKind::Vxlan && !record.ovs;
+        allowed.peers.extend(record.remotes());
+        for path in record.remotes().filter_map(|peer| record.path_to(peer)) {
+            match &path.link {
+                Some(link) => drop(allowed.paths.insert((path.peer, link))),
+                None => allowed.is_unbound = true,
+            }
+        }
+    }
+    allowed_by_selector
+}
+
+fn declare_set(name: &str, key: &[SetKeyField]) -> NftSet {
+    NftSet::new(
+        name,
+        &Vec::from_iter(key.iter().map(|field| field.key_type())),
+        &[],
+    )
+}
+
+/// Builds the rules that drop a first fragment which ends before the VNI. Unlike IPv4, IPv6 reassembles
+/// packets after the input hook (`ip6_input` in net/ipv6/ip6_input.c).
+fn build_short_fragment_rules(
+    allowed_by_selector: &BTreeMap<PacketSelector, AllowedPeers<'_>>,
+) -> Vec<NftRule> {
+    let ports: BTreeSet<u16> = allowed_by_selector
+        .iter()
+        .filter(|(selector, allowed)| allowed.is_vxlan_link && selector.family == IpFamily::V6)
+        .filter_map(|(selector, _)| selector.port)
+        .collect();
+
+    let mut rules = Vec::new();
+    for port in ports {
+        let to_port = Port(Udp, Destination, port);
+        // A load beyond the packet's end is no match.
+        let has_vni = Bits(VNI_OFFSET, vec![0; VNI_BYTES], vec![0; VNI_BYTES]);
+        rules.push(NftRule {
+            description: "a whole header",
+            terms: vec![to_port.clone(), has_vni, Accept],
+        });
+        rules.push(NftRule {
+            description: "no fragment hides its VNI",
+            terms: vec![to_port, IsFamily(IpFamily::V6), Drop],
+        });
+    }
+    rules
+}
+
+fn build_chain(name: &'static str, hook: NfHook, mut rules: Vec<NftRule>) -> Option<NftChain> {
+    if rules.is_empty() {
+        return None;
+    }
+
+    let skip_tcp = NftRule {
+        description: "no tunnel",
+        terms: vec![Protocol(Tcp as u8), Accept],
+    };
+    rules.insert(0, skip_tcp);
+    Some(NftChain {
+        name,
+        hook: Some((hook, CHAIN_PRIORITY)),
+        is_nat: false,
+        rules,
+    })
+}
