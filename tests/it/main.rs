@@ -25,6 +25,7 @@ mod docker;
 mod docs;
 mod fabric;
 mod fault;
+mod isolation;
 mod lan;
 mod layer2;
 mod links;
