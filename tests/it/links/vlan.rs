@@ -157,10 +157,7 @@ fn add_and_del_do_what_they_say_and_once() {
     added.assert_same(&host.snapshot());
     host.netpipe("vlan add br0 port0 5 --pvid --untagged --json")
         .status(0);
-    assert_eq!(
-        vlans(&host, "port0"),
-        "1 Egress Untagged; 5 PVID Egress Untagged; 10; 20-29"
-    );
+    assert_eq!(vlans(&host, "port0"), "5 PVID Egress Untagged; 10; 20-29");
     host.netpipe("vlan del br0 port0 1,5").status(0);
     host.netpipe("vlan del br0 port0 20-25").status(0);
     assert_eq!(vlans(&host, "port0"), "10; 26-29");

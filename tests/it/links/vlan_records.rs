@@ -153,8 +153,44 @@ fn a_topology_gives_ports_their_vlans_before_they_can_close_a_loop() {
         );
     }
     assert_eq!(vlans(&host, "eth1"), "6 PVID Egress Untagged 10");
-    host.netpipe("vlan add br0 eth1 7 --pvid --untagged")
-        .stderr_has("vlan del br0 eth1 6");
+}
+
+#[test]
+fn a_new_pvid_takes_the_port_out_of_the_old_one() {
+    if !needs("vlan_filtering") {
+        return;
+    }
+    let host = Host::new();
+    host.sh(NIC);
+    host.netpipe("bridge add br0 --vlan-filtering --port eth1")
+        .status(0);
+    let file = "version: 1\nname: site\n";
+    let with_pvid = format!("{file}vlans: {{eth1: {{bridge: br0, untagged: 4, pvid: 4}}}}");
+    with_file(&host, "apply", &with_pvid);
+    assert_eq!(vlans(&host, "eth1"), "4 PVID Egress Untagged");
+    with_file(&host, "apply --prune", file);
+    assert_eq!(vlans(&host, "eth1"), "1 PVID Egress Untagged");
+
+    for id in [5, 6] {
+        host.netpipe(format!("vlan add br0 eth1 {id} --pvid --untagged"))
+            .status(0)
+            .stderr("");
+        host.netpipe("check --repair").status(0);
+        assert_eq!(vlans(&host, "eth1"), format!("{id} PVID Egress Untagged"));
+    }
+
+    host.netpipe("vlan del br0 eth1 6").status(0);
+    host.sh("bridge vlan add dev eth1 vid 30 pvid untagged");
+    let before = host.snapshot();
+    let (add, remedy) = (
+        "vlan add br0 eth1 7 --pvid --untagged",
+        "vlan del br0 eth1 30 --pvid",
+    );
+    host.netpipe(add).status(3).stderr_has(remedy);
+    before.assert_same(&host.snapshot());
+    host.netpipe(remedy).status(0);
+    host.netpipe(add).status(0);
+    assert_eq!(vlans(&host, "eth1"), "7 PVID Egress Untagged");
 }
 
 #[test]

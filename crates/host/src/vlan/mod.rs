@@ -33,7 +33,7 @@ use netpipe_registry::keys;
 use netpipe_registry::port::NicPortRecord;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::{IfName, PortVlans, VlanEdits, VlanSet};
+use netpipe_spec::{IfName, PortVlans, VlanEdits, VlanId, VlanSet};
 use netpipe_sys::bridge_vlan::BridgePortWithVlans;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
@@ -317,8 +317,7 @@ fn compute_edits_of_present_or_missing_port(
     }
 }
 
-/// Returns the edits to record for an existing port of a Linux bridge. Warns if a replaced PVID
-/// stays on the port as an untagged VLAN.
+/// Returns the edits to record for an existing port of a Linux bridge.
 fn compute_linux_port_edits(
     ctx: &Context,
     op: VlanOp,
@@ -338,19 +337,31 @@ fn compute_linux_port_edits(
         VlanOp::Del => compute_vlans_after_delete(&old_vlans, request, &bridge, &port)?,
     };
 
-    // The port has a new PVID, but is still an untagged member of the old one, which the user may
-    // not expect.
-    if let Some(old_pvid) = old_vlans.pvid.filter(|old_pvid| {
-        new_vlans.pvid != Some(*old_pvid) && new_vlans.untagged.contains(*old_pvid)
-    }) {
+    // Edits cannot record the removal of another program's VLAN.
+    if let Some(old_pvid) = find_replaced_pvid(&old_vlans, request)
+        && op == VlanOp::Add
+        && Some(old_pvid) != default_pvid
+        && !edits.added.contains(old_pvid)
+    {
         let VlanChangeRequest { bridge, port, .. } = request;
-        ctx.warn(format!(
-            "`{port}` still gets the frames of VLAN {old_pvid}; to stop that: netpipe vlan del \
-             {bridge} {port} {old_pvid}"
-        ));
+        return Err(Error::conflict(format!(
+            "its untagged frames are in VLAN {old_pvid}, which netpipe has not set"
+        ))
+        .with_hint(format!(
+            "remove that VLAN first: netpipe vlan del {bridge} {port} {old_pvid} --pvid"
+        )));
     }
+
     // Turn the outcome back into edits, for the VLANs that this command names.
     Ok(edits.updated_for_vlan_command(&request.vlans, &new_vlans, default_pvid))
+}
+
+/// Returns the untagged PVID that the request replaces. The port must leave that VLAN, or its
+/// frames would reach the machines of the new one.
+fn find_replaced_pvid(before: &PortVlans, request: &VlanChangeRequest) -> Option<VlanId> {
+    before
+        .pvid
+        .filter(|id| request.pvid && !request.vlans.contains(*id) && before.untagged.contains(*id))
 }
 
 /// Returns a port's VLANs after an addition. Fails if that would make an untagged VLAN tagged.
@@ -370,6 +381,7 @@ fn compute_vlans_after_add(before: &PortVlans, request: &VlanChangeRequest) -> R
     }
 
     let mut after = before.clone();
+    after.remove(&VlanSet::from_iter(find_replaced_pvid(before, request)));
     after.add(&request.vlans, request.untagged);
     if request.pvid {
         after.pvid = request.vlans.ids().next();

@@ -354,7 +354,9 @@ fn parse_port_vlan_item(
         fields.report_error_at_key("pvid", problems, error.with_hint("add it to `untagged`"));
     }
 
-    let no_default = fields.parse_flag("no-default", problems);
+    // Beside another PVID, the default VLAN's untagged frames would reach that VLAN's machines.
+    let has_other_pvid = added.pvid.is_some_and(|id| id != crate::VlanId::DEFAULT);
+    let no_default = fields.parse_flag("no-default", problems) || has_other_pvid;
     Some(PortVlanItem {
         bridge: fields.parse_one("bridge", problems)?,
         port: port?,
