@@ -190,8 +190,10 @@ impl ModelBridge {
             }
             Native(vlan) => {
                 let port = self.edit(PortName::Nic)?;
+                if let Some(old) = port.pvid.replace(*vlan) {
+                    port.vlans.remove(&old);
+                }
                 port.vlans.insert(*vlan, false);
-                port.pvid = Some(*vlan);
                 self.filtering = true;
             }
             TunnelAdd(design, remotes) => self.add_tunnel(design, remotes)?,
