@@ -102,7 +102,11 @@ fn list_routed_targets(parties: &[Party], interfaces: &[Vec<Interface>]) -> Vec<
             word: format!("{}:published", group.name),
             owner: parties.iter().position(|it| it.group == group.name),
             address: SocketAddr::new(*ip, port),
-            is_main: true,
+            // The host's public addresses are outside `lan`.
+            is_main: match ip {
+                IpAddr::V4(ip) => ip.is_private(),
+                IpAddr::V6(ip) => ip.is_unique_local(),
+            },
         }));
     }
     targets
