@@ -26,8 +26,11 @@ impl ReachTable {
                 let row = parse_row(words, &aliases);
                 aliases.insert(name.trim(), row);
             } else {
-                let (name, words) = line.split_once(':').unwrap();
-                rows.insert(name, parse_row(words, &aliases));
+                let (names, words) = line.split_once(':').unwrap();
+                for name in names.split_whitespace() {
+                    let row: &mut Row = rows.entry(name).or_default();
+                    row.extend(parse_row(words, &aliases));
+                }
             }
         }
         Self { rows }
