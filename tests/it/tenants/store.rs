@@ -117,3 +117,31 @@ fn a_store_on_the_host_is_closed_at_every_address() {
     ];
     assert_connections(&site, &["192.168.7.3:8080"], &closed);
 }
+
+#[test]
+fn a_store_on_the_host_is_closed_to_a_drivers_own_bridge() {
+    if !needs("nftables") {
+        return;
+    }
+    let site = TenantFixture::new();
+    let host = &site.host;
+    host.sh("ip link set lo up");
+    let _etcd = start_etcd(host.namespaces(), "127.0.0.1");
+    use_store(&site, "127.0.0.1");
+
+    // The drivers' bridges are recognised by their names.
+    let app = host.add_container("app");
+    host.netpipe("bridge add npb0123456789ab --address 10.5.0.1/24")
+        .status(0);
+    host.netpipe("attach netns:app npb0123456789ab 10.5.0.5/24")
+        .status(0);
+    let connects = |wait| {
+        let store = "10.5.0.1:2379".parse().unwrap();
+        EchoClient::connect(app.namespaces(), Protocol::Tcp, None, store, wait).is_ok()
+    };
+    assert!(connects(REPLY_TIMEOUT));
+
+    host.netpipe("check --repair").status(0);
+    assert!(!connects(PROBE_TIMEOUT));
+    assert!(app.eventually_reaches("10.5.0.1"));
+}

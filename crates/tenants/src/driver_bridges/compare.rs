@@ -5,6 +5,7 @@ use super::desired::{
     DriverBridgeIsolation, GATEWAY_BRIDGE, GATEWAY_BRIDGE_CHAIN, GatewayBridgeIsolation, TABLE_NAME,
 };
 use crate::change_plan::{ConvergePlan, PlannedChange};
+use crate::nat::store_guard;
 use crate::nft::table_owner_comment;
 use crate::nft_diff;
 use netpipe_base::{Result, ResultExt as _};
@@ -69,7 +70,10 @@ impl IsolationChanges {
             // `prepare_gateway_bridge` makes up for the table on such a kernel.
             None if desired.own_bridges.is_empty() && !NftFamily::Inet.is_supported() => None,
             existing => {
-                let table = desired.build_nft_table(store);
+                let mut table = desired.build_nft_table(store);
+                table
+                    .elements
+                    .extend(store_guard::build_set_elements(ctx, existing.as_ref())?);
                 let translated_subnets = Vec::new();
                 let host = HostOrRouterNetns::Host;
                 nft_diff::plan_table_change(&host, existing, table, translated_subnets)

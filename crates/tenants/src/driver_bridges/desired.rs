@@ -4,7 +4,11 @@ use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use crate::nft::{FILTER_PRIORITY, base_chain, build_table, match_ifname, regular_chain, rule};
+use crate::nat::store_guard;
+use crate::nft::{
+    DSTNAT_PRIORITY, FILTER_PRIORITY, base_chain, build_table, match_ifname, regular_chain, rule,
+};
+use crate::underlay_firewall::desired::CONFINED_SENDER_SKB_PRIORITY;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::setup::podman::PodmanNetworkDirs;
@@ -12,7 +16,9 @@ use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_registry::keys;
 use netpipe_spec::{IfName, LinkArg, NetworkName, NetworkSpec, StoreId};
-use netpipe_sys::firewall::NftExpr::{Accept, Drop, Established, In, Jump, Translated};
+use netpipe_sys::firewall::NftExpr::{
+    Accept, Drop, Established, In, Jump, SetPriority, Translated,
+};
 use netpipe_sys::firewall::PacketSide::{Destination, Source};
 use netpipe_sys::firewall::{
     NfHook, NftDataType, NftSet, NftTable, NftValue, SetElement, SetKeyField,
@@ -28,6 +34,9 @@ const OWN_BRIDGE_CHAIN: &str = "own_bridge";
 const OWN_BRIDGES_SET: &str = "bridges";
 /// Pairs each bridge with itself, because a rule cannot compare the input with the output link.
 const SAME_BRIDGE_SET: &str = "same_bridge";
+
+/// Runs before the fabric's table, which reads the packets' priority.
+const FORWARD_PRIORITY: i32 = FILTER_PRIORITY - 1;
 
 const OWN_BRIDGE_PREFIX: &str = "npb";
 const SHORT_ID_DIGITS: usize = 12;
@@ -100,10 +109,15 @@ impl DriverBridgeIsolation {
         !self.own_bridges.is_empty() || self.gateway_bridge != GatewayBridgeIsolation::None
     }
 
+    /// Builds the table, except for the set elements of the store.
     pub fn build_nft_table(&self, store: StoreId) -> NftTable {
+        let store_chain = store_guard::build_drop_chain();
+        let mut new_connections = Vec::new();
         let mut forward = Vec::new();
         let mut chains = Vec::new();
         if !self.own_bridges.is_empty() {
+            let from_own = In(OWN_BRIDGES_SET.into(), vec![SetKeyField::Link(Source)]);
+            new_connections.push(rule!("containers" => from_own, Jump(store_chain.name)));
             for side in [Source, Destination] {
                 let is_own = In(OWN_BRIDGES_SET.into(), vec![SetKeyField::Link(side)]);
                 forward.push(rule!("a network's own bridge" => is_own, Jump(OWN_BRIDGE_CHAIN)));
@@ -120,6 +134,12 @@ impl DriverBridgeIsolation {
 
         let from_gateway_bridge = || match_ifname(Source, GATEWAY_BRIDGE);
         if self.gateway_bridge >= GatewayBridgeIsolation::FromEachOther {
+            new_connections
+                .push(rule!("containers" => from_gateway_bridge(), Jump(store_chain.name)));
+            forward.extend(store_guard::build_fabric_marker_rules_for_link(
+                &from_gateway_bridge(),
+            ));
+
             let to_gateway_bridge = match_ifname(Destination, GATEWAY_BRIDGE);
             forward
                 .push(rule!("Docker's gateway" => to_gateway_bridge, Jump(GATEWAY_BRIDGE_CHAIN)));
@@ -138,13 +158,19 @@ impl DriverBridgeIsolation {
                 "the host's own services",
             );
             chains.push(base_chain("input", NfHook::Input, FILTER_PRIORITY, rules));
+            let confine = SetPriority(CONFINED_SENDER_SKB_PRIORITY);
+            forward.push(rule!("the fabric's other hosts" => from_gateway_bridge(), confine));
         }
-        chains.push(base_chain(
-            "forward",
-            NfHook::Forward,
-            FILTER_PRIORITY,
-            forward,
-        ));
+        chains.extend([
+            base_chain(
+                "connect",
+                NfHook::Prerouting,
+                DSTNAT_PRIORITY,
+                new_connections,
+            ),
+            base_chain("forward", NfHook::Forward, FORWARD_PRIORITY, forward),
+            store_chain,
+        ]);
 
         let mut table = build_table(TABLE_NAME, store, chains);
         table.sets = vec![
@@ -155,6 +181,7 @@ impl DriverBridgeIsolation {
                 &[],
             ),
         ];
+        table.sets.extend(store_guard::build_nft_sets());
         for bridge in &self.own_bridges {
             let link = || NftValue::Link(bridge.to_string());
             table.elements.extend([

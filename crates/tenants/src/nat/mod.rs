@@ -6,6 +6,6 @@ pub mod forward_policy;
 pub mod forwarding;
 pub mod rules;
 pub mod store_endpoints;
-mod store_guard;
+pub(crate) mod store_guard;
 pub mod tunnel_guard;
 pub mod uplink_addressing;

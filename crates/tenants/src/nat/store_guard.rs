@@ -11,6 +11,7 @@ use ipnetwork::IpNetwork;
 
 use super::store_endpoints::StoreEndpoints;
 use crate::nft::{link_local_subnets, match_ifname, regular_chain, rule};
+use crate::underlay_firewall::desired::TENANT_MARKER_TTL;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_plan::router::names::UPLINK_IFNAME_PATTERN;
@@ -27,12 +28,9 @@ const LOCAL_PORTS_SET: &str = "store_local";
 const UNRESOLVED_PORTS_SET: &str = "store_unresolved";
 const FABRIC_PORTS_SET: &str = "store_fabric";
 
-/// The TTL by which the table of a fabric's host recognises a container's packet, and drops it.
-const CONTAINER_MARKER_TTL: u8 = 191;
-
 const TCP: NftValue = NftValue::Protocol(L4Protocol::Tcp as u8);
 
-pub(super) fn build_nft_sets() -> Vec<NftSet> {
+pub(crate) fn build_nft_sets() -> Vec<NftSet> {
     let port_key = [NftDataType::Protocol, NftDataType::Port];
     let mut sets = Vec::new();
     for family in IpFamily::ALL {
@@ -51,7 +49,7 @@ fn match_port_in(set: &str) -> NftExpr {
     NftExpr::In(set.into(), key)
 }
 
-pub(super) fn build_drop_chain() -> NftChain {
+pub(crate) fn build_drop_chain() -> NftChain {
     let comment = "netpipe's store";
     let mut rules = Vec::new();
     for family in IpFamily::ALL {
@@ -96,12 +94,20 @@ pub(super) fn build_jump_rules(nat_subnets: &[(&str, IpNetwork)]) -> Vec<NftRule
 pub(super) fn build_fabric_marker_rule(bridge: &str, subnet: IpNetwork) -> NftRule {
     let from_bridge = match_ifname(Source, bridge);
     let to_port = match_port_in(FABRIC_PORTS_SET);
-    let mark = NftExpr::SetHops(IpFamily::from_ip(subnet.ip()), CONTAINER_MARKER_TTL);
+    let mark = NftExpr::SetHops(IpFamily::from_ip(subnet.ip()), TENANT_MARKER_TTL);
     rule!("the fabric's store" => to_port, from_bridge, Within(Source, subnet), mark)
 }
 
+/// Builds the same rules for all packets that match `from`.
+pub(crate) fn build_fabric_marker_rules_for_link(from: &NftExpr) -> [NftRule; 2] {
+    IpFamily::ALL.map(|family| {
+        let mark = NftExpr::SetHops(family, TENANT_MARKER_TTL);
+        rule!("the fabric's store" => from.clone(), match_port_in(FABRIC_PORTS_SET), mark)
+    })
+}
+
 /// Returns the set elements for the host's store. Resolves names, which may take seconds.
-pub(super) fn build_set_elements(
+pub(crate) fn build_set_elements(
     ctx: &Context,
     existing: Option<&NftTableSnapshot>,
 ) -> Result<Vec<SetElement>> {

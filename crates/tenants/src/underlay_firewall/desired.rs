@@ -55,10 +55,14 @@ use netpipe_sys::firewall::{
 /// (`skb_scrub_packet`).
 const VERIFIED_SENDER_SKB_PRIORITY: u32 = 0x6e70_6661;
 
+/// The skb priority with which an earlier `forward` chain asks to treat a packet like a tenant's.
+/// The low four bits, which select a queue's band, are those of ordinary traffic.
+pub(crate) const CONFINED_SENDER_SKB_PRIORITY: u32 = 0x6e70_6300;
+
 /// The TTL with which a tenant's packets leave for other hosts. Operating systems start at 64, 128
 /// or 255, so a TTL just below this value identifies a tenant's packet. Unlike a port or a DSCP
 /// value, the TTL survives NAT and providers' routers.
-const TENANT_MARKER_TTL: u8 = 191;
+pub(crate) const TENANT_MARKER_TTL: u8 = 191;
 
 /// The lowest TTL at which an arriving packet still counts as a tenant's. Each router on the way
 /// lowers `TENANT_MARKER_TTL` by one.
@@ -349,8 +353,9 @@ fn build_output_rules(
 fn build_forward_rules(tenant_to_host_chain: &'static str) -> Vec<NftRule> {
     // Let everything pass that does not come from a tenant. Send a tenant's packets for a fabric
     // host to the `services` chain.
-    let mut rules =
-        vec![rule!("no tenant" => match_not_ifname(Source, UPLINK_IFNAME_PATTERN), Accept)];
+    let from_other_link = match_not_ifname(Source, UPLINK_IFNAME_PATTERN);
+    let is_not_confined = NftExpr::NotPriority(CONFINED_SENDER_SKB_PRIORITY);
+    let mut rules = vec![rule!("no tenant" => from_other_link, is_not_confined, Accept)];
     for family in IpFamily::ALL {
         let to_fabric_host = match_fabric_host_destination(family);
         rules.push(rule!("other hosts" => to_fabric_host, Jump(tenant_to_host_chain)));
