@@ -16,6 +16,28 @@ const NON_DATA_DIRS: [&str; 7] = [
 
 const DATA_EXTENSIONS: [&str; 5] = ["db", "sqlite", "sqlite3", "rdb", "aof"];
 
+const SETTINGS_EXTENSIONS: [&str; 18] = [
+    "cfg", "cnf", "conf", "crt", "d", "env", "ini", "js", "json", "key", "pem", "py", "sh", "sock",
+    "sql", "toml", "yaml", "yml",
+];
+
+/// Returns whether a bind mount is a file of settings, or a directory of them such as `conf.d`.
+fn is_named_like_settings(source: &Path, destination: &Path) -> bool {
+    let Some(extension) = destination.extension().map(|text| text.to_string_lossy()) else {
+        return false;
+    };
+    let is_version = extension.starts_with(|c: char| c.is_ascii_digit());
+    if is_version || DATA_EXTENSIONS.contains(&&*extension) {
+        return false;
+    }
+
+    match source.metadata() {
+        Ok(metadata) => !metadata.is_dir() || extension == "d",
+        // The source may be hidden from this process, or not created yet.
+        Err(_) => SETTINGS_EXTENSIONS.contains(&&*extension),
+    }
+}
+
 /// Returns whether a writable mount probably holds data, rather than settings or a socket.
 pub(super) fn mount_likely_holds_data(source: &Path, destination: &Path) -> bool {
     if NON_DATA_DIRS.iter().any(|dir| destination.starts_with(dir)) {
@@ -24,12 +46,8 @@ pub(super) fn mount_likely_holds_data(source: &Path, destination: &Path) -> bool
 
     // Both engines keep a volume in `NAME/_data`, and Podman's database gives it no source.
     let is_engine_volume = source.ends_with("_data") || source.as_os_str().is_empty();
-    let is_settings_file = destination.extension().is_some_and(|extension| {
-        let extension = extension.to_string_lossy();
-        let is_version = extension.starts_with(|c: char| c.is_ascii_digit());
-        !is_version && !DATA_EXTENSIONS.contains(&&*extension)
-    });
-    is_engine_volume || !(is_settings_file || destination.starts_with("/etc"))
+    is_engine_volume
+        || !(destination.starts_with("/etc") || is_named_like_settings(source, destination))
 }
 
 /// Returns whether one of the mounts is writable, is no tmpfs, and probably holds data.
@@ -99,7 +117,16 @@ mod tests {
     #[test]
     fn settings_and_sockets_are_no_data() {
         let volume = "/var/lib/docker/volumes/data/_data";
+        let directory = tempfile::tempdir().unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let [directory, file] = [directory.path(), file.path()].map(|path| path.to_str().unwrap());
         for (source, destination, holds_data) in [
+            (directory, "/var/www/example.com", true),
+            (directory, "/srv/next.js", true),
+            ("/hidden/site", "/var/www/example.com", true),
+            (directory, "/docker-entrypoint-initdb.d", false),
+            (file, "/app/log4j.properties", false),
+            (file, "/app/app.sqlite", true),
             ("/srv/db", "/var/lib/postgresql/data", true),
             ("/srv/db", "/var/lib/postgresql/9.6", true),
             ("/srv/db", "/runtime", true),
