@@ -207,8 +207,8 @@ fn check_withheld_names(record: &AttachmentRecord) -> Option<Finding> {
          volumes had the name first on another host"
     );
     let fix = format!(
-        "remove the unwanted one, restart `{container}` if it stays, and pass --no-deps to Compose; \
-         for replicas, add the label {REPLICAS_LABEL}=true"
+        "remove the unwanted one, and pass --no-deps to Compose; once the other is gone, a restart \
+         of `{container}` gives it the name; for replicas, add the label {REPLICAS_LABEL}=true"
     );
     Some(FindingCode::NameShared.finding(&name, detail).with_fix(fix))
 }
