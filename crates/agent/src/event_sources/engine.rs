@@ -131,6 +131,8 @@ fn queue_work_for_event(
         EngineEvent::Started { .. } | EngineEvent::Changed { .. } => {
             inbox.add(WorkKey::UnusedNames, LABEL_CHECK_DELAY);
         }
+        // A first start that fails has no event of its own.
+        EngineEvent::Created { .. } => inbox.add(WorkKey::UnusedNames, Duration::from_secs(5)),
         _ => {}
     }
 

@@ -26,8 +26,8 @@ pub struct UnusedName {
 pub enum UnusedNameReason {
     /// The container was removed, and no replacement is waiting for the name.
     Removed,
-    /// The container or its replacement runs without the name. It looks the same for a moment at
-    /// each start and stop.
+    /// The container or its replacement runs without the name, or its first start has failed. It
+    /// looks the same for a moment at each start and stop.
     RunsWithoutName,
 }
 
@@ -141,8 +141,9 @@ fn judge_container(
     may_exist_unlisted: impl FnOnce() -> bool,
 ) -> Option<UnusedNameReason> {
     if let Some(itself) = listed.iter().find(|other| other.id == container.id) {
-        let runs_without_name = itself.state == "running" && !has_link;
-        return runs_without_name.then_some(UnusedNameReason::RunsWithoutName);
+        // One that has never run has no data. A predecessor's share keeps the name on this host.
+        let lacks_name = matches!(&*itself.state, "running" | "created") && !has_link;
+        return lacks_name.then_some(UnusedNameReason::RunsWithoutName);
     }
 
     let replacements = Vec::from_iter(listed.iter().filter(|other| {
@@ -203,6 +204,8 @@ mod tests {
             ("old db-1 exited db", false, false, None),
             ("old db-1 restarting db", false, false, None),
             ("old db-1 running db", false, false, Some(RunsWithoutName)),
+            ("old db-1 created db", false, false, Some(RunsWithoutName)),
+            ("old db-1 created db", true, false, None),
             ("new temporary created db", false, false, None),
             ("new db-1 created other", false, false, None),
             ("new db-1 running db", false, false, Some(RunsWithoutName)),
