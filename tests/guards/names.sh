@@ -17,7 +17,8 @@ create_two_hosts() {
 
 list_hosts_of() { here netpipe dns --json | jq -r --arg name "$1" '[.. | select(.name? == $name).host] | unique | join(" ")'; }
 leads_to() { shows "^$2\$" list_hosts_of "$1"; }
-list_claims() { here netpipe kv get --prefix --keys-only /netpipe/v1/peers/; }
+list_keys() { here netpipe kv get --prefix --keys-only /netpipe/v1/peers/; }
+list_claims() { list_keys | sed /:adopted/d; }
 
 # As after an upgrade from 0.6.0, the agent of h1 starts without claims.
 forget_claims() {
@@ -166,8 +167,38 @@ a_name_that_is_split_already_keeps_leading_to_the_first() {
 
   on h1 docker rm db
   eventually omits /h1/ list_claims
+  eventually shows 'a restart of .db. gives it the name' print_status
   here docker restart db
   eventually says client db second
+}
+
+a_container_that_never_had_a_name_does_not_block_it() {
+  local machine label=com.docker.compose
+  create_two_hosts
+  machine=h1
+  here docker network create blog
+  on h2 netpipe network add blog
+  eventually here netpipe network show blog
+  here docker run --name namesake --network blog -v data:/data \
+    -l $label.project=blog -l $label.service=db -l $label.config-hash=1 nginx true
+  serve witness --network shop -p 8080:80 -v data:/data
+  forget_claims
+  eventually shows /h1/:names/:adopted list_keys
+  omits '/db$' list_claims
+
+  # The second pass shows that the first is over.
+  here docker network connect shop namesake
+  for _ in 1 2; do
+    here netpipe kv del /netpipe/v1/peers/h1/:names/shop/witness
+    stop_daemon h1 agent
+    start_agent h1
+    eventually shows /shop/witness list_claims
+  done
+  on h2 docker run -d --name db --network shop -v data:/data nginx
+
+  fails here docker run -d --name clash --network shop -p 8080:80 -v data:/data nginx
+  eventually omits /clash list_claims
+  on h2 docker run -d --name clash --network shop -v data:/data nginx
 }
 
 "$1"

@@ -97,6 +97,7 @@ scene_tests! { names = "tests/guards/names.sh" needs "nftables" "vxlan":
     a_second_up_does_not_split_a_database,
     no_entry_point_splits_a_name with PODMAN,
     a_name_that_is_split_already_keeps_leading_to_the_first,
+    a_container_that_never_had_a_name_does_not_block_it,
 }
 
 scene_tests! { guards = "tests/guards/cases.sh" needs "nftables" "vxlan":

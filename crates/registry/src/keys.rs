@@ -744,6 +744,11 @@ pub fn name_claim_key(host: &str, network: &NetworkName, name: &str) -> Vec<u8> 
     build_key(["peers", host, NAME_CLAIMS_KEY_PART, network.as_str(), name])
 }
 
+/// No network's name starts with a colon, so this key is no claim.
+pub fn name_adoption_key(host: &str, engine: &str) -> Vec<u8> {
+    build_key(["peers", host, NAME_CLAIMS_KEY_PART, ":adopted", engine])
+}
+
 pub fn parse_name_claim_network(key: &[u8]) -> Option<NetworkName> {
     let [_, kind, network, _] = split_key(key, "peers")?;
     network

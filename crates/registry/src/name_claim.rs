@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use crate::record::{AttachmentId, AttachmentRecord, RECORD_VERSION, decode, encode};
 use crate::{MAX_CAS_ATTEMPTS, Registry, concurrent_change_error, keys};
 use netpipe_base::Result;
-use netpipe_spec::NetworkName;
 use netpipe_spec::stateful::StatefulContainer;
+use netpipe_spec::{HexBytes32, NetworkName};
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, Op, Revision, Txn};
 
@@ -24,6 +24,14 @@ pub struct NameClaimRecord {
     pub name: String,
     /// The host's containers that have the name. The claim ends with the last one.
     pub containers: Vec<StatefulContainer>,
+}
+
+/// Notes that a host has claimed the names of an engine's stopped containers.
+#[derive(Serialize, Deserialize)]
+struct NameAdoptionRecord {
+    version: u32,
+    /// A host takes its records along into its next fabric, where the note does not count.
+    fabric: Option<HexBytes32>,
 }
 
 impl AttachmentRecord {
@@ -138,6 +146,25 @@ impl Registry<'_> {
             }
         }
         Err(concurrent_change_error())
+    }
+
+    /// Returns whether this host has claimed the names of the stopped containers of `engine`.
+    pub fn has_adopted_names(&self, engine: &str, fabric: Option<HexBytes32>) -> Result<bool> {
+        let stored = self.kv.get(&keys::name_adoption_key(self.host, engine))?;
+        let note = stored.and_then(|pair| decode(&pair.key, &pair.value).ok());
+        Ok(note.is_some_and(|note: NameAdoptionRecord| note.fabric == fabric))
+    }
+
+    pub fn note_adopted_names(&self, engine: &str, fabric: Option<HexBytes32>) -> Result<()> {
+        let note = encode(&NameAdoptionRecord {
+            version: RECORD_VERSION,
+            fabric,
+        })?;
+        let mut txn = Txn::default();
+        let key = keys::name_adoption_key(self.host, engine);
+        txn.success.push(Op::put(key, note));
+        self.kv.txn(&txn)?;
+        Ok(())
     }
 
     /// Returns the store's revision at which an attachment was recorded.

@@ -1,14 +1,17 @@
 //! Claims the names of containers that are attached already, as after an upgrade or a move into a
 //! shared store, and settles names that two hosts have.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use super::claim_or_withhold_names;
 use super::engine_view::{EngineWithContainers, list_containers_by_engine};
 use netpipe_base::Result;
-use netpipe_containers::ListedContainer;
+use netpipe_containers::networks::DRIVER_NAME;
+use netpipe_containers::{EngineClient, ListedContainer};
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::NetworkName;
 use netpipe_spec::stateful::StatefulContainer;
 
 /// Claims or withholds the names of all stateful containers of this host. `sockets` are the engines
@@ -45,14 +48,63 @@ pub fn claim_names_of_attached_containers(ctx: &Context, sockets: &[PathBuf]) ->
         }
     }
 
-    for EngineWithContainers { client, containers } in &mut engines {
-        for stopped in containers.iter().filter(|listed| listed.state == "exited") {
-            if let Some(stateful) = client.find_stateful(&stopped.to_container(), &ctx.interrupt)? {
-                claim_service_of_stopped(ctx, stopped, &stateful)?;
-            }
+    engines
+        .iter_mut()
+        .try_for_each(|engine| adopt_stopped_containers_once(ctx, engine))
+}
+
+/// A later pass would hand a stopped container the name of another host's that is merely down.
+fn adopt_stopped_containers_once(ctx: &Context, engine: &mut EngineWithContainers) -> Result<()> {
+    let EngineWithContainers { client, containers } = engine;
+    let registry = ctx.registry()?;
+    let socket = client.socket_path_on_host();
+    let fabric = ctx.membership.as_ref().map(|member| member.fabric.id);
+    if !containers.iter().any(|listed| listed.has_volume)
+        || registry.has_adopted_names(&socket, fabric)?
+    {
+        return Ok(());
+    }
+    let Some(networks) = map_engine_networks(ctx, client)? else {
+        return Ok(());
+    };
+
+    for stopped in containers.iter().filter(|listed| listed.state == "exited") {
+        if let Some(stateful) = client.find_stateful(&stopped.to_container(), &ctx.interrupt)? {
+            claim_service_of_stopped(ctx, stopped, &stateful, &networks)?;
         }
     }
-    Ok(())
+    registry.note_adopted_names(&socket, fabric)
+}
+
+/// Maps the names of an engine's networks to the registered networks behind them. Returns `None` if
+/// Podman does not list its networks.
+fn map_engine_networks(
+    ctx: &Context,
+    client: &mut EngineClient,
+) -> Result<Option<BTreeMap<String, NetworkName>>> {
+    if let Some(networks) = client.list_docker_networks(None, &ctx.interrupt)? {
+        let pairs = networks
+            .into_iter()
+            .filter_map(|listed| Some((listed.name, listed.registered_network?.parse().ok()?)));
+        return Ok(Some(pairs.collect()));
+    }
+
+    let names = client.list_networks_using_plugin(DRIVER_NAME, &ctx.interrupt);
+    let to_pair = |name: String| name.parse().ok().map(|network| (name, network));
+    Ok(names.map(|names| names.into_iter().filter_map(to_pair).collect()))
+}
+
+/// Returns the short IDs of the stateful containers in the engines at `sockets`.
+pub fn list_stateful_container_ids(ctx: &Context, sockets: &[PathBuf]) -> Result<Vec<String>> {
+    let mut ids = Vec::new();
+    for mut engine in list_containers_by_engine(ctx, sockets)? {
+        for listed in &engine.containers {
+            let container = listed.to_container();
+            let stateful = engine.client.find_stateful(&container, &ctx.interrupt)?;
+            ids.extend(stateful.map(|stateful| format!("{:.12}", stateful.id)));
+        }
+    }
+    Ok(ids)
 }
 
 /// Claims the Compose service of a container that was stopped before its host made claims. Its
@@ -61,6 +113,7 @@ fn claim_service_of_stopped(
     ctx: &Context,
     stopped: &ListedContainer,
     stateful: &StatefulContainer,
+    networks: &BTreeMap<String, NetworkName>,
 ) -> Result<()> {
     let Some((_, service)) = &stateful.compose else {
         return Ok(());
@@ -69,23 +122,23 @@ fn claim_service_of_stopped(
     let registry = ctx.registry()?;
 
     for endpoint in &stopped.endpoints {
-        let Ok(network) = endpoint.network.parse() else {
+        let Some(network) = networks.get(&endpoint.network) else {
             continue;
         };
-        if registry.network_record(&network)?.is_none() {
+        if registry.network_record(network)?.is_none() {
             continue;
         }
-        let claims = registry.list_name_claims(&network)?;
+        let claims = registry.list_name_claims(network)?;
         if claims.iter().any(|claim| claim.name == name) {
             continue;
         }
 
-        let members = registry.list_members_on_all_hosts(&network)?;
+        let members = registry.list_members_on_all_hosts(network)?;
         if !members
             .iter()
             .any(|member| member.dns_names().contains(&name))
         {
-            registry.edit_name_claims(&network, std::slice::from_ref(&name), |containers| {
+            registry.edit_name_claims(network, std::slice::from_ref(&name), |containers| {
                 if containers.is_empty() {
                     containers.push(stateful.clone());
                 }

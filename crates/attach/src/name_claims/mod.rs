@@ -7,7 +7,7 @@ mod adopt;
 mod engine_view;
 pub mod release;
 
-pub use adopt::claim_names_of_attached_containers;
+pub use adopt::{claim_names_of_attached_containers, list_stateful_container_ids};
 pub use engine_view::list_default_engine_sockets;
 
 use std::collections::BTreeSet;
