@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::deb_package;
 use super::release::find_raft_member_binary;
+use netpipe_attach::name_claims::{list_default_engine_sockets, list_stateful_container_ids};
 use netpipe_base::{Result, file};
 use netpipe_context::{Context, agent};
 use netpipe_host::setup::{
@@ -50,6 +51,10 @@ pub struct DeployHostFacts {
     /// The host's existing fabric problems. The new release collects them, so that a problem found
     /// by a new check is not blamed on the upgrade.
     pub problems: Vec<FindingId>,
+    /// The IDs of the containers that have volumes and are no replicas, which the records of
+    /// release 0.6.0 do not tell.
+    #[serde(default)]
+    pub stateful_containers: Vec<String>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -149,6 +154,14 @@ fn collect_fabric_problems(ctx: &Context) -> Vec<FindingId> {
     problems.map(|finding| finding.id()).collect()
 }
 
+/// Returns none outside a fabric, or if an engine fails, which must not prevent an upgrade.
+fn collect_stateful_containers(ctx: &Context) -> Vec<String> {
+    if ctx.membership.is_none() {
+        return Vec::new();
+    }
+    list_stateful_container_ids(ctx, &list_default_engine_sockets(ctx)).unwrap_or_default()
+}
+
 impl InstalledProgram {
     /// Inspects the installed `netpipe`, if there is one. `staged` is the uploaded executable.
     fn find(ctx: &Context, staged: &Path) -> Option<Self> {
@@ -177,6 +190,7 @@ impl DeployHostFacts {
 
         Ok(Self {
             problems: collect_fabric_problems(ctx),
+            stateful_containers: collect_stateful_containers(ctx),
             is_read_only: directory
                 .is_some_and(|directory| access(directory, AccessFlags::W_OK).is_err()),
             name: ctx.host.clone(),
