@@ -1,9 +1,9 @@
-//! Finds the interface through which a tunnel reaches each peer.
+//! Finds the interfaces through which a tunnel reaches each peer.
 //!
-//! A tunnel is not encrypted, so it may rely on that interface being a VPN's. A route through another
+//! A tunnel is not encrypted, so it may rely on an interface being a VPN's. A route through another
 //! interface therefore never replaces a recorded path, unless the address itself has moved there.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use netpipe_base::{Result, ResultExt as _};
@@ -25,8 +25,8 @@ pub struct CurrentPeerPaths {
 pub struct Detour {
     pub peer: IpAddr,
     pub route_link: String,
-    /// `None` if the tunnel has no path to the peer yet.
-    pub recorded_link: Option<String>,
+    /// Empty if the tunnel has no path to the peer yet.
+    pub recorded_links: Vec<String>,
 }
 
 /// Compares a tunnel's recorded paths with the host's routes. A peer without a route keeps its path.
@@ -46,26 +46,27 @@ pub fn find_current_paths(
     };
     for peer in record.remotes() {
         let recorded = record.path_to(peer);
-        let Some((link, source)) = host.find_route(record, peer)? else {
+        let Some((links, source)) = host.find_route(record, peer)? else {
             current.paths.extend(recorded.cloned());
             continue;
         };
         // This common case needs no list of the host's addresses.
         if let Some(path) = recorded
-            && path.link.as_ref().is_none_or(|name| *name == link.name)
-            && (path.link.is_none() || path.address == source)
+            && links.iter().all(|link| path.allows(&link.name))
+            && (path.is_unbound() || path.address == source)
         {
             current.paths.push(path.clone());
             continue;
         }
 
-        let route = host.describe_route(record, link, source)?;
+        let route = host.describe_route(record, &links, source)?;
         let path = choose_path(peer, recorded, &route);
-        if path.as_ref().is_none_or(|path| !path.allows(&route.link)) {
+        let is_detour = |link: &String| path.as_ref().is_none_or(|path| !path.allows(link));
+        if let Some(route_link) = route.links.into_iter().find(is_detour) {
             current.detours.push(Detour {
                 peer,
-                route_link: route.link,
-                recorded_link: path.as_ref().and_then(|path| path.link.clone()),
+                route_link,
+                recorded_links: path.iter().flat_map(|path| path.links.clone()).collect(),
             });
         }
         current.paths.extend(path);
@@ -76,8 +77,10 @@ pub fn find_current_paths(
 /// The facts about the host's route to a peer that decide whether the tunnel may take it.
 #[derive(Debug, Clone, Default)]
 struct PeerRoute {
-    link: String,
-    /// The source address of the tunnel's packets, if `link` has that address.
+    links: BTreeSet<String>,
+    /// Whether some next hops may be a VPN's, and others are not.
+    mixes_vpn_and_uplink: bool,
+    /// The source address of the tunnel's packets, if one of `links` has that address.
     address: Option<IpAddr>,
     /// Whether the host is still where the tunnel was created. If not, the route may be the default
     /// route that has taken the place of a VPN's.
@@ -87,22 +90,33 @@ struct PeerRoute {
 }
 
 fn choose_path(peer: IpAddr, recorded: Option<&PeerPath>, route: &PeerRoute) -> Option<PeerPath> {
-    let routed_path = PeerPath {
+    let mut routed_path = PeerPath {
         peer,
-        link: (!route.is_unbound).then(|| route.link.clone()),
+        links: route.links.clone(),
         address: route.address,
     };
+    if route.is_unbound {
+        routed_path.links.clear();
+    }
     let Some(recorded) = recorded else {
         return route.is_at_home.then_some(routed_path);
     };
 
-    // An address moves when its interface is renamed, or joins or leaves a bridge.
-    let has_address_moved = recorded.address.is_some() && recorded.address == route.address;
-    if recorded.allows(&route.link) || has_address_moved {
-        Some(routed_path)
+    let may_follow = if route.links.iter().any(|link| recorded.allows(link)) {
+        // A next hop that is down for now may be the only one later.
+        if !route.is_unbound {
+            routed_path.links.extend(recorded.links.iter().cloned());
+        }
+        !route.mixes_vpn_and_uplink
     } else {
-        Some(recorded.clone())
-    }
+        // An address moves when its interface is renamed, or joins or leaves a bridge.
+        recorded.address.is_some() && recorded.address == route.address
+    };
+    Some(if may_follow {
+        routed_path
+    } else {
+        recorded.clone()
+    })
 }
 
 /// The host's links and addresses, each read at most once.
@@ -122,12 +136,12 @@ impl HostView<'_> {
         Ok(link)
     }
 
-    /// Returns the interface and the source address of the tunnel's packets to `peer`.
+    /// Returns the interfaces and the source address of the tunnel's packets to `peer`.
     fn find_route(
         &mut self,
         record: &TunnelRecord,
         peer: IpAddr,
-    ) -> Result<Option<(Link, Option<IpAddr>)>> {
+    ) -> Result<Option<(Vec<Link>, Option<IpAddr>)>> {
         let source = record.fixed_source_ip();
         let route = if let Some(dev) = &record.dev {
             let dev = link::find(self.netlink, dev.as_str()).or_fail_with(format_lookup_error)?;
@@ -144,15 +158,25 @@ impl HostView<'_> {
             return Ok(None);
         };
 
-        let link = self.find_link(route.link)?;
-        let link = link.filter(|link| !record.has_link(&link.name));
-        Ok(link.map(|link| (link, source.or(route.source))))
+        let mut indexes = BTreeSet::from([route.link]);
+        if record.dev.is_none() {
+            let next_hops = route_get::list_multipath_links(self.netlink, source, peer)
+                .or_else(|_| route_get::list_multipath_links(self.netlink, None, peer));
+            indexes.extend(next_hops.unwrap_or_default());
+        }
+
+        let mut links = Vec::new();
+        for index in indexes {
+            let link = self.find_link(index)?;
+            links.extend(link.filter(|link| !record.has_link(&link.name)));
+        }
+        Ok((!links.is_empty()).then_some((links, source.or(route.source))))
     }
 
     fn describe_route(
         &mut self,
         record: &TunnelRecord,
-        link: Link,
+        links: &[Link],
         source: Option<IpAddr>,
     ) -> Result<PeerRoute> {
         let addresses = match &mut self.addresses {
@@ -163,7 +187,7 @@ impl HostView<'_> {
         let on_link = || {
             addresses
                 .iter()
-                .filter(|address| address.link == link.index)
+                .filter(|address| links.iter().any(|link| link.index == address.link))
         };
         let address = source.filter(|ip| on_link().any(|address| address.ip.ip() == *ip));
         let is_in_subnet = local.is_none_or(|ip| on_link().any(|address| address.ip.contains(ip)));
@@ -175,18 +199,40 @@ impl HostView<'_> {
             Some(index) => self.find_link(index)?,
             None => None,
         };
-        let is_routed_address = record.chosen_local.is_none()
+        // Only an explicit `--local` frees a tunnel from what may be a VPN.
+        let may_use_vpn = !links.iter().all(is_plain_uplink);
+        let is_routed_address = (record.chosen_local.is_none() || !may_use_vpn)
             && record.dev.is_none()
             && address.is_none()
             && local_link.as_ref().is_some_and(is_loopback_or_dummy);
+        let has_master = links.iter().any(|link| link.master.is_some());
         Ok(PeerRoute {
+            links: links.iter().map(|link| link.name.clone()).collect(),
+            mixes_vpn_and_uplink: may_use_vpn && links.iter().any(is_plain_uplink),
             address,
             is_at_home: is_in_subnet || local_link.is_some(),
             // The firewall sees the packets of a VRF's port leave through the VRF.
-            is_unbound: is_routed_address || (record.dev.is_some() && link.master.is_some()),
-            link: link.name,
+            is_unbound: is_routed_address || (record.dev.is_some() && has_master),
         })
     }
+}
+
+/// Returns whether the link is a NIC, or of a kind that encrypts nothing.
+fn is_plain_uplink(link: &Link) -> bool {
+    matches!(
+        link.kind.as_deref(),
+        None | Some(
+            "bond"
+                | "team"
+                | "vlan"
+                | "bridge"
+                | "openvswitch"
+                | "dsa"
+                | "macvlan"
+                | "ipvlan"
+                | "veth"
+        )
+    )
 }
 
 fn is_loopback_or_dummy(link: &Link) -> bool {
@@ -205,20 +251,20 @@ mod tests {
         IpAddr::from([100, 70, 0, last])
     }
 
-    fn path(link: &str, address: Option<u8>) -> PeerPath {
+    fn path(links: &str, address: Option<u8>) -> PeerPath {
         PeerPath {
             peer: ip(2),
-            link: Some(link.into()),
+            links: links.split(' ').map(Into::into).collect(),
             address: address.map(ip),
         }
     }
 
-    fn route(link: &str, address: Option<u8>, is_at_home: bool) -> PeerRoute {
+    fn route(links: &str, address: Option<u8>, is_at_home: bool) -> PeerRoute {
         PeerRoute {
-            link: link.into(),
+            links: links.split(' ').map(Into::into).collect(),
             address: address.map(ip),
             is_at_home,
-            is_unbound: false,
+            ..PeerRoute::default()
         }
     }
 
@@ -242,6 +288,23 @@ mod tests {
                 };
                 assert_eq!(choose("eth0"), Some(path(link, old)));
             }
+        }
+    }
+
+    #[test]
+    fn a_path_gains_only_the_next_hops_beside_its_own() {
+        for (recorded, links, mixes_vpn_and_uplink, expected) in [
+            ("eth0", "eth0 eth1", false, "eth0 eth1"),
+            ("eth0 eth1", "eth1", false, "eth0 eth1"),
+            ("vpn0", "eth0 eth1", false, "vpn0"),
+            ("vpn0", "eth0 vpn0", true, "vpn0"),
+        ] {
+            let route = PeerRoute {
+                mixes_vpn_and_uplink,
+                ..route(links, None, true)
+            };
+            let chosen = choose_path(ip(2), Some(&path(recorded, Some(1))), &route);
+            assert_eq!(chosen.unwrap().links, path(expected, None).links);
         }
     }
 

@@ -2,12 +2,12 @@
 //!
 //! A VXLAN link takes packets from any sender, so `input` drops those of strangers. The other kinds,
 //! and Open vSwitch, compare the sender themselves. `output` drops the packets that would leave through
-//! another interface than the recorded one. It matches names, so it outlasts a VPN's restart.
+//! another interface than a recorded one. It matches names, so it outlasts a VPN's restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use netpipe_registry::tunnel::TunnelRecord;
+use netpipe_registry::tunnel::{PeerPath, TunnelRecord};
 use netpipe_spec::TunnelKind;
 use netpipe_sys::firewall::L4Protocol::{Tcp, Udp};
 use netpipe_sys::firewall::NftExpr::{self, Accept, Bits, Drop, IsFamily, Port, Protocol};
@@ -20,6 +20,8 @@ use netpipe_sys::firewall::{
 const PEERS_SET: &str = "peers";
 /// The set of each tunnel's peers, each with its interface.
 const PATHS_SET: &str = "paths";
+/// The set of the peers that a tunnel may reach through any interface.
+const UNBOUND_SET: &str = "unbound";
 
 /// The priority that nft calls `filter`.
 const CHAIN_PRIORITY: i32 = 0;
@@ -63,7 +65,8 @@ impl PacketSelector {
                 Protocol(IPPROTO_GRE),
                 Bits(GRE_KEY_OFFSET, vec![0xff; id.len()], id.into()),
             ],
-            (None, None) => vec![Protocol(IPPROTO_GRE), Bits(0, vec![GRE_KEY_FLAG], vec![0])],
+            // In the other order, nft 1.0.6 aborts when it lists the rule.
+            (None, None) => vec![Bits(0, vec![GRE_KEY_FLAG], vec![0]), Protocol(IPPROTO_GRE)],
         };
         terms.push(IsFamily(self.family));
         terms.extend(further_terms);
@@ -80,8 +83,11 @@ impl PacketSelector {
 struct AllowedPeers<'a> {
     /// Whether one kernel VXLAN link has all packets of the selector, whatever their peer.
     is_vxlan_link: bool,
-    /// Whether a tunnel may use any interface.
-    is_unbound: bool,
+    /// Whether a tunnel may not use every interface for one of its peers.
+    has_bound_peer: bool,
+    unbound_peers: BTreeSet<IpAddr>,
+    /// The source addresses of the tunnels to `unbound_peers`. `None` stands for any address.
+    unbound_sources: BTreeSet<Option<IpAddr>>,
     peers: BTreeSet<IpAddr>,
     paths: BTreeSet<(IpAddr, &'a str)>,
 }
@@ -132,7 +138,24 @@ pub fn build_tunnel_table(
             let is_stranger = NftExpr::NotIn(peers_set.clone(), peer_key(Source));
             input.push(selector.build_rule("only from peers", vec![is_stranger, Drop]));
         }
-        if !allowed.is_unbound {
+        if allowed.has_bound_peer || allowed.unbound_peers.is_empty() {
+            let unbound_set = selector.format_set_name(UNBOUND_SET);
+            for peer in &allowed.unbound_peers {
+                let key = [NftValue::Number(number), NftValue::Address(*peer)];
+                table
+                    .elements
+                    .insert(SetElement::new(&unbound_set, &key, &[]));
+            }
+            for source in &allowed.unbound_sources {
+                sets.insert(declare_set(&unbound_set, &peer_key(Destination)));
+                let mut terms = Vec::from_iter(source.map(|ip| NftExpr::Within(Source, ip.into())));
+                terms.extend([
+                    NftExpr::In(unbound_set.clone(), peer_key(Destination)),
+                    Accept,
+                ]);
+                output.push(selector.build_rule("by any interface", terms));
+            }
+
             let mut terms = vec![NftExpr::NotIn(paths_set, path_key)];
             // Another program's tunnel may have the same key to another host.
             if !allowed.is_vxlan_link {
@@ -162,10 +185,17 @@ fn collect_allowed_peers(records: &[TunnelRecord]) -> BTreeMap<PacketSelector, A
             .or_default();
         allowed.is_vxlan_link |= record.encap.kind == TunnelKind::Vxlan && !record.ovs;
         allowed.peers.extend(record.remotes());
-        for path in record.remotes().filter_map(|peer| record.path_to(peer)) {
-            match &path.link {
-                Some(link) => drop(allowed.paths.insert((path.peer, link))),
-                None => allowed.is_unbound = true,
+        for peer in record.remotes() {
+            let path = record.path_to(peer);
+            if path.is_some_and(PeerPath::is_unbound) {
+                allowed.unbound_peers.insert(peer);
+                allowed.unbound_sources.insert(record.fixed_source_ip());
+            } else {
+                allowed.has_bound_peer = true;
+                let links = path.into_iter().flat_map(|path| &path.links);
+                allowed
+                    .paths
+                    .extend(links.map(|link| (peer, link.as_str())));
             }
         }
     }
@@ -194,12 +224,15 @@ fn build_short_fragment_rules(
     let mut rules = Vec::new();
     for port in ports {
         let to_port = Port(Udp, Destination, port);
-        // A load beyond the packet's end is no match.
-        let has_vni = Bits(VNI_OFFSET, vec![0; VNI_BYTES], vec![0; VNI_BYTES]);
-        rules.push(NftRule {
-            description: "a whole header",
-            terms: vec![to_port.clone(), has_vni, Accept],
-        });
+        // A load beyond the packet's end is no match. One rule with an empty mask would do, but nft
+        // 1.1 cannot load its own listing of that.
+        for last_bit in [0, 1] {
+            let has_vni = Bits(VNI_OFFSET + 2, vec![1], vec![last_bit]);
+            rules.push(NftRule {
+                description: "a whole header",
+                terms: vec![to_port.clone(), has_vni, Accept],
+            });
+        }
         rules.push(NftRule {
             description: "no fragment hides its VNI",
             terms: vec![to_port, IsFamily(IpFamily::V6), Drop],

@@ -13,6 +13,7 @@
 //! `netpipe:STORE/HOST/tunnel:NAME`, whereas a container's interface (an *attachment*) has
 //! `netpipe:STORE/HOST/TARGET/IFNAME`.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
@@ -124,21 +125,25 @@ pub struct TunnelRecord {
     pub sharing: SharedObjectOwnership,
 }
 
-/// The only interface through which a tunnel's packets may leave for one peer.
+/// The only interfaces through which a tunnel's packets may leave for one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerPath {
     pub peer: IpAddr,
-    /// `None` allows every interface.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub link: Option<String>,
-    /// The address of `link` from which the tunnel sends, by which a renamed interface is recognised.
+    /// One for each next hop of the route. An empty set allows every interface.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty", default)]
+    pub links: BTreeSet<String>,
+    /// The address of one of `links` from which the tunnel sends, by which a renamed interface is recognised.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub address: Option<IpAddr>,
 }
 
 impl PeerPath {
+    pub fn is_unbound(&self) -> bool {
+        self.links.is_empty()
+    }
+
     pub fn allows(&self, link: &str) -> bool {
-        self.link.as_deref().is_none_or(|name| name == link)
+        self.is_unbound() || self.links.contains(link)
     }
 }
 

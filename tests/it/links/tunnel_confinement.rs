@@ -30,6 +30,13 @@ fn forget_paths_as_0_6_0(host: &Host) {
     host.sh("nft flush ruleset");
 }
 
+/// Has nft save and load the rules, after which netpipe must see no difference.
+#[track_caller]
+fn reload_rules(host: &Host) {
+    host.sh("rules=$(nft list ruleset) && nft flush ruleset && echo \"$rules\" | nft -f -");
+    host.netpipe("check").status(0);
+}
+
 fn assert_only_peers_are_heard(kind: &str, over_ipv6: bool) {
     let wan = Wan::new(3, 1500);
     let [first, second, third] = [0, 1, 2].map(|nth| wan.hosts[nth].underlay_ip(over_ipv6));
@@ -96,8 +103,7 @@ fn the_peer_of_one_tunnel_is_a_stranger_to_another() {
     let is_open = || is_heard((&far, "10.0.0.2"), (&near, "10.0.0.1"));
     assert!(!is_open());
 
-    one.sh("rules=$(nft list ruleset) && nft flush ruleset && echo \"$rules\" | nft -f -");
-    one.netpipe("check").status(0);
+    reload_rules(one);
     assert!(!is_open());
 
     forget_paths_as_0_6_0(one);
@@ -177,6 +183,7 @@ fn assert_tunnel_stays_in_its_vpn(kind: &str, over_ipv6: bool) {
     scene.add_tunnel(1, kind, 1).status(0);
     let (web, _far) = (attach(host, 1), attach(scene.host(1), 2));
     assert!(web.eventually_reaches("10.0.0.2"));
+    reload_rules(host);
 
     // The VPN loses its routes, and then its interface.
     host.sh("ip route flush dev vpn0; ip -6 route flush dev vpn0");
@@ -303,4 +310,108 @@ fn routing_rules_and_a_loopback_address_choose_the_interface() {
     one.sh("ping -n -q -c 1 -w 10 10.7.0.2");
     one.sh("ip route add 192.0.2.2 via 100.70.0.2 && ping -n -q -c 1 -w 10 10.8.0.2");
     one.netpipe("check").status(0);
+}
+
+/// Gives the first host a second uplink, `up1`.
+fn add_second_uplink(wan: &Wan) {
+    let host = &wan.hosts[0].host;
+    wan.router_sh(&format!(
+        "ip link add also1 type veth peer name up1 netns {} && ip link set also1 up && \
+         ip address add 192.0.9.1/24 dev also1 && ip address add fd00:9::1/64 dev also1 nodad",
+        host.namespaces().netns_path()
+    ));
+    host.sh("ip address add 192.0.9.2/24 dev up1 && ip address add fd00:9::2/64 dev up1 nodad && ip link set up1 up");
+}
+
+/// Joins two hosts with a tunnel, and returns their containers.
+fn join_hosts(wan: &Wan, first: &str, second: &str) -> [Container; 2] {
+    [(0, second), (1, first)].map(|(nth, remote)| {
+        let host = &wan.hosts[nth].host;
+        host.netpipe(format!(
+            "tunnel add vxlan wan --vni 7 --remote {remote} --bridge br0"
+        ))
+        .status(0);
+        attach(host, nth + 1)
+    })
+}
+
+#[test]
+fn a_tunnel_uses_every_next_hop() {
+    if !needs("vxlan") || !needs("nftables") {
+        return;
+    }
+    for (over_ipv6, gateways) in [
+        (false, ["192.0.1.1", "192.0.9.1"]),
+        (true, ["fd00:1::1", "fd00:9::1"]),
+    ] {
+        let wan = Wan::new(2, 1500);
+        let host = &wan.hosts[0].host;
+        let [first, second] = [0, 1].map(|nth| wan.hosts[nth].underlay_ip(over_ipv6));
+        let [web, _far] = join_hosts(&wan, &first, &second);
+        add_second_uplink(&wan);
+        let [one, two] = gateways;
+        host.sh(&format!(
+            "ip route add {second} nexthop via {one} nexthop via {two}"
+        ));
+        forget_paths_as_0_6_0(host);
+        host.netpipe("check --repair").status(0);
+
+        // The kernel's hash cannot be steered, so each next hop takes all flows in turn.
+        for gateway in gateways {
+            host.sh(&format!(
+                "ip route del {second} && ip route add {second} via {gateway}"
+            ));
+            assert!(web.eventually_reaches("10.0.0.2"), "{gateway}");
+            host.netpipe("check").status(0);
+        }
+    }
+}
+
+#[test]
+fn a_route_from_a_loopback_address_may_change_its_uplink() {
+    if !needs("vxlan") || !needs("nftables") {
+        return;
+    }
+    let wan = Wan::new(2, 1500);
+    let host = &wan.hosts[0].host;
+    add_second_uplink(&wan);
+    wan.router_sh("ip route add 10.9.9.1 via 192.0.1.2");
+    host.sh(
+        "ip address add 10.9.9.1/32 dev lo && ip route add 192.0.2.2 via 192.0.1.1 src 10.9.9.1",
+    );
+    let [web, _far] = join_hosts(&wan, "10.9.9.1", "192.0.2.2");
+
+    host.sh("ip route replace 192.0.2.2 via 192.0.9.1 src 10.9.9.1");
+
+    assert!(web.eventually_reaches("10.0.0.2"));
+    host.netpipe("check").status(0);
+}
+
+#[test]
+fn an_unbound_peer_does_not_free_the_peer_behind_a_vpn() {
+    if !needs("vxlan") || !needs("nftables") {
+        return;
+    }
+    let scene = VpnScene::new(false);
+    let host = scene.host(0);
+    // `vpn0` counts as an uplink here, and `vpn1` is of a kind that may be a VPN.
+    host.sh("set -e; ip address add 10.9.9.1/32 dev lo
+        ip link add vpn1 up type vxlan id 99 dstport 9999
+        ip route add 192.0.2.2 dev vpn1 src 10.9.9.1
+        ip route add 100.70.0.2 dev vpn0 src 10.9.9.1");
+    scene.host(1).sh("ip route add 10.9.9.1 via 100.70.0.1");
+    host.netpipe("tunnel add vxlan wan --vni 7 --remote 100.70.0.2,192.0.2.2 --bridge br0")
+        .status(0);
+    scene
+        .host(1)
+        .netpipe("tunnel add vxlan wan --vni 7 --remote 10.9.9.1 --bridge br0")
+        .status(0);
+    let (web, _far) = (attach(host, 1), attach(scene.host(1), 2));
+    reload_rules(host);
+
+    host.sh("ip link del vpn1");
+    host.netpipe("check --repair").status(1);
+
+    assert!(web.eventually_reaches("10.0.0.2"));
+    scene.assert_nothing_leaks(&web);
 }

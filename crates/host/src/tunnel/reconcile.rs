@@ -125,7 +125,7 @@ fn describe_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
     let is_recorded = |path: &&PeerPath| {
         record
             .path_to(path.peer)
-            .is_some_and(|old| old.link == path.link)
+            .is_some_and(|old| old.links == path.links)
     };
     if let Some(path) = current.paths.iter().find(|path| !is_recorded(path)) {
         problems.push(format!(
@@ -205,11 +205,12 @@ fn format_detour(detour: &Detour) -> String {
     let Detour {
         peer,
         route_link,
-        recorded_link,
+        recorded_links,
     } = detour;
-    let expected = match recorded_link {
-        Some(link) => format!("`{link}`"),
-        None => "the network of the tunnel's address".into(),
+    let expected = if recorded_links.is_empty() {
+        "the network of the tunnel's address".into()
+    } else {
+        format!("`{}`", recorded_links.join("` or `"))
     };
     format!("it sends nothing to {peer}, whose route leaves through `{route_link}`, not {expected}")
 }

@@ -7,7 +7,9 @@
 use std::net::IpAddr;
 
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteType};
+use netlink_packet_route::route::{
+    RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteType,
+};
 use nix::errno::Errno;
 
 use crate::netlink::{KernelResult, NetlinkSocket};
@@ -44,6 +46,34 @@ pub fn lookup_route_from_ip(
     source: Option<IpAddr>,
     destination: IpAddr,
 ) -> KernelResult<RouteLookupResult> {
+    send_lookup(netlink, build_lookup_from(source, destination), None)
+}
+
+/// Lists the interfaces of all next hops of a multipath route, of which a lookup returns only one.
+/// The list is empty for any other route.
+pub fn list_multipath_links(
+    netlink: &mut NetlinkSocket,
+    source: Option<IpAddr>,
+    destination: IpAddr,
+) -> KernelResult<Vec<u32>> {
+    let mut message = build_lookup_from(source, destination);
+    message.header.flags = RouteFlags::FibMatch;
+
+    let mut links = Vec::new();
+    for reply in netlink.get_object(&RouteNetlinkMessage::GetRoute(message))? {
+        let RouteNetlinkMessage::NewRoute(route) = reply else {
+            continue;
+        };
+        for attribute in route.attributes {
+            if let RouteAttribute::MultiPath(hops) = attribute {
+                links.extend(hops.iter().map(|hop| hop.interface_index));
+            }
+        }
+    }
+    Ok(links)
+}
+
+fn build_lookup_from(source: Option<IpAddr>, destination: IpAddr) -> RouteMessage {
     let mut message = build_lookup(destination);
     if let Some(source) = source {
         message.header.source_prefix_length = message.header.destination_prefix_length;
@@ -51,7 +81,7 @@ pub fn lookup_route_from_ip(
             .attributes
             .push(RouteAttribute::Source(source.into()));
     }
-    send_lookup(netlink, message, None)
+    message
 }
 
 fn build_lookup(destination: IpAddr) -> RouteMessage {
