@@ -9,6 +9,7 @@
 //! a container that no longer exists.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use serde_json::Value;
 
@@ -62,6 +63,11 @@ pub trait ReconciledObject {
     /// repairable.
     fn watch_keys(&self, _ctx: &Context) -> Vec<WatchKey> {
         Vec::new()
+    }
+
+    /// Returns how soon to compare again, if the object waits for something that sends no event.
+    fn recheck_delay(&self, _ctx: &Context) -> Option<Duration> {
+        None
     }
 
     /// Returns the object's own name, or `None` if it is only known by the name of one of its links

@@ -14,6 +14,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -30,6 +31,9 @@ use netpipe_plan::router::names;
 use netpipe_spec::{HOST_KEYWORD, NETNS_DIR, TenantExitSelector, TenantName};
 use netpipe_sys::netns::Netns;
 use netpipe_tenants::{ConvergeComponentId, ConvergeScope, access, host_member, lookup, nat};
+
+/// The delay before the next attempt to resolve the store's name.
+const UNRESOLVED_STORE_DELAY: Duration = Duration::from_secs(3);
 
 /// Lists the objects to check for the host's NAT, and for the host's own attachments to tenants'
 /// networks. Each is listed only if it is needed or has leftovers on the host. If NAT is needed,
@@ -121,6 +125,11 @@ impl ReconciledObject for ConvergeComponentId {
             Self::Member => vec![WatchKey::Firewall, WatchKey::Routing],
             Self::Router(tenant) => router_watch_keys(ctx, tenant, cookie),
         }
+    }
+
+    fn recheck_delay(&self, ctx: &Context) -> Option<Duration> {
+        let is_waiting = matches!(self, Self::Nat) && nat::store_names::has_unresolved_name(ctx);
+        is_waiting.then_some(UNRESOLVED_STORE_DELAY)
     }
 
     fn name(&self) -> Option<String> {

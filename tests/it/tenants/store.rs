@@ -4,8 +4,9 @@ use std::{fs, thread};
 
 use super::site::{PROBE_TIMEOUT, TenantFixture};
 use super::sockets::{EchoClient, Protocol, REPLY_TIMEOUT};
+use crate::converge::agent::Agent;
 use crate::support::server::{Etcd35, TestKvServer};
-use crate::support::{Namespaces, needs};
+use crate::support::{Namespaces, needs, poll};
 
 /// A tenant's container `a1`, and `n1` on a bridge with NAT.
 fn site() -> TenantFixture {
@@ -93,6 +94,45 @@ fn a_store_on_another_machine_is_closed_by_address_and_by_name() {
     fs::write(&hosts, "203.0.113.1 db.test\n").unwrap();
     host.netpipe("check --repair").status(0);
     assert_connections(&site, &second, &first[..1]);
+}
+
+#[test]
+fn a_name_that_does_not_resolve_keeps_its_last_address() {
+    if !needs("nftables") {
+        return;
+    }
+    let site = site();
+    let host = &site.host;
+    let _etcd = start_etcd(host.get_container("far").namespaces(), "203.0.113.1");
+    let hosts = host.directory().join("hosts");
+    let nsswitch = host.directory().join("nsswitch.conf");
+    fs::write(&hosts, "192.168.7.9 db.test\n").unwrap();
+    fs::write(&nsswitch, "hosts: files\n").unwrap();
+    host.sh(&format!(
+        "mount --bind {} /etc/hosts && mount --bind {} /etc/nsswitch.conf",
+        hosts.display(),
+        nsswitch.display()
+    ));
+    // The first endpoint keeps the store usable. Port 80 is that of the web servers.
+    use_store(
+        &site,
+        "http://203.0.113.1,http://db.test:80,http://other.test:4001",
+    );
+
+    fs::write(&hosts, "").unwrap();
+    host.sh("nft flush ruleset");
+    host.netpipe("check --repair").status(0);
+    assert_connections(&site, &["203.0.113.1:80"], &["192.168.7.9:80"]);
+
+    let _agent = Agent::start_settled(host);
+    for address in ["192.168.8.9", "203.0.113.1"] {
+        // The other name keeps the agent trying, after the events of its start have ended.
+        fs::write(&hosts, format!("{address} db.test\n")).unwrap();
+        poll::until("the agent closes the new address", || {
+            host.sh("nft list ruleset")
+                .contains(&format!("{address} . tcp . 80"))
+        });
+    }
 }
 
 #[test]

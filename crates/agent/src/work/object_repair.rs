@@ -129,7 +129,8 @@ fn compare_to_depth_and_repair_one(
         diff_and_choose_action(&read_ctx, &*object, depth),
     )?
     else {
-        return Ok(WorkOutcome::Done);
+        let delay = object.recheck_delay(&read_ctx);
+        return Ok(delay.map_or(WorkOutcome::Done, WorkOutcome::Again));
     };
 
     // The container's state is unknown. If a hung engine is the cause, the engine is reported

@@ -7,5 +7,6 @@ pub mod forwarding;
 pub mod rules;
 pub mod store_endpoints;
 pub(crate) mod store_guard;
+pub mod store_names;
 pub mod tunnel_guard;
 pub mod uplink_addressing;

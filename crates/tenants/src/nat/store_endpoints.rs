@@ -3,10 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::mpsc;
-use std::thread;
-use std::time::{Duration, Instant};
 
+use super::store_names::resolve_urls;
 use netpipe_base::Result;
 use netpipe_context::records::shared_config::SharedStoreConfig;
 use netpipe_context::settings_file::{SettingsFile, resolve_setup_root};
@@ -15,9 +13,6 @@ use netpipe_store::{DEFAULT_CLIENT_PORT, MemberEndpointUrl, local_member};
 
 /// etcd's default port for members, which serves its clients' API too.
 const DEFAULT_PEER_PORT: u16 = 2380;
-
-/// The wait for all names. Callers hold locks, so this is shorter than the resolver's own timeout.
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct StoreEndpoints {
@@ -33,9 +28,16 @@ pub(super) struct StoreEndpoints {
 impl StoreEndpoints {
     /// `earlier` are the addresses that an earlier call has found.
     pub fn find(ctx: &Context, earlier: &[SocketAddr]) -> Result<Self> {
-        if let Some(membership) = &ctx.membership
-            && membership.etcd.is_none()
-        {
+        let membership = ctx.membership.as_ref();
+        let with_own_store = membership.filter(|membership| membership.etcd.is_none());
+        let urls = match with_own_store {
+            Some(_) => Vec::new(),
+            None => list_urls(ctx),
+        };
+        // Without URLs, this forgets the names of a former store.
+        let resolved = resolve_urls(ctx, &urls);
+
+        if let Some(membership) = with_own_store {
             let fabric = &membership.fabric;
             let ports = BTreeSet::from([fabric.client_port(), fabric.peer_port()]);
             return Ok(Self {
@@ -45,18 +47,12 @@ impl StoreEndpoints {
             });
         }
 
-        let urls = list_urls(ctx);
         if urls.is_empty() {
             return Ok(Self::default());
         }
         let host_addresses = links::list_addresses(&mut ctx.open_host_netlink()?)?;
         let host_ips = Vec::from_iter(host_addresses.iter().map(|address| address.ip.ip()));
-        Ok(Self::combine(
-            &urls,
-            resolve_urls(&urls),
-            earlier,
-            &host_ips,
-        ))
+        Ok(Self::combine(&urls, resolved, earlier, &host_ips))
     }
 
     /// Combines the addresses to which `urls` have `resolved` with the `earlier` ones. A name's
@@ -124,29 +120,6 @@ fn list_urls(ctx: &Context) -> Vec<MemberEndpointUrl> {
         }
     }
     urls
-}
-
-/// Returns the addresses of those `urls` that resolve in time.
-fn resolve_urls(urls: &[MemberEndpointUrl]) -> Vec<SocketAddr> {
-    let mut addresses = Vec::new();
-    let (sender, answers) = mpsc::channel();
-    for url in urls {
-        if url.needs_dns() {
-            let (url, sender) = (url.clone(), sender.clone());
-            // A thread that cannot start counts as a name that does not resolve.
-            let _ = thread::Builder::new().spawn(move || sender.send(url.resolve_addresses()));
-        } else {
-            addresses.extend(url.resolve_addresses());
-        }
-    }
-    drop(sender);
-
-    let deadline = Instant::now() + RESOLVE_TIMEOUT;
-    while let Ok(answer) = answers.recv_timeout(deadline.saturating_duration_since(Instant::now()))
-    {
-        addresses.extend(answer);
-    }
-    addresses
 }
 
 #[cfg(test)]
