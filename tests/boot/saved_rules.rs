@@ -20,4 +20,5 @@ fn every_table_can_be_saved_and_loaded() {
             "no {table} in:\n{loaded}"
         );
     }
+    assert!(loaded.contains("netpipe-tunnels-"), "{loaded}");
 }

@@ -16,6 +16,9 @@ set -euo pipefail
   netpipe attach netns:mail net:mail
   netpipe attach netns:web net:lan --port-security --host-ifname end0 -p 8080:80
   netpipe attach host net:shop --in '80 from api'
+  netpipe tunnel add vxlan vx4 --vni 4 --remote 192.0.2.1
+  ip address add 2001:db8::10/64 dev eth0 nodad
+  netpipe tunnel add vxlan vx6 --vni 6 --remote 2001:db8::1
   docker run -d --name client --network shop busybox sleep inf
   docker run -d --name admin --network mail --cap-add NET_ADMIN busybox sleep inf
 } >&2
