@@ -111,6 +111,27 @@ fn defaults_hold_on_foreign_links_and_options_also_in_other_tenants() {
 }
 
 #[test]
+fn lists_hold_while_their_link_is_missing() {
+    if !needs("nftables") {
+        return;
+    }
+    let mut scene = AccessFixture::new();
+    scene.add_network("shop", &[]);
+    scene.add_network("blog", &["--tenant", "other"]);
+    scene.attach("db", "shop", &["--in", "none", "--out", "none"]);
+    add_foreign_link(&mut scene);
+    let attach = "attach netns:db net:blog 10.2.0.50/24 fd00:2::50/64";
+    scene.host.netpipe(attach).status(0);
+
+    scene.container("db").sh("ip link delete eth1");
+    scene.host.netpipe("detach netns:db eth2").status(0);
+    scene.assert_reachability("stranger side:80 no \n side stranger:80 no");
+
+    scene.host.netpipe("detach netns:db").status(0);
+    scene.assert_reachability("stranger side:80 yes");
+}
+
+#[test]
 fn an_ambiguous_list_is_refused_with_both_spellings() {
     if !needs("nftables") {
         return;

@@ -236,7 +236,14 @@ fn lists_hold_on_dockers_bridge(site: &DriverFixture) {
     until("the lists", || netpipe(site, "check").into_result());
 
     docker(site, "network disconnect shop both").status(0);
-    comes_to(site, "stranger", "yes 10.8.0.5 80");
+    script(site, "exec stranger", "no 10.8.0.5 80").status(0);
+    script(site, "exec both", "no 10.8.0.9 80").status(0);
+    comes_to(site, "stranger", "yes 10.8.0.5 81");
+
+    docker(site, "network connect shop both").status(0);
+    comes_to(site, "both", "yes 192.0.2.2 443");
+    script(site, "exec stranger", "no 10.8.0.5 80").status(0);
+    until("the lists", || netpipe(site, "check").into_result());
 }
 
 #[test]

@@ -37,7 +37,7 @@ use netpipe_plan::Step;
 use netpipe_plan::router::names;
 use netpipe_registry::ReservationOutcome;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
-use netpipe_spec::NetworkSpec;
+use netpipe_spec::{AccessLists, NetworkSpec};
 use netpipe_sys::lock::FileLock;
 use netpipe_sys::netns::Netns;
 use netpipe_tenants::access::container_guard;
@@ -490,7 +490,12 @@ impl<'a> OpenTransaction<'a> {
 
             let guard_rollback = match reservation.previous {
                 Some(previous) => container_guard::sync_guard(ctx, &[(previous, None)], self.netns),
-                None => container_guard::release_guard(ctx, reservation.pending, self.netns),
+                None => container_guard::release_guard(
+                    ctx,
+                    reservation.pending,
+                    &AccessLists::default(),
+                    self.netns,
+                ),
             };
             if let Err(error) = guard_rollback {
                 ctx.warn(error.to_string());

@@ -1,14 +1,16 @@
 //! Keeps the table inside a container, which applies its access lists to its other interfaces, in
 //! sync with the records of the container's links.
 
-use super::desired::{GUARD_TABLE, GuardedLink, build_guard_table};
+use super::desired::{
+    GUARD_TABLE, GuardedLink, LABELS_MARK_CHAIN, build_guard_table, build_label_guard_table,
+};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_context::{Context, links};
 use netpipe_exec::access_lists::replace_or_delete_container_table;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{NetworkName, NetworkSpec};
+use netpipe_spec::{AccessLists, NetworkName, NetworkSpec};
 use netpipe_sys::firewall::{NftFamily, NftReadScope, NftTable, NftTableSnapshot};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
@@ -50,7 +52,13 @@ impl GuardTableState {
             present,
         };
         let links = container.describe(ctx, &known, None)?;
+        let links = links.filter(|links| !self.is_kept_for_labels(links));
         Ok(links.is_some_and(|links| !self.is_equal_to(build_guard_table(&links).as_ref())))
+    }
+
+    fn is_kept_for_labels(&self, links: &[GuardedLink]) -> bool {
+        let is_marked = |table: &NftTableSnapshot| table.chains.contains_key(LABELS_MARK_CHAIN);
+        self.0.as_ref().is_some_and(is_marked) && !has_routed_link(links)
     }
 
     fn is_equal_to(&self, desired: Option<&NftTable>) -> bool {
@@ -86,6 +94,11 @@ impl GuardTableState {
     }
 }
 
+/// A routed link gets the lists of its container's labels when it is attached.
+fn has_routed_link(links: &[GuardedLink]) -> bool {
+    links.iter().any(|link| link.is_routed)
+}
+
 struct KnownAttachment<'a> {
     record: &'a AttachmentRecord,
     link: GuardedLink,
@@ -103,15 +116,21 @@ pub fn sync_guard(
     if !attachments.iter().any(|(record, _)| affects_guard(record)) {
         return Ok(());
     }
-    update_guard(ctx, attachments, None, netns)
+    update_guard(ctx, attachments, None, &AccessLists::default(), netns)
 }
 
-/// Updates the table in `netns` after the removal of an attachment's link.
-pub fn release_guard(ctx: &Context, removed: &AttachmentRecord, netns: &Netns) -> Result<()> {
+/// Updates the table in `netns` after the removal of an attachment's link. `labels` are the lists of
+/// the container's labels, which outlast its links.
+pub fn release_guard(
+    ctx: &Context,
+    removed: &AttachmentRecord,
+    labels: &AccessLists,
+    netns: &Netns,
+) -> Result<()> {
     if !affects_guard(removed) {
         return Ok(());
     }
-    update_guard(ctx, &[], Some(removed), netns)
+    update_guard(ctx, &[], Some(removed), labels, netns)
 }
 
 /// Updates the table in an attachment's target, if that is running and has the link.
@@ -155,6 +174,7 @@ fn update_guard(
     ctx: &Context,
     attachments: &[AttachmentAndNetwork<'_>],
     removed: Option<&AttachmentRecord>,
+    labels: &AccessLists,
     netns: &Netns,
 ) -> Result<()> {
     // A link is in the host's namespace until its engine moves it.
@@ -181,7 +201,13 @@ fn update_guard(
         return Ok(());
     };
 
-    let desired = build_guard_table(&links);
+    let desired = if !labels.is_empty() && !has_routed_link(&links) {
+        build_label_guard_table(&links, labels)
+    } else if state.is_kept_for_labels(&links) {
+        return Ok(());
+    } else {
+        build_guard_table(&links)
+    };
     if state.is_equal_to(desired.as_ref()) {
         return Ok(());
     }
@@ -243,8 +269,8 @@ impl ContainerLinks<'_> {
         Some(link?.index)
     }
 
-    /// Returns the attachments of the links that no record in `excluded` describes. They may belong
-    /// to other targets that share the namespace.
+    /// Returns the namespace's attachments but `excluded`, also those whose link is missing. They
+    /// may belong to other targets that share the namespace.
     fn find_other_attachments(
         &self,
         ctx: &Context,
@@ -259,18 +285,24 @@ impl ContainerLinks<'_> {
         let macs = others
             .filter_map(|link| link.mac)
             .filter(|mac| mac.0 != [0; 6]);
-        let filters = Vec::from_iter(macs.map(AttachmentFilter::Mac));
-        if filters.is_empty() {
-            return Ok(Vec::new());
-        }
+        let mut filters = Vec::from_iter(macs.map(AttachmentFilter::Mac));
 
-        let boot_id = ctx.boot_id()?;
-        let mut records = ctx.registry()?.find_attachments(&filters)?;
+        // A container with a single link is spared the search through all of the host's records.
+        let (registry, boot_id) = (ctx.registry()?, ctx.boot_id()?);
+        let mut records = match excluded.first() {
+            Some(own) if filters.is_empty() => registry.attachments_of_target(&own.owner.target)?,
+            _ => {
+                filters.push(AttachmentFilter::Netns(boot_id, self.cookie));
+                registry.find_attachments(&filters)?
+            }
+        };
         records.retain(|record| {
-            (record.awaits_engine_move() || record.is_in_netns(boot_id, self.cookie))
+            let index = self.find_index(record);
+            let has_just_moved = record.awaits_engine_move() && index.is_some();
+            (has_just_moved || record.is_in_netns(boot_id, self.cookie))
                 && affects_guard(record)
                 && excluded.iter().all(|other| other.owner != record.owner)
-                && self.find_index(record).is_some()
+                && index.is_none_or(|index| !described.contains(&index))
         });
         Ok(records)
     }

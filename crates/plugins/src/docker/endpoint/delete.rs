@@ -27,10 +27,13 @@ pub fn delete(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()
         }
         detach_recorded_link(ctx, endpoint, record.clone())?;
 
+        // `Join` records DNS names only with the labels. Other lists are provisional.
+        let labels = record.dns.as_ref().map(|_| record.own_access_lists());
         // `Join` has written a table into a container that the record does not name yet.
         if record.awaits_engine_move()
             && let Some(Ok(netns)) = sandbox.as_deref().map(Netns::open)
-            && let Err(error) = container_guard::release_guard(ctx, &record, &netns)
+            && let Err(error) =
+                container_guard::release_guard(ctx, &record, &labels.unwrap_or_default(), &netns)
         {
             ctx.warn(error.to_string());
         }

@@ -22,6 +22,9 @@ use netpipe_sys::firewall::{IpFamily, L4Protocol, NfHook, NftExpr, NftRule, NftT
 
 pub const GUARD_TABLE: &str = "netpipe-access-guard";
 
+/// Marks a table whose lists are in no record, and so cannot be built again.
+pub const LABELS_MARK_CHAIN: &str = "from-labels";
+
 const INBOUND_CHAIN: &str = "entering";
 const OUTBOUND_CHAIN: &str = "leaving";
 
@@ -66,6 +69,19 @@ pub fn build_guard_table(links: &[GuardedLink]) -> Option<NftTable> {
         ),
     ];
     Some(NftTable::new(GUARD_TABLE, "netpipe".into(), chains))
+}
+
+/// Returns the table for a container whose `links` do not have the lists of its labels.
+pub fn build_label_guard_table(links: &[GuardedLink], labels: &AccessLists) -> Option<NftTable> {
+    let without_link = GuardedLink {
+        lists: labels.clone(),
+        own_lists: labels.clone(),
+        ..GuardedLink::default()
+    };
+    let mut table = build_guard_table(&[links, &[without_link]].concat())?;
+    let mark = vec![rule!("kept until the container stops" => NftExpr::Drop)];
+    table.chains.push(regular_chain(LABELS_MARK_CHAIN, mark));
+    Some(table)
 }
 
 /// Returns what all of the lists allow. A direction in which they deny nothing has no list.
