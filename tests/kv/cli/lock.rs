@@ -18,6 +18,7 @@ const STUBBORN: &str = r#"trap "echo stopping; $1" TERM
 struct Holder {
     lock: Running,
     guard: String,
+    daemon: String,
     /// The next in the queue, whose command fails if one of the holder's processes is left.
     successor: Running,
 }
@@ -33,6 +34,7 @@ impl Holder {
         Self {
             lock,
             guard: guard.into(),
+            daemon: pids.split_once(' ').unwrap().1.into(),
             successor: Running::start(kv(store).args(["lock", name, "sh", "-c", &check])),
         }
     }
@@ -58,7 +60,7 @@ fn a_command_ends_before_its_lock_passes_on() {
     let cut_off = Holder::start(&relay, store, "cut-off", ":");
     let [killed, frozen, unguarded] =
         ["killed", "frozen", "unguarded"].map(|name| Holder::start(store, store, name, ":"));
-    let terminated = Holder::start(store, store, "terminated", "exit 7");
+    let mut terminated = Holder::start(store, store, "terminated", "exit 7");
     let mut leader = Running::start(kv(&relay).args(["elect", TTL, "office", "one"]));
     leader.lines(2);
     let mut next_leader = Running::start(kv(store).args(["elect", "office", "two"]));
@@ -76,6 +78,10 @@ fn a_command_ends_before_its_lock_passes_on() {
     assert_eq!(cut_off.assert_ends_in_time(), (1, stopping()));
     assert_eq!(killed.assert_ends_in_time(), (137, stopping()));
     assert_eq!(frozen.assert_ends_in_time(), (1, stopping()));
+    // Its daemon has ignored SIGTERM for most of a TTL by now, and still has the lock.
+    assert!(terminated.lock.process.0.try_wait().unwrap().is_none());
+    assert!(terminated.successor.process.0.try_wait().unwrap().is_none());
+    stdout(Command::new("kill").args(["-KILL", &terminated.daemon]));
     assert_eq!(terminated.assert_ends_in_time(), (7, stopping()));
     assert_eq!(unguarded.assert_ends_in_time().0, 137);
 
@@ -95,10 +101,35 @@ fn a_revoked_lease_stops_the_command() {
 }
 
 #[test]
-fn a_command_that_succeeds_may_leave_a_daemon() {
+fn a_command_that_ends_by_itself_may_leave_a_daemon() {
     let server = serve(NetpipeAsEtcd);
-    let script = "sleep 600 >/dev/null 2>&1 & echo $!";
+    for status in [0, 255] {
+        let script = format!("sleep 600 >/dev/null 2>&1 & echo $!; exit {status}");
+        let output = run(
+            kv(server.endpoint()).args(["lock", "l", "sh", "-c", &script]),
+            "",
+        );
+        assert_eq!(output.status.code(), Some(status));
+        stdout(Command::new("kill").arg(String::from_utf8_lossy(&output.stdout).trim()));
+    }
+}
 
-    let daemon = stdout(kv(server.endpoint()).args(["lock", "l", "sh", "-c", script]));
-    stdout(Command::new("kill").arg(daemon.trim()));
+#[test]
+fn a_process_that_cannot_be_stopped_is_reported() {
+    let server = serve(NetpipeAsEtcd);
+    // Without `CAP_KILL`, root is like a user whose command is `sudo`.
+    let script = r#"exec setpriv --bounding-set -kill --inh-caps -kill "$0" kv lock --ttl=9 l \
+        setpriv --reuid 65534 sh -c 'echo $ETCD_LOCK_KEY; read line' 2>&1"#;
+    let mut command = Command::new("sh");
+    command.args(["-c", script, crate::checkout::netpipe_binary()]);
+    let mut lock = Running::start(command.env("ETCDCTL_ENDPOINTS", server.endpoint()));
+
+    let key = lock.lines(1).remove(0);
+    stdout(kv(server.endpoint()).args(["lease", "revoke", key.trim_start_matches("l/")]));
+    let warnings = lock.lines(2).join("\n");
+    assert!(warnings.contains("cannot stop process"), "{warnings}");
+    assert!(!warnings.contains("is stopped"), "{warnings}");
+
+    lock.write("end\n");
+    assert_eq!(lock.end().0, 1);
 }

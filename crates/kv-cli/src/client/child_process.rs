@@ -23,7 +23,7 @@ use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_spec::escape_and_truncate;
 
 /// A shell reports a program that a signal has ended with this status plus the signal's number.
-pub const SIGNAL_STATUS_BASE: u8 = 128;
+const SIGNAL_STATUS_BASE: u8 = 128;
 
 #[derive(Debug)]
 pub struct SpawnedCommand {
@@ -62,9 +62,8 @@ impl SpawnedCommand {
         self.pid
     }
 
-    /// Returns the program's status as a shell reports it, if it has exited.
-    pub fn poll_exit_status(&mut self) -> Option<u8> {
-        self.child.try_wait().ok()?.map(exit_status_to_shell_code)
+    pub fn poll_exit_status(&mut self) -> Option<ExitStatus> {
+        self.child.try_wait().ok()?
     }
 
     /// Waits for the program to exit, without blocking other async tasks.
@@ -161,7 +160,13 @@ impl SignalableChild {
 
     /// Waits for the program to exit, and returns its status as a shell reports it.
     pub async fn wait_for_exit(&mut self) -> Result<u8> {
-        self.exit.as_mut().await.map(exit_status_to_shell_code)
+        self.wait_for_exit_status()
+            .await
+            .map(exit_status_to_shell_code)
+    }
+
+    pub async fn wait_for_exit_status(&mut self) -> Result<ExitStatus> {
+        self.exit.as_mut().await
     }
 
     /// Waits for `program` to exit and returns its shell status, or waits forever if `program` is
@@ -176,7 +181,7 @@ impl SignalableChild {
 
 /// Converts an exit status to the code that a shell reports: the program's exit code, or 128 plus
 /// the signal number.
-fn exit_status_to_shell_code(status: ExitStatus) -> u8 {
+pub fn exit_status_to_shell_code(status: ExitStatus) -> u8 {
     let code = status
         .code()
         .unwrap_or_else(|| i32::from(SIGNAL_STATUS_BASE) + status.signal().unwrap_or(0));

@@ -1,9 +1,11 @@
 //! Ends all processes that descend from this one, whatever their process group or session.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io::{self, Write as _};
 use std::time::Duration;
 
+use nix::errno::Errno;
 use nix::sys::prctl;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, waitpid};
@@ -31,30 +33,53 @@ impl Descendants {
         })
     }
 
-    /// Sends SIGTERM, and from `kill_at` on SIGKILL. Returns when no descendant is left.
-    pub async fn stop(&self, kill_at: Duration) {
+    pub fn send_signal(&self, signal: Signal) {
         for pid in self.list() {
-            // Errors are ignored here and below, because the process may have just exited.
-            let _ = kill(pid, Signal::SIGTERM);
+            // The process may have just exited. `stop` reports one that refuses signals.
+            let _ = kill(pid, signal);
             let _ = kill(pid, Signal::SIGCONT);
         }
+    }
 
-        // A child stays in /proc until it is reaped here, so an empty list has missed nothing.
+    pub async fn wait_until_all_ended(&self) {
+        while !self.reap_and_list().is_empty() {
+            tokio::time::sleep(SCAN_INTERVAL).await;
+        }
+    }
+
+    /// Sends SIGTERM, and from `kill_at` on SIGKILL. Returns when no descendant is left, and warns
+    /// about those that this user may not kill.
+    pub async fn stop(&self, kill_at: Duration) {
+        self.send_signal(Signal::SIGTERM);
+        let mut reported = BTreeSet::new();
         loop {
-            let pids = self.list();
+            let mut pids = self.reap_and_list();
             if pids.is_empty() {
                 return;
             }
 
             let time_left = kill_at.saturating_sub(read_time_since_boot());
-            for pid in pids {
-                if time_left.is_zero() {
-                    let _ = kill(pid, Signal::SIGKILL);
-                }
-                let _ = waitpid(pid, Some(WaitPidFlag::WNOHANG));
+            if time_left.is_zero() {
+                // A warning can block, so all signals go out first.
+                pids.retain(|pid| kill(*pid, Signal::SIGKILL) == Err(Errno::EPERM));
+                pids.retain(|pid| reported.insert(*pid));
+                pids.into_iter().for_each(warn_still_running);
             }
             let pause = Some(time_left).filter(|time| !time.is_zero());
             tokio::time::sleep(pause.unwrap_or(SCAN_INTERVAL).min(SCAN_INTERVAL)).await;
+        }
+    }
+
+    /// A child stays in /proc until it is reaped here, so an empty list has missed nothing.
+    fn reap_and_list(&self) -> Vec<Pid> {
+        let has_ended = |pid: Pid| {
+            waitpid(pid, Some(WaitPidFlag::WNOHANG)).is_ok_and(|status| status.pid().is_some())
+        };
+        loop {
+            let pids = self.list();
+            if pids.iter().filter(|pid| has_ended(**pid)).count() == 0 {
+                return pids;
+            }
         }
     }
 
@@ -71,6 +96,14 @@ impl Descendants {
         }
         pids
     }
+}
+
+fn warn_still_running(pid: Pid) {
+    let _ = writeln!(
+        io::stderr(),
+        "warning: cannot stop process {pid} of another user, so it may run beside the lock's next \
+         holder; run `netpipe kv lock` as that user"
+    );
 }
 
 fn read_children_by_parent() -> BTreeMap<Pid, Vec<Pid>> {

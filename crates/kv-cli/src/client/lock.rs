@@ -5,11 +5,13 @@
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
+use std::os::unix::process::ExitStatusExt as _;
+use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
 
-use super::child_process::SIGNAL_STATUS_BASE;
+use super::child_process::exit_status_to_shell_code;
 use super::descendants::Descendants;
 use super::lock_guard::{self, LOCK_LOST_STATUS};
 use super::prelude::*;
@@ -24,7 +26,8 @@ use netpipe_store::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
 /// lock until SIGINT or SIGTERM. If the holder dies, the lock is released after --ttl.
 ///
 /// If the lock is not renewed for two thirds of --ttl, or if `lock` is killed, the command and all
-/// its children get SIGTERM, and a sixth of --ttl later SIGKILL. The exit status is then 1.
+/// its children get SIGTERM, and a sixth of --ttl later SIGKILL. The exit status is then 1. After
+/// a signal has ended the command, its children get SIGTERM, and keep the lock until they end.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -157,21 +160,28 @@ async fn run_command_under_lock(
                 SessionStopReason::Signal(signal) => guard.forward_signal(signal),
                 SessionStopReason::Lost(error) => {
                     sender = None;
-                    printer.out.print_warning(&format!("lost the lock, so the command is stopped: {error}"));
+                    printer.out.print_warning(&format!("lost the lock, so the command is told to stop: {error}"));
                 }
             },
-            status = guard.wait_for_exit() => break status?,
+            status = guard.wait_for_exit_status() => break status?,
         }
     };
 
     // The guard itself may have been killed.
-    if status > SIGNAL_STATUS_BASE {
-        descendants.stop(Duration::ZERO).await;
+    if status.signal().is_some() {
+        let mut stopped = pin!(descendants.stop(Duration::ZERO));
+        // The lease is renewed meanwhile, because another user's process cannot be killed.
+        loop {
+            tokio::select! {
+                () = &mut stopped => break,
+                _ = session.hold_until_stopped(drop) => {}
+            }
+        }
     }
     let status = if session.is_lost() {
         LOCK_LOST_STATUS
     } else {
-        status
+        exit_status_to_shell_code(status)
     };
     printer.out.set_exit_status(status);
     Ok(())

@@ -7,8 +7,8 @@
 use std::ffi::OsString;
 use std::io::{self, PipeReader, PipeWriter, Write as _};
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
-use std::os::unix::process::CommandExt as _;
-use std::process::Command;
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
+use std::process::{Command, ExitStatus};
 
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::prctl;
@@ -19,7 +19,7 @@ use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::net::unix::pipe::Receiver;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::child_process::{SIGNAL_STATUS_BASE, SignalableChild, SpawnedCommand};
+use super::child_process::{SignalableChild, SpawnedCommand, exit_status_to_shell_code};
 use super::descendants::Descendants;
 use super::lease_deadlines::{LeaseDeadlines, read_time_since_boot};
 use super::session::TerminationSignals;
@@ -31,6 +31,9 @@ pub const LOCK_GUARD_NAME: &str = "lock-guard";
 
 /// The exit status if the command was stopped because of the lease.
 pub const LOCK_LOST_STATUS: u8 = 1;
+
+/// A shell's exit status after Ctrl-C, which the guard does not get itself.
+const INTERRUPTED_STATUS: i32 = 130;
 
 /// `kv lock`'s end of the pipe. Dropping it stops the command.
 pub struct DeadlineSender {
@@ -120,30 +123,47 @@ async fn guard_command(mut command: Command, pipe: OwnedFd) -> Result<u8> {
     let _ = setpgid(Pid::this(), Pid::this());
 
     let mut was_signalled = false;
-    let status = loop {
+    // The status of an interrupted command, whose children keep the lock while they end.
+    let mut final_status = None;
+    loop {
         tokio::select! {
             biased;
             renewal = receive_deadlines(&mut renewals) => match renewal {
                 Some(renewal) => deadlines = renewal,
-                None => break LOCK_LOST_STATUS,
+                None => break,
             },
-            () = deadlines.wait_until_overdue() => break LOCK_LOST_STATUS,
+            () = deadlines.wait_until_overdue() => break,
             signal = signals.wait_for_signal() => {
                 was_signalled = true;
-                let _ = kill(command.pid(), signal);
+                if final_status.is_some() {
+                    descendants.send_signal(signal);
+                } else {
+                    let _ = kill(command.pid(), signal);
+                }
             }
-            _ = exits.recv() => match reap_children(&mut command) {
+            status = async {
+                descendants.wait_until_all_ended().await;
+                final_status.unwrap_or(LOCK_LOST_STATUS)
+            }, if final_status.is_some() => return Ok(status),
+            _ = exits.recv(), if final_status.is_none() => {
+                let Some(status) = reap_children(&mut command) else { continue };
                 // A command that ends by itself may have started a daemon on purpose.
-                Some(status) if status <= SIGNAL_STATUS_BASE && !was_signalled => return Ok(status),
-                Some(status) => break status,
-                None => {}
-            },
+                if !was_signalled && !was_interrupted(status) {
+                    return Ok(exit_status_to_shell_code(status));
+                }
+                final_status = Some(exit_status_to_shell_code(status));
+                descendants.send_signal(Signal::SIGTERM);
+            }
         }
-    };
+    }
 
     let kill_time = deadlines.choose_kill_time(read_time_since_boot());
     descendants.stop(kill_time).await;
-    Ok(status)
+    Ok(LOCK_LOST_STATUS)
+}
+
+fn was_interrupted(status: ExitStatus) -> bool {
+    status.signal().is_some() || status.code() == Some(INTERRUPTED_STATUS)
 }
 
 async fn receive_deadlines(renewals: &mut Lines<BufReader<Receiver>>) -> Option<LeaseDeadlines> {
@@ -151,7 +171,7 @@ async fn receive_deadlines(renewals: &mut Lines<BufReader<Receiver>>) -> Option<
 }
 
 /// Reaps the adopted children too. Returns the status of `command`, if it has exited.
-fn reap_children(command: &mut SpawnedCommand) -> Option<u8> {
+fn reap_children(command: &mut SpawnedCommand) -> Option<ExitStatus> {
     let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
     while let Ok(Some(orphan)) = waitid(Id::All, flags).map(|status| status.pid())
         && orphan != command.pid()
