@@ -499,7 +499,9 @@ fn remove_man_files(paths: &SetupPaths, dry_run: bool, out: &ConsolePrinter) -> 
 fn parse_kv_serve_settings(args: &[String]) -> Result<KvServeSettings> {
     use netpipe_context::settings_file::{is_path_option, parse_kv_serve_option};
 
-    netpipe_kv_cli::member::parse_args_to_raw_flags(args)?
+    let flags = netpipe_kv_cli::member::parse_args_to_raw_flags(args)?;
+    netpipe_kv_cli::member::reject_flags_that_refuse_peers(&flags)?;
+    flags
         .into_iter()
         // Make the value absolute only for an option that takes a path.
         .map(|(key, value)| match std::path::absolute(&value) {

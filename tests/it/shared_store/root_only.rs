@@ -97,3 +97,31 @@ fn a_server_with_its_own_data_is_open_like_etcd() {
         assert!(can_read(&host, NOBODY, address), "{address}");
     }
 }
+
+#[test]
+fn a_member_that_would_refuse_its_peers_does_not_start() {
+    let host = host_with_records();
+    host.sh("ip address add 192.0.2.1/32 dev lo");
+    let alone = "--name a --peer-auto-tls --listen-peer https://192.0.2.1:2380";
+    let founder =
+        format!("{alone} --initial-cluster a=https://192.0.2.1:2380,b=https://192.0.2.2:2380");
+    let assert_refused = |line: String| {
+        let run = host.command(line).current_dir(host.directory()).run();
+        run.status(2)
+            .stderr_has("--peer-trusted-ca-file")
+            .stderr_has("--insecure");
+    };
+    assert_refused(format!("kv serve {founder}"));
+    assert_refused(format!(
+        "setup --dry-run --root image --member -- {founder}"
+    ));
+    host.netpipe("network list").status(0).stdout_has("lan");
+
+    start(&host, &format!("kv serve {alone}")).kill();
+    let mut member = start(&host, &format!("kv serve {alone}"));
+    host.netpipe("kv member add b --learner --peer-urls https://192.0.2.2:2380")
+        .status(0);
+    member.kill();
+    assert_refused(format!("kv serve {alone}"));
+    start(&host, &format!("kv serve {alone} --insecure")).kill();
+}

@@ -23,6 +23,7 @@ use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_console::GlobalOptions;
 use netpipe_console::output::ConsolePrinter;
 
+pub use netpipe_kv_server::config::peer_access::reject_flags_that_refuse_peers;
 pub use restore::SnapshotRestoreArgs;
 pub use serve::{normalize_etcd_args, parse_args_to_raw_flags};
 

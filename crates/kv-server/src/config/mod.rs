@@ -17,6 +17,7 @@ mod discovery;
 pub mod file;
 
 mod flag_parser;
+pub mod peer_access;
 mod url;
 
 use std::collections::BTreeMap;

@@ -33,6 +33,7 @@ use super::identity::{self, DataDirLock, MemberBootstrapRecord};
 use super::read_index::{self, ReadIndexQueue};
 use super::{NodeStopReason, RaftNode, RaftNodeInner, embedded_migration, log_dir, recover};
 use crate::auth::MemberAuthConfig;
+use crate::config::peer_access::refused_peers_error;
 use crate::config::{InitialClusterState, MemberConfig, MemberUrl};
 use crate::log::{ClusterAndMemberId, RaftLog};
 use crate::peer::{self, PeerConnectionPool, PeerResponse, RaftClientFactory};
@@ -63,12 +64,27 @@ impl RaftNode {
     ) -> Result<Self> {
         identity::reject_etcd_data_dir(&config.data_dir)?;
         let lock = DataDirLock::acquire(&config.data_dir)?;
+        let refuses_peers = listeners
+            .iter()
+            .any(ConnectionListener::refuses_other_hosts);
+        // A first start must fail before it takes the host's records over.
+        if refuses_peers
+            && config.starts_with_other_members()
+            && MemberBootstrapRecord::read(&config.data_dir)?.is_none()
+        {
+            return Err(refused_peers_error());
+        }
         let identity = load_identity_or_init_data_dir(config, &connector, &listeners).await?;
 
         let (read_index_queue, read_waiters) = ReadIndexQueue::new();
         let node =
             Self::open_storage_and_start_raft(config, connector, &identity, lock, read_index_queue)
                 .await?;
+
+        if refuses_peers && !config.force_new_cluster && node.has_other_members().await? {
+            node.stop().await;
+            return Err(refused_peers_error());
+        }
 
         // Serve the other members before Raft gets going, so that their vote requests and entries
         // arrive.
@@ -86,6 +102,25 @@ impl RaftNode {
         ));
         node.spawn_background_tasks();
         Ok(node)
+    }
+
+    /// Asks Raft, because the cluster may have grown or shrunk since the flags were written.
+    async fn has_other_members(&self) -> Result<bool> {
+        let count_members = self.inner.raft.with_raft_state(|state| {
+            let membership = state.membership_state.effective();
+            membership
+                .log_id()
+                .is_some()
+                .then(|| membership.membership().nodes().count())
+        });
+        let count = count_members
+            .await
+            .map_err(|error| start_failed_error(&error))?;
+        Ok(
+            count.map_or(self.inner.config.starts_with_other_members(), |count| {
+                count > 1
+            }),
+        )
     }
 
     /// Opens the state machine and the log, and starts Raft from their contents.

@@ -110,6 +110,12 @@ impl ConnectionListener {
         self.gate = gate.filter(|_| !requires_certificate).cloned();
     }
 
+    /// Returns whether other hosts can connect, only to be refused by the gate.
+    pub fn refuses_other_hosts(&self) -> bool {
+        let is_exposed = |address: SocketAddr| !address.ip().to_canonical().is_loopback();
+        self.gate.is_some() && self.local_addr().is_ok_and(is_exposed)
+    }
+
     /// Limits the TCP segment size of accepted connections to `bytes`; 0 means no limit.
     pub fn set_tcp_mss(&self, bytes: u32) -> io::Result<()> {
         match &self.socket {
