@@ -1,7 +1,9 @@
 //! Finds the local user at the other end of a TCP connection, as `SO_PEERCRED` does for a Unix
 //! socket. Source: sock_diag(7), linux/inet_diag.h.
 
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::time::Duration;
 
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 use nix::unistd::Uid;
@@ -10,6 +12,9 @@ use crate::firewall::L4Protocol;
 use crate::listeners::{INET_DIAG_MSG_BYTES, SOCK_DIAG_BY_FAMILY, build_inet_diag_request};
 use crate::netlink::attribute::parse_u32;
 use crate::netlink::{KernelResult, NetlinkRequest, NetlinkSocket};
+use netpipe_base::{Error, Result};
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 const ANY_TCP_STATE: u32 = u32::MAX;
 const INET_DIAG_NOCOOKIE: [u8; 8] = [0xff; 8];
@@ -48,6 +53,42 @@ pub fn find_peer_owner(stream: &TcpStream) -> KernelResult<Option<Uid>> {
     Ok(owner.filter(|_| stream.peer_addr().is_ok()))
 }
 
+/// Fails if the kernel names no owners. Without `tcp_diag` it answers `ENOENT`, as it does for a
+/// closed socket, so only a connection that is known to be open can tell.
+pub fn require_owner_lookup() -> Result<()> {
+    // Without a working loopback, there is nothing to test.
+    let Ok((_client, accepted)) = connect_to_self() else {
+        return Ok(());
+    };
+    require_known_owner(&accepted)
+}
+
+fn connect_to_self() -> io::Result<(TcpStream, TcpStream)> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+    let client = TcpStream::connect_timeout(&listener.local_addr()?, PROBE_TIMEOUT)?;
+    listener.set_nonblocking(true)?;
+    loop {
+        let (accepted, peer) = listener.accept()?;
+        if peer == client.local_addr()? {
+            return Ok((client, accepted));
+        }
+    }
+}
+
+fn require_known_owner(stream: &TcpStream) -> Result<()> {
+    let error = Error::failed(
+        "cannot admit only root: the kernel does not name a connection's user",
+    )
+    .with_hint(
+        "load its modules with `modprobe -a inet_diag tcp_diag`, or require client certificates",
+    );
+    match find_peer_owner(stream) {
+        Ok(Some(_)) => Ok(()),
+        Ok(None) => Err(error),
+        Err(cause) => Err(error.with_cause(cause)),
+    }
+}
+
 /// Encodes a `struct inet_diag_sockid`.
 fn encode_socket_id(source: SocketAddr, destination: SocketAddr) -> Vec<u8> {
     let encode_ip = |address: SocketAddr| match address.ip().to_canonical() {
@@ -79,7 +120,18 @@ fn parse_owner(message: &[u8], remote_port: u16) -> Option<Uid> {
 mod tests {
     use std::net::{Shutdown, TcpListener};
 
-    use super::{TcpStream, Uid, find_peer_owner};
+    use super::{TcpStream, Uid, connect_to_self, find_peer_owner, require_known_owner};
+
+    #[test]
+    fn a_lookup_that_finds_nobody_names_the_modules() {
+        let (client, accepted) = connect_to_self().unwrap();
+        require_known_owner(&accepted).unwrap();
+
+        // A closed socket gets the answer that every socket gets without the modules.
+        drop(client);
+        let error = (0..10_000).find_map(|_| require_known_owner(&accepted).err());
+        assert!(format!("{error:?}").contains("inet_diag tcp_diag"));
+    }
 
     #[test]
     fn a_client_has_an_owner_until_it_closes_its_socket() {

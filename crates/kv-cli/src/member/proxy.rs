@@ -232,13 +232,17 @@ impl KvProxyArgs {
         )?;
         let resolver = self.registrar();
         let sync_interval = self.endpoints_auto_sync_interval;
+        let listen = proxy::parse_listen_addresses("--listen-addr", &self.listen_addr, &tls)?;
+        let gate = (!self.insecure)
+            .then(|| super::root_only::build_proxy_gate(global, &listen, &tls))
+            .transpose()?;
 
         Ok(ProxyConfig {
             client_config,
             sync_interval: sync_interval
                 .filter(|interval| !interval.is_zero())
                 .unwrap_or(DEFAULT_SYNC_INTERVAL),
-            listen: proxy::parse_listen_addresses("--listen-addr", &self.listen_addr, &tls)?,
+            listen,
             listen_metrics: match &self.metrics_addr {
                 Some(text) => proxy::parse_listen_addresses("--metrics-addr", text, &tls)?,
                 None => Vec::new(),
@@ -251,7 +255,7 @@ impl KvProxyArgs {
             tls_policy,
             directory: self.data_dir.join(SELF_SIGNED_CERT_SUBDIR),
             insecure: self.insecure,
-            gate: (!self.insecure).then(|| super::root_only::build_proxy_gate(global)),
+            gate,
             max_request_bytes: self.max_send_bytes as usize,
             max_streams: self.max_concurrent_streams,
             keepalive: (self.grpc_keepalive_interval, self.grpc_keepalive_timeout),

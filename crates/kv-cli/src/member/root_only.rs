@@ -8,28 +8,54 @@ use nix::unistd::Uid;
 
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_console::GlobalOptions;
-use netpipe_kv_server::config::MemberConfig;
+use netpipe_kv_server::config::{MemberConfig, MemberTlsConfig, MemberUrl};
 use netpipe_kv_server::tls::ConnectionGate;
 use netpipe_store::local::takeover::is_taken_over_by_member;
 use netpipe_sys::tcp_peer;
 
-pub(super) fn build_member_gate(config: &MemberConfig) -> Option<ConnectionGate> {
+pub(super) fn build_member_gate(config: &MemberConfig) -> Result<Option<ConnectionGate>> {
     let serves_host_records = config.local_state_dir.is_some();
-    (serves_host_records && !config.insecure).then(|| ConnectionGate::new(require_privileged_peer))
+    if !serves_host_records || config.insecure {
+        return Ok(None);
+    }
+
+    if is_any_gated(&config.listen_client, &config.client_tls)
+        || is_any_gated(&config.listen_peer, &config.peer_tls)
+    {
+        tcp_peer::require_owner_lookup()?;
+    }
+    Ok(Some(ConnectionGate::new(require_privileged_peer)))
+}
+
+fn is_any_gated(urls: &[MemberUrl], tls: &MemberTlsConfig) -> bool {
+    let requires_certificate = |url: &MemberUrl| url.tls && tls.ca.is_some();
+    urls.iter()
+        .any(|url| url.socket_path().is_none() && !requires_certificate(url))
 }
 
 /// The proxy lends its user and its certificate to its clients. One store has many addresses, so
 /// any endpoint may lead to the host's records once they are in a server.
-pub(super) fn build_proxy_gate(global: &GlobalOptions) -> ConnectionGate {
-    let gate = ConnectionGate::new(require_privileged_peer);
-    match global.load_settings() {
-        // A member may take the records over after the proxy has started.
-        Ok(settings) if settings.remote.is_none() => {
-            let state_dir = settings.state_dir;
-            gate.open_while(move || !is_taken_over_by_member(&state_dir))
-        }
-        _ => gate,
+pub(super) fn build_proxy_gate(
+    global: &GlobalOptions,
+    urls: &[MemberUrl],
+    tls: &MemberTlsConfig,
+) -> Result<ConnectionGate> {
+    let local = global
+        .load_settings()
+        .ok()
+        .filter(|settings| settings.remote.is_none());
+    let state_dir = local.map(|settings| settings.state_dir);
+    // A member may take the records over after the proxy has started.
+    let is_open = move || {
+        state_dir
+            .as_ref()
+            .is_some_and(|dir| !is_taken_over_by_member(dir))
+    };
+
+    if !is_open() && is_any_gated(urls, tls) {
+        tcp_peer::require_owner_lookup()?;
     }
+    Ok(ConnectionGate::new(require_privileged_peer).open_while(is_open))
 }
 
 fn require_privileged_peer(stream: &TcpStream) -> Result<()> {
