@@ -59,7 +59,7 @@ pub fn find_current_paths(
             continue;
         }
 
-        let route = host.describe_route(record, &links, source)?;
+        let route = host.describe_route(record, peer, &links, source)?;
         let path = choose_path(peer, recorded, &route);
         let is_detour = |link: &String| path.as_ref().is_none_or(|path| !path.allows(link));
         if let Some(route_link) = route.links.into_iter().find(is_detour) {
@@ -176,6 +176,7 @@ impl HostView<'_> {
     fn describe_route(
         &mut self,
         record: &TunnelRecord,
+        peer: IpAddr,
         links: &[Link],
         source: Option<IpAddr>,
     ) -> Result<PeerRoute> {
@@ -205,12 +206,20 @@ impl HostView<'_> {
             && record.dev.is_none()
             && address.is_none()
             && local_link.as_ref().is_some_and(is_loopback_or_dummy);
+        // A VPN that starts has its address before its routes, so having the address is not enough.
+        let own_route = route_get::lookup_route_to_ip(self.netlink, peer, None);
+        let is_routes_source = own_route.is_ok_and(|route| route.source == local);
+        let belongs_to_route = |link: &Link| {
+            is_routes_source
+                || is_loopback_or_dummy(link)
+                || (record.chosen_local.is_none() && is_plain_uplink(link))
+        };
         let has_master = links.iter().any(|link| link.master.is_some());
         Ok(PeerRoute {
             links: links.iter().map(|link| link.name.clone()).collect(),
             mixes_vpn_and_uplink: may_use_vpn && links.iter().any(is_plain_uplink),
             address,
-            is_at_home: is_in_subnet || local_link.is_some(),
+            is_at_home: is_in_subnet || local_link.as_ref().is_some_and(belongs_to_route),
             // The firewall sees the packets of a VRF's port leave through the VRF.
             is_unbound: is_routed_address || (record.dev.is_some() && has_master),
         })
