@@ -20,8 +20,8 @@ use super::{RunCommand, exact_output};
 use netpipe_base::{Error, Result};
 use netpipe_console::output::ConsolePrinter;
 use netpipe_context::{Context, StoreAccessMode};
-use netpipe_host::bridge::ovs_port_owner::is_netpipe_bridge;
 use netpipe_host::bridge::{self, BridgeAddOutcome, DesiredBridgeConfig, LinuxBridge, ovs_bridge};
+use netpipe_host::ovs_port_owner::is_netpipe_bridge;
 use netpipe_spec::topology::BridgeItem;
 use netpipe_spec::{
     BridgeOptions, IfName, LinkKind, LinkSpec, Mac, VlanId, VlanProtocol, comma_list_or_dash,

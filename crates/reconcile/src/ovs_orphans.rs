@@ -14,7 +14,7 @@ use netpipe_attach::stray_links;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::bridge::ovs_bridge::list_all_kernel_link_names;
-use netpipe_host::bridge::ovs_port_owner::OvsPortOwner;
+use netpipe_host::ovs_port_owner::OvsPortOwner;
 use netpipe_plan::{OvsStep, Step};
 use netpipe_registry::record::{auto_bridge_owner_mark, format_owner_mark};
 use netpipe_spec::{IfName, OvsdbRemote, escape_and_truncate};

@@ -6,7 +6,7 @@ use crate::object::{ObjectDiff, ReconciledObject};
 use netpipe_attach::check::DriftChecker;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_host::tunnel::firewall;
+use netpipe_host::{tunnel, tunnel_firewall};
 
 pub(super) struct TunnelFirewallObject;
 
@@ -15,7 +15,7 @@ impl TunnelFirewallObject {
     /// change of the firewall.
     pub fn new_if_outdated(ctx: &Context) -> Result<Option<Self>> {
         let has_tunnels = !ctx.registry()?.tunnels()?.is_empty();
-        Ok((has_tunnels && firewall::is_table_outdated(ctx)?).then_some(Self))
+        Ok((has_tunnels && tunnel::is_table_outdated(ctx)?).then_some(Self))
     }
 }
 
@@ -30,14 +30,14 @@ impl ReconciledObject for TunnelFirewallObject {
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
         let line = "the nftables table that confines them to their peers is missing or outdated";
-        let is_outdated = firewall::is_table_outdated(checker.ctx)?;
+        let is_outdated = tunnel::is_table_outdated(checker.ctx)?;
         Ok(ObjectDiff::from_lines(Vec::from_iter(
             is_outdated.then(|| line.into()),
         )))
     }
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
-        firewall::sync_table(ctx)
+        tunnel_firewall::sync_table(ctx)
     }
 
     fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {

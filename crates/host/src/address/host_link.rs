@@ -15,7 +15,7 @@ use std::net::IpAddr;
 pub use super::HostLinkIpAssignmentStage;
 use super::{
     AddressConflictQuery, AddressRequesterKind, conflicts, list_segment_address_spaces,
-    neighbour_probe, reclaim_probe_and_check_free,
+    probe_segment, reclaim_probe_and_check_free,
 };
 use netpipe_base::Result;
 use netpipe_context::address_probes::ProbeSegment;
@@ -118,7 +118,7 @@ fn find_links_to_probe_for_duplicates(
 
     if let Some(bridge) = existing_link.filter(|link| link.is_bridge() && link.carrier) {
         let needs_probe = is_any_ip_used_on_other_host(ctx, query)?
-            || neighbour_probe::has_ports_to_unrecorded_hosts(ctx, netlink, &bridge)?;
+            || probe_segment::has_ports_to_unrecorded_hosts(ctx, netlink, &bridge)?;
         if needs_probe {
             probe_links.push(bridge);
         }

@@ -18,7 +18,9 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::probe_segment::{find_segment_to_probe, list_vlan_outlets};
+use super::probe_segment::{
+    find_segment_to_probe, has_ports_to_unrecorded_hosts, list_vlan_outlets,
+};
 use super::{AddressConflictQuery, AddressRequesterKind, conflicts};
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
 use netpipe_context::address_probes::{ProbeSegment, ProbeSegmentId};
@@ -27,8 +29,7 @@ use netpipe_exec::Executor;
 use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
 use netpipe_plan::NetnsSide;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
-use netpipe_registry::tunnel;
-use netpipe_spec::{IfName, LinkKind, Mac, NicSubinterfaceMode, PortVlanMode, StoreId};
+use netpipe_spec::{IfName, LinkKind, Mac, NicSubinterfaceMode, PortVlanMode};
 use netpipe_sys::arp_probe::{self, ProbeSourceInterface};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
@@ -416,54 +417,4 @@ pub fn is_host_in_vlan(vlan: Option<&PortVlanMode>, bridge: &Link) -> bool {
         Some(PortVlanMode::Access(id)) => bridge.vlan_filtering && bridge.default_pvid == Some(*id),
         Some(PortVlanMode::Trunk(_)) => false,
     }
-}
-
-/// Returns whether a bridge may lead to machines that this store has no record of. That is the case
-/// if it has a port that was not created through this store, or has a tunnel while the store lacks
-/// other hosts' records. The result is cached per command.
-pub fn has_ports_to_unrecorded_hosts(
-    ctx: &Context,
-    netlink: &mut NetlinkSocket,
-    bridge: &Link,
-) -> Result<bool> {
-    if let Some(cached) = ctx.probes.has_unrecorded_hosts.borrow().get(&bridge.index) {
-        return Ok(*cached);
-    }
-
-    let error_message = || format!("cannot look up the ports of `{}`", bridge.name);
-    let ports = link::list_bridge_ports(netlink, bridge.index).or_fail_with(error_message)?;
-    let local_store_id = ctx.store_id()?;
-    let has_unrecorded_hosts = ports
-        .iter()
-        .any(|port| may_lead_to_unrecorded_hosts(ctx, port, local_store_id));
-
-    let mut cache = ctx.probes.has_unrecorded_hosts.borrow_mut();
-    cache.insert(bridge.index, has_unrecorded_hosts);
-    Ok(has_unrecorded_hosts)
-}
-
-/// Returns whether the machines behind one bridge port may lack records in this store.
-///
-/// netpipe recognises its own ports by the *owner mark* in the link's alias:
-/// - A port without a mark, such as a NIC or a VM's tap: yes.
-/// - A port that a netpipe with another store has created: yes.
-/// - A tunnel: yes, unless the store has the other hosts' records.
-/// - Any other port of this store, such as a container's veth: no.
-pub(super) fn may_lead_to_unrecorded_hosts(
-    ctx: &Context,
-    port: &Link,
-    local_store_id: StoreId,
-) -> bool {
-    if !links::has_owner_mark(port) {
-        return true;
-    }
-    let Some(owner_mark) = port.alias.as_deref() else {
-        return true;
-    };
-
-    // Owner marks of older releases have no store ID, and count as this store's.
-    if StoreId::from_owner_mark(owner_mark).is_some_and(|store| store != local_store_id) {
-        return true;
-    }
-    tunnel::is_tunnel_mark(owner_mark) && !ctx.records.has_other_hosts_records()
 }

@@ -1,20 +1,19 @@
 //! Decides where to probe for the addresses of a segment: on the host's own link there, or with a
 //! VLAN's frames on the ports that lead to machines of which the store has no record.
 
-use crate::bridge::loop_detection::LiveBridge;
-use crate::bridge::ovs_port_owner::{OvsPortOwner, TUNNEL_OWNER_MARK};
-use netpipe_base::{Error, Result};
+use crate::loop_detection::LiveBridge;
+use crate::ovs_port_owner::{OvsPortOwner, TUNNEL_OWNER_MARK};
+use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::address_probes::ProbeSegment;
 use netpipe_context::{Context, links};
 use netpipe_lookup::ovs::may_be_internal_port;
 use netpipe_registry::segment::Segment;
-use netpipe_spec::{NetworkSpec, VlanId};
-use netpipe_sys::link::Link;
+use netpipe_registry::tunnel;
+use netpipe_spec::{NetworkSpec, StoreId, VlanId};
+use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::ovsdb::{self, OvsPortRow};
 use netpipe_sys::segment_probe::ProbeLinkAndVlanTag;
-
-use super::neighbour_probe::{has_ports_to_unrecorded_hosts, may_lead_to_unrecorded_hosts};
 
 /// Returns the segment of a bridge or NIC in `vlan`, if it may have machines without a record.
 pub fn find_segment_to_probe(
@@ -39,6 +38,52 @@ pub fn find_segment_to_probe(
         true
     };
     Ok(needs_probe.then_some(segment))
+}
+
+/// Returns whether a bridge may lead to machines that this store has no record of. That is the case
+/// if it has a port that was not created through this store, or has a tunnel while the store lacks
+/// other hosts' records. The result is cached per command.
+pub fn has_ports_to_unrecorded_hosts(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    bridge: &Link,
+) -> Result<bool> {
+    if let Some(cached) = ctx.probes.has_unrecorded_hosts.borrow().get(&bridge.index) {
+        return Ok(*cached);
+    }
+
+    let error_message = || format!("cannot look up the ports of `{}`", bridge.name);
+    let ports = link::list_bridge_ports(netlink, bridge.index).or_fail_with(error_message)?;
+    let local_store_id = ctx.store_id()?;
+    let has_unrecorded_hosts = ports
+        .iter()
+        .any(|port| may_lead_to_unrecorded_hosts(ctx, port, local_store_id));
+
+    let mut cache = ctx.probes.has_unrecorded_hosts.borrow_mut();
+    cache.insert(bridge.index, has_unrecorded_hosts);
+    Ok(has_unrecorded_hosts)
+}
+
+/// Returns whether the machines behind one bridge port may lack records in this store.
+///
+/// netpipe recognises its own ports by the *owner mark* in the link's alias:
+/// - A port without a mark, such as a NIC or a VM's tap: yes.
+/// - A port that a netpipe with another store has created: yes.
+/// - A tunnel: yes, unless the store has the other hosts' records.
+/// - Any other port of this store, such as a container's veth: no.
+fn may_lead_to_unrecorded_hosts(ctx: &Context, port: &Link, local_store_id: StoreId) -> bool {
+    if !links::has_owner_mark(port) {
+        return true;
+    }
+    let Some(owner_mark) = port.alias.as_deref() else {
+        return true;
+    };
+
+    // Owner marks of older releases have no store ID, and count as this store's.
+    if StoreId::from_owner_mark(owner_mark).is_some_and(|store| store != local_store_id) {
+        return true;
+    }
+    tunnel::is_tunnel_mark(owner_mark) && !ctx.records.has_other_hosts_records()
 }
 
 /// A link that carries a VLAN's frames, and the tag that they have there.

@@ -25,12 +25,13 @@ pub use super::option_differences::{describe_options_not_in_request, warn_of_kep
 
 use std::net::IpAddr;
 
-use super::loop_detection::LoopCheck;
 use super::{
-    BridgeAddOutcome, DesiredBridgeConfig, addresses, bridge_record, change_steps, loop_detection,
-    mtu, recorded_vlans, repair,
+    BridgeAddOutcome, DesiredBridgeConfig, addresses, bridge_record, change_steps, mtu,
+    recorded_vlans, repair,
 };
 use crate::address::host_link::HostLinkIpAssignmentStage;
+use crate::loop_detection;
+use crate::loop_detection::LoopCheck;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::undo::add_failed_undo_hints;

@@ -5,10 +5,9 @@ use ipnetwork::IpNetwork;
 
 use super::mtu::{self, BridgeAndPortMtus};
 use super::option_differences::{describe_differences_from_request, difference};
-use super::{
-    DesiredBridgeConfig, addresses, bridge_record, change_steps, loop_detection, ovs_bridge, port,
-};
+use super::{DesiredBridgeConfig, addresses, bridge_record, change_steps, ovs_bridge, port};
 use crate::lifecycle::require_same_host_netns;
+use crate::loop_detection;
 use netpipe_base::{Error, Result};
 use netpipe_context::messages::{steps_to_shell_commands, with_error_context};
 use netpipe_context::{Context, links};
@@ -128,7 +127,7 @@ fn find_own_bridge(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<Optio
     let Some(ovs_state) = ovs_bridge::find(ctx, &desired.name)? else {
         return Ok(None);
     };
-    let is_own = super::ovs_port_owner::is_netpipe_bridge(&ovs_state.bridge);
+    let is_own = crate::ovs_port_owner::is_netpipe_bridge(&ovs_state.bridge);
     Ok(is_own.then_some(OwnBridge {
         runs_stp: ovs_state.bridge.stp,
     }))

@@ -21,14 +21,14 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::linux_bridge::{self, LinuxBridge, default_mac};
-use super::loop_detection::LoopCheck;
 use super::mtu::{self, BridgeAndPortMtus};
-use super::ovs_port_owner::PORT_OWNER_MARK;
 use super::{
     DesiredBridgeConfig, addresses, bridge_record, ovs_bridge, plan_linux_bridge_add, port,
     recorded_vlans, vlan_filtering,
 };
 use crate::lifecycle::require_same_host_netns;
+use crate::loop_detection::LoopCheck;
+use crate::ovs_port_owner::PORT_OWNER_MARK;
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_plan::link_kind::DEFAULT_MTU;

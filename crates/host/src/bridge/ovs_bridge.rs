@@ -19,11 +19,11 @@
 use std::collections::{HashMap, HashSet};
 
 use super::linux_bridge::{self, global_addresses_of_link};
-use super::ovs_port_owner::{OvsPortOwner, PORT_OWNER_MARK, TUNNEL_OWNER_MARK, is_netpipe_bridge};
 use super::{
     DesiredBridgeConfig, already_enslaved_error, bridge_record, plan_addresses_and_link_up,
     reject_differing_options,
 };
+use crate::ovs_port_owner::{OvsPortOwner, PORT_OWNER_MARK, TUNNEL_OWNER_MARK, is_netpipe_bridge};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_context::{Context, links};

@@ -9,8 +9,8 @@
 //! `plan_port_vlans` compares the recorded edits with the kernel. Callers that change anything hold
 //! the bridge's lock.
 
-use super::loop_detection::{self, LoopCheck};
 use super::{bridge_record, linux_bridge, vlan_filtering};
+use crate::loop_detection::{self, LoopCheck};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_exec::Executor;

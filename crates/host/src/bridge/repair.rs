@@ -19,13 +19,13 @@ use std::net::IpAddr;
 
 use super::addresses::ip_added_by_step;
 use super::linux_bridge::default_mac;
-use super::loop_detection::LoopCheck;
 use super::{
     DesiredBridgeConfig, bridge_record, change_steps, ovs_bridge, plan_linux_bridge_add, port,
     recorded_vlans,
 };
 use crate::address::host_link::{self, HostLinkIpAssignmentStage};
 use crate::lifecycle::require_same_host_netns;
+use crate::loop_detection::LoopCheck;
 use crate::{address_drift, bridge};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::messages::{describe_drift_fixed_by_step, steps_to_shell_commands};

@@ -20,11 +20,13 @@
 //!   caller has added a peer or VLAN that only the kernel has.
 
 use super::{
-    TunnelAddOutcome, firewall, key_conflict, lock_bridge_if_any, mtu, ovs_tunnel, port_mtu,
-    reconcile, validate,
+    TunnelAddOutcome, key_conflict, lock_bridge_if_any, mtu, ovs_tunnel, port_mtu, reconcile,
+    validate,
 };
-use crate::bridge::{loop_detection, repair};
+use crate::bridge::repair;
 use crate::lifecycle::WriteFirewallGuardsFn;
+use crate::loop_detection;
+use crate::tunnel_firewall;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::undo::{keep_or_roll_back_steps, run_steps_or_roll_back};
@@ -251,7 +253,7 @@ impl PeerAndVlanChange {
         let restore = || {
             if is_record_updated {
                 registry.update_record(after, stored)?;
-                firewall::sync_table_or_warn(ctx);
+                tunnel_firewall::sync_table_or_warn(ctx);
             }
             // The executor cannot roll back a deletion, so recreate what was deleted.
             if steps.has_deletions() {
@@ -282,7 +284,7 @@ impl PeerAndVlanChange {
         write_guards: WriteFirewallGuardsFn,
     ) -> Result<()> {
         write_guards(ctx)?;
-        firewall::sync_table(ctx)?;
+        tunnel_firewall::sync_table(ctx)?;
         executor.run_steps(steps)?;
         self.reject_new_loop(ctx)
     }

@@ -25,7 +25,6 @@ pub mod amend;
 mod draft;
 mod dry_run;
 pub mod exact;
-pub mod firewall;
 mod key_conflict;
 mod link_changes;
 mod mtu;
@@ -41,10 +40,13 @@ pub use peer::{
     PeerRemovalCommandLine, add as add_peer, delete as delete_peer,
     format_peer_removals_for_other_hosts, list as list_peers,
 };
-pub use reconcile::{adopt_unrecorded, delete_own_unrecorded_tunnel, find_drift, list_unrecorded};
+pub use reconcile::{
+    adopt_unrecorded, delete_own_unrecorded_tunnel, find_drift, is_table_outdated, list_unrecorded,
+};
 
 use crate::bridge::{self, ovs_bridge};
 use crate::lifecycle::{self, RecordedPortRouteOrTunnel as _, WriteFirewallGuardsFn};
+use crate::tunnel_firewall;
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::messages::with_error_context;
 use netpipe_context::{Context, links};
@@ -205,7 +207,7 @@ fn lock_and_add(
 
 /// Warns about firewall rules and systemd-networkd files that would interfere with the tunnel.
 fn warn_of_firewall_and_networkd(ctx: &Context, spec: &TunnelSpec, record: &TunnelRecord) {
-    firewall::warn_if_unsupported(ctx, record);
+    tunnel_firewall::warn_if_unsupported(ctx, record);
     if !spec.routes.is_empty() {
         crate::firewall_check::warn_nat_networks_unreachable_by_route(ctx);
     }

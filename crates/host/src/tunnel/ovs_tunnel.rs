@@ -21,8 +21,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::{ExistingTunnelPolicy, build_minimal_record, context_with_tunnel_ovs_db, mtu};
-use crate::bridge::ovs_port_owner::TUNNEL_OWNER_MARK;
 use crate::bridge::{bridge_record, linux_bridge};
+use crate::ovs_port_owner::TUNNEL_OWNER_MARK;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_lookup::ovs::{self, OvsBridge, interface_type_to_tunnel_kind};

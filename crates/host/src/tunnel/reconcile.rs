@@ -15,13 +15,13 @@
 use std::net::IpAddr;
 
 use super::{
-    ExistingTunnelPolicy, build_minimal_record, firewall, key_conflict, lock_bridge_if_any,
-    ovs_tunnel,
+    ExistingTunnelPolicy, build_minimal_record, key_conflict, lock_bridge_if_any, ovs_tunnel,
 };
 use crate::address_drift;
-use crate::bridge::loop_detection::LoopCheck;
 use crate::bridge::recorded_vlans::apply_port_vlans_and_probe_for_loop;
 use crate::lifecycle::{self, RecordedPortRouteOrTunnel};
+use crate::loop_detection::LoopCheck;
+use crate::tunnel_firewall;
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::messages::describe_drift_fixed_by_step;
 use netpipe_context::undo::{first_failed_step_error, run_steps_or_roll_back};
@@ -35,6 +35,7 @@ use netpipe_registry::lifecycle::RecordLifecycle;
 use netpipe_registry::record::decode;
 use netpipe_registry::tunnel::{PeerPath, TunnelRecord, peer_link_name};
 use netpipe_spec::{IfName, VlanEdits};
+use netpipe_sys::firewall::NftFamily;
 use netpipe_sys::link::Link;
 use netpipe_sys::lock::FileLock;
 use netpipe_sys::netlink::NetlinkSocket;
@@ -250,7 +251,7 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
     }
 
     fn prepare_install(&self, ctx: &Context) -> Result<()> {
-        firewall::sync_table(ctx)
+        tunnel_firewall::sync_table(ctx)
     }
 
     /// Restores the recorded VLANs of the bridge's ports, and probes for a loop if the tunnel is
@@ -297,7 +298,7 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
         if updated_record != *self {
             ctx.registry()?.update_record(self, &updated_record)?;
         }
-        firewall::sync_table(ctx)?;
+        tunnel_firewall::sync_table(ctx)?;
 
         // Recreate the links, and then the subnet routes of their addresses.
         let steps = plan_missing_parts(ctx, netlink, &updated_record)?;
@@ -351,7 +352,7 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
 
     fn delete_record(&self, ctx: &Context) -> Result<()> {
         ctx.registry()?.delete_tunnel(self)?;
-        firewall::sync_table_or_warn(ctx);
+        tunnel_firewall::sync_table_or_warn(ctx);
         Ok(())
     }
 }
@@ -437,6 +438,19 @@ pub(super) fn plan_teardown(ctx: &Context, record: &TunnelRecord) -> Result<Vec<
         None => false,
     };
     Ok(plan::delete_links_and_bridge_steps(record, is_bridge_used))
+}
+
+/// Returns whether a repair should write the tunnels' nftables table. A tunnel whose record is lost
+/// or unreadable keeps its rules.
+pub fn is_table_outdated(ctx: &Context) -> Result<bool> {
+    Ok(match tunnel_firewall::plan_table_change(ctx)? {
+        None => false,
+        Some(tunnel_firewall::TableChange::Create(_)) => NftFamily::Inet.is_supported(),
+        Some(_) => {
+            let records = ctx.registry()?.tunnel_record_results()?;
+            records.iter().all(Result::is_ok) && list_unrecorded(ctx)?.is_empty()
+        }
+    })
 }
 
 /// Lists the names of the kernel tunnel links whose alias shows that this host's netpipe created

@@ -20,14 +20,13 @@
 
 use std::collections::BTreeSet;
 
-use super::{
-    context_with_tunnel_ovs_db, firewall, key_conflict, link_changes, ovs_tunnel, reconcile,
-};
+use super::{context_with_tunnel_ovs_db, key_conflict, link_changes, ovs_tunnel, reconcile};
 use crate::address::host_link::{self, HostLinkIpAssignmentStage};
-use crate::bridge::loop_detection::LoopCheck;
 use crate::bridge::recorded_vlans::{self, apply_port_vlans_and_probe_for_loop};
 use crate::bridge::{addresses, bridge_record, mtu, repair, vlan_filtering};
 use crate::lifecycle::{self, WriteFirewallGuardsFn};
+use crate::loop_detection::LoopCheck;
+use crate::tunnel_firewall;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::undo::{keep_or_roll_back_steps, run_steps_or_roll_back};
@@ -285,7 +284,7 @@ impl TunnelTransition<'_> {
         if self.mode != TransitionMode::Undo {
             self.check_new_addresses()?;
             (self.write_guards)(ctx)?;
-            firewall::sync_table(ctx)?;
+            tunnel_firewall::sync_table(ctx)?;
         }
 
         let steps = self.plan_link_steps()?;
@@ -376,7 +375,7 @@ impl TunnelTransition<'_> {
         };
         ctx.registry()?.update_record(&record, &committed_record)?;
         // Until now, the table has also allowed the peers of the old record.
-        firewall::sync_table(&ctx.to_uninterruptible())
+        tunnel_firewall::sync_table(&ctx.to_uninterruptible())
     }
 
     /// Removes bridge settings that only the tunnel's old configuration needed, and an automatic

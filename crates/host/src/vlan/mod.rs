@@ -20,9 +20,9 @@ mod ovs_trunk;
 
 use std::collections::HashMap;
 
-use crate::bridge::loop_detection::LoopCheck;
 use crate::bridge::vlan_filtering::{self, list_vlan_memberships};
 use crate::bridge::{self, LinuxBridge, bridge_record, linux_bridge, ovs_bridge, recorded_vlans};
+use crate::loop_detection::LoopCheck;
 use crate::tunnel::amend::{self, PeerAndVlanChange};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::messages::{steps_to_shell_commands, with_error_context};

@@ -23,7 +23,7 @@ use crate::tunnels::topology::{DEFAULT_VLAN, HostBridgeVlan};
 use crate::tunnels::{TunnelAndBridgeSnapshot, find_vlan_cut_off_by_stp, probe_for_loop};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_host::bridge::loop_detection;
+use netpipe_host::loop_detection;
 use netpipe_host::{tunnel, vlan};
 use netpipe_registry::Registry;
 use netpipe_registry::bridge::BridgeRecord;

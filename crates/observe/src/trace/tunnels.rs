@@ -34,8 +34,8 @@ use crate::tunnels::topology::{
 };
 use crate::tunnels::{find_vlan_cut_off_by_stp, probe_for_loop};
 use netpipe_base::Result;
-use netpipe_host::bridge::loop_detection::{LiveBridge, PortWithVlansAndIsolation};
 use netpipe_host::firewall_check::FirewallBlockerCollector;
+use netpipe_host::loop_detection::{LiveBridge, PortWithVlansAndIsolation};
 use netpipe_host::tunnel;
 use netpipe_spec::{BridgeOrPortFlag, IfName, LinkKind, VlanId};
 

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use compare::TunnelFault;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_host::bridge::loop_detection::{
+use netpipe_host::loop_detection::{
     LOOP_FIX_HINT, LiveBridge, LoopProbeWait, PortWithVlansAndIsolation,
 };
 use netpipe_host::tunnel;

@@ -15,7 +15,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use super::compare::{TunnelFault, mtu_change_hint};
 use super::topology::{DEFAULT_VLAN, TunnelEnd, TunnelTopology};
-use netpipe_host::bridge::loop_detection::{LiveBridge, PortWithVlansAndIsolation};
+use netpipe_host::loop_detection::{LiveBridge, PortWithVlansAndIsolation};
 use netpipe_spec::{TunnelEncapParams, TunnelKind, VlanId};
 use netpipe_sys::reachability::{self, TunnelProbeIcmpError};
 use netpipe_sys::segment_probe::{ProbeLinkAndVlanTag, probe_for_arp_reply};

@@ -5,7 +5,7 @@ use crate::object::PruneReport;
 use netpipe_attach::stray_links;
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
-use netpipe_host::tunnel;
+use netpipe_host::{tunnel, tunnel_firewall};
 use netpipe_spec::escape_and_truncate;
 use netpipe_sys::netns::other_netns;
 
@@ -24,8 +24,8 @@ pub fn remove_orphan_tunnels(ctx: &Context, force: bool, report: &mut PruneRepor
         report.add_outcome(format!("link {name}: removed, it has no record"), removed);
     }
 
-    if tunnel::firewall::is_table_outdated(ctx)? {
-        tunnel::firewall::sync_table(ctx)?;
+    if tunnel::is_table_outdated(ctx)? {
+        tunnel_firewall::sync_table(ctx)?;
     }
     Ok(())
 }

@@ -290,7 +290,9 @@ impl ContainerLinks<'_> {
         // A container with a single link is spared the search through all of the host's records.
         let (registry, boot_id) = (ctx.registry()?, ctx.boot_id()?);
         let mut records = match excluded.first() {
-            Some(own) if filters.is_empty() => registry.attachments_of_target(&own.owner.target)?,
+            Some(record) if filters.is_empty() => {
+                registry.attachments_of_target(&record.owner.target)?
+            }
             _ => {
                 filters.push(AttachmentFilter::Netns(boot_id, self.cookie));
                 registry.find_attachments(&filters)?

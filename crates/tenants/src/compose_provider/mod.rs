@@ -42,7 +42,8 @@ use crate::object_claims::{
 use netpipe_base::{Error, Result};
 use netpipe_context::messages::with_error_context;
 use netpipe_context::{Context, links};
-use netpipe_host::bridge::{linux_bridge, ovs_bridge, ovs_port_owner};
+use netpipe_host::bridge::{linux_bridge, ovs_bridge};
+use netpipe_host::ovs_port_owner;
 use netpipe_registry::compose::{BridgeClaim, ComposeServiceRecord, NetworkAndIp};
 use netpipe_registry::keyed_record::KeyedRecord as _;
 use netpipe_registry::keys;

@@ -26,8 +26,8 @@ use attachments::{attachment_to_yaml, read_inheritable_mtus, target_to_yaml_key}
 use bridges::{linux_bridge_to_yaml, needs_bridge_entry, ovs_bridge_to_yaml, port_vlans_to_yaml};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_host::bridge::ovs_port_owner::is_netpipe_bridge;
 use netpipe_host::bridge::{self, ovs_bridge};
+use netpipe_host::ovs_port_owner::is_netpipe_bridge;
 use netpipe_host::tunnel::ovs_tunnel;
 use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::keys;

@@ -68,7 +68,7 @@ pub struct PortAddOutcome {
 pub fn add(ctx: &Context, request: &NicPortAddRequest) -> Result<PortAddOutcome> {
     let NicPortAddRequest { bridge, nic, .. } = request;
     lock_and_add(ctx, request)
-        .inspect(|_| crate::tunnel::firewall::follow_moved_addresses_or_warn(ctx))
+        .inspect(|_| crate::tunnel_firewall::follow_moved_addresses_or_warn(ctx))
         .map_err(|error| error.with_prefix(&format!("cannot add `{nic}` to `{bridge}`")))
 }
 

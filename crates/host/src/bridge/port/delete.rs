@@ -2,8 +2,8 @@
 //! addresses that have moved.
 
 use super::{find_record, network_managers, plan_address_announcement, preconditions};
-use crate::bridge::ovs_port_owner::PORT_OWNER_MARK;
 use crate::bridge::{bridge_record, ovs_bridge};
+use crate::ovs_port_owner::PORT_OWNER_MARK;
 use crate::{lifecycle, lifecycle_plan};
 use netpipe_base::{Error, Result};
 use netpipe_context::messages::{plan_to_shell_commands, with_error_context};
@@ -37,7 +37,7 @@ pub fn delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
         remove_from_bridge_record(ctx, bridge, nic)?;
         Ok(true)
     })
-    .inspect(|_| crate::tunnel::firewall::follow_moved_addresses_or_warn(ctx))
+    .inspect(|_| crate::tunnel_firewall::follow_moved_addresses_or_warn(ctx))
 }
 
 /// Removes a port that has no record of its own. Returns whether it was a port.

@@ -15,9 +15,9 @@ use super::add::{
 };
 use super::delete::plan_nic_restore;
 use super::{NicPortAddRequest, network_managers, preconditions};
-use crate::bridge::loop_detection::LoopCheck;
 use crate::bridge::recorded_vlans::apply_port_vlans_and_probe_for_loop;
 use crate::lifecycle::{self, RecordedPortRouteOrTunnel};
+use crate::loop_detection::LoopCheck;
 use netpipe_base::{Error, Result};
 use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_context::{Context, links};

@@ -14,7 +14,7 @@ use netpipe_base::{Error, Result};
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::undo::first_failed_step_error;
 use netpipe_context::{Context, links};
-use netpipe_host::address::neighbour_probe;
+use netpipe_host::address::probe_segment;
 use netpipe_lookup::ResolvedTarget;
 use netpipe_plan::{RouteWithIfName, Step, default_routes};
 use netpipe_registry::docker::DockerNetworkRecord;
@@ -231,7 +231,7 @@ fn list_reachable_off_host_gateways(
     let reaches_other_hosts = match record.kind {
         LinkKind::Bridge => {
             let bridge = links::require_link(&mut netlink, &record.link)?;
-            neighbour_probe::has_ports_to_unrecorded_hosts(ctx, &mut netlink, &bridge)?
+            probe_segment::has_ports_to_unrecorded_hosts(ctx, &mut netlink, &bridge)?
         }
         _ => true,
     };

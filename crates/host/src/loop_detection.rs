@@ -16,7 +16,7 @@
 //! - `probe_egress` finds the link and the VLAN tag with which each broadcast has to be sent.
 //! - `probe_for_loop` sends the broadcasts, and describes one that comes back.
 
-use super::ovs_port_owner::OvsPortOwner;
+use crate::ovs_port_owner::OvsPortOwner;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_lookup::ovs::may_be_internal_port;
@@ -53,7 +53,7 @@ pub fn send_probe_and_reject_loop(ctx: &Context, bridge: &IfName) -> Result<()> 
 /// Fails if STP currently blocks a port of a Linux bridge, because turning STP off would then close
 /// a loop. No probe would find that loop, because the port starts forwarding only after its timers
 /// expire.
-pub(super) fn check_can_disable_stp(ctx: &Context, bridge: &IfName) -> Result<()> {
+pub(crate) fn check_can_disable_stp(ctx: &Context, bridge: &IfName) -> Result<()> {
     let live_bridge = LiveBridge::read(ctx, bridge.as_str()).unwrap_or_default();
     let mut ports = live_bridge.ports.into_iter().filter_map(|port| port.link);
     match ports.find(|port| port.port_state == Some(BR_STATE_BLOCKING)) {

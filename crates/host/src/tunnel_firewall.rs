@@ -13,7 +13,7 @@ use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{StoreId, TunnelKind};
 use netpipe_sys::firewall::{NftFamily, NftReadScope, NftTable, NftTableSnapshot};
 
-enum TableChange {
+pub(crate) enum TableChange {
     Create(NftTable),
     Replace(NftTable),
     Delete(&'static str),
@@ -30,27 +30,14 @@ pub fn sync_table(ctx: &Context) -> Result<()> {
 }
 
 /// Updates the table after a record has been deleted or restored. No signal interrupts this.
-pub(super) fn sync_table_or_warn(ctx: &Context) {
+pub(crate) fn sync_table_or_warn(ctx: &Context) {
     if let Err(error) = sync_table(&ctx.to_uninterruptible()) {
         ctx.warn(format!("{error}; run `netpipe check --repair`"));
     }
 }
 
-/// Returns whether a repair should write the table. A tunnel whose record is lost or unreadable keeps
-/// its rules.
-pub fn is_table_outdated(ctx: &Context) -> Result<bool> {
-    Ok(match plan_table_change(ctx)? {
-        None => false,
-        Some(TableChange::Create(_)) => NftFamily::Inet.is_supported(),
-        Some(_) => {
-            let records = ctx.registry()?.tunnel_record_results()?;
-            records.iter().all(Result::is_ok) && super::list_unrecorded(ctx)?.is_empty()
-        }
-    })
-}
-
 /// Warns if the kernel cannot keep strangers out of this tunnel.
-pub(super) fn warn_if_unsupported(ctx: &Context, record: &TunnelRecord) {
+pub(crate) fn warn_if_unsupported(ctx: &Context, record: &TunnelRecord) {
     let needs_table = record.encap.kind == TunnelKind::Vxlan && !record.ovs;
     if needs_table && matches!(read_table(ctx), Ok(None)) && record.has_listed_peers() {
         ctx.warn(format!(
@@ -100,7 +87,7 @@ fn follow_moved_addresses(ctx: &Context) -> Result<()> {
     Ok(())
 }
 
-fn plan_table_change(ctx: &Context) -> Result<Option<TableChange>> {
+pub(crate) fn plan_table_change(ctx: &Context) -> Result<Option<TableChange>> {
     let name = intern_table_name(ctx.store_id()?);
     let owner = format_owner_mark(Some(ctx.store_id()?), &ctx.host);
     let desired = build_tunnel_table(name, owner.clone(), &list_records_with_paths(ctx)?);
