@@ -120,7 +120,9 @@ def starts(program: str, rounds: int) -> Result:
 
     with contextlib.ExitStack() as stack:
         own = host(stack, 3, program)
-        own.run(f"netpipe fabric init --transport vxlan; {NETWORK}; docker tag busybox local/busybox")
+        own.run(
+            f"netpipe fabric init --transport vxlan; {NETWORK}; docker tag busybox local/busybox"
+        )
         engine, rows = engine_of(own), {}
         for name, network in (("netpipe", "shop"), ("Docker", "bridge")):
             own.run(f"docker run -dit --network {network} busybox")

@@ -1,7 +1,6 @@
 """Hosts that are namespaces. The namespace of this program is the router between them."""
 
 import contextlib
-import json
 import os
 import shutil
 import subprocess

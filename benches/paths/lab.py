@@ -173,9 +173,8 @@ class Lab:
 
     def fabric(self, number: int, program: str) -> None:
         first, second = self.boot(number, program), self.boot(number + 1, program)
-        second.run(
-            first.run(f"netpipe fabric init --transport vxlan --advertise {first.addresses[0]}").splitlines()[-1]
-        )
+        init = f"netpipe fabric init --transport vxlan --advertise {first.addresses[0]}"
+        second.run(first.run(init).splitlines()[-1])
         ways = []
         for nth, (name, label) in enumerate([("wide", OWN), ("guarded", f"{OWN}, a list")], 1):
             first.add_tenant(name, nth)
