@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::object::{ObjectDiff, ReconciledObject};
 use netpipe_attach::check::DriftChecker;
 use netpipe_base::Result;
-use netpipe_context::{Context, links};
+use netpipe_context::{Context, links, pause};
 use netpipe_exec::link_local::{sync_link, sync_ovs_bridge};
 use netpipe_lookup::attach_point::is_bridge_owner_mark;
 use netpipe_lookup::ovs::may_be_internal_port;
@@ -107,10 +107,21 @@ fn list_wrong_links(ctx: &Context) -> Result<Vec<(Link, LinkLocalChange)>> {
         wrong.retain(|(link, _)| is_managed(link) || ovs_bridges.contains(&link.name));
     }
     if !wrong.is_empty() {
-        let host_bridges = list_bridges_with_host_addresses(ctx)?;
-        wrong.retain(|(link, _)| !host_bridges.contains(&link.name));
+        let mut spared = list_bridges_with_host_addresses(ctx)?;
+        spared.extend(list_names_paused_for_agent(ctx)?);
+        wrong.retain(|(link, _)| !spared.contains(&link.name));
     }
     Ok(wrong)
+}
+
+/// One object stands for all links, so it heeds the pauses of single ones itself. A command ignores
+/// pauses, and unlike the agent has no record cache.
+fn list_names_paused_for_agent(ctx: &Context) -> Result<Vec<String>> {
+    if ctx.records.config().cache.is_none() {
+        return Ok(Vec::new());
+    }
+    let pauses = pause::list_active_agent_pauses(&ctx.state_dir)?;
+    Ok(pauses.into_iter().filter_map(|pause| pause.name).collect())
 }
 
 fn is_static_ipv6(address: &InterfaceAddress) -> bool {
