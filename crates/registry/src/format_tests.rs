@@ -186,8 +186,9 @@ fn a_tunnel() {
         "bridge":"br0","vlan":10,
         "vlans":{"tagged":"20-29","untagged":"5","pvid":5,"no_default":true},
         "bridge_mtu":1500,"addresses":["10.255.0.1/32"],
-        "routes":["10.3.0.0/16"],"peers":["192.0.2.30"],"removing":true,"topology":"shop",
-        "paths":[{"peer":"192.0.2.30","link":"eth0","address":"192.0.2.10"}]}"#,
+        "routes":["10.3.0.0/16"],"peers":["192.0.2.30"],
+        "paths":[{"peer":"192.0.2.30","links":["eth0"],"address":"192.0.2.10"}],
+        "removing":true,"topology":"shop"}"#,
     );
 }
 
