@@ -200,8 +200,11 @@ fn across_two_hosts_over_a_trunk() {
         (&hosts[0], "b1", 1, 20),
         (&hosts[1], "b2", 2, 20),
     ] {
+        // A probe has the host's MAC, which the tenant's first container would see. The probe for
+        // `b1` must still not reach `r2`.
+        let probe = if nth == 2 { "--no-probe" } else { "" };
         host.netpipe(format!(
-            "attach netns:{name} br0 10.0.0.{nth}/24 fd00::{nth}/64 --vlan {vlan}"
+            "attach netns:{name} br0 10.0.0.{nth}/24 fd00::{nth}/64 --vlan {vlan} {probe}"
         ))
         .status(0)
         .stderr("");
