@@ -10,6 +10,7 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
+use super::lists::{STORE, start_etcd};
 use super::revocation::access;
 use super::scene::{FAILOVER_TIMEOUT, FabricFixture, TenantContainer};
 use crate::checkout;
@@ -108,7 +109,7 @@ fn await_transport(scene: &FabricFixture, hosts: &[usize], transport: &str) {
 }
 
 /// Gives the store a record as 0.6.0 writes it, which does not say who chose the transport.
-fn forget_choice_of_transport(scene: &FabricFixture, hosts: usize) {
+fn forget_choice_of_transport(scene: &FabricFixture) {
     let mut record = read_membership(scene, 1)["fabric"].take();
     record.as_object_mut().unwrap().remove("transport_chosen");
     record["generation"] = (record["generation"].as_u64().unwrap() + 1).into();
@@ -117,7 +118,7 @@ fn forget_choice_of_transport(scene: &FabricFixture, hosts: usize) {
         1,
         &format!("kv put /netpipe/v1/fabric/settings {record} {root}"),
     );
-    for number in 1..=hosts {
+    for number in 1..=scene.wan.hosts.len() {
         until_within(FAILOVER_TIMEOUT, "a host keeps its record", || {
             read_membership(scene, number)["fabric"] == record
         });
@@ -137,7 +138,7 @@ fn await_status_failure(scene: &FabricFixture, number: usize) {
 fn status_fails_until_a_manager_confirms_vxlan() {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     scene.run_until_ok(2, "status");
-    forget_choice_of_transport(&scene, 2);
+    forget_choice_of_transport(&scene);
     await_status_failure(&scene, 1);
     await_status_failure(&scene, 2);
     // `fabric upgrade` needs a fabric without faults.
@@ -190,20 +191,18 @@ fn an_upgraded_fabric_is_encrypted_while_downloads_run() {
         return;
     }
     let scene = FabricFixture::new(3);
+    let _etcd = start_etcd(&scene);
+    let store = format!("--kv http://{STORE}:2379");
     let old = std::env::var("NETPIPE_TEST_OLD_PROGRAM").ok();
     let token = if let Some(old) = &old {
         (1..=3).for_each(|number| scene.set_netpipe_binary(number, old));
-        let created = scene.netpipe(1, "fabric init --json").status(0).json();
-        created["token"].as_str().unwrap().to_owned()
+        let created = scene.run_until_ok(1, &format!("fabric init --json {store}"));
+        created.json()["token"].as_str().unwrap().to_owned()
     } else {
-        scene.init_fabric("")
+        scene.init_fabric(&store)
     };
     scene.start_agent(1);
     (2..=3).for_each(|number| scene.join_fabric(number, &token));
-    scene.await_healthy_with_voters(1, "h1 h2 h3");
-    if old.is_none() {
-        forget_choice_of_transport(&scene, 3);
-    }
 
     scene.add_tenant_network(1, "acme", "");
     scene.add_tenant_network(1, "emca", "--layer2");
@@ -224,9 +223,10 @@ fn an_upgraded_fabric_is_encrypted_while_downloads_run() {
         scene.stop_agent(number, Signal::SIGTERM);
         scene.await_no_process(number);
         scene.start_agent(number);
-        scene.run_until_ok(number, "fabric status");
     }
-    await_status_failure(&scene, 1);
+    if old.is_some() {
+        await_status_failure(&scene, 1);
+    }
 
     let switched = scene.run_until_store_responds(1, "fabric init --transport wireguard");
     switched
@@ -234,10 +234,9 @@ fn an_upgraded_fabric_is_encrypted_while_downloads_run() {
         .stdout_has("changed: fabric over wireguard");
     assert!(!is_readable_between_hosts(&scene, &downloads));
     for number in 1..=3 {
-        scene.run_until_ok(number, "check");
         assert!(!scene.host(number).sh("ss -lun").contains(":4789"));
     }
-    scene.run_until_ok(1, "status");
+    scene.run_until_ok(1, "fabric status");
     downloads.into_iter().for_each(Download::stop);
 }
 

@@ -17,7 +17,7 @@ use matrix::{DualStackIps, MatrixContainer, MatrixFabric};
 /// Two on each host, because an emulated machine is slow.
 const CONTAINERS: usize = 6;
 
-const STORE: &str = "198.51.100.9";
+pub(super) const STORE: &str = "198.51.100.9";
 
 impl MatrixFabric for FabricFixture {
     fn addresses(&self, host: usize) -> DualStackIps {
@@ -92,7 +92,7 @@ fn on_a_fabric(prove: impl FnOnce(&FabricFixture)) {
 }
 
 /// The store is an etcd on the router, because three members are too much for an emulated machine.
-fn start_etcd(scene: &FabricFixture) -> TestKvServer {
+pub(super) fn start_etcd(scene: &FabricFixture) -> TestKvServer {
     scene.on_router(&format!("ip address add {STORE} dev lo"));
     let etcd = TestKvServer::new(Etcd35, &format!("http://{STORE}:2379"))
         .in_namespaces(scene.wan.router_namespaces());
