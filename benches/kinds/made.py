@@ -34,8 +34,8 @@ class Row:
 
 
 def attach(link: str, *options: str) -> list[str]:
-    """The arguments of an attach of `c`."""
-    return ["attach", "netns:c", link, ADDRESS, *options]
+    """The arguments of an attach of `c`. The commands of iproute2 do not probe either."""
+    return ["attach", "netns:c", link, ADDRESS, "--no-probe", *options]
 
 
 BRIDGE = (
