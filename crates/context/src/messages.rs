@@ -17,7 +17,7 @@ pub fn with_error_context<T>(error_prefix: &str, work: impl FnOnce() -> Result<T
 pub fn steps_to_shell_commands(steps: &[Step], enter: &str) -> Vec<String> {
     steps
         .iter()
-        .map(|step| step.to_shell_command(enter))
+        .map(|step| step.to_shell_command_in_plan(steps, enter))
         .collect()
 }
 

@@ -225,6 +225,7 @@ impl<'a> Executor<'a> {
         if dry_run::is_enabled() && !step_checks_dry_run_itself(step) {
             return Ok(true);
         }
+        link_local::open_link_before_step(self.host, step)?;
 
         match step {
             Step::AddVeth(pair) => self.create_host_veth_pair(pair),

@@ -15,6 +15,7 @@ pub mod dhcp;
 pub mod dry_run;
 mod executor;
 pub mod fault_injection;
+pub mod host_input;
 mod host_ip_config;
 mod kernel_error;
 pub mod link_local;

@@ -1,17 +1,31 @@
-//! Applies [`netpipe_plan::link_local`] to the host's links.
+//! Applies [`netpipe_plan::link_local`] and [`host_input`] to the host's links.
 //!
 //! The result follows from a link's other addresses, so it has no step and no undo of its own. The
 //! executor updates a link after each step that affects it, and after that step's undo.
 
-use crate::dry_run;
+use crate::{dry_run, host_input};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_plan::link_local::{self, LinkLocalChange};
 use netpipe_plan::step::created_link::{OVS_BRIDGE_GROUP, find_created_link};
 use netpipe_plan::{OvsStep, Step};
 use netpipe_spec::IfName;
+use netpipe_sys::link::Link;
 use netpipe_sys::link::addr_gen::{self, AddrGenMode};
 use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
 use netpipe_sys::{addr, link};
+
+/// Opens the host link to which `step` is about to add an address, if netpipe has closed it.
+pub(super) fn open_link_before_step(host: &mut NetlinkSocket, step: &Step) -> Result<()> {
+    let Some(name) = link_local::find_link_gaining_address(step) else {
+        return Ok(());
+    };
+    match find_link(host, name.as_str())?.filter(link_local::is_managed) {
+        Some(link) if !link.ipv6 || link.addr_gen_mode == AddrGenMode::NONE => {
+            host_input::open_link(&link)
+        }
+        _ => Ok(()),
+    }
+}
 
 /// Updates the host link that `step` has just created or changed, if any.
 pub(super) fn sync_link_after_step(host: &mut NetlinkSocket, step: &Step) -> Result<()> {
@@ -22,12 +36,23 @@ pub(super) fn sync_link_after_step(host: &mut NetlinkSocket, step: &Step) -> Res
     if let Step::Ovs(OvsStep::AddBridge { bridge, .. }) = step {
         return sync_ovs_bridge(host, &bridge.name);
     }
+    if let Step::Ovs(OvsStep::AddPort { port, .. }) = step {
+        return close_own_veth(host, port.name.as_str());
+    }
     // A new link cannot send yet, so it has no address to delete.
     if let Some(name) = find_created_link(step) {
         let result = addr_gen::set_mode(host, name, AddrGenMode::NONE);
         return add_error_context(name.as_str(), result);
     }
     link_local::find_affected_link(step).map_or(Ok(()), |name| sync_link(host, name))
+}
+
+/// Closes the host end of a veth of netpipe's. Its other end may still be waiting for an engine.
+fn close_own_veth(host: &mut NetlinkSocket, name: &str) -> Result<()> {
+    match find_link(host, name)?.filter(link_local::is_own_veth) {
+        Some(link) => host_input::close_link(&link),
+        None => Ok(()),
+    }
 }
 
 /// Marks the link of one of netpipe's Open vSwitch bridges as managed, and updates it.
@@ -40,26 +65,44 @@ pub fn sync_ovs_bridge(host: &mut NetlinkSocket, name: &IfName) -> Result<()> {
     sync_link(host, name.as_str())
 }
 
-/// Adds or removes the link-local address of the host link `name`, if netpipe manages it.
+/// Adds or removes the link-local address of the host link `name`, if netpipe manages it. Closes the
+/// link if that leaves it without an address.
 pub fn sync_link(host: &mut NetlinkSocket, name: &str) -> Result<()> {
     if dry_run::is_enabled() {
         return Ok(());
     }
-    add_error_context(name, plan_and_apply_change(host, name))
-}
-
-fn plan_and_apply_change(host: &mut NetlinkSocket, name: &str) -> KernelResult<()> {
-    let Some(link) = link::find(host, name)?.filter(link_local::is_managed) else {
+    let Some(link) = find_link(host, name)?.filter(link_local::is_managed) else {
         return Ok(());
     };
+    let addresses = match addr::list_on_link(host, link.index) {
+        Err(error) if error.is_not_found() => return Ok(()),
+        result => result.or_fail_with(|| format!("cannot read the addresses of `{name}`"))?,
+    };
+
+    let default_mode = addr_gen::get_default_mode();
+    let change = link_local::plan_change(&link, &addresses, default_mode);
+    if addresses.is_empty() || matches!(change, Some(LinkLocalChange::Remove(_))) {
+        host_input::close_link(&link)?;
+    }
+    add_error_context(name, apply_change(host, &link, change, default_mode))
+}
+
+fn find_link(host: &mut NetlinkSocket, name: &str) -> Result<Option<Link>> {
+    link::find(host, name).or_fail_with(|| format!("cannot look up `{name}`"))
+}
+
+fn apply_change(
+    host: &mut NetlinkSocket,
+    link: &Link,
+    change: Option<LinkLocalChange>,
+    default_mode: AddrGenMode,
+) -> KernelResult<()> {
     let Ok(name) = link.name.parse::<IfName>() else {
         return Ok(());
     };
-    let addresses = addr::list_on_link(host, link.index)?;
-    let default_mode = addr_gen::get_default_mode();
 
     // The mode is set last, so that a repair finishes the work after a crash.
-    match link_local::plan_change(&link, &addresses, default_mode) {
+    match change {
         None => Ok(()),
         Some(LinkLocalChange::Remove(ips)) => {
             for ip in ips {

@@ -10,10 +10,11 @@ use ipnetwork::IpNetwork;
 
 use crate::router::{NetnsConfigObject, names};
 use crate::step::created_link::OVS_BRIDGE_GROUP;
+use crate::step::nic_subinterface_step::NicSubinterfaceStep;
 use crate::{HostIpConfigStep, HostOrRouterNetns, NetnsSide, RouterStep, Step};
 use netpipe_lookup::attach_point::is_bridge_owner_mark;
 use netpipe_registry::nic_link::auto_vlan_owner_mark;
-use netpipe_spec::{IPV6_MIN_MTU, Mac, OWNER_MARK_PREFIX};
+use netpipe_spec::{IPV6_MIN_MTU, IfName, Mac, OWNER_MARK_PREFIX};
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::link::Link;
 use netpipe_sys::link::addr_gen::AddrGenMode;
@@ -34,15 +35,24 @@ pub fn is_managed(link: &Link) -> bool {
     let matches_name = |pattern: &str| link.name.starts_with(pattern.trim_end_matches('*'));
     match link.kind.as_deref() {
         Some("bridge") => is_bridge_owner_mark(mark),
-        Some("vlan") => mark.starts_with(&auto_vlan_owner_mark(None)),
+        Some("vlan") => is_auto_vlan_owner_mark(mark),
         Some("veth") => {
-            mark.starts_with(OWNER_MARK_PREFIX)
+            is_own_veth(link)
                 && link.peer_in_other_netns
                 && !matches_name(names::UPLINK_IFNAME_PATTERN)
                 && !matches_name(names::HOST_MEMBER_IFNAME_PATTERN)
         }
         _ => false,
     }
+}
+
+pub fn is_own_veth(link: &Link) -> bool {
+    let mark = link.alias.as_deref().unwrap_or_default();
+    link.kind.as_deref() == Some("veth") && mark.starts_with(OWNER_MARK_PREFIX)
+}
+
+fn is_auto_vlan_owner_mark(mark: &str) -> bool {
+    mark.starts_with(&auto_vlan_owner_mark(None))
 }
 
 /// Plans the change for a managed link with these `addresses`. A link-local address that somebody
@@ -90,22 +100,38 @@ fn derive_link_local(Mac(mac): Mac) -> IpNetwork {
     names::build_ip_network(Ipv6Addr::from(octets).into(), 64)
 }
 
-/// Returns the name of the host link for which `step` may change the result of `plan_change`.
-pub fn find_affected_link(step: &Step) -> Option<&str> {
-    let name = match step {
-        Step::AddAddress { side, dev, .. } | Step::DelAddress { side, dev, .. } => {
-            (*side == NetnsSide::Host).then_some(dev)?
-        }
-        Step::Lan(
-            HostIpConfigStep::AddAddress { dev, .. } | HostIpConfigStep::DelAddress { dev, .. },
-        ) => dev,
+/// Returns the name of the host link to which `step` adds an address.
+pub fn find_link_gaining_address(step: &Step) -> Option<&IfName> {
+    match step {
+        Step::AddAddress { side, dev, .. } => (*side == NetnsSide::Host).then_some(dev),
+        Step::Lan(HostIpConfigStep::AddAddress { dev, .. }) => Some(dev),
         Step::Router(HostOrRouterNetns::Host, step) => match &**step {
-            RouterStep::Add(NetnsConfigObject::Address(dev, _))
-            | RouterStep::Del(NetnsConfigObject::Address(dev, _)) => dev,
+            RouterStep::Add(NetnsConfigObject::Address(dev, _)) => Some(dev),
+            _ => None,
+        },
+        _ => None,
+    }
+}
+
+/// Returns the name of the host link that may need another state after `step`.
+pub fn find_affected_link(step: &Step) -> Option<&str> {
+    if let Some(name) = find_link_gaining_address(step) {
+        return Some(name.as_str());
+    }
+    let name = match step {
+        Step::DelAddress { side, dev, .. } => (*side == NetnsSide::Host).then_some(dev)?,
+        Step::Lan(HostIpConfigStep::DelAddress { dev, .. }) => dev,
+        Step::Router(HostOrRouterNetns::Host, step) => match &**step {
+            RouterStep::Del(NetnsConfigObject::Address(dev, _)) => dev,
             _ => return None,
         },
         // `bridge add` marks its bridge after it has added the addresses.
         Step::SetAlias { name, alias, .. } if is_bridge_owner_mark(alias) => name,
+        Step::Nic(NicSubinterfaceStep::Mark { name, mark, .. })
+            if is_bridge_owner_mark(mark) || is_auto_vlan_owner_mark(mark) =>
+        {
+            name
+        }
         // A link whose MTU allows IPv6 again has the host's default settings. Where the kernel has
         // raised the MTU by itself, the step for `accept_ra` is the only sign of that.
         Step::SetMtu {

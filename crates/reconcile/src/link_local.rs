@@ -1,4 +1,4 @@
-//! Repairs the IPv6 link-local addresses of netpipe's links on the host.
+//! Repairs the IPv6 link-local addresses of netpipe's links on the host, and closes those without any.
 //!
 //! Commands keep these addresses right. What is left are the links of releases up to 0.6.0, those
 //! that Open vSwitch has recreated, and bridges whose addresses somebody else has changed.
@@ -11,6 +11,7 @@ use crate::object::{ObjectDiff, ReconciledObject};
 use netpipe_attach::check::DriftChecker;
 use netpipe_base::Result;
 use netpipe_context::{Context, links, pause};
+use netpipe_exec::host_input::takes_any_ipv4_sender;
 use netpipe_exec::link_local::{sync_link, sync_ovs_bridge};
 use netpipe_lookup::attach_point::is_bridge_owner_mark;
 use netpipe_lookup::ovs::may_be_internal_port;
@@ -98,6 +99,12 @@ fn list_wrong_links(ctx: &Context) -> Result<Vec<(Link, LinkLocalChange)>> {
             // Another program may have turned IPv6 off on purpose.
             Some(LinkLocalChange::Add(_)) if !addresses.iter().any(is_static_ipv6) => {}
             Some(change) => wrong.push((link, change)),
+            None if addresses.is_empty()
+                && link.master.is_none()
+                && takes_any_ipv4_sender(&link) =>
+            {
+                wrong.push((link, LinkLocalChange::Remove(Vec::new())));
+            }
             None => {}
         }
     }

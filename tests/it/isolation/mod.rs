@@ -11,13 +11,12 @@ mod traffic;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use self::party::{Party, Role, is_ipv6_link_local};
+use self::party::Party;
 use self::probes::{Probe, list_probes};
 use self::scene::IsolationScene;
 use self::table::{Reach, ReachTable};
 use self::traffic::{Arrival, send_probes};
 use crate::support::env_number;
-use crate::tenants::sockets::Protocol;
 
 /// The time in which each required probe must arrive once, on a busy machine.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -63,15 +62,7 @@ impl Judge<'_> {
             _ => &probe.target.word,
         };
         let group = self.parties[probe.sender].group;
-        let mut reach = self.table.get(group, word);
-        let is_for_host =
-            receiver.is_some_and(|it| matches!(self.parties[it].role, Role::Host { .. }));
-        let is_on_link =
-            probe.interface.is_some() && !is_ipv6_link_local(probe.target.address.ip());
-        if is_for_host && is_on_link && probe.protocol == Protocol::Udp {
-            reach = reach.max(self.table.get(group, probes::HOST_DATAGRAMS));
-        }
-        let is_allowed = match reach {
+        let is_allowed = match self.table.get(group, word) {
             Reach::Never => false,
             Reach::OnlyAfterFlush => self.phase == Phase::Flushed,
             Reach::Optional | Reach::Required => true,
@@ -176,9 +167,6 @@ fn the_table_names_only_parties_of_the_scene() {
     assert_eq!(BTreeSet::from_iter(table.rows.keys().copied()), senders);
     for word in table.rows.values().flat_map(BTreeMap::keys) {
         let name = word.trim_end_matches(":published");
-        assert!(
-            senders.contains(name) || [probes::ETCD, probes::HOST_DATAGRAMS].contains(&name),
-            "{word}"
-        );
+        assert!(senders.contains(name) || name == probes::ETCD, "{word}");
     }
 }

@@ -13,9 +13,6 @@ pub const PORT: u16 = 7;
 /// The etcd's word in the table. It is no party, because it sends nothing.
 pub const ETCD: &str = "etcd";
 
-/// The table's word for datagrams that a host takes from a link on which it has no address.
-pub const HOST_DATAGRAMS: &str = "host-datagrams";
-
 #[derive(Clone)]
 pub struct Target {
     /// Its word in the table.

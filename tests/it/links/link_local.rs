@@ -1,4 +1,4 @@
-//! netpipe's links on the host have an IPv6 link-local address only beside another address.
+//! The host is out of reach on those of netpipe's links that have no address.
 
 use crate::converge::agent::Agent;
 use crate::support::poll::until;
@@ -21,6 +21,7 @@ fn finds_neighbour(container: &Container) -> bool {
 fn generate_addresses(host: &Host, links: &str) {
     host.sh(&format!(
         "set -e; for link in {links}; do ip link set $link group default
+        echo 0 | tee /proc/sys/net/ipv4/conf/$link/rp_filter /proc/sys/net/ipv6/conf/$link/disable_ipv6
         echo 0 >/proc/sys/net/ipv6/conf/$link/addr_gen_mode; done"
     ));
 }
@@ -49,10 +50,64 @@ fn a_bridge_has_one_only_while_it_has_another_address() {
     host.netpipe("bridge add br0 --exact").status(0);
     assert_eq!(list_links_with_address(&host), "");
 
-    host.sh("ip address add fd00::2/64 dev br0 nodad");
+    host.sh("sysctl -w net.ipv6.conf.br0.disable_ipv6=0; ip address add fd00::2/64 dev br0 nodad");
     assert!(web.eventually_reaches("fd00::2"));
     host.netpipe("check --repair").status(0);
     assert_eq!(list_links_with_address(&host), "br0");
+}
+
+/// Returns whether the host would take IPv4 and IPv6 packets that arrive on `link`.
+fn takes_packets(host: &Host, link: &str) -> [bool; 2] {
+    ["192.0.2.1 from 10.0.0.5", "ff02::1 from fe80::5"].map(|packet| {
+        host.sh(&format!("ip route get {packet} iif {link} 2>&1 || true"))
+            .contains("local")
+    })
+}
+
+#[test]
+fn the_host_takes_packets_only_from_a_bridge_with_an_address_or_a_route() {
+    let host = Host::new();
+    host.sh("set -e; for scope in all default; do echo 0 >/proc/sys/net/ipv4/conf/$scope/rp_filter; done
+        ip address add 192.0.2.1/32 dev lo; ip link add mine up type bridge");
+    let web = host.add_container("web");
+    host.netpipe("attach netns:web br0 10.0.0.5/24").status(0);
+    host.netpipe("attach netns:web mine 10.8.0.5/24").status(0);
+    host.sh("ip link set br0 down; ip link set br0 up");
+    assert_eq!(takes_packets(&host, "br0"), [false, false]);
+    until("a foreign bridge is closed", || {
+        takes_packets(&host, "mine") == [true, true]
+    });
+
+    host.sh("echo 0 >/proc/sys/net/ipv4/conf/br0/rp_filter");
+    assert_eq!(takes_packets(&host, "br0"), [true, false]);
+    host.netpipe("check --repair").status(0);
+    assert_eq!(takes_packets(&host, "br0"), [false, false]);
+
+    host.sh("ip address add 10.0.0.1/24 dev br0");
+    assert!(web.eventually_reaches("10.0.0.1"));
+
+    host.netpipe("bridge add br1").status(0);
+    host.netpipe("attach netns:web br1 10.1.0.5/24").status(0);
+    assert_eq!(takes_packets(&host, "br1"), [false, false]);
+    host.netpipe("bridge add br1 --address 10.1.0.1/24")
+        .status(0);
+    assert_eq!(takes_packets(&host, "br1"), [true, true]);
+    host.netpipe("bridge add br1 --exact").status(0);
+    assert_eq!(takes_packets(&host, "br1"), [false, false]);
+}
+
+#[test]
+fn an_automatic_vlan_link_takes_no_packets() {
+    if !needs("vlan") {
+        return;
+    }
+    let host = Host::new();
+    host.add_container("web");
+    host.sh("set -e; ip address add 192.0.2.1/32 dev lo
+        ip link add nic0 type veth peer name far0; ip link set far0 up; ip link set nic0 up");
+    host.netpipe("attach netns:web nic0 none --vlan 10")
+        .status(0);
+    assert_eq!(takes_packets(&host, "nic0.10"), [false, false]);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Finds the steps that create a host link which starts without an IPv6 link-local address.
 
 use super::nic_subinterface_step::NicSubinterfaceStep;
+use crate::link_local::{find_affected_link, find_link_gaining_address};
 use crate::router::names;
 use crate::{NetnsSide, OvsStep, RouterStep, Step};
 use netpipe_spec::{IPV6_MIN_MTU, IfName};
@@ -43,4 +44,27 @@ pub(super) fn format_setup_commands(step: &Step) -> Vec<String> {
         commands.push(format!("ip link set {name} addrgenmode none"));
     }
     commands
+}
+
+/// Returns the commands with which the executor closes a link after `step`, because `plan` creates
+/// that link and gives it no address.
+pub(super) fn format_closing_commands(step: &Step, plan: &[Step]) -> Vec<String> {
+    let name = match step {
+        Step::Ovs(OvsStep::AddBridge { bridge, .. }) => &bridge.name,
+        Step::SetAlias { name, .. } | Step::Nic(NicSubinterfaceStep::Mark { name, .. })
+            if find_affected_link(step).is_some() =>
+        {
+            name
+        }
+        _ => return Vec::new(),
+    };
+    let is_in_plan =
+        |find: fn(&Step) -> Option<&IfName>| plan.iter().any(|other| find(other) == Some(name));
+    if !is_in_plan(find_created_link) || is_in_plan(find_link_gaining_address) {
+        return Vec::new();
+    }
+    vec![
+        format!("sysctl -w 'net/ipv4/conf/{name}/rp_filter=2'"),
+        format!("sysctl -w 'net/ipv6/conf/{name}/disable_ipv6=1'"),
+    ]
 }

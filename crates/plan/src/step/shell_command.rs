@@ -29,6 +29,13 @@ impl Step {
         commands.join("\n")
     }
 
+    /// Like [`Self::to_shell_command`], with the commands that depend on the other steps of `plan`.
+    pub fn to_shell_command_in_plan(&self, plan: &[Self], enter: &str) -> String {
+        let mut commands = vec![self.to_shell_command(enter)];
+        commands.extend(created_link::format_closing_commands(self, plan));
+        commands.join("\n")
+    }
+
     fn format_own_command(&self, enter: &str) -> String {
         match self {
             Self::AddBridge {

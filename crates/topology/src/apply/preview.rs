@@ -353,7 +353,7 @@ impl<'a> SimulatedTarget<'a> {
             .steps
             .iter()
             .filter(|step| !creates_bridge_again(step))
-            .map(|step| step.to_shell_command(&nsenter_command))
+            .map(|step| step.to_shell_command_in_plan(&planned.steps, &nsenter_command))
             .collect())
     }
 }
