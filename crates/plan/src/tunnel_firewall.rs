@@ -3,6 +3,7 @@
 //! A VXLAN link takes packets from any sender, so `input` drops those of strangers. The other kinds,
 //! and Open vSwitch, compare the sender themselves. `output` drops the packets that would leave through
 //! another interface than a recorded one. It matches names, so it outlasts a VPN's restart.
+//! `postrouting` drops the packets of containers to which any program's NAT has given the host's address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -23,8 +24,11 @@ const PATHS_SET: &str = "paths";
 /// The set of the peers that a tunnel may reach through any interface.
 const UNBOUND_SET: &str = "unbound";
 
-/// The priority that nft calls `filter`.
-const CHAIN_PRIORITY: i32 = 0;
+const FILTER_PRIORITY: i32 = 0;
+/// The kernel runs all source NAT chains at priority 100 (`nf_nat_ipv4_ops` in nf_nat_proto.c).
+const AFTER_SNAT_PRIORITY: i32 = 101;
+
+const FORGED_CHAIN: &str = "forged";
 
 /// The offset of the VNI in a UDP packet (RFC 7348 section 5, RFC 8926 section 3.1).
 const VNI_OFFSET: u32 = 12;
@@ -106,7 +110,9 @@ pub fn build_tunnel_table(
 
     let mut table = NftTable::new(name, owner, Vec::new());
     let mut sets = BTreeSet::new();
-    let (mut input, mut output) = (Vec::new(), Vec::new());
+    let mut input = Vec::new();
+    let mut output = Vec::new();
+    let mut after_nat = Vec::new();
     for (number, (selector, allowed)) in (1..).zip(&allowed_by_selector) {
         let peers_set = selector.format_set_name(PEERS_SET);
         let paths_set = selector.format_set_name(PATHS_SET);
@@ -133,6 +139,13 @@ pub fn build_tunnel_table(
                 .elements
                 .insert(SetElement::new(&paths_set, &key, &[]));
         }
+
+        // A VXLAN link takes packets at all of its host's addresses.
+        let mut is_forged = Vec::from_iter(
+            (!allowed.is_vxlan_link).then(|| NftExpr::In(peers_set.clone(), peer_key(Destination))),
+        );
+        is_forged.extend([NftExpr::FromLocal, Drop]);
+        after_nat.push(selector.build_rule("no container sends into a tunnel", is_forged));
 
         if allowed.is_vxlan_link {
             let is_stranger = NftExpr::NotIn(peers_set.clone(), peer_key(Source));
@@ -168,12 +181,40 @@ pub fn build_tunnel_table(
     input.extend(build_short_fragment_rules(&allowed_by_selector));
 
     table.sets = Vec::from_iter(sets);
-    table
-        .chains
-        .extend(build_chain("input", NfHook::Input, input));
-    table
-        .chains
-        .extend(build_chain("output", NfHook::Output, output));
+    let skip_tcp = || NftRule {
+        description: "no tunnel",
+        terms: vec![Protocol(Tcp as u8), Accept],
+    };
+    // The tunnel's own packets have its link as their input link (`ip_output` in net/ipv4/ip_output.c).
+    let from_containers = ["bridge", "veth"].map(|kind| NftRule {
+        description: "containers",
+        terms: vec![NftExpr::LinkKind(Source, kind), NftExpr::Jump(FORGED_CHAIN)],
+    });
+    table.chains.push(NftChain {
+        name: FORGED_CHAIN,
+        hook: None,
+        is_nat: false,
+        rules: after_nat,
+    });
+    for (name, hook, mut rules) in [
+        ("input", (NfHook::Input, FILTER_PRIORITY), input),
+        ("output", (NfHook::Output, FILTER_PRIORITY), output),
+        (
+            "postrouting",
+            (NfHook::Postrouting, AFTER_SNAT_PRIORITY),
+            from_containers.into(),
+        ),
+    ] {
+        if !rules.is_empty() {
+            rules.insert(0, skip_tcp());
+            table.chains.push(NftChain {
+                name,
+                hook: Some(hook),
+                is_nat: false,
+                rules,
+            });
+        }
+    }
     Some(table)
 }
 
@@ -239,22 +280,4 @@ fn build_short_fragment_rules(
         });
     }
     rules
-}
-
-fn build_chain(name: &'static str, hook: NfHook, mut rules: Vec<NftRule>) -> Option<NftChain> {
-    if rules.is_empty() {
-        return None;
-    }
-
-    let skip_tcp = NftRule {
-        description: "no tunnel",
-        terms: vec![Protocol(Tcp as u8), Accept],
-    };
-    rules.insert(0, skip_tcp);
-    Some(NftChain {
-        name,
-        hook: Some((hook, CHAIN_PRIORITY)),
-        is_nat: false,
-        rules,
-    })
 }

@@ -85,6 +85,45 @@ fn gre_and_geneve_shut_out_a_removed_peer() {
 }
 
 #[test]
+fn a_container_behind_another_programs_nat_does_not_pass_for_its_host() {
+    if !needs("vxlan") || !needs("nftables") {
+        return;
+    }
+    let wan = Wan::new(2, 1500);
+    let [one, two] = [0, 1].map(|nth| &wan.hosts[nth].host);
+    for (host, peer) in [(one, "192.0.2.2"), (two, "192.0.1.2")] {
+        host.netpipe(format!(
+            "tunnel add vxlan wan --vni 7 --remote {peer} --bridge br0"
+        ))
+        .status(0);
+    }
+    let (near, far) = (attach(one, 1), attach(two, 2));
+    let forger = one.add_container("forger");
+    one.sh(
+        "set -e; ip link add engine0 up type veth peer name eth0 netns forger
+        ip address add 172.17.0.1/24 dev engine0; echo 1 >/proc/sys/net/ipv4/ip_forward
+        nft 'table ip engine { chain out { type nat hook postrouting priority srcnat;
+            ip saddr 172.17.0.0/24 masquerade; }; }'",
+    );
+    forger.sh(
+        "set -e; ip link set eth0 up; ip address add 172.17.0.2/24 dev eth0
+        ip route add default via 172.17.0.1
+        ip link add forged up type vxlan id 7 remote 192.0.2.2 dstport 4789
+        ip address add 10.0.0.66/24 dev forged",
+    );
+    let is_forger_heard = || is_heard((&forger, "10.0.0.66"), (&far, "10.0.0.2"));
+
+    poll::until("the peer is heard", || {
+        is_heard((&near, "10.0.0.1"), (&far, "10.0.0.2"))
+    });
+    assert!(forger.eventually_reaches("192.0.2.2"));
+    assert!(!is_forger_heard());
+
+    one.sh("nft list tables | grep netpipe-tunnels | xargs nft delete");
+    poll::until("the forger is heard without the rules", is_forger_heard);
+}
+
+#[test]
 fn the_peer_of_one_tunnel_is_a_stranger_to_another() {
     if !needs("vxlan") || !needs("nftables") {
         return;
