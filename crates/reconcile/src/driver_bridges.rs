@@ -40,7 +40,7 @@ impl ReconciledObject for DriverBridgesObject {
     }
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
-        driver_bridges::converge_driver_bridges(ctx).map(drop)
+        driver_bridges::repair_driver_bridges(ctx).map(drop)
     }
 
     fn dry_run_repair(&self, ctx: &Context) -> Result<Vec<String>> {

@@ -99,6 +99,12 @@ pub trait Kv: Send + Sync {
         self.wrapped_store().is_ok_and(Kv::is_full)
     }
 
+    /// Returns the client and peer URLs of a shared store's members (etcd: `Cluster.MemberList`), or
+    /// `None` if they are unknown at the moment.
+    fn list_member_urls(&self) -> Option<Vec<String>> {
+        self.wrapped_store().ok()?.list_member_urls()
+    }
+
     /// Discards the history before `revision`, and returns the current revision (etcd:
     /// `KV.Compact`). Reads at `revision` itself still work.
     ///

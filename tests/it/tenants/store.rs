@@ -88,7 +88,8 @@ fn a_store_on_another_machine_is_closed_by_address_and_by_name() {
     host.add_container("a2");
     host.netpipe("attach netns:a2 net:shop -p 8080:80")
         .status(0);
-    assert_connections(&site, &web, &second);
+    // The etcd names its first address in its list of members.
+    assert_connections(&site, &web, &[second[0], second[1], first[0]]);
 
     host.sh("nft flush ruleset");
     fs::write(&hosts, "203.0.113.1 db.test\n").unwrap();

@@ -332,6 +332,13 @@ impl Kv for KvCache {
         Ok(response)
     }
 
+    fn list_member_urls(&self) -> Option<Vec<String>> {
+        if !self.is_current() {
+            return None;
+        }
+        self.inner.store.get_or_open().ok()?.list_member_urls()
+    }
+
     fn compact(&self, revision: Revision) -> KvResult<Revision> {
         self.inner.store.open_for_writing()?.compact(revision)
     }

@@ -10,6 +10,7 @@
 //! mean that somebody else has that id, so the outcome is reported as unknown.
 
 use std::hash::{BuildHasher, RandomState};
+use std::time::Duration;
 
 use super::store::{EtcdKv, WriteFailure};
 use crate::proto::etcdserverpb as pb;
@@ -18,6 +19,9 @@ use crate::{
     Kv, KvError, KvResult, LeaseGrant, LeaseId, LeaseTtl, RangeRequest, RangeResponse, Revision,
     Txn, TxnResponse,
 };
+
+/// Callers can do without the list, and may hold locks.
+const MEMBER_LIST_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Kv for EtcdKv {
     fn range(&self, request: &RangeRequest) -> KvResult<RangeResponse> {
@@ -35,6 +39,19 @@ impl Kv for EtcdKv {
     fn is_full(&self) -> bool {
         self.block_on(async { Ok(self.is_out_of_space().await) })
             .unwrap_or(false)
+    }
+
+    fn list_member_urls(&self) -> Option<Vec<String>> {
+        let call = self.call_with_retries(|connection| async move {
+            let request = pb::MemberListRequest::default();
+            connection.cluster().member_list(request).await
+        });
+        let result =
+            self.block_on(async { Ok(tokio::time::timeout(MEMBER_LIST_TIMEOUT, call).await) });
+        let members = result.ok()?.ok()?.ok()?.members.into_iter();
+        Some(Vec::from_iter(members.flat_map(|member| {
+            [member.client_ur_ls, member.peer_ur_ls].concat()
+        })))
     }
 
     fn compact(&self, revision: Revision) -> KvResult<Revision> {

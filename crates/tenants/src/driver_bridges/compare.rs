@@ -14,7 +14,7 @@ use netpipe_plan::{HostOrRouterNetns, Step};
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::BridgeOrPortFlag;
-use netpipe_sys::firewall::{NftFamily, NftTableSnapshot};
+use netpipe_sys::firewall::{NftFamily, NftTableDiff, NftTableSnapshot};
 use netpipe_sys::link;
 
 #[derive(Default)]
@@ -23,8 +23,16 @@ struct IsolationChanges {
     ports: Vec<PlannedChange>,
 }
 
+/// Where the store's endpoints come from, if the host has the table.
+#[derive(Clone, Copy)]
+enum StoreEndpointSource {
+    /// The table itself, because a container's start must not wait for the DNS.
+    Table,
+    Lookup,
+}
+
 impl IsolationChanges {
-    fn plan(ctx: &Context) -> Result<Self> {
+    fn plan(ctx: &Context, source: StoreEndpointSource) -> Result<Self> {
         let desired = DriverBridgeIsolation::read(ctx)?;
         let existing = match read_table() {
             // The process may lack the permission to read nftables.
@@ -71,9 +79,16 @@ impl IsolationChanges {
             None if desired.own_bridges.is_empty() && !NftFamily::Inet.is_supported() => None,
             existing => {
                 let mut table = desired.build_nft_table(store);
-                table
-                    .elements
-                    .extend(store_guard::build_set_elements(ctx, existing.as_ref())?);
+                let is_intact = |existing: &NftTableSnapshot| {
+                    existing.diff_against_desired(&table) != Some(NftTableDiff::Definition)
+                };
+                let store_elements = match (&existing, source) {
+                    (Some(existing), StoreEndpointSource::Table) if is_intact(existing) => {
+                        store_guard::list_existing_elements(existing).collect()
+                    }
+                    _ => store_guard::build_set_elements(ctx, existing.as_ref())?,
+                };
+                table.elements.extend(store_elements);
                 let translated_subnets = Vec::new();
                 let host = HostOrRouterNetns::Host;
                 nft_diff::plan_table_change(&host, existing, table, translated_subnets)
@@ -124,7 +139,7 @@ pub fn is_isolation_in_use(ctx: &Context) -> Result<bool> {
 /// Plans the changes that count as drift. While Docker connects a container, a new port is none,
 /// because the driver is about to isolate it.
 pub fn plan_reported_changes(ctx: &Context) -> Result<ConvergePlan> {
-    let mut changes = IsolationChanges::plan(ctx)?;
+    let mut changes = IsolationChanges::plan(ctx, StoreEndpointSource::Lookup)?;
     if !changes.ports.is_empty() {
         let endpoints = ctx
             .registry()?
@@ -138,7 +153,16 @@ pub fn plan_reported_changes(ctx: &Context) -> Result<ConvergePlan> {
 
 /// Makes the table and the ports match the records, and returns whether anything changed.
 pub fn converge_driver_bridges(ctx: &Context) -> Result<bool> {
-    let plan = || IsolationChanges::plan(ctx).map(IsolationChanges::into_plan);
+    converge(ctx, StoreEndpointSource::Table)
+}
+
+/// Like [`converge_driver_bridges`], but also looks up the store's endpoints again.
+pub fn repair_driver_bridges(ctx: &Context) -> Result<bool> {
+    converge(ctx, StoreEndpointSource::Lookup)
+}
+
+fn converge(ctx: &Context, source: StoreEndpointSource) -> Result<bool> {
+    let plan = || IsolationChanges::plan(ctx, source).map(IsolationChanges::into_plan);
     if plan()?.is_empty() {
         return Ok(false);
     }

@@ -8,6 +8,6 @@ mod desired;
 
 pub use compare::{
     converge_driver_bridges, is_isolation_in_use, isolate_new_gateway_ports, plan_reported_changes,
-    prepare_gateway_bridge, remove_unused_isolation,
+    prepare_gateway_bridge, remove_unused_isolation, repair_driver_bridges,
 };
 pub use desired::bridge_name_for_network_id;

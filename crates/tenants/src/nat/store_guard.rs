@@ -133,7 +133,7 @@ pub(crate) fn build_set_elements(
     Ok(elements)
 }
 
-pub(super) fn list_existing_elements(table: &NftTableSnapshot) -> impl Iterator<Item = SetElement> {
+pub(crate) fn list_existing_elements(table: &NftTableSnapshot) -> impl Iterator<Item = SetElement> {
     let elements = table.elements.iter();
     elements
         .filter(|element| element.set.starts_with(STORE))

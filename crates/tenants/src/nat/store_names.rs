@@ -1,4 +1,5 @@
-//! Resolves the store's names, and keeps the last answers for a boot or a flush without DNS.
+//! Finds the store's other members and resolves its names. Keeps the last answers for a boot or a
+//! flush at which the store or the DNS is down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -13,7 +14,7 @@ use netpipe_base::file::{self, Durability, FileMode};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::Context;
 use netpipe_exec::dry_run;
-use netpipe_store::MemberEndpointUrl;
+use netpipe_store::{Kv, MemberEndpointUrl};
 
 /// The wait for all names. Callers hold locks, so this is shorter than the resolver's own timeout.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -24,6 +25,40 @@ type AddressesByUrl = BTreeMap<String, BTreeSet<SocketAddr>>;
 struct LastAnswers {
     addresses: AddressesByUrl,
     has_unresolved_name: bool,
+    #[serde(default)]
+    members: OtherMembers,
+}
+
+/// The URLs of the members that the settings do not name.
+#[derive(Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct OtherMembers {
+    /// The URLs in the settings, which identify the store.
+    configured: BTreeSet<String>,
+    urls: BTreeSet<String>,
+}
+
+impl OtherMembers {
+    fn find(ctx: &Context, configured: &[MemberEndpointUrl], last: &Self) -> Self {
+        let configured = BTreeSet::from_iter(configured.iter().map(ToString::to_string));
+        if configured.is_empty() {
+            return Self::default();
+        }
+        let Some(listed) = ctx.records.kv().ok().and_then(Kv::list_member_urls) else {
+            let is_same_store = !last.configured.is_disjoint(&configured);
+            return if is_same_store {
+                last.clone()
+            } else {
+                Self::default()
+            };
+        };
+
+        let urls = listed
+            .iter()
+            .filter_map(|url| url.parse::<MemberEndpointUrl>().ok());
+        let mut urls = BTreeSet::from_iter(urls.map(|url| url.to_string()));
+        urls.retain(|url| !configured.contains(url));
+        Self { configured, urls }
+    }
 }
 
 impl LastAnswers {
@@ -39,7 +74,7 @@ impl LastAnswers {
 
     fn write(&self, ctx: &Context) -> Result<()> {
         let path = Self::path(ctx);
-        if self.addresses.is_empty() {
+        if self.addresses.is_empty() && self.members.urls.is_empty() {
             return file::remove_if_exists(&path);
         }
         let bytes =
@@ -53,18 +88,44 @@ pub fn has_unresolved_name(ctx: &Context) -> bool {
     LastAnswers::read(ctx).has_unresolved_name
 }
 
-/// Returns the addresses of `urls`. A name that does not resolve in time has those of its last answer.
+/// Returns the addresses of `urls`, and of the store's other members. A name that does not resolve in
+/// time has those of its last answer.
 pub(super) fn resolve_urls(ctx: &Context, urls: &[MemberEndpointUrl]) -> Vec<SocketAddr> {
-    let (names, literals): (Vec<_>, Vec<_>) = urls.iter().partition(|url| url.needs_dns());
     let last = LastAnswers::read(ctx);
-    let answers = resolve_names(&names);
+    let mut current = LastAnswers {
+        members: OtherMembers::find(ctx, urls, &last.members),
+        ..LastAnswers::default()
+    };
+    let members = Vec::from_iter(
+        current
+            .members
+            .urls
+            .iter()
+            .filter_map(|url| url.parse().ok()),
+    );
+    let all_urls = || urls.iter().chain(&members);
+    let answers = resolve_names(&Vec::from_iter(all_urls().filter(|url| url.needs_dns())));
 
-    let mut current = LastAnswers::default();
-    for url in names.iter().map(ToString::to_string) {
-        let answer = answers.get(&url).filter(|answer| !answer.is_empty());
-        current.has_unresolved_name |= answer.is_none();
-        let addresses = answer.or_else(|| last.addresses.get(&url)).cloned();
-        current.addresses.insert(url, addresses.unwrap_or_default());
+    let mut found = Vec::new();
+    for url in all_urls() {
+        let is_configured = urls.contains(url);
+        let mut addresses = if url.needs_dns() {
+            let url = url.to_string();
+            let answer = answers.get(&url).filter(|answer| !answer.is_empty());
+            // A member may have a name that only its peers can resolve.
+            current.has_unresolved_name |= answer.is_none() && is_configured;
+            let addresses = answer.or_else(|| last.addresses.get(&url)).cloned();
+            let addresses = addresses.unwrap_or_default();
+            current.addresses.insert(url, addresses.clone());
+            Vec::from_iter(addresses)
+        } else {
+            url.resolve_addresses()
+        };
+        // A member's `localhost` is its own machine.
+        let is_remote =
+            |address: &SocketAddr| !address.ip().is_loopback() && !address.ip().is_unspecified();
+        addresses.retain(|address| is_configured || is_remote(address));
+        found.extend(addresses);
     }
     // A full disk must not keep the store open.
     if current != last
@@ -73,13 +134,7 @@ pub(super) fn resolve_urls(ctx: &Context, urls: &[MemberEndpointUrl]) -> Vec<Soc
     {
         tracing::debug!("{error}");
     }
-
-    let literals = literals
-        .into_iter()
-        .flat_map(MemberEndpointUrl::resolve_addresses);
-    literals
-        .chain(current.addresses.into_values().flatten())
-        .collect()
+    found
 }
 
 fn resolve_names(urls: &[&MemberEndpointUrl]) -> AddressesByUrl {
