@@ -154,3 +154,28 @@ fn an_ambiguous_list_is_refused_with_both_spellings() {
         run.stderr_has("`backup, 80 from api`");
     }
 }
+
+#[test]
+fn internet_leaves_out_the_hosts_public_subnets_and_a_vpn_is_the_containers_own() {
+    if !needs("nftables") {
+        return;
+    }
+    let mut scene = AccessFixture::new();
+    scene.add_network("shop", &[]);
+    scene.host.sh("ip address add 198.18.0.10/24 dev lo");
+    scene.attach("db", "shop", &["--out", "internet"]);
+    add_foreign_link(&mut scene);
+    let db = scene.container("db");
+    db.sh("set -e; ip route add 198.18.0.0/15 dev side0
+        ip tuntap add tap0 mode tap; ip link set tap0 up; ip route add 10.99.0.0/24 dev tap0");
+
+    // A rule that drops a datagram makes its sender fail.
+    let may_send = |ip| {
+        db.try_sh(&format!("bash -c 'echo >/dev/udp/{ip}/53'"))
+            .code()
+            == Some(0)
+    };
+    let ips = ["198.19.0.1", "198.18.0.77", "172.20.0.9", "10.99.0.1"];
+    assert_eq!(ips.map(may_send), [true, false, false, true]);
+    scene.host.netpipe("check").status(0);
+}

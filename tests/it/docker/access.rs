@@ -240,6 +240,14 @@ fn lists_hold_on_dockers_bridge(site: &DriverFixture) {
     script(site, "exec both", "no 10.8.0.9 80").status(0);
     comes_to(site, "stranger", "yes 10.8.0.5 81");
 
+    // The kernel refuses the sysctl after the link has replaced the labels' table.
+    netpipe(
+        site,
+        "attach both net:shop --sysctl net.ipv4.tcp_syncookies=x",
+    );
+    assert!(!netpipe(site, "list").out.contains("both"));
+    script(site, "exec stranger", "no 10.8.0.5 80").status(0);
+
     docker(site, "network connect shop both").status(0);
     comes_to(site, "both", "yes 192.0.2.2 443");
     script(site, "exec stranger", "no 10.8.0.5 80").status(0);

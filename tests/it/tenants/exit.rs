@@ -441,3 +441,39 @@ fn a_topology_names_an_exit_once_and_keeps_it_until_it_is_pruned() {
     host.netpipe("tenant del acme").status(0);
     assert_eq!(leftovers(&site), empty);
 }
+
+#[test]
+fn a_second_network_does_not_bypass_the_exit() {
+    if !needs("nftables") {
+        return;
+    }
+    let site = site();
+    let host = &site.host;
+    // As an engine's bridge does, this link takes the default route.
+    host.sh("ip link add side1 netns side up type veth peer name side1 netns a1");
+    for (name, last) in [("side", 1), ("a1", 2)] {
+        host.get_container(name).sh(&format!(
+            "set -e; ip link set side1 up; ip address add 192.168.20.{last}/24 dev side1
+            ip address add fd00:192:168:20::{last}/64 dev side1 nodad"
+        ));
+    }
+    host.get_container("a1")
+        .sh("set -e; ip route add 203.0.113.1 via 192.168.20.1
+        ip route add fd00:203:0:113::1 via fd00:192:168:20::1");
+    site.assert_reachability("a1 203.0.113.1:82 side");
+
+    // The twin of that address is a private one.
+    host.netpipe(format!("tenant set acme --exit {ADDRESSES}"))
+        .status(0);
+    site.assert_reachability(
+        "a1 4 203.0.113.1:82 -\n a1 192.168.20.1:80 side\n side 192.168.20.2:80 a1",
+    );
+    host.get_container("a1")
+        .sh("set -e; nft list ruleset | nft --check --file -
+        ip route del 203.0.113.1; ip route del fd00:203:0:113::1");
+    site.assert_reachability("a1 203.0.113.1:82 far 192.168.7.3");
+    host.netpipe("check").status(0);
+
+    host.netpipe("tenant set acme --no-exit").status(0);
+    assert_eq!(host.get_container("a1").sh("nft list ruleset"), "");
+}

@@ -74,6 +74,20 @@ pub fn read_access_lists(ctx: &Context, resolved_target: &ResolvedTarget) -> Res
     labels.parse().lists
 }
 
+/// Returns the lists of the container's labels, if the link had any lists of its own.
+pub(crate) fn read_lists_outlasting_link(
+    ctx: &Context,
+    target: &ResolvedTarget,
+    record: &AttachmentRecord,
+) -> AccessLists {
+    let own_lists = record.own_access_lists();
+    // An engine that waits for this call answers no question. Its link has the labels' lists.
+    if own_lists.is_empty() || record.engine_network.is_some() {
+        return own_lists;
+    }
+    read_access_lists(ctx, target).unwrap_or(own_lists)
+}
+
 /// Completes the lists from `--in` and `--out` with the lists from the container's labels. An
 /// option takes precedence over a label.
 pub fn merge_option_and_label_lists(

@@ -42,7 +42,7 @@ use netpipe_plan::{NetnsSide, Step, lease, port_security, teardown};
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::link_ends::parse_original_nic_name;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, EngineNetworkName, RecordState};
-use netpipe_spec::{AccessLists, AttachRequest, LinkKind, Target};
+use netpipe_spec::{AttachRequest, LinkKind, Target};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{addr, firewall};
@@ -79,7 +79,7 @@ pub fn remove_attachment(
     // A link with access lists has tables in the container.
     if let TargetPresence::Here(resolved_target) = presence {
         bypass_guard::release_docker_dns_block_of_link(&record, &resolved_target.netns)?;
-        let labels = read_label_lists(ctx, resolved_target, &record);
+        let labels = labels::read_lists_outlasting_link(ctx, resolved_target, &record);
         container_guard::release_guard(ctx, &record, &labels, &resolved_target.netns)?;
     }
 
@@ -93,20 +93,6 @@ pub fn remove_attachment(
         super::resolv_conf::remove_netpipe_dns_if_unreachable(ctx, &record);
     }
     Ok(())
-}
-
-/// Returns the lists of the container's labels, if the link had any lists of its own.
-fn read_label_lists(
-    ctx: &Context,
-    target: &ResolvedTarget,
-    record: &AttachmentRecord,
-) -> AccessLists {
-    let own_lists = record.own_access_lists();
-    // An engine that waits for this call answers no question. Its link has the labels' lists.
-    if own_lists.is_empty() || record.engine_network.is_some() {
-        return own_lists;
-    }
-    labels::read_access_lists(ctx, target).unwrap_or(own_lists)
 }
 
 /// Removes an attachment from the kernel. The caller holds the locks of its target and its link.

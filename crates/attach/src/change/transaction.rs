@@ -23,6 +23,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
+use crate::access::labels;
 use crate::link::displaced_config;
 use crate::{dhcp, publish};
 use netpipe_base::{Error, ErrorKind, Result};
@@ -40,7 +41,7 @@ use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
 use netpipe_spec::{AccessLists, NetworkSpec};
 use netpipe_sys::lock::FileLock;
 use netpipe_sys::netns::Netns;
-use netpipe_tenants::access::container_guard;
+use netpipe_tenants::access::container_guard::{self, GuardTableState};
 use netpipe_tenants::mesh::port_claims;
 use netpipe_tenants::{ConvergeScope, services};
 
@@ -332,6 +333,8 @@ struct OpenTransaction<'a> {
     /// Whether a new link needs netpipe's DNS server, because of its outbound access list or
     /// because its network uses an *exit*, a chosen place where its outbound traffic leaves.
     needs_netpipe_dns: bool,
+    /// The lists that the container's labels have imposed since its last link was removed.
+    kept_label_lists: AccessLists,
 }
 
 impl<'a> OpenTransaction<'a> {
@@ -378,6 +381,7 @@ impl<'a> OpenTransaction<'a> {
             steps_after_commit: phases.after_commit,
             netns: &resolved_target.netns,
             needs_netpipe_dns: false,
+            kept_label_lists: AccessLists::default(),
         };
 
         match transaction.run_until_commit(
@@ -421,6 +425,14 @@ impl<'a> OpenTransaction<'a> {
         netpipe_tenants::converge(ctx, ConvergeScope::NewAttachments(&pending))?;
         self.executor.run_steps(phases.links)?;
         netpipe_tenants::converge(ctx, ConvergeScope::Linked(&pending))?;
+        if let Some(record) = pending
+            .iter()
+            .find(|record| !record.own_access_lists().is_empty())
+            && GuardTableState::read(self.netns)?.is_from_labels()
+        {
+            self.kept_label_lists =
+                labels::read_lists_outlasting_link(ctx, involved_targets[0], record);
+        }
         let attachments = pending
             .iter()
             .copied()
@@ -493,7 +505,7 @@ impl<'a> OpenTransaction<'a> {
                 None => container_guard::release_guard(
                     ctx,
                     reservation.pending,
-                    &AccessLists::default(),
+                    &self.kept_label_lists,
                     self.netns,
                 ),
             };

@@ -1,8 +1,11 @@
-//! Keeps the table inside a container, which applies its access lists to its other interfaces, in
-//! sync with the records of the container's links.
+//! Keeps the table inside a container, which applies its access lists and its tenant's exit to its other
+//! interfaces, in sync with the records of the container's links.
+
+use ipnetwork::IpNetwork;
 
 use super::desired::{
-    GUARD_TABLE, GuardedLink, LABELS_MARK_CHAIN, build_guard_table, build_label_guard_table,
+    GUARD_TABLE, GuardedLink, HostLanAddresses, LABELS_MARK_CHAIN, build_guard_table,
+    build_label_guard_table,
 };
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::targets::target_state::{self, TargetState};
@@ -52,13 +55,21 @@ impl GuardTableState {
             present,
         };
         let links = container.describe(ctx, &known, None)?;
-        let links = links.filter(|links| !self.is_kept_for_labels(links));
-        Ok(links.is_some_and(|links| !self.is_equal_to(build_guard_table(&links).as_ref())))
+        let Some(links) = links.filter(|links| !self.is_kept_for_labels(links)) else {
+            return Ok(false);
+        };
+        let desired = build_guard_table(&links, &list_public_host_subnets(ctx)?);
+        Ok(!self.is_equal_to(desired.as_ref()))
+    }
+
+    /// Returns whether the table has the lists of labels whose link is gone.
+    pub fn is_from_labels(&self) -> bool {
+        let is_marked = |table: &NftTableSnapshot| table.chains.contains_key(LABELS_MARK_CHAIN);
+        self.0.as_ref().is_some_and(is_marked)
     }
 
     fn is_kept_for_labels(&self, links: &[GuardedLink]) -> bool {
-        let is_marked = |table: &NftTableSnapshot| table.chains.contains_key(LABELS_MARK_CHAIN);
-        self.0.as_ref().is_some_and(is_marked) && !has_routed_link(links)
+        self.is_from_labels() && !has_routed_link(links)
     }
 
     fn is_equal_to(&self, desired: Option<&NftTable>) -> bool {
@@ -68,8 +79,8 @@ impl GuardTableState {
         }
     }
 
-    /// Returns `None` if the table is to stay as it is: it is absent and the attachments have no
-    /// lists, or a network has lost its record, and with it the default lists.
+    /// Returns `None` if the table is to stay as it is: it is absent and the attachments have neither
+    /// lists nor an exit, or a network has lost its record, and with it the default lists.
     fn select_relevant<'a>(
         &self,
         ctx: &Context,
@@ -87,11 +98,16 @@ impl GuardTableState {
             });
         }
 
-        let has_lists = known
+        let needs_table = known
             .iter()
-            .any(|attachment| !attachment.link.lists.is_empty());
-        Ok((has_lists || self.0.is_some()).then_some(known))
+            .any(|KnownAttachment { link, .. }| link.has_exit || !link.lists.is_empty());
+        Ok((needs_table || self.0.is_some()).then_some(known))
     }
+}
+
+fn list_public_host_subnets(ctx: &Context) -> Result<Vec<IpNetwork>> {
+    let addresses = links::list_addresses(&mut ctx.open_host_netlink()?)?;
+    Ok(HostLanAddresses::new(addresses.iter().map(|address| address.ip)).list_public_subnets())
 }
 
 /// A routed link gets the lists of its container's labels when it is attached.
@@ -144,14 +160,14 @@ pub fn sync_guard_if_running(ctx: &Context, record: &AttachmentRecord) -> Result
     Ok(())
 }
 
-/// Updates the tables in this host's containers after a change of a network's default lists.
+/// Updates the tables in this host's containers after a change of a network's default lists or exit.
 pub(crate) fn sync_guards_of_network(ctx: &Context, name: &NetworkName) -> Result<()> {
     let members = [AttachmentFilter::Network(name)];
     for record in ctx.registry()?.find_attachments(&members)? {
         // The router has the list by now, and one container must not keep it from the others.
         if let Err(error) = sync_guard_if_running(ctx, &record) {
             ctx.warn(format!(
-                "the other interfaces of `{}` get the lists only after `netpipe check --repair`: \
+                "the other interfaces of `{}` are guarded only after `netpipe check --repair`: \
                  {error}",
                 record.owner.target
             ));
@@ -201,12 +217,13 @@ fn update_guard(
         return Ok(());
     };
 
+    let host_subnets = list_public_host_subnets(ctx)?;
     let desired = if !labels.is_empty() && !has_routed_link(&links) {
-        build_label_guard_table(&links, labels)
+        build_label_guard_table(&links, labels, &host_subnets)
     } else if state.is_kept_for_labels(&links) {
         return Ok(());
     } else {
-        build_guard_table(&links)
+        build_guard_table(&links, &host_subnets)
     };
     if state.is_equal_to(desired.as_ref()) {
         return Ok(());
@@ -288,7 +305,8 @@ impl ContainerLinks<'_> {
         let mut filters = Vec::from_iter(macs.map(AttachmentFilter::Mac));
 
         // A container with a single link is spared the search through all of the host's records.
-        let (registry, boot_id) = (ctx.registry()?, ctx.boot_id()?);
+        let registry = ctx.registry()?;
+        let boot_id = ctx.boot_id()?;
         let mut records = match excluded.first() {
             Some(record) if filters.is_empty() => {
                 registry.attachments_of_target(&record.owner.target)?
@@ -335,6 +353,7 @@ fn read_guarded_link(
                 .with_defaults(network.default_access_lists()),
             own_lists,
             is_routed: network.router_bypass_reason().is_none(),
+            has_exit: network.uses_exit(),
             tenant_subnets: record.addresses.clone(),
             ..link
         }

@@ -405,11 +405,12 @@ fn converge_network_change(
     let converge = || {
         crate::converge(ctx, ConvergeScope::Networks(&before, &after))?;
         for (name, new_spec) in &after {
-            let has_other_lists = |(old_name, old_spec): &(NetworkName, NetworkSpec)| {
+            let has_other_guards = |(old_name, old_spec): &(NetworkName, NetworkSpec)| {
                 old_name == name
-                    && old_spec.default_access_lists() != new_spec.default_access_lists()
+                    && (old_spec.default_access_lists() != new_spec.default_access_lists()
+                        || old_spec.uses_exit() != new_spec.uses_exit())
             };
-            if before.iter().any(has_other_lists) {
+            if before.iter().any(has_other_guards) {
                 crate::access::container_guard::sync_guards_of_network(ctx, name)?;
             }
         }

@@ -1,5 +1,5 @@
-//! Builds the table inside a container that applies its access lists to its other interfaces, such
-//! as one that `docker network connect` adds later.
+//! Builds the table inside a container that applies its access lists and its tenant's exit to its other
+//! interfaces, such as one that `docker network connect` adds later.
 //!
 //! The table names only the links whose lists a router enforces, so every other interface is
 //! filtered from its first packet. Entries that need a router's knowledge match nothing here.
@@ -42,43 +42,51 @@ pub struct GuardedLink {
     pub own_lists: AccessLists,
     /// Whether the link's network can have default lists.
     pub is_routed: bool,
+    /// Whether the link's outbound traffic takes its tenant's exit.
+    pub has_exit: bool,
     /// The link's subnets, if it is in a tenant.
     pub tenant_subnets: Vec<IpNetwork>,
     /// The link's name, if netpipe renews DHCP leases on it.
     pub dhcp_ifname: Option<IfName>,
 }
 
-/// Returns the table for a container with these links, or `None` if their lists deny nothing.
-pub fn build_guard_table(links: &[GuardedLink]) -> Option<NftTable> {
+/// Returns the table for a container with these links, or `None` if they deny nothing. `host_subnets`
+/// are the host's public subnets, which are not `internet`.
+pub fn build_guard_table(links: &[GuardedLink], host_subnets: &[IpNetwork]) -> Option<NftTable> {
     let lists = combine_restrictions(links.iter().map(|link| &link.lists));
-    if lists.is_empty() {
-        return None;
+    let mut chains = Vec::new();
+    if !lists.is_empty() {
+        let hook_chain = |name, hook, side| {
+            let rules = build_hook_rules(links, &lists, side);
+            base_chain(name, hook, FILTER_PRIORITY, rules)
+        };
+        let outbound_rules = build_outbound_rules(lists.outbound.as_ref(), host_subnets);
+        chains.extend([
+            hook_chain("input", NfHook::Input, Source),
+            hook_chain("output", NfHook::Output, Destination),
+            regular_chain(INBOUND_CHAIN, build_inbound_rules(lists.inbound.as_ref())),
+            regular_chain(OUTBOUND_CHAIN, outbound_rules),
+        ]);
     }
-
-    let hook_chain = |name, hook, side| {
-        let rules = build_hook_rules(links, &lists, side);
-        base_chain(name, hook, FILTER_PRIORITY, rules)
-    };
-    let chains = vec![
-        hook_chain("input", NfHook::Input, Source),
-        hook_chain("output", NfHook::Output, Destination),
-        regular_chain(INBOUND_CHAIN, build_inbound_rules(lists.inbound.as_ref())),
-        regular_chain(
-            OUTBOUND_CHAIN,
-            build_outbound_rules(lists.outbound.as_ref()),
-        ),
-    ];
-    Some(NftTable::new(GUARD_TABLE, "netpipe".into(), chains))
+    if links.iter().any(|link| link.has_exit) {
+        let rules = build_exit_rules(links);
+        chains.push(base_chain("exit", NfHook::Output, FILTER_PRIORITY, rules));
+    }
+    (!chains.is_empty()).then(|| NftTable::new(GUARD_TABLE, "netpipe".into(), chains))
 }
 
 /// Returns the table for a container whose `links` do not have the lists of its labels.
-pub fn build_label_guard_table(links: &[GuardedLink], labels: &AccessLists) -> Option<NftTable> {
+pub fn build_label_guard_table(
+    links: &[GuardedLink],
+    labels: &AccessLists,
+    host_subnets: &[IpNetwork],
+) -> Option<NftTable> {
     let without_link = GuardedLink {
         lists: labels.clone(),
         own_lists: labels.clone(),
         ..GuardedLink::default()
     };
-    let mut table = build_guard_table(&[links, &[without_link]].concat())?;
+    let mut table = build_guard_table(&[links, &[without_link]].concat(), host_subnets)?;
     let mark = vec![rule!("kept until the container stops" => NftExpr::Drop)];
     table.chains.push(regular_chain(LABELS_MARK_CHAIN, mark));
     Some(table)
@@ -166,12 +174,7 @@ fn build_hook_rules(
         }
     }
 
-    // Tunnels and bridges are the container's own. A tunnel's outer packets meet the lists.
-    rules.extend([
-        rule!("loopback" => NftExpr::LinkType(remote, libc::ARPHRD_LOOPBACK), Accept),
-        rule!("its own VPN" => NftExpr::LinkType(remote, libc::ARPHRD_NONE), Accept),
-        rule!("its own bridge" => NftExpr::LinkKind(remote, "bridge"), Accept),
-    ]);
+    rules.extend(build_own_link_rules(remote));
     for ifname in links.iter().filter_map(|link| link.dhcp_ifname.as_ref()) {
         for [client, server] in DHCP_PORTS {
             let on_link = match_ifname(remote, ifname.as_str());
@@ -191,6 +194,60 @@ fn build_hook_rules(
         rule!("the list out" => is_outbound(), goto_verdict(OUTBOUND_CHAIN.into())),
         rule!("no connection" => NftExpr::Drop),
     ]);
+    rules
+}
+
+/// Tunnels and bridges are the container's own. A tunnel's outer packets meet the other rules.
+fn build_own_link_rules(remote: PacketSide) -> Vec<NftRule> {
+    let mut rules =
+        vec![rule!("loopback" => NftExpr::LinkType(remote, libc::ARPHRD_LOOPBACK), Accept)];
+    for kind in [
+        libc::ARPHRD_NONE,
+        libc::ARPHRD_PPP,
+        libc::ARPHRD_TUNNEL,
+        libc::ARPHRD_TUNNEL6,
+    ] {
+        rules.push(rule!("its own VPN" => NftExpr::LinkType(remote, kind), Accept));
+    }
+    rules.extend([
+        // A TAP interface has the hardware type of Ethernet.
+        rule!("its own VPN" => NftExpr::LinkKind(remote, "tun"), Accept),
+        rule!("its own bridge" => NftExpr::LinkKind(remote, "bridge"), Accept),
+    ]);
+    rules
+}
+
+/// Builds the rules that keep connections to public addresses off the links without an exit.
+fn build_exit_rules(links: &[GuardedLink]) -> Vec<NftRule> {
+    let mut rules = Vec::new();
+    for link in links.iter().filter(|link| link.has_exit) {
+        let on_link = link.index.map(|index| LinkIndex(Destination, index));
+        // The index may be unknown until an engine has moved the link. No other link's NAT would
+        // translate the link's addresses.
+        let ips = link.tenant_subnets.iter().map(IpNetwork::ip);
+        let from_link = ips.map(|ip| NftExpr::Within(Source, ip.into()));
+        for term in on_link.into_iter().chain(from_link) {
+            rules.push(rule!("takes the exit" => term, Accept));
+        }
+    }
+    rules.extend(build_own_link_rules(Destination));
+    for subnet in links.iter().flat_map(|link| &link.tenant_subnets) {
+        let subnet = build_ip_network(subnet.network(), subnet.prefix());
+        rules.push(rule!("stays in the tenant" => NftExpr::Within(Destination, subnet), Accept));
+    }
+
+    for is_public in destination_conditions(&OutboundDestination::Internet, &[]) {
+        let bypasses = [SentBy(Source)].into_iter().chain(is_public);
+        let bypasses = Vec::from_iter(bypasses.map(Connection));
+        let refusals = [
+            vec![Protocol(L4Protocol::Tcp as u8), NftExpr::Reset],
+            vec![NftExpr::Drop],
+        ];
+        rules.extend(refusals.map(|refusal| NftRule {
+            description: "bypasses the exit",
+            terms: [bypasses.clone(), refusal].concat(),
+        }));
+    }
     rules
 }
 
@@ -231,7 +288,7 @@ fn build_inbound_rules(list: Option<&InboundList>) -> Vec<NftRule> {
     rules
 }
 
-fn build_outbound_rules(list: Option<&OutboundList>) -> Vec<NftRule> {
+fn build_outbound_rules(list: Option<&OutboundList>, host_subnets: &[IpNetwork]) -> Vec<NftRule> {
     let Some(list) = list else {
         return vec![rule!("no list" => Accept)];
     };
@@ -242,7 +299,7 @@ fn build_outbound_rules(list: Option<&OutboundList>) -> Vec<NftRule> {
             .ports
             .map(|range| match_server_ports(range, Destination));
         let ports = ports.unwrap_or_default();
-        for destination in destination_conditions(&entry.to) {
+        for destination in destination_conditions(&entry.to, host_subnets) {
             let destination = Vec::from_iter(destination.into_iter().map(Connection));
             rules.push(build_packet_accept_rule("entry", &[&ports, &destination]));
         }
@@ -255,10 +312,15 @@ fn build_outbound_rules(list: Option<&OutboundList>) -> Vec<NftRule> {
 }
 
 /// Returns the conditions of which a connection to `destination` meets one.
-fn destination_conditions(destination: &OutboundDestination) -> Vec<Vec<ConntrackExpr>> {
+fn destination_conditions(
+    destination: &OutboundDestination,
+    host_subnets: &[IpNetwork],
+) -> Vec<Vec<ConntrackExpr>> {
     let within = |subnet| vec![Within(Destination, subnet)];
     let is_public = |family| {
         let subnets = private_subnets(family).chain(link_local_and_multicast_subnets(family));
+        let has_family = |subnet: &&IpNetwork| IpFamily::from_ip(subnet.ip()) == family;
+        let subnets = subnets.chain(host_subnets.iter().filter(has_family).copied());
         subnets.map(|subnet| Outside(Destination, subnet)).collect()
     };
 

@@ -65,6 +65,15 @@ impl HostLanAddresses {
         private.into_iter().chain(self.addresses.iter().copied())
     }
 
+    pub fn list_public_subnets(&self) -> Vec<IpNetwork> {
+        let public = self
+            .addresses
+            .iter()
+            .filter(|address| !is_private_address(address.ip()));
+        let subnets = public.map(|address| build_ip_network(address.network(), address.prefix()));
+        Vec::from_iter(BTreeSet::from_iter(subnets))
+    }
+
     fn host_addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.addresses
             .iter()
