@@ -39,6 +39,8 @@ pub struct Container {
     pub health: Option<BackendHealth>,
     /// How many networks the engine itself connects the container to, as `eth0`, `eth1` and so on.
     pub networks: u32,
+    /// Whether one of those is the engine's default bridge. Available only from its files.
+    pub is_on_default_bridge: bool,
     /// The DNS servers configured with `--dns`.
     pub dns: Vec<IpAddr>,
     /// The resolv.conf that the engine generated for the container; `None` if it uses a user's file

@@ -48,6 +48,11 @@ impl ContainerNetworkSettings {
         u32::try_from(names.filter(|name| network_gets_interface(name)).count()).unwrap_or(u32::MAX)
     }
 
+    pub(super) fn has_default_bridge(&self) -> bool {
+        let mut names = self.networks.iter().flat_map(BTreeMap::keys);
+        names.any(|name| network_gets_interface(name) && !is_user_defined_network(name))
+    }
+
     /// Returns whether the container is in a user-defined network, where it uses Docker's embedded
     /// DNS server.
     pub(super) fn has_user_defined_network(&self) -> bool {

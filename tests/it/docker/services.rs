@@ -270,7 +270,6 @@ fn mistakes_fail_the_start(site: &DriverFixture) {
 }
 
 fn other_containers_start(site: &DriverFixture) {
-    // The label alone had no effect on Docker's networks, so it fails no start.
     start(
         site,
         "plain",
@@ -279,9 +278,13 @@ fn other_containers_start(site: &DriverFixture) {
     until("the label's port", || {
         read_published_ports(site, "plain") == ["8083:80/tcp", "8082:80/tcp"]
     });
-    start(site, "twin", "--network shop -l netpipe.publish=8082:80");
-    site.agent
-        .wait_for_line("`twin` is running, but some of its labels");
+    try_start(
+        site,
+        "twin",
+        "--rm --network shop -l netpipe.publish=8082:80",
+    )
+    .status(125)
+    .stderr_has("8082");
     start(site, "lost", API);
     site.agent
         .wait_for_line("`lost`: its label netpipe.service has no effect");

@@ -24,16 +24,15 @@ use std::net::IpAddr;
 
 use crate::services::{backend, health};
 use crate::{multihomed, publish};
-use netpipe_base::{ErrorKind, Result};
+use netpipe_base::Result;
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::{Context, RequestOrigin};
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::labels::{PUBLISH_LABEL, merge_published_ports};
+use netpipe_spec::labels::merge_published_ports;
 use netpipe_spec::{
-    AttachRequest, NetworkSpec, PortMapping, ServiceName, ServicesAndPorts, Target, TenantName,
+    AttachRequest, NetworkSpec, PortMapping, ServiceName, ServicesAndPorts, TenantName,
 };
-use netpipe_sys::syslog;
 
 /// A summary of another link of the same container.
 #[derive(Debug, Default)]
@@ -251,32 +250,6 @@ fn add_and_check_label_ports(
     // Check as `RequestOrigin::Netpipe`: for an engine that binds its ports itself, the check would
     // not look for conflicting sockets on the host.
     publish::check_host_ip_and_port_available(&ctx.for_origin(RequestOrigin::Netpipe), &added_ports)
-}
-
-/// Connects a container with its labelled services and ports. As on Docker's networks, a container
-/// that is not a backend starts without its label's ports if they cannot be published.
-pub fn connect_or_retry_without_ports<T>(
-    ctx: &Context,
-    target: &Target,
-    labelled: &ServicesAndPorts,
-    mut connect: impl FnMut(&ServicesAndPorts) -> Result<T>,
-) -> Result<T> {
-    let are_ports_optional = labelled.services.is_empty() && !labelled.ports.is_empty();
-    let error = match connect(labelled) {
-        Ok(value) => return Ok(value),
-        Err(error) => error,
-    };
-    // Retry without the ports only after an error that the ports can cause: invalid usage, or a
-    // conflict.
-    if !are_ports_optional || !matches!(error.kind(), ErrorKind::Usage | ErrorKind::Conflict) {
-        return Err(error);
-    }
-
-    let value = connect(&ServicesAndPorts::default())?;
-    let warning = format!("the label {PUBLISH_LABEL} of `{target}` has no effect: {error}");
-    syslog::send_warning(&warning);
-    ctx.warn(warning);
-    Ok(value)
 }
 
 /// Keeps a container from being a backend twice in one tenant. Removes the services from each of

@@ -24,6 +24,8 @@ use netpipe_spec::labels::{IN_LABEL, OUT_LABEL, SERVICE_LABEL};
 /// The text with which every configuration document starts.
 const CONFIG_JSON_PREFIX: &str = r#"{"spec":"#;
 
+const DEFAULT_NETWORK: &str = "podman";
+
 const VOLUMES_FROM_ANNOTATION: &str = "io.podman.annotations.volumes-from";
 
 pub(super) type PodmanLabels = BTreeMap<String, String>;
@@ -59,7 +61,7 @@ pub(super) struct PodmanContainerConfig {
     networks_by_name: Option<BTreeMap<String, IgnoredAny>>,
     /// The container's networks, since Podman 6.
     #[serde(rename = "orderedNetworks")]
-    ordered_networks: Option<Vec<IgnoredAny>>,
+    ordered_networks: Option<Vec<Value>>,
     /// The fields that this struct does not name, which `has_known_format` searches for labels.
     #[serde(flatten)]
     unread: BTreeMap<String, Value>,
@@ -80,6 +82,13 @@ impl PodmanContainerConfig {
     pub(super) fn count_networks(&self) -> usize {
         let by_name = self.networks_by_name.as_ref().map_or(0, BTreeMap::len);
         by_name.max(self.ordered_networks.as_ref().map_or(0, Vec::len))
+    }
+
+    pub(super) fn has_default_network(&self) -> bool {
+        let mut by_name = self.networks_by_name.iter().flat_map(BTreeMap::keys);
+        let mut ordered = self.ordered_networks.iter().flatten();
+        by_name.any(|name| name == DEFAULT_NETWORK)
+            || ordered.any(|network| network["name"] == DEFAULT_NETWORK)
     }
 
     /// Returns the containers given with `--volumes-from`, each as `ID` or `ID:MODE`.

@@ -187,6 +187,7 @@ fn config_to_container(config: &PodmanContainerConfig, labels: EngineLabels) -> 
             .as_ref()
             .and_then(OnDiskHealthcheckConfig::initial_health),
         networks: networks.try_into().unwrap_or(u32::MAX),
+        is_on_default_bridge: config.has_default_network(),
         dns: config.dns_servers.clone(),
         has_volume: config
             .volumes

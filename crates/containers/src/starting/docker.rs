@@ -74,6 +74,7 @@ pub(super) fn read_starting_container(
                 .healthcheck
                 .and_then(|healthcheck| healthcheck.initial_health()),
             networks: config_file.network_settings.interface_count(),
+            is_on_default_bridge: config_file.network_settings.has_default_bridge(),
             dns: parse_dns_server_addresses(read_hostconfig_json(directory).dns),
             resolv_conf: (oci_config.resolv_conf_source() == Some(generated_resolv_conf.as_path()))
                 .then_some(generated_resolv_conf),

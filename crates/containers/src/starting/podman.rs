@@ -87,6 +87,7 @@ pub(super) fn read_starting_container(
             resolv_conf: find_resolv_conf(&entry.id, oci_config),
             labels_unknown: from_database.labels_unknown,
             health: from_database.health,
+            is_on_default_bridge: from_database.is_on_default_bridge,
             hostname: oci_config.hostname.clone(),
             // The empty list excludes no interface names, apart from the loopback.
             networks: count_interfaces_excluding(state.pid, &[]),

@@ -212,15 +212,8 @@ impl AddOperation<'_> {
             restrict_request_to_pool(&mut request, pool);
         }
 
-        // Attach the container. The closure may be called a second time, without ports.
-        let mut record = service_labels::connect_or_retry_without_ports(
-            ctx,
-            &target,
-            &labels.services_and_ports?,
-            |services_and_ports| {
-                self.attach_with_services(request.clone(), &network.spec, services_and_ports)
-            },
-        )?;
+        let services_and_ports = &labels.services_and_ports?;
+        let mut record = self.attach_with_services(request, &network.spec, services_and_ports)?;
         drop(nat_lock);
         save_compose_identity(ctx, &mut record, identity.compose);
         Ok(Connection {

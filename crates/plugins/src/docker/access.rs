@@ -119,7 +119,6 @@ pub(super) fn apply_acls_and_dns_names_at_join(
         // The cookie is the kernel's ID of the network namespace.
         cookie: netns.cookie()?,
         offer: parsed_labels.services_and_ports,
-        is_backend: parsed_labels.is_backend,
     }))
 }
 

@@ -13,7 +13,7 @@
 //!
 //! The labels are applied at three moments:
 //! - `apply_at_join`: from Docker 28 on, the labels are known at `Join`. An invalid label then
-//!   fails a backend's start, and a service is recorded before Docker passes the ports that its
+//!   fails the start, and a service is recorded before Docker passes the ports that its
 //!   backends share.
 //! - `move_services_and_ports_to`: Docker gives the `-p` ports to another link, and the share
 //!   follows them.
@@ -58,8 +58,6 @@ pub(super) struct JoiningContainer {
     pub cookie: u64,
     /// The services and ports in the container's labels, or the error from parsing them.
     pub offer: Result<ServicesAndPorts>,
-    /// Whether the labels declare the container a backend of a service.
-    pub is_backend: bool,
 }
 
 /// Returns the records of the links of the container `container_id`, other than `record`.
@@ -129,9 +127,8 @@ fn can_have_backends(network: &NetworkSpec) -> bool {
 /// Registers the services and publishes the ports from the container's labels that belong on a
 /// joining link.
 ///
-/// An error fails the start of a service backend, or of a container with a fabric-wide port. Other
-/// containers start without the labelled ports. `delete_exited_endpoints` is called after a
-/// conflict, before a second attempt.
+/// An error fails the start. `delete_exited_endpoints` is called after a conflict, before a second
+/// attempt.
 pub(super) fn apply_at_join(
     driver: &DockerDriver,
     ctx: &Context,
@@ -140,44 +137,12 @@ pub(super) fn apply_at_join(
     delete_exited_endpoints: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
     let starting = &joining.starting;
-    let cookie = joining.cookie;
-    let has_fabric_port = |offer: &ServicesAndPorts| offer.ports.iter().any(|port| port.fabric);
-    let must_apply = joining.is_backend || joining.offer.as_ref().is_ok_and(has_fabric_port);
-
-    let result = joining.offer.and_then(|offer| {
-        add_offer_to_joining_link(
-            driver,
-            ctx,
-            record,
-            starting,
-            cookie,
-            &offer,
-            delete_exited_endpoints,
-        )
-    });
-    match result {
-        Err(error) if !must_apply => warn_labels_not_applied(ctx, &starting.container.name, &error),
-        result => result?,
-    }
-    Ok(())
-}
-
-/// Gives a joining link its part of `offer`, which holds all services and ports in the container's
-/// labels.
-fn add_offer_to_joining_link(
-    driver: &DockerDriver,
-    ctx: &Context,
-    record: &AttachmentRecord,
-    starting: &StartingContainer,
-    cookie: u64,
-    offer: &ServicesAndPorts,
-    delete_exited_endpoints: impl FnOnce() -> Result<()>,
-) -> Result<()> {
+    let offer = &joining.offer?;
     if offer.is_empty() {
         return Ok(());
     }
 
-    let other_links = list_other_attachments(ctx, record, &starting.container.id, cookie)?;
+    let other_links = list_other_attachments(ctx, record, &starting.container.id, joining.cookie)?;
     let share = choose_share_of_joining_link(ctx, record, starting, &other_links, offer)?;
     remember_new_services(driver, ctx, record, &share)?;
 

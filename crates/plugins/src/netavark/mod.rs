@@ -268,21 +268,14 @@ fn connect_and_apply_labels(
         None => Container::placeholder_for_unreadable(&netavark_request.container_id),
     };
 
-    // The closure creates the link. It may be called a second time, without ports.
-    let record = service_labels::connect_or_retry_without_ports(
+    let offer = &container.labels.parse().services_and_ports?;
+    let record = create_link(
         ctx,
-        target,
-        &container.labels.parse().services_and_ports?,
-        |offer| {
-            create_link(
-                ctx,
-                netavark_request,
-                target.clone(),
-                &container,
-                offer,
-                warn,
-            )
-        },
+        netavark_request,
+        target.clone(),
+        &container,
+        offer,
+        warn,
     );
     // The bridge may have been created just now for this container, and must not stay behind if the
     // start fails.

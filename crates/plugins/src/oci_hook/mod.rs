@@ -15,6 +15,7 @@
 //! the links that it has asked for, but the hook must not get in the way of a container that has
 //! asked for nothing.
 
+mod default_bridge;
 pub mod dns;
 mod labels;
 
@@ -26,17 +27,14 @@ use crate::oci_hook::dns::PrependAgentNameserverEdit;
 use labels::OciHookLabels;
 use netpipe_attach::access::save_labels_unreadable_flag;
 use netpipe_attach::attach::AttachOutcome;
-use netpipe_attach::services::service_labels::connect_or_retry_without_ports;
 use netpipe_attach::start_hook;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
 use netpipe_containers::StartingContainer;
 use netpipe_containers::starting::{CALLED_BY_ENGINES_HINT, MAX_CONTAINER_JSON_BYTES};
 use netpipe_context::{Context, HostGlobalOptions, RequestOrigin, StoreAccessMode, WarningPrinter};
 use netpipe_host::setup::runc_wrapper::{HOOK_IGNORE_ERRORS_ENV_VAR, HOOK_TIMEOUT_SECS};
-use netpipe_spec::labels::{
-    OPTIONAL_LABEL, PUBLISH_LABEL, parse_bool_label, requests_discovery_api_access,
-};
-use netpipe_spec::{AttachRequest, NetworkName, ServicesAndPorts, Target, escape_and_truncate};
+use netpipe_spec::labels::{OPTIONAL_LABEL, parse_bool_label, requests_discovery_api_access};
+use netpipe_spec::{AttachRequest, NetworkName, Target, escape_and_truncate};
 use netpipe_sys::netns::PinnedProcDir;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::syslog;
@@ -224,14 +222,9 @@ fn attach_requested_links(
     let networks = list_device_networks(starting, triggering_network);
     requests.extend(labels.build_device_network_requests(ctx, &target, &networks)?);
 
-    let attach = |offer: &ServicesAndPorts| {
-        attach_with_offer(ctx, starting, labels, &target, requests.clone(), offer)
-    };
-    let mut outcomes = if are_labelled_ports_required(starting) {
-        attach(&labels.offer)?
-    } else {
-        connect_or_retry_without_ports(ctx, &target, &labels.offer, attach)?
-    };
+    default_bridge::reject_tenant_beside_default_bridge(ctx, starting, &requests)?;
+
+    let mut outcomes = attach_with_offer(ctx, starting, labels, &target, requests)?;
     // Note in each record whether the container's labels could not be read.
     for outcome in &mut outcomes {
         save_labels_unreadable_flag(ctx, &mut outcome.record, starting.container.labels_unknown)?;
@@ -259,24 +252,15 @@ fn list_device_networks(
     networks
 }
 
-/// Returns whether the attach must fail if the labelled ports cannot be published. That is so under
-/// Docker, and for ports from an annotation. Otherwise the attach is retried without the ports,
-/// unless the labels also name services.
-fn are_labelled_ports_required(starting: &StartingContainer) -> bool {
-    let labels = &starting.container.labels;
-    labels.has_services_or_ports() && (starting.is_docker() || labels.is_annotation(PUBLISH_LABEL))
-}
-
-/// Distributes `offer` over `requests`, and attaches them.
+/// Distributes the labels' services and ports over `requests`, and attaches them.
 fn attach_with_offer(
     ctx: &Context,
     starting: &StartingContainer,
     labels: &OciHookLabels<'_>,
     target: &Target,
     mut requests: Vec<AttachRequest>,
-    offer: &ServicesAndPorts,
 ) -> Result<Vec<AttachOutcome>> {
-    labels::add_services_and_ports_to_requests(ctx, offer, starting, &mut requests)?;
+    labels::add_services_and_ports_to_requests(ctx, &labels.offer, starting, &mut requests)?;
 
     // Even a container that requests nothing may have recorded links to restore, for example from a
     // `netpipe attach` during its previous run. It has none if it has never run, and nothing is

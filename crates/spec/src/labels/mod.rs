@@ -44,9 +44,6 @@ const IMAGE_LABEL_PREFIX: &str = "image:";
 pub struct ContainerLabels {
     pub lists: Result<AccessLists>,
     pub services_and_ports: Result<ServicesAndPorts>,
-    /// Whether the labels are meant to make the container a service backend, even if
-    /// `services_and_ports` is an error.
-    pub is_backend: bool,
 }
 
 impl ContainerLabels {
@@ -54,7 +51,6 @@ impl ContainerLabels {
         Self {
             lists: parse_access_lists(labels),
             services_and_ports: parse_services_and_ports(labels),
-            is_backend: declares_service_backend(labels),
         }
     }
 }
@@ -528,11 +524,7 @@ mod tests {
             ("", false),
         ] {
             let labels = labels_from_text(&format!("netpipe.service={value}"));
-            assert_eq!(
-                ContainerLabels::parse(&labels).is_backend,
-                is_backend,
-                "{value}"
-            );
+            assert_eq!(declares_service_backend(&labels), is_backend, "{value}");
         }
     }
 
@@ -627,7 +619,7 @@ mod tests {
         let parsed =
             ContainerLabels::parse(&labels_from_text("netpipe.in=none|netpipe.service=a b"));
         assert!(parsed.lists.unwrap().inbound.is_some());
-        assert!(parsed.services_and_ports.is_err() && parsed.is_backend);
+        assert!(parsed.services_and_ports.is_err());
 
         let parsed =
             ContainerLabels::parse(&labels_from_text("netpipe.inn=none|netpipe.publish=80:80"));

@@ -78,17 +78,17 @@ trap 'podman root rm -f -a -t 0; kill $(jobs -p); wait' EXIT
 eventually 'grep connected: agent.log'
 export NETPIPE_ENGINE=unix:///run/podman/podman.sock
 stop() { podman root rm -f -t 0 web; $netpipe gc --force; }
-starts_without_a_taken_port() { start netpipe.publish=8099:80; inside ip address | grep 10.1.0.; stop; }
+refuses_a_taken_port() { if start netpipe.publish=8099:80; then return 1; fi; stop; }
 busybox httpd -f -p 8099 &
 # The plugins warn by themselves. `status` skips the labels if a busy Podman is slow to tell its version.
 warnings() { cat said; }
 start() { podman root run -d --name web --network shop "${@/#/--label=}" local/busybox 2>said || { cat said; false; }; }
-all_work 3; others_warn 3; starts_without_a_taken_port
+all_work 3; others_warn 3; refuses_a_taken_port
 start() {
   podman root "--hooks-dir=$PWD/setup/usr/share/containers/oci/hooks.d" run -d --name web --network none \
     --annotation 'netpipe.attach=net:shop auto' "${@/#/--label=}" local/busybox
 }
-all_work 3; starts_without_a_taken_port
+all_work 3; refuses_a_taken_port
 
 cni() {
   jq -n '{cniVersion: "1.0.0", name: "shop", type: "netpipe", network: "shop",
@@ -98,7 +98,7 @@ cni() {
 start() { ip netns add web; cni ADD "$@" 2>said; }
 stop() { cni DEL; ip netns del web; }
 inside() { ip netns exec web busybox "$@"; }
-all_work 4; others_warn 4; starts_without_a_taken_port
+all_work 4; others_warn 4; refuses_a_taken_port
 echo [] >list
 "#;
 

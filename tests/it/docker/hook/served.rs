@@ -34,8 +34,9 @@ docker exec web grep '^default via 10.1.0.1' /etc/first
 docker restart -t 2 web
 serves 8080 web
 refused '8080.*`web`' start twin home --label netpipe.publish=8080:80
-refused 'none of the container.s links can publish' start shut inner --label netpipe.publish=8081:80
-refused 'label netpipe.publish' start odd shop --label netpipe.publish=80
+refused 'none of the container.s links can publish' start shut inner --network none --label netpipe.publish=8081:80
+refused 'label netpipe.publish' start odd shop --network none --label netpipe.publish=80
+refused 'pass --network none' start stray shop
 
 # The next container of its name has its address, and only its own ports.
 $netpipe ip release shop 10.1.0.2
@@ -90,7 +91,8 @@ trap 'kill $!; wait' EXIT
 soon "$netpipe agent status"
 docker run -d --name web --network none --device netpipe/net=shop local/busybox httpd -f
 # Beside Docker's own network, a port answers through a routing table.
-docker run -d --name db --hostname db --device netpipe/net=shop --label netpipe.publish=8080:80 \
+docker network create own
+docker run -d --name db --hostname db --network own --device netpipe/net=shop --label netpipe.publish=8080:80 \
   local/busybox httpd -f -h /etc
 docker exec web grep -x 'nameserver 10.1.0.1' /etc/resolv.conf
 docker stop -t 0 db
