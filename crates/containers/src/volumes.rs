@@ -9,9 +9,22 @@ use netpipe_base::Result;
 use netpipe_spec::stateful::{StatefulContainer, declares_replicas, replaceable_compose_service};
 use netpipe_sys::signal::Interrupt;
 
-/// The directories for sockets, logs and scratch files.
-const NON_DATA_DIRS: [&str; 7] = [
-    "/run", "/var/run", "/var/log", "/tmp", "/dev", "/proc", "/sys",
+/// The directories for sockets and logs.
+const NON_DATA_DIRS: [&str; 6] = ["/run", "/var/run", "/var/log", "/dev", "/proc", "/sys"];
+
+/// The directories for settings and scratch files. Some programs keep their data below them, as in
+/// `/etc/pihole` and `/tmp/kafka-logs`.
+const MIXED_DIRS: [&str; 2] = ["/etc", "/tmp"];
+
+/// The directories of settings, certificates and sockets that many containers mount.
+const SETTINGS_DIRS: [&str; 7] = [
+    "/etc/caddy",
+    "/etc/letsencrypt",
+    "/etc/nginx",
+    "/etc/pki",
+    "/etc/ssl",
+    "/etc/traefik",
+    "/tmp/.X11-unix",
 ];
 
 const DATA_EXTENSIONS: [&str; 5] = ["db", "sqlite", "sqlite3", "rdb", "aof"];
@@ -46,8 +59,15 @@ pub(super) fn mount_likely_holds_data(source: &Path, destination: &Path) -> bool
 
     // Both engines keep a volume in `NAME/_data`, and Podman's database gives it no source.
     let is_engine_volume = source.ends_with("_data") || source.as_os_str().is_empty();
-    is_engine_volume
-        || !(destination.starts_with("/etc") || is_named_like_settings(source, destination))
+    let is_below = |dirs: &[&str]| dirs.iter().any(|dir| destination.starts_with(dir));
+    if is_engine_volume {
+        return destination != Path::new("/tmp");
+    }
+    if is_named_like_settings(source, destination) || is_below(&SETTINGS_DIRS) {
+        return false;
+    }
+    let is_mixed_dir = MIXED_DIRS.iter().any(|dir| destination == Path::new(dir));
+    !is_below(&MIXED_DIRS) || (source.is_dir() && !is_mixed_dir)
 }
 
 /// Returns whether one of the mounts is writable, is no tmpfs, and probably holds data.
@@ -134,6 +154,13 @@ mod tests {
             (volume, "/etc/pihole", true),
             (volume, "/home/git/repo.git", true),
             ("", "/etc/pihole", true),
+            (directory, "/etc/pihole", true),
+            (directory, "/etc/dnsmasq.d", false),
+            (directory, "/etc/ssl/certs", false),
+            (file, "/etc/localtime", false),
+            (volume, "/tmp/kafka-logs", true),
+            (volume, "/tmp", false),
+            (directory, "/tmp", false),
             (volume, "/run/postgresql", false),
             ("/srv/Caddyfile", "/etc/caddy/Caddyfile", false),
             ("/var/lib/docker/containers/4f/hosts", "/etc/hosts", false),

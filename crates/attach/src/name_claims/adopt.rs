@@ -70,7 +70,7 @@ fn adopt_stopped_containers_once(ctx: &Context, engine: &mut EngineWithContainer
 
     for stopped in containers.iter().filter(|listed| listed.state == "exited") {
         if let Some(stateful) = client.find_stateful(&stopped.to_container(), &ctx.interrupt)? {
-            claim_service_of_stopped(ctx, stopped, &stateful, &networks)?;
+            claim_names_of_stopped(ctx, stopped, &stateful, &networks)?;
         }
     }
     registry.note_adopted_names(&socket, fabric)
@@ -107,18 +107,20 @@ pub fn list_stateful_container_ids(ctx: &Context, sockets: &[PathBuf]) -> Result
     Ok(ids)
 }
 
-/// Claims the Compose service of a container that was stopped before its host made claims. Its
-/// links in the engine's networks have no records then.
-fn claim_service_of_stopped(
+/// Claims the name and the Compose service of a container that was stopped before its host made
+/// claims. Its links in the engine's networks have no records then.
+fn claim_names_of_stopped(
     ctx: &Context,
     stopped: &ListedContainer,
     stateful: &StatefulContainer,
     networks: &BTreeMap<String, NetworkName>,
 ) -> Result<()> {
-    let Some((_, service)) = &stateful.compose else {
-        return Ok(());
-    };
-    let name = service.as_str().to_ascii_lowercase();
+    let service = stateful.compose.iter().map(|(_, service)| service.as_str());
+    let names = Vec::from_iter(
+        service
+            .chain([&*stateful.name])
+            .map(str::to_ascii_lowercase),
+    );
     let registry = ctx.registry()?;
 
     for endpoint in &stopped.endpoints {
@@ -129,16 +131,17 @@ fn claim_service_of_stopped(
             continue;
         }
         let claims = registry.list_name_claims(network)?;
-        if claims.iter().any(|claim| claim.name == name) {
-            continue;
-        }
-
         let members = registry.list_members_on_all_hosts(network)?;
-        if !members
-            .iter()
-            .any(|member| member.dns_names().contains(&name))
-        {
-            registry.edit_name_claims(network, std::slice::from_ref(&name), |containers| {
+        let mut free_names = names.clone();
+        free_names.dedup();
+        free_names.retain(|name| {
+            claims.iter().all(|claim| claim.name != *name)
+                && members
+                    .iter()
+                    .all(|member| !member.dns_names().contains(name))
+        });
+        if !free_names.is_empty() {
+            registry.edit_name_claims(network, &free_names, |containers| {
                 if containers.is_empty() {
                     containers.push(stateful.clone());
                 }

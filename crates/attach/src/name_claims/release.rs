@@ -142,7 +142,11 @@ fn judge_container(
 ) -> Option<UnusedNameReason> {
     if let Some(itself) = listed.iter().find(|other| other.id == container.id) {
         // One that has never run has no data. A predecessor's share keeps the name on this host.
-        let lacks_name = matches!(&*itself.state, "running" | "created") && !has_link;
+        // Podman 4 lists all its containers as created after a reboot.
+        let is_podmans = |directory: &PathBuf| !directory.ends_with("containers");
+        let has_never_run =
+            itself.state == "created" && !container.described_in.as_ref().is_some_and(is_podmans);
+        let lacks_name = (itself.state == "running" || has_never_run) && !has_link;
         return lacks_name.then_some(UnusedNameReason::RunsWithoutName);
     }
 
@@ -219,5 +223,15 @@ mod tests {
             let verdict = judge_container(container, &claim, &[&other], has_link, || may_exist);
             assert_eq!(verdict, expected, "{listed}");
         }
+
+        let of_podman = StatefulContainer {
+            described_in: Some("/var/lib/containers/storage/overlay-containers".into()),
+            ..claim.containers[0].clone()
+        };
+        let rebooted = parse_listed("old db-1 created db");
+        assert_eq!(
+            judge_container(&of_podman, &claim, &[&rebooted], false, || false),
+            None
+        );
     }
 }
