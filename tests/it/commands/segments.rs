@@ -421,3 +421,23 @@ fn a_topology_can_rename_the_network_of_a_vlan() {
         .stdout_has("emca")
         .stdout_lacks("acme");
 }
+
+#[test]
+fn an_address_that_cannot_be_probed_is_not_taken() {
+    let host = on_lan();
+    let attach = |options: &str| {
+        let netpipe = crate::checkout::netpipe_binary();
+        let line = format!(
+            "--bounding-set -net_raw {netpipe} --state-dir {} attach netns:blue eth0 192.168.7.9/24 {options}",
+            host.state_dir().display()
+        );
+        host.command_as("setpriv", line).run()
+    };
+    attach("").status(1).stderr_has("--no-probe");
+    assert_eq!(
+        host.get_container("blue")
+            .sh("ip -o link show type macvlan"),
+        ""
+    );
+    attach("--no-probe --no-announce").status(0);
+}

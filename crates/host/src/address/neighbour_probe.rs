@@ -164,7 +164,7 @@ pub fn send_queued_address_probes(ctx: &Context) -> Result<bool> {
         let batch = scheduled.extract_if(.., |probe| probe.segment.id() == segment.id());
         let ips: Vec<IpAddr> = batch.map(|probe| probe.ip).collect();
 
-        let replies = probe_segment_or_warn(ctx, &link_name, &segment, &ips)?;
+        let replies = probe_segment(ctx, &link_name, &segment, &ips)?;
         store_answers(ctx, segment.id(), &ips, &replies);
         reject_too_many_answers(ctx, &link_name)?;
     }
@@ -212,8 +212,8 @@ fn wait_for_link(ctx: &Context, netlink: &mut NetlinkSocket, name: &IfName) -> R
     Ok(())
 }
 
-/// Probes the addresses on one segment. If probing fails, warns and returns no replies.
-fn probe_segment_or_warn(
+/// Probes the addresses on one segment.
+fn probe_segment(
     ctx: &Context,
     name: &IfName,
     segment: &ProbeSegment,
@@ -231,17 +231,13 @@ fn probe_segment_or_warn(
     } else {
         probe_vlan(ctx, segment, ips)
     };
-    match outcome {
-        Ok(replies) => Ok(replies),
-        Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => Err(error),
-        Err(error) => {
-            // Probing fails without CAP_NET_RAW, for example.
-            ctx.warn(format!(
-                "cannot check whether the addresses are in use: {error}"
-            ));
-            Ok(arp_probe::NeighbourReplies::default())
-        }
-    }
+    outcome.map_err(|error| match error.kind() {
+        ErrorKind::Interrupted(_) => error,
+        // Probing fails without CAP_NET_RAW, for example.
+        _ => error
+            .with_prefix("cannot check whether the addresses are in use")
+            .with_hint("to take them unchecked, pass --no-probe"),
+    })
 }
 
 fn probe_vlan(
