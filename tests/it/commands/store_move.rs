@@ -162,6 +162,26 @@ fn a_host_leaves_a_dead_store_with_its_local_copy() {
 }
 
 #[test]
+fn a_host_does_not_leave_a_store_that_refuses_it() {
+    let host = host_in_use();
+    let etcd = TestEtcd::start(host.namespaces());
+    move_to(&host, &etcd.url).status(0);
+    let records = list_records(&host);
+    for line in ["user add root:secret", "auth enable"] {
+        etcd.etcdctl(line).run().status(0);
+    }
+
+    let next = TestEtcd::start(host.namespaces());
+    let refused = move_to(&host, &next.url).stderr_has("nothing was changed");
+    assert_ne!(refused.code(), Some(0));
+
+    etcd.etcdctl("--user root:secret auth disable")
+        .run()
+        .status(0);
+    assert_eq!(list_records(&host), records);
+}
+
+#[test]
 fn a_tenant_whose_number_is_taken_keeps_its_traffic_and_services() {
     let host = Host::new();
     let etcd = TestEtcd::start(host.namespaces());

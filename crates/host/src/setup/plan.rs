@@ -440,7 +440,7 @@ fn open_new_and_former_stores(
 
     // Keep the host name that records and links already have, even if the kernel's host name
     // changes later. The context must then be built again, with that name.
-    let former = open_former_store(&ctx, options, file);
+    let former = open_former_store(&ctx, options, file)?;
     if options.host_name.is_none()
         && let Some(former) = &former
         && store_knows_host(former)

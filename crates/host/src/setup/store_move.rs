@@ -62,7 +62,6 @@ impl StoreMove {
     ///
     /// `member` has the member's settings from the command line. The result is `None`, meaning no
     /// move, in these cases:
-    /// - The former store cannot be read. The user gets a warning.
     /// - The new store does not answer, but there is nothing to move, or it is this host's own
     ///   member, which will have the records without a copy.
     /// - The new store is the former one at another address.
@@ -73,11 +72,7 @@ impl StoreMove {
         file: &SettingsFile,
         member: Option<&KvServeSettings>,
     ) -> Result<Option<Self>> {
-        if let Err(error) = former.records.kv() {
-            warn_of_unreadable_store(ctx, &error);
-            return Ok(None);
-        }
-        let moving_records = read_records_to_move(&former)?;
+        let moving_records = read_records_to_move(&former).map_err(unreadable_store_error)?;
 
         let new_store = match NewStore::open(ctx, &former.host) {
             Err(error) if error.kind() == ErrorKind::Unreachable => {
@@ -349,14 +344,14 @@ pub(super) fn open_former_store(
     ctx: &Context,
     options: &HostGlobalOptions,
     file: &SettingsFile,
-) -> Option<Context> {
+) -> Result<Option<Context>> {
     // Move no records if the state directory changes, because another state directory counts as a
     // separate installation. A host in a fabric (a cluster of hosts) moves its records when it
     // joins or leaves.
     let changes_state_dir = file.text.is_some()
         && options.state_dir_or_default() != file.options.state_dir_or_default();
     if ctx.membership.is_some() || changes_state_dir {
-        return None;
+        return Ok(None);
     }
 
     // Rebuild the options as they were, with the saved store and host name.
@@ -370,17 +365,12 @@ pub(super) fn open_former_store(
         .and_then(|settings| settings.build_context(StoreAccessMode::Report, ctx.interrupt.clone()))
     {
         Ok(former) => former,
-        Err(error) => {
-            // The former store cannot be opened. That deserves a warning only if the host is really
-            // leaving it.
-            if !options.remote.is_same_store(&saved_options.remote) {
-                warn_of_unreadable_store(ctx, &error);
-            }
-            return None;
-        }
+        // New credentials for the same store may be the very cure.
+        Err(_) if options.remote.is_same_store(&saved_options.remote) => return Ok(None),
+        Err(error) => return Err(unreadable_store_error(error)),
     };
 
-    (!uses_same_store(&former, ctx) && former.records.store_exists()).then_some(former)
+    Ok((!uses_same_store(&former, ctx) && former.records.store_exists()).then_some(former))
 }
 
 /// Returns whether the old and the new settings refer to the same store.
@@ -399,10 +389,13 @@ fn uses_same_store(former: &Context, ctx: &Context) -> bool {
         && former.records.check_embedded_store_allowed().is_err()
 }
 
-fn warn_of_unreadable_store(ctx: &Context, error: &Error) {
-    ctx.warn(format!(
-        "no records were moved, because the former store cannot be read: {error}"
-    ));
+/// An empty new store would hand out the addresses of running containers again.
+fn unreadable_store_error(error: Error) -> Error {
+    error
+        .with_prefix("cannot move this host's records out of the former store")
+        .with_hint(
+            "nothing was changed: to switch without them, edit `kv` in netpipe's settings file",
+        )
 }
 
 /// Builds the error for a new store that does not answer although records have to move there.
