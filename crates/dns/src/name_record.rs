@@ -28,6 +28,9 @@ pub struct NameRecord {
     pub alias_of: Option<String>,
     #[serde(rename = "service", skip_serializing_if = "std::ops::Not::not")]
     pub is_service: bool,
+    /// Whether the address is in a routed network, which only a fabric connects between hosts.
+    #[serde(skip)]
+    pub(super) is_behind_router: bool,
     #[serde(skip)]
     pub(super) interface: InterfaceHashesAndMetric,
     /// The layer 2 segment of the interface, with all of the interface's addresses.
@@ -53,6 +56,7 @@ impl NameRecord {
             tenant: Some(tenant.clone()),
             alias_of: None,
             is_service: true,
+            is_behind_router: false,
             interface: InterfaceHashesAndMetric::default(),
             segment: None,
             original_case: None,

@@ -196,6 +196,7 @@ impl NameTable {
                     tenant: self.tenant.clone(),
                     alias_of: is_alias.then(|| attachment.owner.target.to_string()),
                     is_service: false,
+                    is_behind_router: attachment.router_port.is_some(),
                     interface,
                     segment: segment.clone(),
                     // Keep the original spelling only for the container's own name, and only if it
@@ -508,6 +509,7 @@ mod tests {
                 tenant: None,
                 alias_of: None,
                 is_service: false,
+                is_behind_router: false,
                 interface: super::InterfaceHashesAndMetric::default(),
                 segment: None,
                 original_case: None,

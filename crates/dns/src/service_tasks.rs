@@ -62,9 +62,11 @@ impl ExcludedBackendHosts {
 
     /// Returns whether `host` is drained, or is another host while this one is in no fabric.
     fn excludes(&self, host: &str) -> bool {
-        if self.drained.contains(host) {
-            return true;
-        }
+        self.drained.contains(host) || self.is_unconnected(host)
+    }
+
+    /// Returns whether `host` is another host while this one is in no fabric.
+    pub(super) fn is_unconnected(&self, host: &str) -> bool {
         self.standalone_host
             .as_deref()
             .is_some_and(|own_host| own_host != host)

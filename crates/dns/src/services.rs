@@ -123,6 +123,7 @@ fn tasks_name_record(
         tenant: backend.tenant.clone(),
         alias_of: Some(backend.owner.target.to_string()),
         is_service: false,
+        is_behind_router: true,
         interface: InterfaceHashesAndMetric::default(),
         segment: None,
         original_case: None,

@@ -214,7 +214,7 @@ impl<'v> NamesVisibleToClient<'v> {
     }
 
     /// Chooses the first candidate that is certainly reachable, or else the first candidate, and
-    /// removes its records on dead hosts.
+    /// removes its records on dead or unconnected hosts.
     ///
     /// If all its hosts seem dead, keeps the records anyway: those containers may still answer, and
     /// the same name in a later network is a different service.
@@ -229,7 +229,14 @@ impl<'v> NamesVisibleToClient<'v> {
             return Some(best);
         };
 
-        let is_live = |record: &&NameRecord| !liveness.is_dead(&record.host, now);
+        let is_unconnected = |host| {
+            self.excluded_hosts
+                .is_some_and(|hosts| hosts.is_unconnected(host))
+        };
+        let is_live = |record: &&'v NameRecord| {
+            let is_out_of_reach = record.is_behind_router && is_unconnected(&record.host);
+            !is_out_of_reach && !liveness.is_dead(&record.host, now)
+        };
         if best.records.iter().any(is_live) {
             best.records.retain(is_live);
         }

@@ -140,6 +140,29 @@ fn all_hosts_know_the_same_names() {
 }
 
 #[test]
+fn without_a_fabric_a_tenants_name_leads_to_the_hosts_own_replica() {
+    let scene = Scene::new(Netpipe, 2);
+    for (host, name, last) in [(1, "far", 5), (2, "near", 6)] {
+        scene.site(host).host.add_container(name);
+        scene
+            .netpipe(host, "network add shop --tenant acme --subnet 10.1.0.0/24")
+            .status(0);
+        let attach = format!("attach netns:{name} net:shop 10.1.0.{last}/24 --alias web");
+        scene.netpipe(host, &attach).status(0);
+    }
+    let _agent = LoggingProcess::start(scene.call(2, "agent"));
+    let near = scene.site(2).host.get_container("near");
+    let ask = "until busybox nslookup -type=a far. 10.1.0.1 | grep 10.1.0.5; do :; done";
+    near.sh(&format!("timeout 60 sh -c '{ask}'"));
+
+    let answer = near.sh("busybox nslookup -type=a web. 10.1.0.1");
+    assert!(
+        answer.contains("10.1.0.6") && !answer.contains("10.1.0.5"),
+        "{answer}"
+    );
+}
+
+#[test]
 fn removing_a_host_prints_how_to_remove_it_from_tunnels() {
     if !crate::support::needs("vxlan") {
         return;
