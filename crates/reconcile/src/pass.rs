@@ -132,7 +132,8 @@ pub fn check_or_repair_scope(
         )?);
         // Like those settings, the link-local addresses of earlier releases fail no plain check.
         if should_repair && let Some(object) = LinkLocalAddressesObject::new_if_needed(ctx)? {
-            let (kind, object) = (ObjectKind::Rules, Box::new(object));
+            let kind = ObjectKind::Rules;
+            let object = Box::new(object);
             outcomes.push(check_or_repair_object(
                 ctx,
                 &mut checker,

@@ -218,7 +218,8 @@ impl FabricMembership {
             return;
         }
 
-        let (former, known_choice) = (self.fabric.transport, self.fabric.transport_chosen);
+        let former = self.fabric.transport;
+        let known_choice = self.fabric.transport_chosen;
         self.fabric.copy_transport_from(fabric);
         if fabric.transport != former {
             self.choose_free_wireguard_port();

@@ -164,7 +164,8 @@ fn probe_transport(
     let mut controllers = Controllers::connect(ctx, membership, &hosts)?;
     let (running, absent) =
         (hosts.0.into_iter()).partition(|(name, _)| controllers.channels.contains_key(name));
-    let (running_hosts, absent_hosts) = (FabricHosts(running), FabricHosts(absent));
+    let running_hosts = FabricHosts(running);
+    let absent_hosts = FabricHosts(absent);
     require_hosts_off(ctx, membership, admin, &absent_hosts)?;
 
     // The store may be from a backup that is older than a switch. The hosts then still have the

@@ -150,7 +150,8 @@ pub async fn run_keep_alive_loop(
     let mut expiry: Option<Instant> = None;
     let mut timeout = remote.request_timeout();
     loop {
-        let (sent_at, sent_since_boot) = (Instant::now(), read_time_since_boot());
+        let sent_at = Instant::now();
+        let sent_since_boot = read_time_since_boot();
         let renewal = remote.renew_lease_with_failover(lease, timeout);
         let renewal = match expiry {
             // Give up when the lease expires, because a later response would be useless.
