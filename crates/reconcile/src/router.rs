@@ -30,6 +30,7 @@ use netpipe_context::records::membership::FabricFileName;
 use netpipe_plan::router::names;
 use netpipe_spec::{HOST_KEYWORD, NETNS_DIR, TenantExitSelector, TenantName};
 use netpipe_sys::netns::Netns;
+use netpipe_tenants::access::container_guard;
 use netpipe_tenants::{ConvergeComponentId, ConvergeScope, access, host_member, lookup, nat};
 
 /// The delay before the next attempt to resolve the store's name.
@@ -103,7 +104,12 @@ impl ReconciledObject for ConvergeComponentId {
     }
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
-        netpipe_tenants::converge(ctx, ConvergeScope::Component(self)).map(drop)
+        netpipe_tenants::converge(ctx, ConvergeScope::Component(self))?;
+        // A router with access lists differs whenever the host's addresses have changed.
+        match self {
+            Self::Router(tenant) => container_guard::sync_guards_with_host_subnets(ctx, tenant),
+            _ => Ok(()),
+        }
     }
 
     fn dry_run_repair(&self, ctx: &Context) -> Result<Vec<String>> {

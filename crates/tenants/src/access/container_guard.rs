@@ -1,6 +1,8 @@
 //! Keeps the table inside a container, which applies its access lists and its tenant's exit to its other
 //! interfaces, in sync with the records of the container's links.
 
+use std::collections::BTreeMap;
+
 use ipnetwork::IpNetwork;
 
 use super::desired::{
@@ -13,7 +15,8 @@ use netpipe_context::{Context, links};
 use netpipe_exec::access_lists::replace_or_delete_container_table;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{AccessLists, NetworkName, NetworkSpec};
+use netpipe_spec::access::OutboundDestination;
+use netpipe_spec::{AccessLists, NetworkName, NetworkSpec, TenantName};
 use netpipe_sys::firewall::{NftFamily, NftReadScope, NftTable, NftTableSnapshot};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
@@ -164,16 +167,34 @@ pub fn sync_guard_if_running(ctx: &Context, record: &AttachmentRecord) -> Result
 pub(crate) fn sync_guards_of_network(ctx: &Context, name: &NetworkName) -> Result<()> {
     let members = [AttachmentFilter::Network(name)];
     for record in ctx.registry()?.find_attachments(&members)? {
-        // The router has the list by now, and one container must not keep it from the others.
-        if let Err(error) = sync_guard_if_running(ctx, &record) {
-            ctx.warn(format!(
-                "the other interfaces of `{}` are guarded only after `netpipe check --repair`: \
-                 {error}",
-                record.owner.target
-            ));
+        sync_guard_or_warn(ctx, &record);
+    }
+    Ok(())
+}
+
+/// Updates those tables in a tenant's containers that depend on the host's subnets.
+pub fn sync_guards_with_host_subnets(ctx: &Context, tenant: &TenantName) -> Result<()> {
+    let registry = ctx.registry()?;
+    let networks = BTreeMap::from_iter(registry.readable_networks()?);
+    for record in registry.find_attachments(&[AttachmentFilter::Tenant(tenant)])? {
+        let network = record.network.as_ref().and_then(|name| networks.get(name));
+        let list = read_guarded_link(ctx, &record, network)?.and_then(|link| link.lists.outbound);
+        let mut entries = list.iter().flat_map(|list| &list.entries);
+        if entries.any(|entry| entry.to == OutboundDestination::Internet) {
+            sync_guard_or_warn(ctx, &record);
         }
     }
     Ok(())
+}
+
+/// The router has the change by now, and one container must not keep it from the others.
+fn sync_guard_or_warn(ctx: &Context, record: &AttachmentRecord) {
+    if let Err(error) = sync_guard_if_running(ctx, record) {
+        ctx.warn(format!(
+            "the other interfaces of `{}` are guarded only after `netpipe check --repair`: {error}",
+            record.owner.target
+        ));
+    }
 }
 
 /// Returns whether the table may have rules for the attachment. Any other link is filtered like one
