@@ -1,14 +1,16 @@
 //! The networks, and the containers in them. A seed draws their entry points and their order.
 
-use EntryPoint::{Apply, Attach, Cni, Device, DockerRun};
+use EntryPoint::{Apply, Attach, Cni, ComposeHook, Device, DockerRun, Netavark};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EntryPoint {
     Attach,
     Apply,
     Cni,
+    Netavark,
     Device,
     DockerRun,
+    ComposeHook,
 }
 
 /// The only host with Docker.
@@ -67,7 +69,8 @@ pub struct Group {
     pub options: &'static [(&'static str, &'static str)],
 }
 
-const ANY: &[EntryPoint] = &[Attach, Apply, Cni, Device, DockerRun];
+const ANY: &[EntryPoint] = &[Attach, Apply, Cni, Netavark, Device, DockerRun];
+const NEED_DOCKER: &[EntryPoint] = &[Device, DockerRun, ComposeHook];
 const WITHOUT_DOCKER: &[EntryPoint] = &[Attach, Apply, Cni];
 
 const fn group(
@@ -139,6 +142,8 @@ pub const GROUPS: &[Group] = &[
         "10.10.0",
         &[Attach, Apply, Cni, Device],
     ),
+    // A sidecar reaches tenants' routers through the mounts of PID 1, which are not h1's here.
+    group("hooked", &[1], "bridge:br-plain", "10.10.0", &[ComposeHook]),
     group("wire", &[2, 3], "bridge:br-wire", "10.11.0", WITHOUT_DOCKER),
     group(
         "stray",
@@ -189,10 +194,10 @@ pub fn draw_members(random: &mut fastrand::Rng) -> Vec<Member> {
     }
     random.shuffle(&mut members);
 
-    let mut uses = [0; ANY.len()];
+    let mut uses = [0; ComposeHook as usize + 1];
     for member in &mut members {
         let mut choices = member.group.entry_points.to_vec();
-        choices.retain(|choice| member.host == DOCKER_HOST || WITHOUT_DOCKER.contains(choice));
+        choices.retain(|choice| member.host == DOCKER_HOST || !NEED_DOCKER.contains(choice));
         random.shuffle(&mut choices);
         member.entry_point = *choices.iter().min_by_key(|it| uses[**it as usize]).unwrap();
         // Containers without a choice would use up their entry point.

@@ -11,10 +11,13 @@ use super::groups::{
     draw_members,
 };
 use super::party::{Party, Role};
+use crate::checkout::repo_root;
 use crate::dhcp::server::LoggingProcess;
+use crate::docker::compose::project::{Project, import_image};
 use crate::docker::engine::{Engine, PrivateEngine};
 use crate::fabric::scene::{FAILOVER_TIMEOUT, FabricFixture};
 use crate::plugin::cni::FakeCniRuntime;
+use crate::plugin::netavark;
 use crate::support::poll::until_within;
 use crate::support::server::{Etcd35, TestKvServer};
 use crate::support::{Host, IntoArgs, Namespaces, RunOutput, TestCommand};
@@ -256,6 +259,10 @@ impl IsolationScene {
             return self.run_docker_container(member, &addresses);
         }
 
+        if member.entry_point == EntryPoint::ComposeHook {
+            return self.run_compose_project(member, &addresses);
+        }
+
         let host = self.host(member.host);
         let container = host.add_container(name);
         let mut keys = json!({ "link": group.link, "address": addresses });
@@ -277,6 +284,20 @@ impl IsolationScene {
                     "ADD",
                     name,
                     &container.netns_path(),
+                )
+            }
+            EntryPoint::Netavark => {
+                let network = group.link.trim_start_matches("net:");
+                let network = json!({
+                    "name": network, "id": "f00d", "driver": "netpipe", "ipv6_enabled": true,
+                    "options": { "network": network }, "ipam_options": { "driver": "netpipe" },
+                });
+                let ips = json!(dual_stack_ips(&ip.unwrap()));
+                let request = netavark::build_request(&network, (name, name), &ips);
+                netavark::plugin_command(
+                    host,
+                    &format!("setup {}", container.netns_path()),
+                    &request,
                 )
             }
             _ => {
@@ -317,7 +338,41 @@ impl IsolationScene {
         }
         words.push("local/busybox".into());
         self.docker(words.as_slice()).status(0);
+        self.open_docker_container(name)
+    }
 
+    fn run_compose_project(&self, member: &Member, addresses: &[String]) -> Namespaces {
+        let host = self.host(DOCKER_HOST);
+        import_image(&self.engine, host);
+        let sidecar = repo_root().join("examples/compose/provider/netpipe.yaml");
+        let hook = format!(
+            "netpipe attach web {} {}",
+            member.group.link,
+            addresses.join(" ")
+        );
+        let services = json!({ "services": {
+            "web": { "image": "local/busybox", "network_mode": "none", "container_name": member.name },
+            "netpipe": {
+                "extends": { "file": sidecar, "service": "netpipe" },
+                "depends_on": ["web"],
+                "post_start": [{ "command": hook }],
+            },
+        }});
+        let project = Project::new(&self.engine, host, &services.to_string());
+        let up = project.compose("up -d");
+        assert_eq!(
+            up.code(),
+            Some(0),
+            "{}{}",
+            up.err,
+            project.compose("logs").out
+        );
+        // The containers end with the scene's engine.
+        std::mem::forget(project);
+        self.open_docker_container(&member.name)
+    }
+
+    fn open_docker_container(&self, name: &str) -> Namespaces {
         let pid = self
             .docker(["inspect", "-f", "{{.State.Pid}}", name])
             .status(0)

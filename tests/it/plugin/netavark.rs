@@ -7,17 +7,21 @@ use serde_json::{Value, json};
 
 use super::packets::probe_tcp_source_ip;
 use crate::checkout;
-use crate::support::{Container, Host, RunOutput, fixtures};
+use crate::support::{Container, Host, RunOutput, TestCommand, fixtures};
 
 #[track_caller]
 pub fn run_plugin(host: &Host, words: &str, input: &Value) -> RunOutput {
+    plugin_command(host, words, input).run()
+}
+
+pub fn plugin_command<'h>(host: &'h Host, words: &str, input: &Value) -> TestCommand<'h> {
     let directory = host.directory().join("netavark");
     if !directory.exists() {
         fs::create_dir(&directory).unwrap();
         symlink(checkout::netpipe_binary(), directory.join("netpipe")).unwrap();
     }
     let call = host.command_as(directory.join("netpipe"), words);
-    call.stdin_text(&input.to_string()).run()
+    call.stdin_text(&input.to_string())
 }
 
 #[test]
