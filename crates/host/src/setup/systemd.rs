@@ -13,7 +13,7 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use super::units::{AGENT_SOCKET_UNIT, AGENT_UNIT, DRAIN_UNIT};
+use super::units::{AGENT_SOCKET_UNIT, AGENT_UNIT, BOOT_UNIT, DRAIN_UNIT};
 use netpipe_base::{Error, Result, ResultExt as _};
 
 /// The socket path at which Docker looks for netpipe's plugin.
@@ -137,6 +137,20 @@ pub(super) fn enable_and_start_units(
         &filter_unit_names(units, |unit| !unit.is_active()),
     );
 
+    // An agent of the earlier program would undo the boot unit's repairs, and cut tenants off. In one
+    // job, systemd stops it before that unit runs. A failure shows when each is started below.
+    let has_outdated_agent = units
+        .iter()
+        .any(|unit| unit.name == AGENT_UNIT && unit.is_outdated);
+    let runs_boot_unit = units
+        .iter()
+        .any(|unit| unit.name == BOOT_UNIT && (!unit.is_active() || needs_restart(BOOT_UNIT)));
+    let mut restarted: &[&str] = &[];
+    if has_outdated_agent && runs_boot_unit {
+        restarted = &[BOOT_UNIT, AGENT_UNIT];
+        let _ = run_systemctl(&["restart"], restarted);
+    }
+
     for unit in units {
         // Stop the agent first: systemd refuses to start a socket whose service is running.
         if unit.name == AGENT_SOCKET_UNIT && !unit.is_active() {
@@ -148,8 +162,9 @@ pub(super) fn enable_and_start_units(
 
         // Avoid restarting the agent's socket, so that Docker's calls queue in the socket while the
         // agent restarts.
-        let should_restart =
+        let is_stale =
             unit.is_outdated || (unit.name != AGENT_SOCKET_UNIT && needs_restart(unit.name));
+        let should_restart = is_stale && !restarted.contains(&unit.name);
         let mut arguments = vec![if should_restart { "restart" } else { "start" }];
         // Start the drain unit without waiting for its dependencies, whose order matters only at
         // shutdown. Waiting could deadlock: a container engine may be waiting for the unit that
