@@ -37,6 +37,8 @@ fn lists_hold_on_a_link_that_comes_later_until_they_go() {
          stranger side:80 no \n stranger side:ping no \n side stranger:80 no",
     );
     db.sh("nft list ruleset | nft --check --file -");
+    let trace = scene.host.netpipe("trace netns:db 172.20.0.9");
+    trace.stdout_has("on an interface outside its tenant");
 
     let inbound = "80 from 172.20.0.9 fd20::9, 81/udp from any, 81 from lan";
     scene.attach(

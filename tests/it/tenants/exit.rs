@@ -468,6 +468,8 @@ fn a_second_network_does_not_bypass_the_exit() {
     site.assert_reachability(
         "a1 4 203.0.113.1:82 -\n a1 192.168.20.1:80 side\n side 192.168.20.2:80 a1",
     );
+    host.netpipe("trace netns:a1 203.0.113.1")
+        .stdout_has("its tenant has an exit");
     host.get_container("a1")
         .sh("set -e; nft list ruleset | nft --check --file -
         ip route del 203.0.113.1; ip route del fd00:203:0:113::1");

@@ -377,8 +377,9 @@ fn check_bridge_forward_rule(walker: &PathWalker<'_>, bridge: &Link) -> Result<O
               --no-firewall is given"
     );
     Ok(Some(Blockage {
-        // Prefer this explanation to one that is derived from a rule's drop counter.
-        is_certain: true,
+        // Prefer this explanation to one that is derived from a rule's drop counter. Docker's
+        // own bridges have accept rules of another form.
+        is_certain: !super::drop_counters::is_named_like_docker_bridge(name),
         ..Blockage::new(&walker.ctx.host, reason, hint)
     }))
 }

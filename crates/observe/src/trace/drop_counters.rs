@@ -24,6 +24,7 @@ use netpipe_base::Result;
 use netpipe_sys::counters;
 use netpipe_sys::firewall::{self, DropRule};
 use netpipe_sys::netns::Netns;
+use netpipe_tenants::access::desired::{GUARD_EXIT_CHAIN, GUARD_TABLE};
 use netpipe_tenants::mesh::blocked_addresses;
 use netpipe_tenants::nft::{NAT_TABLE, ROUTER_TABLE, UNDERLAY_FIREWALL_TABLE};
 use netpipe_tenants::router::proxy_arp_mac_rewrite::NEIGHBOURS_NFT_TABLE;
@@ -167,6 +168,10 @@ enum RulePurpose {
     AccessList,
     /// The rule that keeps a tenant's traffic on its exit, the route that it must take.
     TenantExit,
+    /// The rule inside a container that keeps its other interfaces from bypassing the exit.
+    ExitInContainer,
+    /// A container's access lists, applied to an interface without a router.
+    AccessListInContainer,
     /// The rule that stops a container from acting as the gateway of a routed network.
     NoContainerGateway,
     OtherNetpipeRule,
@@ -188,12 +193,18 @@ impl RulePurpose {
             }
             access::desired::TABLE_NAME => Self::AccessList,
             exit::desired::TABLE_NAME => Self::TenantExit,
+            GUARD_TABLE if rule.chain == GUARD_EXIT_CHAIN => Self::ExitInContainer,
+            GUARD_TABLE => Self::AccessListInContainer,
             NEIGHBOURS_NFT_TABLE => Self::NoContainerGateway,
             NAT_TABLE | ROUTER_TABLE | UNDERLAY_FIREWALL_TABLE => Self::OtherNetpipeRule,
             _ if is_docker_isolation_rule(rule, walker) => Self::DockerIsolation,
             _ => Self::Foreign,
         }
     }
+}
+
+pub(super) fn is_named_like_docker_bridge(link: &str) -> bool {
+    link.starts_with("br-") || link.starts_with("docker")
 }
 
 /// Recognises Docker's isolation rules. Since Docker 28, these include drops in the `raw` table's
@@ -204,7 +215,7 @@ fn is_docker_isolation_rule(rule: &DropRule, walker: &PathWalker<'_>) -> bool {
     let passes_docker_bridge = walker
         .hops
         .iter()
-        .any(|hop| hop.link.starts_with("br-") || hop.link.starts_with("docker"));
+        .any(|hop| is_named_like_docker_bridge(&hop.link));
     let is_raw_drop = rule.table == "raw" && rule.chain == "PREROUTING" && passes_docker_bridge;
     // `DOCKER-USER` is the chain that Docker reserves for the administrator's own rules.
     let is_in_docker_chain = rule.chain.starts_with("DOCKER") && rule.chain != "DOCKER-USER";
@@ -242,6 +253,16 @@ fn drop_rule_to_blockage(at: &str, rule: &DropRule, walker: &PathWalker<'_>) -> 
                  another route"
             ),
             "netpipe check --repair",
+        ),
+        RulePurpose::ExitInContainer => Blockage::new(
+            at,
+            "its tenant has an exit, and their route leads through another network",
+            "give the tenant's network the default route, with Docker's --gw-priority",
+        ),
+        RulePurpose::AccessListInContainer => Blockage::new(
+            at,
+            "its access lists deny them on an interface outside its tenant",
+            "only addresses and `any` match there in both lists: add the other side's subnet",
         ),
         RulePurpose::NoContainerGateway => Blockage::new(
             at,

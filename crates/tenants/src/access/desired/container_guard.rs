@@ -21,6 +21,7 @@ use netpipe_sys::firewall::PacketSide::{self, Destination, Source};
 use netpipe_sys::firewall::{IpFamily, L4Protocol, NfHook, NftExpr, NftRule, NftTable};
 
 pub const GUARD_TABLE: &str = "netpipe-access-guard";
+pub const GUARD_EXIT_CHAIN: &str = "exit";
 
 /// Marks a table whose lists are in no record, and so cannot be built again.
 pub const LABELS_MARK_CHAIN: &str = "from-labels";
@@ -70,7 +71,12 @@ pub fn build_guard_table(links: &[GuardedLink], host_subnets: &[IpNetwork]) -> O
     }
     if links.iter().any(|link| link.has_exit) {
         let rules = build_exit_rules(links);
-        chains.push(base_chain("exit", NfHook::Output, FILTER_PRIORITY, rules));
+        chains.push(base_chain(
+            GUARD_EXIT_CHAIN,
+            NfHook::Output,
+            FILTER_PRIORITY,
+            rules,
+        ));
     }
     (!chains.is_empty()).then(|| NftTable::new(GUARD_TABLE, "netpipe".into(), chains))
 }

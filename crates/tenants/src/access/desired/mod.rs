@@ -24,8 +24,9 @@ mod simultaneous_open;
 pub use base_ruleset::{
     base_chain_and_set_count, build_base_ruleset, build_nft_table_skeleton, lan_and_host_sets,
 };
+pub use container_guard::{GUARD_EXIT_CHAIN, GUARD_TABLE};
 pub(super) use container_guard::{
-    GUARD_TABLE, GuardedLink, LABELS_MARK_CHAIN, build_guard_table, build_label_guard_table,
+    GuardedLink, LABELS_MARK_CHAIN, build_guard_table, build_label_guard_table,
 };
 pub use deny_log::{
     DENY_LOG_BURST, DENY_LOG_TIMEOUT, DeniedFlowLogEntry, DeniedPacketTotals, MAX_DENY_LOG_ENTRIES,
