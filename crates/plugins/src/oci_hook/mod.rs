@@ -92,6 +92,10 @@ pub fn connect_starting_container(
         )
     });
     let Err(error) = result else { return result };
+    // Podman shows only a failed hook's exit status.
+    if !starting.is_docker() {
+        syslog::send_warning(&format!("container {}: {error}", starting.container.name));
+    }
 
     // Invalid access lists are fatal even if the links are optional. The container may still have
     // other networks, or get its recorded links from netpipe's daemon, and would then run without
