@@ -143,7 +143,7 @@ fn a_host_is_in_one_fabric_and_both_commands_may_be_repeated() {
 #[test]
 fn hosts_join_at_once_also_while_the_port_is_full() {
     let scene = FabricFixture::with_joined_hosts(6, 1, "");
-    let token = scene.create_join_token("");
+    let token = scene.create_join_token("--uses 5");
     let connect = || {
         scene
             .host(2)

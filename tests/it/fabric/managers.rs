@@ -16,7 +16,7 @@ use crate::support::poll::until_within;
 fn a_lost_voter_is_replaced_and_one_that_leaves_hands_over() {
     let scene = FabricFixture::with_joined_hosts(4, 2, "");
     scene.await_healthy_with_voters(2, "h1");
-    let token = scene.create_join_token("");
+    let token = scene.create_join_token("--uses 2");
     // Of two spare hosts, the one whose agent is seen first would vote.
     scene.join_fabric(3, &token);
     scene.await_healthy_with_voters(3, "h1 h2 h3");

@@ -10,7 +10,7 @@ use crate::support::poll::until_within;
 /// Hosts with a container each, in one network.
 fn whole(store: ModelStoreKind, hosts: usize) -> SimulatedFabric {
     let mut world = SimulatedFabric::new(store, hosts, netpipe_binary());
-    let token = world.scene.run_until_ok(1, "fabric token").out;
+    let token = world.scene.run_until_ok(1, "fabric token --uses 100").out;
     for host in 2..=hosts {
         world
             .scene
