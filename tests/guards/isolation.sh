@@ -196,6 +196,8 @@ lists_hold_whatever_a_container_changes() {
   eventually look_up friend friend.secret.example "10.1.0.$GATEWAY"
   eventually look_up rogue allowed.example
   fails look_up rogue rogue.secret.example
+  # With NET_ADMIN, it can remove the table that guards its other interfaces. The router's lists remain.
+  inside rogue nft delete table inet netpipe-access-guard
   delivers rogue allowed outside 203.0.113.{1,2} 2001:db8::{1,2}
   study rogue
 

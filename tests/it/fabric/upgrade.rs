@@ -242,10 +242,10 @@ fn no_table_is_rewritten_and_a_repair_writes_the_same() {
         upgrade(&scene, number);
         scene.run_until_ok(number, "check --repair");
     }
-    // Since the last release, NAT and routers have new rules. Each start of the agent begins a generation of allowed connections.
+    // Since the last release, NAT, routers and the fabric have new rules. Each start of the agent begins a generation of allowed connections.
     let kept = |all: &[String; 2]| {
         let is_changed = |it: &&str| {
-            ["nat", "router", "access"]
+            ["nat", "router", "fabric", "access"]
                 .iter()
                 .any(|name| it.starts_with(&format!("inet netpipe-{name} ")))
         };
