@@ -9,10 +9,12 @@ mod error;
 pub mod file;
 pub mod lock_holder;
 mod mutex;
+mod shell;
 mod text;
 
 pub use clock::{since_epoch, unix_now_secs};
 pub use error::{Error, ErrorKind, Result, ResultExt};
 pub use file::{create_private_dir, private_open_options};
 pub use mutex::lock_ignoring_poison;
+pub use shell::{ShellCommand, quote_word};
 pub use text::{escape_and_truncate, non_comment_lines, strip_bom};

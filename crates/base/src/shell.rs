@@ -1,0 +1,156 @@
+//! Commands for a POSIX shell, built from words, so that a name or a path never becomes syntax.
+
+use std::fmt::{self, Display, Write};
+
+/// Builds a [`ShellCommand`]. A string literal is taken as written, `..words` adds each item of an
+/// iterator as a word, and any other argument is one word.
+///
+/// ```
+/// # use netpipe_base::command;
+/// let (target, ifnames) = ("netns:my web", ["eth1", "eth2"]);
+/// let detach = command!("netpipe detach", target, ..ifnames, "--force");
+/// assert_eq!(detach.to_string(), "netpipe detach 'netns:my web' eth1 eth2 --force");
+/// ```
+#[macro_export]
+macro_rules! command {
+    (@add $command:expr;) => { $command };
+    (@add $command:expr; .. $words:expr $(, $($rest:tt)*)?) => {
+        $crate::command!(@add $command.words($words); $($($rest)*)?)
+    };
+    (@add $command:expr; $text:literal $(, $($rest:tt)*)?) => {
+        $crate::command!(@add $command.literal(concat!($text)); $($($rest)*)?)
+    };
+    (@add $command:expr; $word:expr $(, $($rest:tt)*)?) => {
+        $crate::command!(@add $command.word(&$word); $($($rest)*)?)
+    };
+    ($($arguments:tt)+) => {
+        $crate::command!(@add $crate::ShellCommand::default(); $($arguments)+)
+    };
+}
+
+/// A command line that users can paste into a shell. See [`command!`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[must_use]
+pub struct ShellCommand(String);
+
+impl ShellCommand {
+    /// Appends text of the program's own, which may have several words and the shell's operators.
+    pub fn literal(self, text: &'static str) -> Self {
+        self.append_text(text)
+    }
+
+    /// Appends one word, quoted if need be.
+    pub fn word(self, word: &(impl Display + ?Sized)) -> Self {
+        self.append_text(&quote_word(word))
+    }
+
+    pub fn words(self, words: impl IntoIterator<Item = impl Display>) -> Self {
+        words
+            .into_iter()
+            .fold(self, |command, word| command.word(&word))
+    }
+
+    /// Appends the words of `rest`. As an argument of [`command!`], a command is a single word,
+    /// which is what `ssh` and `sh -c` take.
+    pub fn append(self, rest: &Self) -> Self {
+        self.append_text(&rest.0)
+    }
+
+    /// Appends `&& next`.
+    pub fn and_then(self, next: &Self) -> Self {
+        if self.0.is_empty() {
+            return next.clone();
+        }
+        self.literal("&&").append(next)
+    }
+
+    fn append_text(mut self, text: &str) -> Self {
+        if !self.0.is_empty() && !text.is_empty() && !text.starts_with(';') {
+            self.0.push(' ');
+        }
+        self.0.push_str(text);
+        self
+    }
+}
+
+impl Display for ShellCommand {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.0)
+    }
+}
+
+impl From<ShellCommand> for String {
+    fn from(command: ShellCommand) -> Self {
+        command.0
+    }
+}
+
+/// Quotes one word of a script. Commas and similar characters stay unquoted, as users type them.
+pub fn quote_word(word: &(impl Display + ?Sized)) -> String {
+    let word = word.to_string();
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "+-./:@_=,%".contains(c);
+    if !word.is_empty() && word.chars().all(is_plain) {
+        return word;
+    }
+    if !word.chars().any(|c| c.is_control() && c != '\t') {
+        return format!("'{}'", word.replace('\'', r"'\''"));
+    }
+
+    // A control character would act on the terminal, or end the line. `$'…'` is in POSIX.1-2024.
+    // Its quotes are written in octal, so that an older shell still sees one inert word.
+    let mut quoted = String::from("$'");
+    for character in word.chars() {
+        if character.is_control() || matches!(character, '\'' | '\\') {
+            for byte in character.encode_utf8(&mut [0; 4]).bytes() {
+                let _ = write!(quoted, "\\{byte:03o}");
+            }
+        } else {
+            quoted.push(character);
+        }
+    }
+    quoted + "'"
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::quote_word;
+
+    #[test]
+    fn ordinary_words_stay_unquoted() {
+        for word in ["netns:web", "10.0.0.5/24@10.0.0.1", "/run/a_b", "a=1,b"] {
+            assert_eq!(quote_word(word), word);
+        }
+    }
+
+    #[test]
+    fn only_literals_are_syntax() {
+        let name = "a;b";
+        let inner = command!("ip link del", name);
+        assert_eq!(inner.to_string(), "ip link del 'a;b'");
+        assert_eq!(
+            command!("ssh", "h1", inner, "; true").to_string(),
+            r"ssh h1 'ip link del '\''a;b'\'''; true"
+        );
+        assert_eq!(
+            command!("true").and_then(&inner).to_string(),
+            "true && ip link del 'a;b'"
+        );
+    }
+
+    #[test]
+    fn a_shell_reads_every_word_back() {
+        let characters = ('\u{1}'..='\u{a0}').chain(['é', '…']);
+        let mut words: Vec<String> = characters
+            .flat_map(|c| [format!("{c}"), format!("{c}a{c}'\\{c}7")])
+            .collect();
+        words.extend(["", "$(echo)", "{a,b}", "a\n'; echo '"].map(String::from));
+
+        let script = command!(r"printf '%s\0'", ..&words).to_string();
+        assert!(!script.chars().any(|c| c.is_control() && c != '\t'));
+        let output = Command::new("bash").args(["-c", &script]).output().unwrap();
+        let printed = String::from_utf8(output.stdout).unwrap();
+        assert_eq!(Vec::from_iter(printed.split_terminator('\0')), words);
+    }
+}
