@@ -24,7 +24,7 @@ use serde_json::json;
 use super::RunCommand;
 use super::output_view::define_json_view;
 use netpipe_attach::stray_links;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_console::output::{ConsolePrinter, split_column_names};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_registry::Registry;
@@ -133,7 +133,7 @@ impl RunCommand for IpReservationCommand {
                     return Err(Error::not_found(format!(
                         "{ip} of network `{network}` is not reserved"
                     ))
-                    .with_hint(format!("see `netpipe ip list {network}`")));
+                    .with_hint(format!("see `{}`", command!("netpipe ip list", network))));
                 }
                 let view = json!({ "network": network, "address": ip });
                 out.print_json_or_line(&view, &format!("released: {ip} of {network}"));

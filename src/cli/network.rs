@@ -24,7 +24,7 @@ use super::output_view::define_json_view;
 use super::{RunCommand, exact_output, ip};
 use netpipe_attach::network_change;
 use netpipe_attach::stray_links;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_console::output::{ConsolePrinter, split_column_names};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_plugins::docker::mirrored_network;
@@ -541,8 +541,13 @@ fn print_network_details(ctx: &Context, name: NetworkName, out: &ConsolePrinter)
         Some(spec) => spec,
         None if network::list_unregistered(ctx)?.contains(&name) => {
             ConsolePrinter::print_notice(&format!(
-                "network `{name}` is not registered, so it has no settings, and ends with its last \
-                 attachment; to register it: netpipe network add {name} --bridge BRIDGE --subnet SUBNET"
+                "network `{name}` is not registered, so it has no settings, and ends with its \
+                 last attachment; to register it: {}",
+                command!(
+                    "netpipe network add",
+                    name,
+                    "--bridge BRIDGE --subnet SUBNET"
+                )
             ));
             // Scripts test with this command whether they still have to register a network.
             out.set_exit_status(NOT_REGISTERED_EXIT_STATUS);

@@ -23,7 +23,7 @@ use std::path::PathBuf;
 use clap::Args;
 use serde_json::json;
 
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_console::GlobalOptions;
 use netpipe_console::output::ConsolePrinter;
 use netpipe_context::records::RecordStore;
@@ -258,9 +258,11 @@ impl SetupCommand {
                 ""
             };
             out.print_line(&format!(
-                "next: without systemd, keep {member}`netpipe agent --docker-plugin \
-                         {}` running, from before the engines start",
-                systemd::DOCKER_PLUGIN_SOCKET
+                "next: without systemd, keep {member}`{}` running, from before the engines start",
+                command!(
+                    "netpipe agent --docker-plugin",
+                    systemd::DOCKER_PLUGIN_SOCKET
+                )
             ));
         }
 
@@ -354,7 +356,14 @@ impl SetupCommand {
         if man_pages::is_installed_by_package(&paths) {
             out.print_line("next: apt purge netpipe");
         } else if let Ok(program) = std::env::current_exe() {
-            out.print_line(&format!("next: rm {0} {0}-member", program.display()));
+            out.print_line(&format!(
+                "next: {}",
+                command!(
+                    "rm",
+                    program.display(),
+                    format!("{}-member", program.display())
+                )
+            ));
         }
         Ok(())
     }

@@ -29,7 +29,7 @@ use crate::inspect::drift::Drift;
 use crate::inspect::host_view::HostLinkSnapshot;
 use crate::inspect::{HostSideState, list_sysctl_keys_of_records, self_managed};
 use crate::{inherited_settings, network_change};
-use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_context::Context;
 use netpipe_context::hints::spelling;
 use netpipe_context::targets::open_target::OpenTarget;
@@ -487,7 +487,8 @@ fn nothing_attached_error(ctx: &Context, target: &Target, ifname: Option<&IfName
 
     if is_network {
         error.with_hint(format!(
-            "to show the network: netpipe network show {target}"
+            "to show the network: {}",
+            command!("netpipe network show", target)
         ))
     } else if is_missing && let Some(similar) = &similar_target {
         spelling::misspelled_target_error(target, similar)

@@ -12,7 +12,7 @@
 
 use ipnetwork::IpNetwork;
 
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
 use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec};
@@ -62,8 +62,14 @@ fn register_network(
     if ctx.records.has_other_hosts_records() {
         let message = format!("network `{name}` would get its gateway on every host of the store");
         return Err(Error::conflict(message).with_hint(format!(
-            "if that is intended: netpipe network add {name} --bridge {bridge} --nat \
-                 --subnet SUBNET"
+            "if that is intended: {}",
+            command!(
+                "netpipe network add",
+                name,
+                "--bridge",
+                bridge,
+                "--nat --subnet SUBNET"
+            )
         )));
     }
 
@@ -94,8 +100,8 @@ fn extend_network(
     if !existing.is_for_cni() {
         let message = format!("network `{name}` is registered without NAT for these addresses");
         return Err(Error::conflict(message).with_hint(format!(
-            "set it to false, or register the network with --nat: see `netpipe network show \
-             {name}`"
+            "set it to false, or register the network with --nat: see `{}`",
+            command!("netpipe network show", name)
         )));
     }
 

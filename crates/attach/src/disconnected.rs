@@ -18,7 +18,7 @@ use std::time::Instant;
 use serde::{Deserialize, Serialize};
 
 use netpipe_base::file::{self, Durability, FileMode};
-use netpipe_base::{Result, ResultExt as _};
+use netpipe_base::{Result, ResultExt as _, command};
 use netpipe_context::targets::listed_names::filter_by_ifname_else_other_fields;
 use netpipe_context::{Context, agent};
 use netpipe_registry::query::AttachmentFilter;
@@ -63,7 +63,7 @@ impl TargetMissingItsNetwork {
         let network_name = self.network.as_str().parse::<IfName>().ok();
         let mut names = self.ifname.clone().into_iter().chain(network_name);
         let name = names.find(selects_nothing)?;
-        Some(format!("netpipe detach {} {name}", self.target))
+        Some(command!("netpipe detach", self.target, name).to_string())
     }
 
     /// Returns whether a detach of `name`, which has removed interfaces in `left_networks`, shows

@@ -32,7 +32,7 @@ use crate::inherited_settings::{
     self, FormerIpsAndRetryCount, describe_inherited_changes, plan_record_matching_network,
 };
 use crate::inspect::self_managed::is_self_managed;
-use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_context::Context;
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_host::address::neighbour_probe;
@@ -78,7 +78,8 @@ pub fn update_network_and_members(
     // A network is *managed* if netpipe provides its gateway, for a tenant or for NAT.
     if before.spec.is_managed() && !after.spec.is_managed() {
         ctx.warn(format!(
-            "without a tenant or NAT, `docker run --network {name}` no longer works"
+            "without a tenant or NAT, `{}` no longer works",
+            command!("docker run --network", name)
         ));
     }
     if before.spec.subnets != after.spec.subnets
@@ -362,10 +363,21 @@ pub(crate) fn sync_member_with_network(ctx: &Context, member: &AttachmentRecord)
 
     if inherited_settings::is_on_old_bridge_or_vlan(ctx, member, &network)? {
         let AttachmentId { target, ifname, .. } = &member.owner;
-        return Err(Error::failed(format!("network `{name}` has left `{}`", member.link)).with_hint(format!(
-            "apply the topology again, or run: netpipe attach {target} net:{name} -i {ifname} \
-             --exact"
-        )));
+        return Err(
+            Error::failed(format!("network `{name}` has left `{}`", member.link)).with_hint(
+                format!(
+                    "apply the topology again, or run: {}",
+                    command!(
+                        "netpipe attach",
+                        target,
+                        format!("net:{name}"),
+                        "-i",
+                        ifname,
+                        "--exact"
+                    )
+                ),
+            ),
+        );
     }
     let no_former_addresses = &[];
     update_one_member(ctx, member, &network, no_former_addresses)

@@ -28,7 +28,7 @@ use ipnetwork::IpNetwork;
 
 use crate::fabric_port::{self, may_share_host_port};
 use crate::record_update;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
 use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_host::firewall_check;
@@ -350,7 +350,10 @@ pub fn reject_ports_of_other_attachments<'r>(
     // for those.
     Err(match record.engine_network {
         Some(_) => error,
-        None => error.with_hint(format!("or free it: netpipe detach {target} {ifname}")),
+        None => error.with_hint(format!(
+            "or free it: {}",
+            command!("netpipe detach", target, ifname)
+        )),
     })
 }
 

@@ -19,7 +19,7 @@
 use crate::change::recover;
 use crate::inspect::drift::Drift;
 use crate::{check, inspect};
-use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_context::Context;
 use netpipe_context::messages::{steps_to_shell_commands, with_error_context};
 use netpipe_context::targets::open_target::{OpenTarget, OpenVethPeerTarget};
@@ -187,8 +187,8 @@ fn find_attachment_or_veth_peer(
 
     let message = format!("`{target}` has no netpipe attachment `{ifname}`");
     Err(Error::not_found(message).with_hint(format!(
-        "`netpipe list` shows all attachments; to shape another link: netpipe tc {target} \
-         qdisc add dev {ifname} …"
+        "`netpipe list` shows all attachments; to shape another link: {}",
+        command!("netpipe tc", target, "qdisc add dev", ifname, "…")
     )))
 }
 
@@ -212,8 +212,10 @@ fn recover_interrupted_attach_or_detach(
 }
 
 fn missing_link_error(AttachmentId { target, ifname, .. }: &AttachmentId) -> Error {
-    Error::failed(format!("`{ifname}` is missing in the target"))
-        .with_hint(format!("repair it: netpipe check {target} --repair"))
+    Error::failed(format!("`{ifname}` is missing in the target")).with_hint(format!(
+        "repair it: {}",
+        command!("netpipe check", target, "--repair")
+    ))
 }
 
 /// Opens the record's target and, for a veth pair, the peer target.
@@ -354,8 +356,10 @@ pub fn require_only_ifname_of_target(ctx: &Context, target: &Target) -> Result<I
                 "`{target}` has several interfaces: {}",
                 netpipe_spec::join_with_commas(ifnames)
             );
-            Err(Error::usage(message)
-                .with_hint(format!("specify one: netpipe shape {target} {first} …")))
+            Err(Error::usage(message).with_hint(format!(
+                "specify one: {}",
+                command!("netpipe shape", target, first, "…")
+            )))
         }
     }
 }

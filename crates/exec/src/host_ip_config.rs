@@ -16,7 +16,7 @@ use crate::Executor;
 use crate::executor::add_accept_rules_or_roll_back;
 use crate::kernel_error::{ignore_already_exists, ignore_not_found, wrap_kernel_error};
 use crate::new_link::retry_on_errno;
-use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_plan::{HostIpConfigStep, NetnsSide};
 use netpipe_spec::{IfName, Mac};
 use netpipe_sys::arp_probe::{self, NeighbourQuery};
@@ -258,8 +258,8 @@ fn host_ip_config_step_error(step: &HostIpConfigStep, error: KernelError) -> Err
             HostIpConfigStep::AddRoute { .. },
         ) => wrapped.with_hint("its next hop must be in a subnet of this interface"),
         (libc::EHOSTUNREACH, HostIpConfigStep::SetPrefix { ip, .. }) => wrapped.with_hint(format!(
-            "a route's gateway is outside the new subnet; see `ip -6 route show table all src {}`",
-            ip.ip()
+            "a route's gateway is outside the new subnet; see `{}`",
+            command!("ip -6 route show table all src", ip.ip())
         )),
         _ => wrapped,
     }

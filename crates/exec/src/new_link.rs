@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use crate::Executor;
 use crate::kernel_error::wrap_kernel_error;
-use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_plan::NetnsSide;
 use netpipe_plan::step::ipoib_step::{IpoibChild, IpoibStep};
 use netpipe_plan::step::new_link::{DummyOrSubinterfaceSpec, NewTargetLink};
@@ -151,9 +151,10 @@ fn link_creation_error(spec: &NewTargetLink, error: KernelError) -> Error {
         (libc::EEXIST, _) => wrapped.with_hint(format!(
             "`{ifname}` already exists in the target; specify another name with --ifname"
         )),
-        (libc::EOPNOTSUPP, _) => {
-            wrapped.with_hint(format!("kernel has no {module} support: modprobe {module}"))
-        }
+        (libc::EOPNOTSUPP, _) => wrapped.with_hint(format!(
+            "kernel has no {module} support: {}",
+            command!("modprobe", module)
+        )),
         (libc::EBUSY, Some(parent)) => wrapped.with_hint(format!(
             "`{parent}` is used by another kind of link, perhaps in another namespace: a network \
              interface can be a bridge port, or have macvlans, or have ipvlans"

@@ -7,7 +7,7 @@
 
 use crate::Executor;
 use crate::kernel_error::wrap_kernel_error;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_plan::step::nic_subinterface_step::{HostRouteToContainer, NicSubinterfaceStep};
 use netpipe_plan::{NetnsSide, teardown};
 use netpipe_spec::{IfName, Mac, VlanProtocol};
@@ -183,12 +183,15 @@ fn vlan_or_shim_step_error(step: &NicSubinterfaceStep, error: KernelError) -> Er
             ))
         }
         (libc::EEXIST, NicSubinterfaceStep::AddHostRoute(route)) => wrapped.with_hint(format!(
-            "remove the existing route, or omit --host-shim; to see it: ip route show {}",
-            route.ip
+            "remove the existing route, or omit --host-shim; to see it: {}",
+            command!("ip route show", route.ip)
         )),
         (libc::EOPNOTSUPP, NicSubinterfaceStep::AddShim { shim }) => {
             let kind = shim.mode.link_kind();
-            wrapped.with_hint(format!("kernel has no {kind} support: modprobe {kind}"))
+            wrapped.with_hint(format!(
+                "kernel has no {kind} support: {}",
+                command!("modprobe", kind)
+            ))
         }
         _ => wrapped,
     }

@@ -7,7 +7,7 @@
 
 use crate::Executor;
 use crate::kernel_error::wrap_kernel_error;
-use netpipe_base::{Error, Result, ResultExt};
+use netpipe_base::{Error, Result, ResultExt, command};
 use netpipe_plan::{NetnsSide, ShapingStep};
 use netpipe_spec::IfName;
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
@@ -58,7 +58,8 @@ pub fn foreign_qdisc_error(dev: &IfName, root: &RootQdiscOwnership) -> Error {
         "`{dev}` has a qdisc that netpipe does not manage: `{root}`"
     ))
     .with_hint(format!(
-        "remove it in the target, if nothing needs it: tc qdisc del dev {dev} root"
+        "remove it in the target, if nothing needs it: {}",
+        command!("tc qdisc del dev", dev, "root")
     ))
 }
 
@@ -144,7 +145,7 @@ fn qdisc_error(message: String, kind: &str, error: KernelError) -> Error {
         // net/sched/sch_api.c).
         libc::ENOENT => Error::failed(format!("kernel has no {kind} support"))
             .with_cause(error)
-            .with_hint(format!("modprobe sch_{kind}")),
+            .with_hint(command!("modprobe", format!("sch_{kind}")).to_string()),
         _ => wrap_kernel_error(message, error),
     }
 }

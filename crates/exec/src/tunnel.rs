@@ -20,7 +20,7 @@ use ipnetwork::IpNetwork;
 
 use crate::Executor;
 use crate::kernel_error::wrap_kernel_error;
-use netpipe_base::{Error, Result, ResultExt};
+use netpipe_base::{Error, Result, ResultExt, command};
 use netpipe_plan::NetnsSide;
 use netpipe_plan::link_kind::bridge::is_created_by_netpipe;
 use netpipe_plan::step::tunnel_step::{MeshLinkNameAliasMac, NewTunnelLink, TunnelStep};
@@ -274,7 +274,7 @@ fn explain_route_error(
         Err(error) if error.is_already_exists() => Err(Error::conflict(format!(
             "the host already has a route to {destination}"
         ))
-        .with_hint(format!("see `ip route show {destination}`"))),
+        .with_hint(format!("see `{}`", command!("ip route show", destination)))),
         result => {
             result.or_fail_with(|| format!("cannot change the route to {destination} dev `{name}`"))
         }
@@ -368,12 +368,9 @@ fn tunnel_creation_error(new_tunnel: &NewTunnelLink, error: KernelError) -> Erro
             encap.describe_key_or_vni()
         ))
         .with_cause(error),
-        libc::EOPNOTSUPP => {
-            Error::failed(format!("kernel has no {kind} support")).with_hint(format!(
-                "modprobe {}",
-                encap.kind.kernel_module(encap.is_over_ipv6())
-            ))
-        }
+        libc::EOPNOTSUPP => Error::failed(format!("kernel has no {kind} support")).with_hint(
+            command!("modprobe", encap.kind.kernel_module(encap.is_over_ipv6())).to_string(),
+        ),
         libc::EADDRNOTAVAIL | libc::EAFNOSUPPORT if encap.kind == TunnelKind::Vxlan => {
             wrap_kernel_error(message, error)
                 .with_hint("the host needs IPv6 for a tunnel over IPv6")

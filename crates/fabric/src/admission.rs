@@ -20,7 +20,7 @@ use std::sync::Mutex;
 use crate::admin::{FabricAdminClient, MAX_CAS_ATTEMPTS, too_many_conflicts_error};
 use crate::protocol::{JoinHello, JoinRequest};
 use crate::tls::clock_skew_error;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_host::record_transfer::import::{
     ImportUndoLog, import_records, read_destination_records,
 };
@@ -151,9 +151,8 @@ impl FabricAdminClient {
         Err(match self.roll_back_admission(joining_host, &undo_log) {
             Ok(()) => error,
             Err(rollback_error) => error.with_hint(format!(
-                "the rollback was incomplete ({rollback_error}); on a manager: netpipe host del \
-                 {}",
-                joining_host.name
+                "the rollback was incomplete ({rollback_error}); on a manager: {}",
+                command!("netpipe host del", joining_host.name)
             )),
         })
     }
@@ -422,7 +421,8 @@ fn find_rejoining_host_number(
         ))
         .with_hint("give this host another name: --host-name NAME")
         .with_hint(format!(
-            "or, if that host is permanently lost, run this on a manager: netpipe host del {name}"
+            "or, if that host is permanently lost, run this on a manager: {}",
+            command!("netpipe host del", name)
         ))),
         (None, Some((other_name, _))) => Err(Error::conflict(format!(
             "this host has the key of `{other_name}`, and may be a clone of it"
@@ -448,8 +448,8 @@ pub(super) fn reject_duplicate_address(
             vtep.address
         ))
         .with_hint(format!(
-            "pass another --advertise; if that host no longer exists, run this on a manager: \
-             netpipe host del {other_name}"
+            "pass another --advertise; if that host no longer exists, run this on a manager: {}",
+            command!("netpipe host del", other_name)
         ))),
         None => Ok(()),
     }

@@ -21,7 +21,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::{controller_process, listener, pki, underlay};
-use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
+use netpipe_base::{Error, ErrorKind, Result, ResultExt as _, command};
 use netpipe_context::records::membership::{
     self, FabricFileName, FabricMembership, PinnedUnderlay,
 };
@@ -275,7 +275,8 @@ impl<'o> LockedLocalHost<'o> {
                 "this host's records have the name `{other}`, and it would join as `{name}`"
             ))
             .with_hint(format!(
-                "pass --host-name {other}, or remove those records: netpipe host del {other}"
+                "pass --host-name {other}, or remove those records: {}",
+                command!("netpipe host del", other)
             )));
         }
 

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use crate::admin::FabricAdminClient;
 use crate::ca_rotation::CaRotationOutcome;
-use netpipe_base::{Error, ErrorKind, Result, unix_now_secs};
+use netpipe_base::{Error, ErrorKind, Result, command, unix_now_secs};
 use netpipe_context::records::membership::FabricFileName;
 use netpipe_context::records::removed_hosts;
 use netpipe_context::{Context, SharedStoreConfig};
@@ -315,7 +315,8 @@ fn no_majority_error(host: &str, unresponsive: &[&String]) -> Error {
     ));
     for name in unresponsive {
         error = error.with_hint(format!(
-            "start the manager `{name}`, or remove it first: netpipe host del {name}"
+            "start the manager `{name}`, or remove it first: {}",
+            command!("netpipe host del", name)
         ));
     }
     error.with_hint("or cut that host off, and first run this here: netpipe fabric init --recover")
@@ -342,7 +343,10 @@ pub fn change_etcd_credentials_hint(etcd: &SharedStoreConfig) -> String {
     // The hosts may log in to etcd with a password, a client certificate, both or neither.
     let user = access.user.as_ref().map(|user| {
         let name = &user.name;
-        format!("change the password of the user `{name}` (netpipe kv user passwd {name})")
+        format!(
+            "change the password of the user `{name}` ({})",
+            command!("netpipe kv user passwd", name)
+        )
     });
     let certificate = access.tls.cert.as_ref().map(|path| {
         format!(

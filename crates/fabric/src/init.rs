@@ -31,7 +31,7 @@ use crate::member_process::MemberProcess;
 use crate::pki::{CaSigner, PublicKey};
 use crate::protocol::JoinRequest;
 use crate::{controller_process, join, transport_switch, underlay};
-use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_context::HostGlobalOptions;
 use netpipe_context::records::membership::{FabricFileName, FabricMembership};
 use netpipe_registry::fabric::{FabricRecord, NodeRecord};
@@ -276,7 +276,8 @@ impl FabricInitOptions {
                 "a new transport cannot be combined with --advertise, --mtu or --recover",
             )
             .with_hint(format!(
-                "run the command without --transport, and then: netpipe fabric init --transport {transport}"
+                "run the command without --transport, and then: {}",
+                command!("netpipe fabric init --transport", transport)
             ))),
             _ => Ok(()),
         }

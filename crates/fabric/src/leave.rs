@@ -30,7 +30,7 @@ use crate::backup::daily;
 use crate::enrolment::{LockedLocalHost, wait_for_store};
 use crate::protocol::{self, ControlRequest};
 use crate::{controller_process, member_process};
-use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_context::records::membership::{FabricFileName, FabricMembership, STORE_SWITCH_LOCK};
 use netpipe_context::{Context, EMBEDDED_STORE_KEYWORD, HostGlobalOptions, StoreAccessMode, agent};
 use netpipe_exec::fault_injection;
@@ -100,9 +100,8 @@ pub fn leave(
 
     if !is_removed {
         host.standalone_ctx.warn(format!(
-            "if the fabric still exists, it still lists this host; run this on a manager: netpipe \
-             host del {}",
-            host.standalone_ctx.host
+            "if the fabric still exists, it still lists this host; run this on a manager: {}",
+            command!("netpipe host del", host.standalone_ctx.host)
         ));
     }
 

@@ -11,7 +11,7 @@
 
 use ipnetwork::IpNetwork;
 
-use netpipe_base::{Result, ResultExt as _};
+use netpipe_base::{Result, ResultExt as _, command};
 use netpipe_context::links;
 use netpipe_plan::{HostIpConfigStep, Step};
 use netpipe_spec::IfName;
@@ -79,7 +79,8 @@ pub(super) fn describe_dad_failures(
     let messages = duplicates.iter().map(|address| address.ip).map(|ip| {
         format!(
             "address {ip} is unusable: duplicate address detection has failed; once it is free, \
-             run `ip address del {ip} dev {dev}` and repair"
+             run `{}` and repair",
+            command!("ip address del", ip, "dev", dev)
         )
     });
     Ok(messages.collect())

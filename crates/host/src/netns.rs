@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
 use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_plan::Step;
@@ -52,8 +52,10 @@ fn lock_and_delete(ctx: &Context, name: &str) -> Result<()> {
     if !attachments.is_empty() {
         let names = join_with_commas(attachments.iter().map(|record| &record.owner.ifname));
         return Err(
-            Error::conflict(format!("netpipe has attached {names} to it"))
-                .with_hint(format!("detach first: netpipe detach {target} --all")),
+            Error::conflict(format!("netpipe has attached {names} to it")).with_hint(format!(
+                "detach first: {}",
+                command!("netpipe detach", target, "--all")
+            )),
         );
     }
 

@@ -6,6 +6,7 @@
 //! `netpipe tenant set acme --max-connections N` raises, or the kernel's conntrack table is full,
 //! which takes a sysctl. The counters here tell the two apart.
 
+use netpipe_base::command;
 use netpipe_sys::conntrack::{self, ConntrackUsage};
 use netpipe_sys::firewall;
 use netpipe_sys::netns::Netns;
@@ -45,7 +46,10 @@ impl RouterConntrackCounters {
 }
 
 pub(super) fn raise_tenant_limit_hint(tenant: &str) -> String {
-    format!("if it needs more: netpipe tenant set {tenant} --max-connections N")
+    format!(
+        "if it needs more: {}",
+        command!("netpipe tenant set", tenant, "--max-connections N")
+    )
 }
 
 pub(super) fn table_full_message(ConntrackUsage { entries, size }: ConntrackUsage) -> String {
@@ -59,7 +63,10 @@ pub(super) fn enlarge_table_hint(usage: ConntrackUsage) -> String {
     let key = conntrack::MAX_ENTRIES_SYSCTL.replace('/', ".");
     let size = usage.size;
     format!(
-        "sysctl -w {key}={}, or more",
-        size.saturating_mul(2).max(65_536)
+        "{}, or more",
+        command!(
+            "sysctl -w",
+            format!("{key}={}", size.saturating_mul(2).max(65_536))
+        )
     )
 }

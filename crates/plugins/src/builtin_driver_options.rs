@@ -21,7 +21,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde_json::Value;
 
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::{Context, links};
 use netpipe_spec::{
     IfName, LinkKind, NetworkName, NicSubinterfaceMode, VlanId, escape_and_truncate,
@@ -305,7 +305,8 @@ pub(super) fn subnet_used_by_host_link_error(subnet: IpNetwork, link: &Link) -> 
         "{subnet} is in use on `{name}` of this host, so a new bridge cannot have it"
     ))
     .with_hint(format!(
-        "to join it, pass `-o parent={name}`; or specify another subnet"
+        "to join it, pass `{}`; or specify another subnet",
+        command!("-o", format!("parent={name}"))
     ))
 }
 

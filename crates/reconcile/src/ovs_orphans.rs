@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use crate::object::PruneReport;
 use crate::orphans::{OrphanCandidate, RecordedLinks, run_step_without_rollback};
 use netpipe_attach::stray_links;
-use netpipe_base::Result;
+use netpipe_base::{Result, command};
 use netpipe_context::Context;
 use netpipe_host::bridge::ovs_bridge::list_all_kernel_link_names;
 use netpipe_host::ovs_port_owner::OvsPortOwner;
@@ -120,8 +120,8 @@ fn warn_of_stale_foreign_port(
         let name = escape_and_truncate(&port.name);
         let bridge = escape_and_truncate(&bridge.name);
         ctx.warn(format!(
-            "port `{name}` of `{bridge}` is left over ({owner}): remove it with \
-             `ovs-vsctl del-port {name}`"
+            "port `{name}` of `{bridge}` is left over ({owner}): remove it with `{}`",
+            command!("ovs-vsctl del-port", name)
         ));
     }
 }

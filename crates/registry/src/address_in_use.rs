@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use crate::record::AddressRecord;
 use crate::reservation_note::{DockerContainerReservation, ReservationNote};
 use crate::{Registry, host_address, host_removal};
-use netpipe_base::Error;
+use netpipe_base::{Error, command};
 use netpipe_spec::NetworkName;
 
 impl Registry<'_> {
@@ -125,7 +125,7 @@ fn explain_ownership(
             }
         }
         (Some(owner), _) => {
-            let command = format!("netpipe detach {} {}", owner.target, owner.ifname);
+            let command = command!("netpipe detach", owner.target, owner.ifname).to_string();
             Explanation {
                 ownership: belongs_to,
                 hint: free_address_hint(&command, &owner.host, host),
@@ -151,7 +151,10 @@ fn explain_ownership(
         },
         (None, ReservationNote::Other) => Explanation {
             ownership: "is reserved with `netpipe ip reserve`".to_owned(),
-            hint: format!("specify another address, or free it: netpipe ip release {network} {ip}"),
+            hint: format!(
+                "specify another address, or free it: {}",
+                command!("netpipe ip release", network, ip)
+            ),
         },
     }
 }

@@ -29,7 +29,7 @@ use crate::record::{AddressRecord, encode};
 use crate::segment::Segment;
 use crate::tunnel::TunnelRecord;
 use crate::{Registry, keys};
-use netpipe_base::Result;
+use netpipe_base::{Result, command};
 use netpipe_spec::{IfName, NetworkName, escape_and_truncate};
 use netpipe_store::{Compare, KeyValue, Op, RangeRequest, Txn};
 
@@ -112,9 +112,9 @@ impl HostLinkId {
     pub(super) fn delete_command_hint(&self) -> String {
         let Self { name, link, .. } = self;
         match self.kind {
-            HostLinkKind::Bridge => format!("netpipe bridge del {name}"),
-            HostLinkKind::Port => format!("netpipe bridge port del {link} {name}"),
-            HostLinkKind::Tunnel => format!("netpipe tunnel del {name}"),
+            HostLinkKind::Bridge => command!("netpipe bridge del", name).to_string(),
+            HostLinkKind::Port => command!("netpipe bridge port del", link, name).to_string(),
+            HostLinkKind::Tunnel => command!("netpipe tunnel del", name).to_string(),
         }
     }
 }

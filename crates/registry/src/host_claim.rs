@@ -19,7 +19,7 @@ use crate::host::{AgentRecord, HostMachineIdRecord};
 use crate::record::{RECORD_VERSION, decode, encode};
 use crate::restore_record::RestoreRecord;
 use crate::{host_records, keys};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_store::{Compare, KeyValue, Kv, Op, RangeRequest, Revision, Txn};
 
 /// The time without a lease renewal after which an agent counts as dead. Agents renew their leases
@@ -198,7 +198,8 @@ fn name_taken_error(claimant: &HostNameClaimant<'_>, machine_key: &[u8]) -> Erro
             "if this host replaces it: netpipe kv del {prefix_option}{key}"
         ))
         .with_hint(format!(
-            "or, to start without its records, on another host: netpipe host del {host}"
+            "or, to start without its records, on another host: {}",
+            command!("netpipe host del", host)
         ))
 }
 

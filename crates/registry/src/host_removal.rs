@@ -14,7 +14,7 @@ use std::net::IpAddr;
 
 use crate::record::{AddressRecord, decode};
 use crate::{Registry, host, keys};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_spec::{NetworkName, escape_and_truncate};
 use netpipe_store::{Compare, Op, Txn};
 
@@ -44,7 +44,8 @@ fn host_running_error(host: &str) -> Error {
     Error::conflict(format!("host `{host}` is running: its agent holds a lease"))
         .with_hint("shut it down first; a lease ends 10 seconds after its agent")
         .with_hint(format!(
-            "in a fabric, this shuts out a running host: netpipe host del {host} --force"
+            "in a fabric, this shuts out a running host: {}",
+            command!("netpipe host del", host, "--force")
         ))
 }
 
@@ -52,7 +53,8 @@ fn host_running_error(host: &str) -> Error {
 pub fn host_del_hint(host: &str) -> String {
     let host = escape_and_truncate(host);
     format!(
-        "if host `{host}` was removed permanently, free all that it had: netpipe host del {host}"
+        "if host `{host}` was removed permanently, free all that it had: {}",
+        command!("netpipe host del", host)
     )
 }
 

@@ -35,7 +35,7 @@ use crate::tenant_numbers::UsedOrRetiredTenantNumbers;
 use crate::{
     AddressConflict, Registry, concurrent_change_error, keys, prefix_unchanged_since_guard,
 };
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_spec::{NetworkName, NetworkSpec};
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, KeyValue, Op, RangeRequest, Revision, Txn};
@@ -409,7 +409,8 @@ impl Registry<'_> {
                 "{ip} is in use, and would be outside the subnets of network `{name}`"
             ))
             .with_hint(format!(
-                "see `netpipe ip list {name}`; detach the container that has it"
+                "see `{}`; detach the container that has it",
+                command!("netpipe ip list", name)
             )));
         }
         Ok(())
@@ -479,8 +480,9 @@ impl Registry<'_> {
                     "network `{name}` still has {used_count} registered {noun}"
                 ))
                 .with_hint(format!(
-                    "see `netpipe ip list {name}`; detach the containers that have them, or run \
-                     `netpipe gc` if they were deleted"
+                    "see `{}`; detach the containers that have them, or run `netpipe gc` if they \
+                     were deleted",
+                    command!("netpipe ip list", name)
                 ));
                 return Err(self.add_offline_host_hints(name, error));
             }

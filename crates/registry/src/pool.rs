@@ -26,7 +26,7 @@ use ipnetwork::IpNetwork;
 
 use crate::record::{AddressRecord, AttachmentId, decode};
 use crate::{Registry, keys};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_spec::{AddressRange, NetworkName, NetworkSpec, check_assignable_address};
 use netpipe_store::{KeyValue, RangeRequest};
 
@@ -130,7 +130,8 @@ impl<'a> AddressPool<'a> {
             return Err(
                 Error::usage(format!("network `{name}` has no subnet to choose from")).with_hint(
                     format!(
-                        "pass --subnet, or register one: netpipe network add {name} --subnet SUBNET"
+                        "pass --subnet, or register one: {}",
+                        command!("netpipe network add", name, "--subnet SUBNET")
                     ),
                 ),
             );
@@ -159,7 +160,10 @@ impl<'a> AddressPool<'a> {
                 let error = Error::conflict(format!(
                     "subnet {subnet} of network `{name}` has no free address"
                 ))
-                .with_hint(format!("see `netpipe ip list {name}`, or add a subnet"));
+                .with_hint(format!(
+                    "see `{}`, or add a subnet",
+                    command!("netpipe ip list", name)
+                ));
                 return Err(registry.add_offline_host_hints(name, error));
             };
             chosen.push(address);

@@ -19,7 +19,7 @@ use crate::{
     IfName, Mac, NetworkName, Target, escape_and_truncate, join_with_commas, keyword_enum,
     serde_as_text,
 };
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 
 /// The prefix of a LINK argument that selects a NIC by its MAC address.
 const MAC_ARG_PREFIX: &str = "mac:";
@@ -90,7 +90,8 @@ fn reject_target_given_as_link(text: &str) -> Result<()> {
     let target = escape_and_truncate(text);
     Err(
         Error::usage(format!("`{target}` is a target, and not a link")).with_hint(format!(
-            "the target comes before the link, as in: netpipe attach {target} br0 …"
+            "the target comes before the link, as in: {}",
+            command!("netpipe attach", target, "br0 …")
         )),
     )
 }

@@ -8,7 +8,7 @@
 
 use std::fmt;
 
-use netpipe_base::Error;
+use netpipe_base::{Error, command};
 
 /// Declares `KvError`, with one variant for each fixed etcd message.
 macro_rules! define_kv_errors {
@@ -113,10 +113,12 @@ pub const STORE_FULL_HINT: &str = "`netpipe status` prints the commands that fre
 /// Returns the shell commands that free space in a full store. They are joined by `;`, so that the
 /// rest still run if the compaction fails because it was already done.
 pub fn format_free_space_commands(revision: i64) -> String {
-    format!(
-        "netpipe kv compact {revision} --physical --command-timeout 10m; netpipe kv defrag \
-         --cluster; netpipe kv alarm disarm"
+    command!(
+        "netpipe kv compact",
+        revision,
+        "--physical --command-timeout 10m; netpipe kv defrag --cluster; netpipe kv alarm disarm"
     )
+    .to_string()
 }
 
 /// Returns the error for a corrupt store, with a hint on how to recover.

@@ -15,7 +15,7 @@ use ipnetwork::IpNetwork;
 
 use crate::change_plan::PlannedChange;
 use crate::nft::ROUTER_TABLE;
-use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_plan::router::PortForward;
 use netpipe_plan::{HostOrRouterNetns, RouterStep};
 use netpipe_sys::firewall::{
@@ -135,7 +135,10 @@ pub(crate) fn plan_host_table_deletion(
 /// Returns the error for a table on the host that netpipe has created from another state
 /// directory. `verb` completes the message "another state directory … the nftables table".
 pub(crate) fn table_owned_by_other_store_error(name: &str, verb: &str) -> Error {
-    let hint = format!("use that one; if it no longer exists: nft delete table inet {name}");
+    let hint = format!(
+        "use that one; if it no longer exists: {}",
+        command!("nft delete table inet", name)
+    );
     let message = format!("another state directory {verb} the nftables table `{name}`");
     Error::conflict(message).with_hint(hint)
 }

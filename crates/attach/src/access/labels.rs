@@ -32,7 +32,7 @@
 use std::collections::BTreeMap;
 
 use crate::access::{self, LabelOrAccessListWarning};
-use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_containers::{EngineClient, EngineLabels, ListedContainer, compose, starting};
 use netpipe_context::Context;
 use netpipe_lookup::ResolvedTarget;
@@ -410,9 +410,10 @@ fn docker_mac_option_ignored_warning(
         .or_else(|| compose::read_mac_from_compose_files(&container.labels))?;
     links.iter().all(|link| link.mac != mac).then(|| {
         format!(
-            "its `mac_address` has no effect on `{}`; write `--mac {mac}` in the label \
-             {ATTACH_LABEL} instead",
-            link.owner.ifname
+            "its `mac_address` has no effect on `{}`; write `{}` in the label {ATTACH_LABEL} \
+             instead",
+            link.owner.ifname,
+            command!("--mac", mac)
         )
     })
 }

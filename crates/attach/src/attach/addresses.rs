@@ -24,7 +24,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::compare::AttachRequestDiff;
-use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::{Context, links};
 use netpipe_host::address::probe_segment::require_probe_for_auto_address;
@@ -362,7 +362,7 @@ fn add_full_pool_hint(ctx: &Context, spaces: &[NetworkName], error: Error) -> Er
     let commands: Vec<_> = spaces
         .iter()
         .filter(has_addresses)
-        .map(|name| format!("`netpipe ip list {name}`"))
+        .map(|name| format!("`{}`", command!("netpipe ip list", name)))
         .collect();
 
     if commands.is_empty() {
@@ -395,7 +395,8 @@ fn add_missing_subnet_hint(
 
     let subnet = format!("{}/{}", ip.network(), ip.prefix());
     error.replace_hints(format!(
-        "pass --subnet {subnet}, or register it: netpipe network add {name} --subnet {subnet}"
+        "pass --subnet {subnet}, or register it: {}",
+        command!("netpipe network add", name, "--subnet", subnet)
     ))
 }
 

@@ -12,7 +12,7 @@
 use clap::{Args as _, Command};
 use serde_json::Value;
 
-use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::Context;
 use netpipe_plan::router::names;
 use netpipe_registry::record::AttachmentRecord;
@@ -177,8 +177,8 @@ pub(super) fn reject_second_tenant_link(
         existing.link_label()
     ))
     .with_hint(format!(
-        "to change its network, first run: netpipe detach host {}",
-        existing.owner.ifname
+        "to change its network, first run: {}",
+        command!("netpipe detach host", existing.owner.ifname)
     )))
 }
 

@@ -6,7 +6,7 @@
 //! `eth1` is free depends on what the container already has.
 
 use crate::link::nic;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_lookup::attach_point::AttachPoint;
@@ -124,7 +124,7 @@ pub(super) fn reject_ifname_taken_by_veth_peer(
         new_id.target, recorded_end.ifname, recorded_end.target
     ))
     .with_hint(format!(
-        "specify another name with --ifname, or detach that: netpipe detach {} {}",
-        recorded_end.target, recorded_end.ifname
+        "specify another name with --ifname, or detach that: {}",
+        command!("netpipe detach", recorded_end.target, recorded_end.ifname)
     )))
 }

@@ -11,7 +11,7 @@
 //! the bridge, which can be higher than `mtu`, the MTU in the container.
 
 use crate::change::update::lock_and_update_attachment;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
 use netpipe_host::bridge::linux_bridge::{self, LinuxBridge};
 use netpipe_host::bridge::mtu::find_default_attachment_mtu;
@@ -136,11 +136,11 @@ impl NeighbourMtuUpdate {
         for record in &self.neighbours {
             let AttachmentId { target, ifname, .. } = &record.owner;
             if let Some(port) = &record.host_ifname {
-                commands.push(format!("ip link set {port} mtu {mtu}"));
+                commands.push(command!("ip link set", port, "mtu", mtu).to_string());
             }
-            commands.push(format!(
-                "netpipe exec {target} ip link set {ifname} mtu {mtu}"
-            ));
+            commands.push(
+                command!("netpipe exec", target, "ip link set", ifname, "mtu", mtu).to_string(),
+            );
         }
         commands
     }

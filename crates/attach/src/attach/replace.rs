@@ -10,7 +10,7 @@ use super::{AttachChangeKind, AttachOutcome, create_attachment};
 use crate::change::{remove, repair};
 use crate::inspect::self_managed::has_container_moved_default_route;
 use crate::{access, dhcp};
-use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_context::Context;
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::targets::target_state::TargetPresence;
@@ -130,9 +130,8 @@ fn restore_and_add_hint(
     match restore_with_retries(ctx, resolved_target, record) {
         Ok(()) => error.with_hint("the previous attachment has been restored"),
         Err(restore_error) => error.with_hint(format!(
-            "the previous attachment could not be restored ({restore_error}); repair it: \
-                 netpipe check {} --repair",
-            resolved_target.target
+            "the previous attachment could not be restored ({restore_error}); repair it: {}",
+            command!("netpipe check", resolved_target.target, "--repair")
         )),
     }
 }

@@ -7,6 +7,7 @@
 //! succeeds, with a warning that says how to remove the leftover.
 
 use super::omitted_options::describe_unrequested_settings;
+use netpipe_base::command;
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{AttachRequest, LinkKind, comma_list_or_dash};
@@ -81,12 +82,12 @@ fn old_interface_stays_warning(
         None => String::new(),
     };
     Some(format!(
-        "`{ifname}` stays in {}{} with {}; to remove it, run `netpipe detach {} {ifname}`; with \
-             --exact, `attach` moves an interface instead of adding one",
+        "`{ifname}` stays in {}{} with {}; to remove it, run `{}`; with --exact, `attach` moves \
+         an interface instead of adding one",
         old.link_label(),
         vlan,
         comma_list_or_dash(old.static_and_leased_addresses()),
-        old.owner.target,
+        command!("netpipe detach", old.owner.target, ifname)
     ))
 }
 

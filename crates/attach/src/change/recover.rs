@@ -26,7 +26,7 @@ use super::{remove, transaction, update};
 use crate::inspect::{self, find_attachment_drift, list_sysctl_keys};
 use crate::link::{displaced_config, physical_nic};
 use crate::publish;
-use netpipe_base::{ErrorKind, Result};
+use netpipe_base::{ErrorKind, Result, command};
 use netpipe_context::Context;
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::targets::target_state::{self, TargetPresence, TargetState};
@@ -112,7 +112,11 @@ fn write_with_repair_hint(
 ) -> std::fmt::Result {
     let target = &record.owner.target;
     f.write_str(outcome)?;
-    write!(f, "; to restore it: netpipe check {target} --repair")
+    write!(
+        f,
+        "; to restore it: {}",
+        command!("netpipe check", target, "--repair")
+    )
 }
 
 /// Recovers a target's unfinished records, and removes the records of a deleted container that had

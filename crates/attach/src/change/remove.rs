@@ -27,7 +27,7 @@
 use crate::access::labels;
 use crate::link::{displaced_config, nic_side, physical_nic, veth};
 use crate::publish;
-use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
+use netpipe_base::{Error, ErrorKind, Result, ResultExt as _, command};
 use netpipe_context::targets::old_netns::{self, OldNetns};
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::targets::target_state::{self, TargetPresence, TargetState};
@@ -683,8 +683,12 @@ pub fn free_nic_held_by_gone_target(
         if !has_target_ended {
             let AttachmentId { target, ifname, .. } = &owner;
             return Err(
-                Error::conflict(format!("`{name}` is in `{target}`, as `{ifname}`"))
-                    .with_hint(format!("detach it first: netpipe detach {target} {ifname}")),
+                Error::conflict(format!("`{name}` is in `{target}`, as `{ifname}`")).with_hint(
+                    format!(
+                        "detach it first: {}",
+                        command!("netpipe detach", target, ifname)
+                    ),
+                ),
             );
         }
 

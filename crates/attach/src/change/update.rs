@@ -26,7 +26,7 @@ use super::transaction::{self, PendingRecordAndNewIps};
 use super::update_steps::{self, LinkUpdatePlan};
 use crate::link::{displaced_config, nic};
 use crate::{fabric_port, inspect, publish};
-use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::targets::target_state;
 use netpipe_context::undo::keep_or_roll_back_steps;
@@ -77,8 +77,10 @@ pub fn lock_and_update_attachment(
         _ => {
             let AttachmentId { target, ifname, .. } = owner;
             let message = format!("a command for `{ifname}` of `{target}` was interrupted");
-            return Err(Error::conflict(message)
-                .with_hint(format!("first run: netpipe check {target} --repair")));
+            return Err(Error::conflict(message).with_hint(format!(
+                "first run: {}",
+                command!("netpipe check", target, "--repair")
+            )));
         }
     };
 
@@ -176,8 +178,8 @@ fn reserve_and_apply_update(
         match undo_update(ctx, resolved_target, before, pending) {
             Ok(_) => error.with_hint("the attachment has not changed"),
             Err(rollback_error) => error.with_hint(format!(
-                "the change could not be undone ({rollback_error}); run: netpipe check {} --repair",
-                before.owner.target
+                "the change could not be undone ({rollback_error}); run: {}",
+                command!("netpipe check", before.owner.target, "--repair")
             )),
         }
     })

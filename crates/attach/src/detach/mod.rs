@@ -30,7 +30,7 @@ pub use netpipe_context::undo::first_error_with_rest_as_hints;
 use crate::change::remove;
 use crate::disconnected::list_dismissed_markers;
 use crate::link::displaced_config::load_shared_sysctl_keys;
-use netpipe_base::{Error, ErrorKind, Result, file};
+use netpipe_base::{Error, ErrorKind, Result, command, file};
 use netpipe_context::Context;
 use netpipe_context::hints::spelling;
 use netpipe_context::locks::TargetLock;
@@ -191,7 +191,13 @@ fn reject_target_as_ifname(
             "it has no attached interface `{ifname}`, and `{ifname_as_target}` is a separate target"
         ))
         .with_hint(format!(
-            "detach one after the other: netpipe detach {target}; netpipe detach {ifname_as_target}"
+            "detach one after the other: {}",
+            command!(
+                "netpipe detach",
+                target,
+                "; netpipe detach",
+                ifname_as_target
+            )
         ))),
         Err(_) => Ok(()),
     }

@@ -9,7 +9,7 @@
 //! `netpipe detach br0`, for example, does not detach everything on `br0`: it fails, and lists the
 //! containers there.
 
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
 use netpipe_context::targets::aliases::matches_name_or_alias;
 use netpipe_context::targets::listed_names::{
@@ -50,8 +50,10 @@ pub fn resolve_search_term_to_ifname(
         let message = format!(
             "`{target}` has no attached interface `{name}`, but its `{ifname}` is on `{name}`"
         );
-        return Err(Error::usage(message)
-            .with_hint(format!("to detach that: netpipe detach {target} {ifname}")));
+        return Err(Error::usage(message).with_hint(format!(
+            "to detach that: {}",
+            command!("netpipe detach", target, ifname)
+        )));
     }
     Ok(Some(ifname.clone()))
 }

@@ -32,7 +32,7 @@ use ipnetwork::IpNetwork;
 
 use crate::inspect::self_managed::is_target_self_managed;
 use crate::link::{displaced_config, nic_side};
-use netpipe_base::{Error, Result, unix_now_secs};
+use netpipe_base::{Error, Result, command, unix_now_secs};
 use netpipe_context::Context;
 use netpipe_context::locks::TargetLock;
 use netpipe_context::messages::with_error_context;
@@ -77,8 +77,12 @@ pub fn release_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentR
     let error_prefix = format!("cannot release the leases of `{}`", owner.target);
     with_error_context(&error_prefix, || {
         if let Some(pid) = renewer_process::find_renewer_pid(ctx, owner) {
-            return Err(Error::conflict(format!("process {pid} renews them"))
-                .with_hint(format!("`kill {pid}` stops it, and it then releases them")));
+            return Err(
+                Error::conflict(format!("process {pid} renews them")).with_hint(format!(
+                    "`{}` stops it, and it then releases them",
+                    command!("kill", pid)
+                )),
+            );
         }
         let (resolved_target, record, _locks) = lock_and_load_leased_attachment(ctx, owner)?;
         // Clear `keep_renewed` first, so that no background renewer requests the leases again.
@@ -642,7 +646,10 @@ fn require_target_in_recorded_netns(
         return Err(Error::failed(format!(
             "`{ifname}` in `{target}` does not match its record"
         ))
-        .with_hint(format!("restore it: netpipe check {target} --repair")));
+        .with_hint(format!(
+            "restore it: {}",
+            command!("netpipe check", target, "--repair")
+        )));
     }
     Ok(*resolved_target)
 }

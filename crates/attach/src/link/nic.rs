@@ -18,7 +18,7 @@
 //! - A macvlan in mode `passthru` needs the parent for itself.
 
 use super::ovs_side;
-use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::hints::not_found;
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_context::{Context, links};
@@ -284,8 +284,9 @@ pub(crate) fn check_nic_type_state_and_mtu(nic: &ParentNic, mtu: u32) -> Result<
         // The kernel refuses to bring up a VLAN whose parent is down (`vlan_dev_open` in
         // net/8021q/vlan_dev.c).
         return Err(
-            Error::failed(format!("`{name}` is down, and so its VLANs cannot be up"))
-                .with_hint(format!("bring it up first: ip link set {name} up")),
+            Error::failed(format!("`{name}` is down, and so its VLANs cannot be up")).with_hint(
+                format!("bring it up first: {}", command!("ip link set", name, "up")),
+            ),
         );
     }
 
@@ -295,8 +296,8 @@ pub(crate) fn check_nic_type_state_and_mtu(nic: &ParentNic, mtu: u32) -> Result<
             topmost.name, topmost.mtu
         ))
         .with_hint(format!(
-            "pass a smaller --mtu, or raise the parent's MTU first: ip link set {} mtu {mtu}",
-            topmost.name
+            "pass a smaller --mtu, or raise the parent's MTU first: {}",
+            command!("ip link set", topmost.name, "mtu", mtu)
         )));
     }
     Ok(())
@@ -468,7 +469,10 @@ fn find_other_links_on_parent(
             description: format!("{ifname} of {target}"),
             kind: other.kind,
             mode,
-            hint: format!("detach that one first: netpipe detach {target} {ifname}"),
+            hint: format!(
+                "detach that one first: {}",
+                command!("netpipe detach", target, ifname)
+            ),
         });
     }
 
@@ -516,7 +520,10 @@ fn find_host_sibling_links(
             description: format!("{} of the host", link.name),
             kind: mode.link_kind(),
             mode,
-            hint: format!("delete that one first: ip link del {}", link.name),
+            hint: format!(
+                "delete that one first: {}",
+                command!("ip link del", link.name)
+            ),
         });
     }
     Ok(siblings)
@@ -543,8 +550,9 @@ pub fn link_down_warning(nic: &ParentNic) -> Option<String> {
     let link = &nic.link;
     (!link.up).then(|| {
         format!(
-            "`{0}` is down, so no traffic passes: ip link set {0} up",
-            link.name
+            "`{}` is down, so no traffic passes: {}",
+            link.name,
+            command!("ip link set", link.name, "up")
         )
     })
 }

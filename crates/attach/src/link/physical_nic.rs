@@ -19,7 +19,7 @@
 
 use std::time::{Duration, Instant};
 
-use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::undo::first_failed_step_error;
 use netpipe_context::{Context, links};
@@ -257,7 +257,10 @@ fn check_no_other_attachments(ctx: &Context, name: &str, owner: &AttachmentId) -
         Some(AttachmentId { target, ifname, .. }) => Err(Error::conflict(format!(
             "`{name}` is used by `{ifname}` of `{target}`"
         ))
-        .with_hint(format!("detach it first: netpipe detach {target} {ifname}"))),
+        .with_hint(format!(
+            "detach it first: {}",
+            command!("netpipe detach", target, ifname)
+        ))),
     }
 }
 
@@ -302,8 +305,8 @@ fn find_movable_wiphy(
             active.name, nic.name
         ))
         .with_hint(format!(
-            "a wireless device moves with all its interfaces; to allow that: ip link set {} down",
-            active.name
+            "a wireless device moves with all its interfaces; to allow that: {}",
+            command!("ip link set", active.name, "down")
         )));
     }
 
@@ -438,8 +441,8 @@ pub fn wait_for_nic_return_or_fail(ctx: &Context, record: &AttachmentRecord) -> 
     } else {
         Err(
             Error::failed(missing_nic_message(record)).with_hint(format!(
-                "if it was removed permanently: netpipe detach {} {}",
-                record.owner.target, record.owner.ifname
+                "if it was removed permanently: {}",
+                command!("netpipe detach", record.owner.target, record.owner.ifname)
             )),
         )
     }
@@ -551,8 +554,8 @@ pub fn return_nic_to_host(
     let Some(nic) = host_link else {
         return Err(
             Error::not_found(missing_nic_message(record)).with_hint(format!(
-                "create `{name}` again, or detach: netpipe detach {}",
-                record.owner.target
+                "create `{name}` again, or detach: {}",
+                command!("netpipe detach", record.owner.target)
             )),
         );
     };

@@ -4,7 +4,7 @@ use ipnetwork::IpNetwork;
 
 use super::{StrayLink, find_in_host_and_netns, open_tenant_router};
 use crate::attach::managed_network;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::{Context, links};
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::nic_link::{MacvlanOrIpvlanRecord, auto_vlan_owner_mark};
@@ -57,7 +57,7 @@ impl StrayLink {
         let name = escape_and_truncate(&self.link.name);
         let remedy = match self.cookie {
             None => "`netpipe gc --force`".into(),
-            Some(_) => format!("`ip link del {name}` in its namespace"),
+            Some(_) => format!("`{}` in its namespace", command!("ip link del", name)),
         };
         Error::failed(format!(
             "its record cannot be recreated, because {reason}: remove it with {remedy}, and \

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use super::tracked_store::StoreOpenMode;
 use super::{RecordStore, local_copy};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_registry::{host, keys};
 use netpipe_store::local::{DEFAULT_LOCK_TIMEOUT, STORE_FILE_NAME};
 use netpipe_store::{Kv, LocalKv, MemberEndpointUrl, RangeRequest, local_member};
@@ -155,7 +155,8 @@ fn reject_if_host_uses_shared_store(state_dir: &Path) -> Result<()> {
         "this host's records are in the shared store at {members}, which is not configured"
     ))
     .with_hint(format!(
-        "configure it for all commands, hooks and services: netpipe setup --kv {members}"
+        "configure it for all commands, hooks and services: {}",
+        command!("netpipe setup --kv", members)
     ))
     .with_hint("or switch to the host's embedded store: netpipe setup --kv embedded"))
 }

@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use super::shared_config::SharedStoreConfig;
 use super::wireguard_port;
 use netpipe_base::file::{self, Durability, FileMode};
-use netpipe_base::{Result, ResultExt as _};
+use netpipe_base::{Result, ResultExt as _, command};
 use netpipe_plan::router::LocalOverlayConfig;
 use netpipe_registry::fabric::{self, FabricRecord};
 use netpipe_registry::record::{RECORD_VERSION, decode, encode};
@@ -561,7 +561,7 @@ pub fn backup_dir_path(state_dir: &Path) -> PathBuf {
 pub fn format_restore_hint(state_dir: &Path, condition: &str) -> String {
     let latest = list_daily_backups(state_dir).pop();
     let file = latest.map_or("FILE".into(), |path| path.display().to_string());
-    format!("{condition}: netpipe fabric restore {file}")
+    format!("{condition}: {}", command!("netpipe fabric restore", file))
 }
 
 /// Lists the daily backups by name, which puts the oldest first. A backup modified more than a day

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use crate::Context;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_spec::{Target, join_with_commas};
 
 /// The names of the containers of each service.
@@ -46,8 +46,9 @@ impl Context {
             None => Ok(target.clone()),
             Some([only]) => Ok(only.clone()),
             Some([]) => Err(
-                Error::not_found(format!("service `{target}` has no container"))
-                    .with_hint(format!("start it: docker compose up -d {target}")),
+                Error::not_found(format!("service `{target}` has no container")).with_hint(
+                    format!("start it: {}", command!("docker compose up -d", target)),
+                ),
             ),
             Some(several) => {
                 Err(

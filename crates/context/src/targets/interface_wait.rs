@@ -8,7 +8,7 @@
 use std::fmt;
 use std::time::{Duration, Instant};
 
-use netpipe_base::{Error, Result, ResultExt};
+use netpipe_base::{Error, Result, ResultExt, command};
 use netpipe_spec::IfName;
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::link_monitor::LinkMonitor;
@@ -131,9 +131,13 @@ fn not_ready_error(
     });
     match reason {
         NotReadyReason::Missing => error.with_hint(format!(
-            "on the host: netpipe attach CONTAINER LINK --ifname {ifname}"
+            "on the host: {}",
+            command!("netpipe attach CONTAINER LINK --ifname", ifname)
         )),
-        NotReadyReason::Down => error.with_hint(format!("bring it up: ip link set {ifname} up")),
+        NotReadyReason::Down => error.with_hint(format!(
+            "bring it up: {}",
+            command!("ip link set", ifname, "up")
+        )),
         NotReadyReason::NoCarrier => error.with_hint("its other end, or the host's link, is down"),
     }
 }

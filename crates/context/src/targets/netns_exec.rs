@@ -11,7 +11,7 @@ use std::io;
 use crate::Context;
 use crate::hints::spelling;
 use crate::messages::with_error_context;
-use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_lookup::ResolvedTarget;
 use netpipe_spec::Target;
 use netpipe_sys::netns::netns_exec;
@@ -57,9 +57,11 @@ fn resolve_target_or_replica(ctx: &Context, target: &Target) -> Result<ResolvedT
 /// pass `--wait`, which `netpipe exec` does not have.
 fn add_start_or_spelling_hint(ctx: &Context, target: &Target, error: Error) -> Error {
     match error.kind() {
-        ErrorKind::Failed if error.hints().iter().any(|hint| hint.contains("--wait")) => {
-            error.replace_hints(format!("start it first: docker start {target}"))
-        }
+        ErrorKind::Failed if error.hints().iter().any(|hint| hint.contains("--wait")) => error
+            .replace_hints(format!(
+                "start it first: {}",
+                command!("docker start", target)
+            )),
         _ => spelling::add_similar_netns_hint(ctx, target, error),
     }
 }

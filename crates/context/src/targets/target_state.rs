@@ -32,7 +32,7 @@ pub use reclaim::{may_plugin_reuse_gone_targets_ips, may_reclaim_addresses_and_p
 use std::path::Path;
 
 use crate::{Context, links};
-use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_containers::{Container, EngineClient, starting};
 use netpipe_lookup::{ContainerWaitOptions, ResolvedTarget};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
@@ -428,9 +428,8 @@ fn reject_not_found_from_wrong_engine(
             record.owner.ifname
         ))
         .with_hint(format!(
-            "pass the --engine on which it runs; if the container no longer exists: netpipe detach \
-             {} --all",
-            record.owner.target
+            "pass the --engine on which it runs; if the container no longer exists: {}",
+            command!("netpipe detach", record.owner.target, "--all")
         ))),
         _ => Ok(()),
     }
@@ -464,7 +463,8 @@ fn reject_if_engine_lost_data(
         "the engine at {address} has no container `{target}`, but {reason}"
     ))
     .with_hint(format!(
-        "start it with its data; if the container no longer exists: netpipe detach {target} --all"
+        "start it with its data; if the container no longer exists: {}",
+        command!("netpipe detach", target, "--all")
     )))
 }
 
@@ -575,5 +575,8 @@ pub fn reject_if_container_exists(ctx: &Context, record: &AttachmentRecord) -> R
     Err(Error::conflict(format!(
         "`{target}` is recorded for container {id}, which still exists under another name"
     ))
-    .with_hint(format!("detach that one first: netpipe detach {id} --all")))
+    .with_hint(format!(
+        "detach that one first: {}",
+        command!("netpipe detach", id, "--all")
+    )))
 }

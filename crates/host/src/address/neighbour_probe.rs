@@ -22,7 +22,7 @@ use super::probe_segment::{
     find_segment_to_probe, has_ports_to_unrecorded_hosts, list_vlan_outlets,
 };
 use super::{AddressConflictQuery, AddressRequesterKind, conflicts};
-use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
+use netpipe_base::{Error, ErrorKind, Result, ResultExt as _, command};
 use netpipe_context::address_probes::{ProbeSegment, ProbeSegmentId};
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
@@ -133,7 +133,8 @@ pub fn reject_ips_taken_before_restore(
             return Err(address_in_use_error(ip, owner_mac, &segment)
                 .with_hint("remove it from that machine, and repair again")
                 .with_hint(format!(
-                    "or free it, and attach with another: netpipe detach {target} {ifname}"
+                    "or free it, and attach with another: {}",
+                    command!("netpipe detach", target, ifname)
                 )));
         }
     }

@@ -3,7 +3,7 @@
 
 use crate::loop_detection::LiveBridge;
 use crate::ovs_port_owner::{OvsPortOwner, TUNNEL_OWNER_MARK};
-use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::address_probes::ProbeSegment;
 use netpipe_context::{Context, links};
 use netpipe_lookup::ovs::may_be_internal_port;
@@ -206,6 +206,6 @@ pub fn require_probe_for_auto_address(
     Err(Error::failed(format!(
         "cannot ask the hosts behind the tunnels of `{name}` which addresses they use, because it is down"
     ))
-    .with_hint(format!("bring it up: ip link set {name} up"))
+    .with_hint(format!("bring it up: {}", command!("ip link set", name, "up")))
     .with_hint("or give each host its own `network add --range`"))
 }

@@ -3,7 +3,7 @@
 
 use super::linux_bridge::{self, LinuxBridge, find};
 use super::{bridge_record, ovs_bridge, port};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::messages::with_error_context;
 use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_context::{Context, links};
@@ -37,8 +37,12 @@ fn reject_network_gateway_on_bridge(ctx: &Context, name: &IfName) -> Result<()> 
     for (network, spec) in ctx.registry()?.readable_networks()? {
         if spec.is_managed() && spec.bridge.as_ref() == Some(name) {
             return Err(
-                Error::conflict(format!("the gateway of network `{network}` is on it"))
-                    .with_hint(format!("remove that first: netpipe network del {network}")),
+                Error::conflict(format!("the gateway of network `{network}` is on it")).with_hint(
+                    format!(
+                        "remove that first: {}",
+                        command!("netpipe network del", network)
+                    ),
+                ),
             );
         }
     }
@@ -106,8 +110,9 @@ fn delete_record_of_replaced_bridge(ctx: &Context, name: &IfName) -> Result<bool
     };
     if !had_options {
         return Err(
-            Error::conflict("it is not managed by netpipe, so it was not removed")
-                .with_hint(format!("remove it yourself: ip link del {name}")),
+            Error::conflict("it is not managed by netpipe, so it was not removed").with_hint(
+                format!("remove it yourself: {}", command!("ip link del", name)),
+            ),
         );
     }
 
@@ -129,8 +134,8 @@ fn require_no_tunnel_ports(ctx: &Context, bridge: &IfName) -> Result<()> {
 
     Err(
         Error::conflict(format!("the tunnel `{}` is its port", tunnel.name)).with_hint(format!(
-            "remove that first: netpipe tunnel del {}",
-            tunnel.name
+            "remove that first: {}",
+            command!("netpipe tunnel del", tunnel.name)
         )),
     )
 }
@@ -150,7 +155,8 @@ fn reject_unrecorded_container_ports(ctx: &Context, bridge: &LinuxBridge) -> Res
         let name = &bridge.link.name;
         return Err(
             Error::conflict("attachments of another state directory use it").with_hint(format!(
-                "detach them with that --state-dir; to list them: netpipe bridge show {name}"
+                "detach them with that --state-dir; to list them: {}",
+                command!("netpipe bridge show", name)
             )),
         );
     }

@@ -23,7 +23,7 @@ use ipnetwork::IpNetwork;
 
 use super::linux_bridge::{self, is_created_by_netpipe};
 use super::{bridge_record, ovs_bridge, port};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::messages::steps_to_shell_commands;
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::targets::target_state::{self, TargetState};
@@ -222,12 +222,19 @@ impl BridgeAndPortMtus {
                 continue;
             }
             let owner = &record.owner;
-            commands.push(format!(
-                "netpipe exec {} ip link set {} mtu {mtu}",
-                owner.target, owner.ifname
-            ));
+            commands.push(
+                command!(
+                    "netpipe exec",
+                    owner.target,
+                    "ip link set",
+                    owner.ifname,
+                    "mtu",
+                    mtu
+                )
+                .to_string(),
+            );
             if let Some(name) = record.host_ifname {
-                commands.push(format!("ip link set {name} mtu {mtu}"));
+                commands.push(command!("ip link set", name, "mtu", mtu).to_string());
             }
         }
 

@@ -24,7 +24,7 @@ use super::{
     reject_differing_options,
 };
 use crate::ovs_port_owner::{OvsPortOwner, PORT_OWNER_MARK, TUNNEL_OWNER_MARK, is_netpipe_bridge};
-use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_context::{Context, links};
 use netpipe_lookup::ovs::{choose_datapath_type, may_be_internal_port};
@@ -252,7 +252,8 @@ fn is_port_of_bridge(
         escape_and_truncate(&current_bridge)
     ))
     .with_hint(format!(
-        "remove it from the bridge first: ovs-vsctl del-port {port}"
+        "remove it from the bridge first: {}",
+        command!("ovs-vsctl del-port", port)
     )))
 }
 
@@ -292,8 +293,8 @@ fn check_matches_request(existing: &OvsBridgeState, desired: &DesiredBridgeConfi
     {
         return Err(
             Error::conflict("it exists, and its datapath is of another type").with_hint(format!(
-                "the datapath of a bridge cannot be changed; remove the bridge first: netpipe \
-                 bridge del {name}"
+                "the datapath of a bridge cannot be changed; remove the bridge first: {}",
+                command!("netpipe bridge del", name)
             )),
         );
     }
@@ -310,8 +311,9 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
     };
     if !is_netpipe_bridge(&ovs_state.bridge) {
         return Err(
-            Error::conflict("it is not managed by netpipe, so it was not removed")
-                .with_hint(format!("remove it yourself: ovs-vsctl del-br {name}")),
+            Error::conflict("it is not managed by netpipe, so it was not removed").with_hint(
+                format!("remove it yourself: {}", command!("ovs-vsctl del-br", name)),
+            ),
         );
     }
 
@@ -353,9 +355,15 @@ fn reject_port_that_blocks_removal(port: &ovsdb::OvsPortRow, owner: &OvsPortOwne
         .first_interface()
         .map_or("", |interface| &interface.kind);
     let hint = if port.owner_mark() == Some(TUNNEL_OWNER_MARK) {
-        format!("remove it from the bridge first: netpipe tunnel del {port_name}")
+        format!(
+            "remove it from the bridge first: {}",
+            command!("netpipe tunnel del", port_name)
+        )
     } else {
-        format!("remove it from the bridge first: ovs-vsctl del-port {port_name}")
+        format!(
+            "remove it from the bridge first: {}",
+            command!("ovs-vsctl del-port", port_name)
+        )
     };
     Err(Error::conflict(format!(
         "its port `{port_name}`, of type {kind}, would be deleted with it"

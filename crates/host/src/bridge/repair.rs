@@ -27,7 +27,7 @@ use crate::address::host_link::{self, HostLinkIpAssignmentStage};
 use crate::lifecycle::require_same_host_netns;
 use crate::loop_detection::LoopCheck;
 use crate::{address_drift, bridge};
-use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_context::messages::{describe_drift_fixed_by_step, steps_to_shell_commands};
 use netpipe_context::{Context, links};
 use netpipe_plan::link_kind::DEFAULT_MTU;
@@ -429,8 +429,8 @@ fn find_restorable_ports(
         };
         match links::find(&mut netlink, port)? {
             None => problems.push(format!(
-                "its port `{port}` no longer exists; to do without it, run `netpipe bridge port del \
-                 {name} {port}`"
+                "its port `{port}` no longer exists; to do without it, run `{}`",
+                command!("netpipe bridge port del", name, port)
             )),
             Some(link) if has_other_master(&link) => {
                 problems.push(format!("`{port}` is a port of another device"));

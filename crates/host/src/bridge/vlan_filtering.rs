@@ -14,7 +14,7 @@
 //!   it is detached.
 
 use super::{bridge_record, linux_bridge};
-use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::{Context, links};
 use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
 use netpipe_plan::{Step, VlanStep};
@@ -92,8 +92,14 @@ fn check_no_port_cut_off(
             port.name
         ))
         .with_hint(format!(
-            "add it to a VLAN: netpipe vlan add {} {} {default_vlan} --pvid --untagged",
-            bridge.name, port.name
+            "add it to a VLAN: {}",
+            command!(
+                "netpipe vlan add",
+                bridge.name,
+                port.name,
+                default_vlan,
+                "--pvid --untagged"
+            )
         )));
     }
     Ok(())
@@ -110,7 +116,8 @@ pub(crate) fn require_enabled_if_foreign(bridge: &Link) -> Result<()> {
         "`{name}` has VLAN filtering off, and it is not managed by netpipe"
     ))
     .with_hint(format!(
-        "turn it on yourself: ip link set {name} type bridge vlan_filtering 1"
+        "turn it on yourself: {}",
+        command!("ip link set", name, "type bridge vlan_filtering 1")
     )))
 }
 

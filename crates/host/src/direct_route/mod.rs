@@ -28,7 +28,7 @@ use preconditions::HostRoutingSnapshot;
 use crate::lifecycle::{self, RecordedPortRouteOrTunnel, install_port_route_or_tunnel};
 use crate::lifecycle_plan::{self, PlannedRecovery};
 use crate::nat_undo::NatUndoState;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
 use netpipe_context::messages::{plan_to_shell_commands, with_error_context};
 use netpipe_context::undo::run_steps_or_roll_back;
@@ -158,8 +158,8 @@ fn check_matches_request(request: &DirectRouteRequest, existing: &DirectRouteRec
         existing.via, existing.dev
     ))
     .with_hint(format!(
-        "remove it first: netpipe direct-route del {}",
-        existing.subnet
+        "remove it first: {}",
+        command!("netpipe direct-route del", existing.subnet)
     )))
 }
 

@@ -18,7 +18,7 @@ use ipnetwork::IpNetwork;
 use super::DirectRouteRequest;
 use super::forwarding::ForwardingPlanner;
 use crate::lifecycle;
-use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::Context;
 use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::keys;
@@ -327,8 +327,12 @@ fn require_link_up(link: &Link) -> Result<()> {
     if link.up {
         Ok(())
     } else {
-        Err(Error::conflict(format!("`{}` is down", link.name))
-            .with_hint(format!("bring it up: ip link set {} up", link.name)))
+        Err(
+            Error::conflict(format!("`{}` is down", link.name)).with_hint(format!(
+                "bring it up: {}",
+                command!("ip link set", link.name, "up")
+            )),
+        )
     }
 }
 

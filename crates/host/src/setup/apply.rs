@@ -11,7 +11,7 @@ use super::systemd::{self, UnitStatus};
 use super::units::{DNS_UNIT, MEMBER_UNIT, UNIT_TEMPLATES};
 use super::{SetupFileStep, cdi_devices, runc_wrapper};
 use crate::dns::fallback::{self, FallbackDnsBlockSymlinkDir};
-use netpipe_base::Result;
+use netpipe_base::{Result, command};
 use netpipe_context::agent;
 use netpipe_store::local::takeover::is_taken_over_by_member;
 
@@ -277,8 +277,10 @@ impl SetupPlan {
             .collect::<Result<Vec<_>>>()?;
         for unit in units.extract_if(.., |unit| unit.is_masked()) {
             let name = unit.name;
-            self.ctx
-                .warn(format!("{name} is masked: systemctl unmask {name}"));
+            self.ctx.warn(format!(
+                "{name} is masked: {}",
+                command!("systemctl unmask", name)
+            ));
         }
         Ok(units)
     }

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::files::{remove_if_exists, write_atomically};
-use netpipe_base::{Result, ResultExt as _};
+use netpipe_base::{Result, ResultExt as _, command};
 use netpipe_context::Context;
 use netpipe_spec::{NetworkName, NetworkSpec};
 
@@ -326,8 +326,12 @@ impl PodmanNetworkDirs {
             return;
         };
         ctx.warn(format!(
-            "network `{name}`: {reason}; give it a second name there: podman network create -d \
-             netpipe -o network={name} NAME"
+            "network `{name}`: {reason}; give it a second name there: {}",
+            command!(
+                "podman network create -d netpipe -o",
+                format!("network={name}"),
+                "NAME"
+            )
         ));
     }
 }

@@ -14,7 +14,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use super::units::{AGENT_SOCKET_UNIT, AGENT_UNIT, BOOT_UNIT, DRAIN_UNIT};
-use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_base::{Error, Result, ResultExt as _, command};
 
 /// The socket path at which Docker looks for netpipe's plugin.
 pub const DOCKER_PLUGIN_SOCKET: &str = "/run/docker/plugins/netpipe.sock";
@@ -184,8 +184,10 @@ pub fn restart(unit: &str) -> Result<()> {
 }
 
 fn start_failed_error(unit: &str) -> Error {
-    Error::failed(format!("{unit} does not start"))
-        .with_hint(format!("for the cause, see: journalctl -e -u {unit}"))
+    Error::failed(format!("{unit} does not start")).with_hint(format!(
+        "for the cause, see: {}",
+        command!("journalctl -e -u", unit)
+    ))
 }
 
 /// Stops the loaded units, disables the enabled ones, and resets the failed ones.

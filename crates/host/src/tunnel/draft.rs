@@ -22,7 +22,7 @@ use super::{
 };
 use crate::address::host_link::{self, HostLinkIpAssignmentStage};
 use crate::bridge::{linux_bridge, reject_differing_options};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::{Context, links};
 use netpipe_lookup::peer_paths::find_current_paths;
 use netpipe_lookup::underlay::{self, TunnelKernelState};
@@ -229,8 +229,10 @@ fn find_requested_bridge(
             .with_hint("specify a bridge, or a new name that starts with `br` to create one")),
         None if name.as_str().starts_with("br") => Ok(None),
         None => Err(
-            Error::not_found(format!("no such bridge on this host: {name}"))
-                .with_hint(format!("create it first: netpipe bridge add {name}")),
+            Error::not_found(format!("no such bridge on this host: {name}")).with_hint(format!(
+                "create it first: {}",
+                command!("netpipe bridge add", name)
+            )),
         ),
     }
 }
@@ -247,7 +249,7 @@ fn forwarding_disabled_warning(spec: &TunnelSpec) -> Option<String> {
             && let Some(key) =
                 forwarding::find_disabled_sysctl(family, forwarding::DEFAULT_CONF_INTERFACE)
         {
-            enable_commands.push(format!("sysctl -w {key}=1"));
+            enable_commands.push(command!("sysctl -w", format!("{key}=1")).to_string());
         }
     }
 
@@ -299,8 +301,8 @@ pub fn check_matches_request(record: &TunnelRecord, spec: &TunnelSpec) -> Result
         && record.bridge.is_some()
     {
         return Err(error.with_hint(format!(
-            "or add that host: netpipe tunnel peer add {} {host}",
-            record.name
+            "or add that host: {}",
+            command!("netpipe tunnel peer add", record.name, host)
         )));
     }
     Err(error)

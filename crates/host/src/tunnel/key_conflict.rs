@@ -13,7 +13,7 @@
 use std::os::fd::AsFd;
 use std::path::PathBuf;
 
-use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
+use netpipe_base::{Error, ErrorKind, Result, ResultExt as _, command};
 use netpipe_context::Context;
 use netpipe_registry::record::format_owner_mark;
 use netpipe_registry::tunnel::{TunnelRecord, parse_name_from_mark};
@@ -74,8 +74,8 @@ pub fn reject_key_in_use(
             other.name
         ))
         .with_hint(format!(
-            "specify another --key or --vni, or remove that one: netpipe tunnel del {}",
-            other.name
+            "specify another --key or --vni, or remove that one: {}",
+            command!("netpipe tunnel del", other.name)
         ))),
     }
 }
@@ -90,7 +90,8 @@ fn describe_tunnel_owner(ctx: &Context, other: &KernelTunnel) -> Result<(&'stati
         Some(_) if is_tunnel_mark_of_this_host(ctx, alias)? => (
             "a netpipe tunnel",
             format!(
-                "specify another --key or --vni, or remove that one: netpipe tunnel del {name}"
+                "specify another --key or --vni, or remove that one: {}",
+                command!("netpipe tunnel del", name)
             ),
         ),
         Some(mark) if StoreId::from_owner_mark(mark).is_some_and(|id| id != local_store_id) => (
@@ -104,7 +105,8 @@ fn describe_tunnel_owner(ctx: &Context, other: &KernelTunnel) -> Result<(&'stati
         _ => (
             "not managed by netpipe",
             format!(
-                "specify another --key or --vni, or remove it if nothing needs it: ip link del {name}"
+                "specify another --key or --vni, or remove it if nothing needs it: {}",
+                command!("ip link del", name)
             ),
         ),
     })

@@ -47,7 +47,7 @@ pub use reconcile::{
 use crate::bridge::{self, ovs_bridge};
 use crate::lifecycle::{self, RecordedPortRouteOrTunnel as _, WriteFirewallGuardsFn};
 use crate::tunnel_firewall;
-use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::messages::with_error_context;
 use netpipe_context::{Context, links};
 use netpipe_registry::record::{RECORD_VERSION, RecordState};
@@ -405,8 +405,9 @@ fn reject_foreign_tunnel(ctx: &Context, name: &IfName) -> Result<()> {
             "it is the kernel's fallback device, which carries no traffic and cannot be removed",
         )),
         Some(_) => Err(
-            Error::conflict("it is not managed by netpipe, so it was not removed")
-                .with_hint(format!("remove it yourself: ip link del {name}")),
+            Error::conflict("it is not managed by netpipe, so it was not removed").with_hint(
+                format!("remove it yourself: {}", command!("ip link del", name)),
+            ),
         ),
     }
 }
@@ -538,7 +539,8 @@ pub(crate) fn reject_mesh_peer_link(ctx: &Context, name: &IfName) -> Result<()> 
 
     Err(
         Error::conflict(format!("`{name}` is a part of the tunnel `{mesh}`")).with_hint(format!(
-            "specify `{mesh}`; for its hosts, see `netpipe tunnel peer list {mesh}`"
+            "specify `{mesh}`; for its hosts, see `{}`",
+            command!("netpipe tunnel peer list", mesh)
         )),
     )
 }

@@ -23,7 +23,7 @@ use std::net::IpAddr;
 use super::{ExistingTunnelPolicy, build_minimal_record, context_with_tunnel_ovs_db, mtu};
 use crate::bridge::{bridge_record, linux_bridge};
 use crate::ovs_port_owner::TUNNEL_OWNER_MARK;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::{Context, links};
 use netpipe_lookup::ovs::{self, OvsBridge, interface_type_to_tunnel_kind};
 use netpipe_lookup::peer_paths::find_current_paths;
@@ -430,7 +430,10 @@ fn port_name_in_use_error(bridge: &str, port_row: &OvsPortRow) -> Error {
         escape_and_truncate(bridge)
     ));
     if port_row.owner_mark() == Some(TUNNEL_OWNER_MARK) {
-        error.with_hint(format!("remove it first: netpipe tunnel del {name}"))
+        error.with_hint(format!(
+            "remove it first: {}",
+            command!("netpipe tunnel del", name)
+        ))
     } else {
         error.with_hint("specify another name")
     }
@@ -486,8 +489,12 @@ pub(super) fn reject_foreign_port(ctx: &Context, name: &IfName) -> Result<()> {
         && port.owner_mark() != Some(TUNNEL_OWNER_MARK)
     {
         return Err(
-            Error::conflict("it is not managed by netpipe, so it was not removed")
-                .with_hint(format!("remove it yourself: ovs-vsctl del-port {name}")),
+            Error::conflict("it is not managed by netpipe, so it was not removed").with_hint(
+                format!(
+                    "remove it yourself: {}",
+                    command!("ovs-vsctl del-port", name)
+                ),
+            ),
         );
     }
     Ok(())

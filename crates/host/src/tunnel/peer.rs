@@ -16,7 +16,7 @@ use std::net::IpAddr;
 use super::amend::{self, PeerAndVlanChange};
 use super::{ovs_tunnel, transition};
 use crate::lifecycle::WriteFirewallGuardsFn;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
 use netpipe_context::messages::with_error_context;
 use netpipe_lookup::underlay;
@@ -142,7 +142,10 @@ fn remove_additional_peer(
 fn cannot_remove_remote_error(name: &IfName) -> Error {
     Error::conflict("it is the --remote of the tunnel")
         .with_hint("to replace it, repeat `netpipe tunnel add` with another --remote and --exact")
-        .with_hint(format!("or remove the tunnel: netpipe tunnel del {name}"))
+        .with_hint(format!(
+            "or remove the tunnel: {}",
+            command!("netpipe tunnel del", name)
+        ))
 }
 
 /// Lists the tunnel's recorded peers, followed by the live peers that are not recorded.
@@ -190,11 +193,11 @@ pub fn format_peer_removals_for_other_hosts(
         let (departed, remaining): (Vec<IpAddr>, Vec<IpAddr>) =
             tunnel.remotes().partition(|ip| addresses.contains(ip));
         let commands = if tunnel.encap.remote.is_some() && remaining.is_empty() {
-            vec![format!("netpipe tunnel del {name}")]
+            vec![command!("netpipe tunnel del", name).to_string()]
         } else {
             departed
                 .iter()
-                .map(|ip| format!("netpipe tunnel peer del {name} {ip}"))
+                .map(|ip| command!("netpipe tunnel peer del", name, ip).to_string())
                 .collect()
         };
 

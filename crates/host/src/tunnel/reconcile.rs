@@ -22,7 +22,7 @@ use crate::bridge::recorded_vlans::apply_port_vlans_and_probe_for_loop;
 use crate::lifecycle::{self, RecordedPortRouteOrTunnel};
 use crate::loop_detection::LoopCheck;
 use crate::tunnel_firewall;
-use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::messages::describe_drift_fixed_by_step;
 use netpipe_context::undo::{first_failed_step_error, run_steps_or_roll_back};
 use netpipe_context::{Context, links};
@@ -307,8 +307,10 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
         })?;
         // If a link is still missing or wrong after the steps, the repair cannot fix it.
         if let Some(problem) = describe_broken_links(ctx, netlink, &updated_record)?.pop() {
-            return Err(Error::failed(problem)
-                .with_hint(format!("recreate it: netpipe tunnel del {}", self.name)));
+            return Err(Error::failed(problem).with_hint(format!(
+                "recreate it: {}",
+                command!("netpipe tunnel del", self.name)
+            )));
         }
 
         let route_steps = address_drift::plan_missing_subnet_routes(

@@ -24,7 +24,7 @@ use crate::bridge::vlan_filtering::{self, list_vlan_memberships};
 use crate::bridge::{self, LinuxBridge, bridge_record, linux_bridge, ovs_bridge, recorded_vlans};
 use crate::loop_detection::LoopCheck;
 use crate::tunnel::amend::{self, PeerAndVlanChange};
-use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_context::messages::{steps_to_shell_commands, with_error_context};
 use netpipe_context::{Context, links};
 use netpipe_plan::Step;
@@ -348,7 +348,8 @@ fn compute_linux_port_edits(
             "its untagged frames are in VLAN {old_pvid}, which netpipe has not set"
         ))
         .with_hint(format!(
-            "remove that VLAN first: netpipe vlan del {bridge} {port} {old_pvid} --pvid"
+            "remove that VLAN first: {}",
+            command!("netpipe vlan del", bridge, port, old_pvid, "--pvid")
         )));
     }
 
@@ -374,8 +375,8 @@ fn compute_vlans_after_add(before: &PortVlans, request: &VlanChangeRequest) -> R
         let port = &request.port;
         return Err(
             Error::conflict(format!("it is already in VLAN {id}, untagged")).with_hint(format!(
-                "pass --untagged too, or remove the VLAN first: netpipe vlan del {bridge} \
-                 {port} {id}"
+                "pass --untagged too, or remove the VLAN first: {}",
+                command!("netpipe vlan del", bridge, port, id)
             )),
         );
     }
@@ -483,11 +484,14 @@ fn require_port_of_given_bridge<'a>(
     Err(match link {
         Some(_) => Error::not_found(format!("`{name}` is not a port of `{bridge_name}`"))
             .with_hint(format!(
-                "see `netpipe bridge show {bridge_name}`; for the host itself, specify the \
-                 bridge twice"
+                "see `{}`; for the host itself, specify the bridge twice",
+                command!("netpipe bridge show", bridge_name)
             )),
         None => Error::not_found(format!("no such link on this host: {name}"))
-            .with_hint(format!("see `netpipe bridge show {bridge_name}`"))
+            .with_hint(format!(
+                "see `{}`",
+                command!("netpipe bridge show", bridge_name)
+            ))
             .with_hint("for a container, pass --vlan to its `netpipe attach` command"),
     })
 }
@@ -506,9 +510,15 @@ fn reject_attachment_port(ctx: &Context, port: &IfName) -> Result<()> {
                 owner.ifname, owner.target
             ))
             .with_hint(format!(
-                "repeat its command with the new VLAN: netpipe attach {} {link} … --ifname {} \
-                 --vlan N --exact",
-                owner.target, owner.ifname
+                "repeat its command with the new VLAN: {}",
+                command!(
+                    "netpipe attach",
+                    owner.target,
+                    link,
+                    "… --ifname",
+                    owner.ifname,
+                    "--vlan N --exact"
+                )
             )))
         }
     }

@@ -7,7 +7,7 @@
 //! does. Otherwise it fails, and shows the `ovs-vsctl` command that would make the change.
 
 use crate::bridge::ovs_bridge;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
 use netpipe_spec::{IfName, VlanId, VlanSet};
 use netpipe_sys::ovsdb::OvsPortRow;
@@ -33,7 +33,7 @@ pub(super) fn require_vlans_as_requested(
     let mut ports = ports.into_iter().flatten();
     let port_row = ports.find(|row| row.name == port.as_str()).ok_or_else(|| {
         Error::not_found(format!("`{port}` is not a port of `{bridge}`"))
-            .with_hint(format!("see `netpipe bridge show {bridge}`"))
+            .with_hint(format!("see `{}`", command!("netpipe bridge show", bridge)))
     })?;
 
     let current = PortVlanSettings::from_row(&port_row);

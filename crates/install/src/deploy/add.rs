@@ -32,7 +32,7 @@ use super::rollback_snapshot::PreInstallSnapshot;
 use super::session::InstallerSession;
 use super::ssh_destination::{self, SshDestination};
 use super::{HostDeployOutcome, connectivity};
-use netpipe_base::{Error, Result, unix_now_secs};
+use netpipe_base::{Error, Result, command, unix_now_secs};
 use netpipe_context::{Context, HostGlobalOptions, agent};
 use netpipe_fabric::{FabricAdminClient, FabricPreflightConfig, JoinToken};
 use netpipe_host::setup::systemd;
@@ -214,9 +214,12 @@ impl FabricAddCommand<'_> {
             .map(FabricPreflightConfig::transport)
             && let Some(requested) = self.transport.filter(|&requested| requested != current)
         {
-            return Err(Error::conflict(format!("the fabric uses {current}")).with_hint(format!(
-                "leave --transport out, or first change it: netpipe fabric init --transport {requested}"
-            )));
+            return Err(
+                Error::conflict(format!("the fabric uses {current}")).with_hint(format!(
+                    "leave --transport out, or first change it: {}",
+                    command!("netpipe fabric init --transport", requested)
+                )),
+            );
         }
 
         // Creating a fabric starts the agent through systemd. In any other case, the agent must be
@@ -451,9 +454,8 @@ impl FabricAddCommand<'_> {
         Err(match self.revoke_token_or_expel_host(&token, &name) {
             Ok(()) => error,
             Err(cleanup_error) => error.with_hint(format!(
-                "the fabric may still list the host ({cleanup_error}); to remove it: netpipe \
-                 host del {} --force",
-                escape_and_truncate(&name)
+                "the fabric may still list the host ({cleanup_error}); to remove it: {}",
+                command!("netpipe host del", escape_and_truncate(&name), "--force")
             )),
         })
     }

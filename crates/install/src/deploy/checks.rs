@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use super::binaries::InstallMethod;
 use super::host_facts::{DEFAULT_PROGRAM_PATH, DeployHostFacts};
 use super::release::VERSION;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_spec::{HexBytes32, escape_and_truncate};
 
 /// The fabric and its hosts, as seen from this host.
@@ -104,8 +104,10 @@ impl KnownFabricHosts {
         }
         if self.hosts.contains_key(&facts.name) {
             let message = format!("the fabric already has a host named `{name}`");
-            let remove_hint =
-                format!("if this machine replaces that host: netpipe host del {name}");
+            let remove_hint = format!(
+                "if this machine replaces that host: {}",
+                command!("netpipe host del", name)
+            );
             return Err(Error::conflict(message)
                 .with_hint(rename_hint)
                 .with_hint(remove_hint));

@@ -18,7 +18,7 @@ use std::net::IpAddr;
 
 use super::protocol::{InstallerReply, InstallerRequest};
 use super::session::{InstallerSession, unexpected_reply_error};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
 use netpipe_fabric::{FabricPreflightConfig, MissingFirewallRules};
 use netpipe_host::firewall_check::sample_external_address;
@@ -170,9 +170,13 @@ fn unreachable_manager_hint(
     let ssh_client_address = ssh_client_address.filter(|ip| !requirements.managers().contains(ip));
     let address = ssh_client_address.map_or("ADDRESS".into(), |ip| ip.to_string());
     format!(
-        "if other hosts reach this one only at {address}, first run: netpipe fabric init \
-         --advertise {address} --transport {}",
-        requirements.transport()
+        "if other hosts reach this one only at {address}, first run: {}",
+        command!(
+            "netpipe fabric init --advertise",
+            address,
+            "--transport",
+            requirements.transport()
+        )
     )
 }
 

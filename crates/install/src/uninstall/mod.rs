@@ -23,7 +23,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::records::membership::FabricFileName;
 use netpipe_context::settings_file::{self, SettingsFile};
 use netpipe_context::{Context, HostGlobalOptions, ResolvedHostOptions, StoreAccessMode, agent};
@@ -263,8 +263,8 @@ fn remove_networks(ctx: &Context, warn: &dyn Fn(&str)) -> Result<()> {
     if ctx.records.is_shared() {
         let host = escape_and_truncate(&ctx.host);
         warn(&format!(
-            "the shared store still lists this host; on another host, run: netpipe host del \
-             {host}"
+            "the shared store still lists this host; on another host, run: {}",
+            command!("netpipe host del", host)
         ));
     }
     Ok(())

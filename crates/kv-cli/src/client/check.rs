@@ -21,6 +21,7 @@ use futures_util::future::{join, join_all, try_join_all};
 use super::defrag::defragment_endpoint;
 use super::prelude::*;
 use super::value_format::parse_duration;
+use netpipe_base::command;
 use netpipe_store::types::prefix_range_end;
 
 /// The size of the test keys in bytes, without their prefix, as in etcdctl.
@@ -183,8 +184,12 @@ impl CheckPerfArgs {
         }
 
         let prefix = netpipe_spec::escape_and_truncate(&self.prefix);
-        Err(Error::conflict(format!("prefix `{prefix}` has keys"))
-            .with_hint(format!("delete them: netpipe kv del --prefix {prefix}")))
+        Err(
+            Error::conflict(format!("prefix `{prefix}` has keys")).with_hint(format!(
+                "delete them: {}",
+                command!("netpipe kv del --prefix", prefix)
+            )),
+        )
     }
 
     /// Sends puts from one client, at the pace of `limiter`, until the check ends.

@@ -23,7 +23,7 @@ use super::json;
 use super::prelude::*;
 use super::remote::EndpointConnectResult;
 use super::value_format::format_byte_size;
-use netpipe_base::ErrorKind;
+use netpipe_base::{ErrorKind, command};
 use netpipe_store::etcd::hint_for_tls_error_text;
 use netpipe_store::format_free_space_commands;
 
@@ -388,8 +388,8 @@ impl ClusterHealthReport {
             let id = row.member.id;
             match &row.status {
                 Err(_) if row.member.name.is_empty() => self.problems.push(format!(
-                    "member {name} has not started: start it as `member add` printed, or \
-                     `netpipe kv member remove {id:x}`"
+                    "member {name} has not started: start it as `member add` printed, or `{}`",
+                    command!("netpipe kv member remove", format!("{id:x}"))
                 )),
                 Err(StatusQueryError::Refused(reason)) => self.advice.push(format!(
                     "{name} refuses to report its status to this client: try --user root \

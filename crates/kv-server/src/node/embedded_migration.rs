@@ -25,7 +25,7 @@ use super::{log_dir, recover};
 use crate::config::{InitialClusterState, MemberConfig};
 use crate::state_machine::{self, QuotaAndAuthConfig, StateMachine};
 use netpipe_base::file::{self, sync_dir};
-use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_store::local::STORE_FILE_NAME;
 use netpipe_store::local::takeover::{PLACEHOLDER_FILE_TEXT, is_taken_over_by_member};
 use netpipe_store::{Kv as _, LocalKv};
@@ -171,8 +171,12 @@ fn second_store_error(state_dir: &Path, store_path: &Path) -> Error {
              other hosts to it",
     )
     .with_hint(format!(
-        "or, if nothing in it is needed: mv {0} {0}.old",
-        store_path.display()
+        "or, if nothing in it is needed: {}",
+        command!(
+            "mv",
+            store_path.display(),
+            format!("{}.old", store_path.display())
+        )
     ))
 }
 
@@ -196,7 +200,14 @@ pub async fn migrate_to_embedded_store(state_dir: &Path, data_dir: &Path) -> Res
     if store_path.exists() && !has_placeholder {
         return Err(
             Error::conflict(format!("there is a store at {}", store_path.display())).with_hint(
-                format!("if it is not needed: mv {0} {0}.old", store_path.display()),
+                format!(
+                    "if it is not needed: {}",
+                    command!(
+                        "mv",
+                        store_path.display(),
+                        format!("{}.old", store_path.display())
+                    )
+                ),
             ),
         );
     }

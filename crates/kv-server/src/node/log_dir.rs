@@ -20,7 +20,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use netpipe_base::file::sync_dir;
-use netpipe_base::{Error, Result, ResultExt as _, create_private_dir};
+use netpipe_base::{Error, Result, ResultExt as _, command, create_private_dir};
 
 const LOG_DIR_NAME: &str = "log";
 
@@ -52,7 +52,10 @@ fn check_external_log(data_dir: &Path, symlink_path: &Path, external_log: &Path)
             "the log of this member is missing: {external_path}"
         ))
         .with_hint("check that its disk is mounted")
-        .with_hint(format!("or, if it was moved: ln -sfn NEW {link}")));
+        .with_hint(format!(
+            "or, if it was moved: {}",
+            command!("ln -sfn NEW", link)
+        )));
     }
 
     let owner_file = external_log.with_file_name(LOG_OWNER_FILE);
@@ -65,7 +68,8 @@ fn check_external_log(data_dir: &Path, symlink_path: &Path, external_log: &Path)
             data_dir.display()
         ))
         .with_hint(format!(
-            "copy the log too: rm {link} && cp -a {external_path} {link}"
+            "copy the log too: {}",
+            command!("rm", link, "&& cp -a", external_path, link)
         ))
         .with_hint(format!(
             "or, if the data was moved: realpath -z {} | tr -d '\\0' > {}",

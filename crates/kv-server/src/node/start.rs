@@ -40,7 +40,7 @@ use crate::peer::{self, PeerConnectionPool, PeerResponse, RaftClientFactory};
 use crate::state_machine::{DEFAULT_QUOTA_BYTES, QuotaAndAuthConfig, StateMachine};
 use crate::tls::{ConnectionListener, PeerConnector};
 use crate::{MemberId, RaftMember, ids};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 
 /// How long a joining member keeps asking the existing members for the member list.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -452,8 +452,13 @@ fn has_never_started(member: &RaftMember) -> bool {
 
 fn already_bootstrapped_error(id: MemberId, url: &MemberUrl) -> Error {
     Error::conflict(format!("member {id:x} has already been bootstrapped")).with_hint(format!(
-        "its data is lost: remove it (netpipe kv member remove {id:x} --endpoints …), add it again \
-         with `member add`, and start it with --initial-cluster-state existing; {url} says so"
+        "its data is lost: remove it ({}), add it again with `member add`, and start it with \
+         --initial-cluster-state existing; {url} says so",
+        command!(
+            "netpipe kv member remove",
+            format!("{id:x}"),
+            "--endpoints …"
+        )
     ))
 }
 
@@ -531,8 +536,13 @@ async fn ask_peer_for_identity(
 fn member_not_added_error(config: &MemberConfig, url: &MemberUrl, own_urls: &str) -> Error {
     Error::not_found(format!("the cluster of {url} has no member at {own_urls}")).with_hint(
         format!(
-            "add it first: netpipe kv member add {} --peer-urls {own_urls}",
-            config.name
+            "add it first: {}",
+            command!(
+                "netpipe kv member add",
+                config.name,
+                "--peer-urls",
+                own_urls
+            )
         ),
     )
 }

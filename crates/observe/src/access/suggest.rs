@@ -25,6 +25,7 @@ use super::denied_flow::DeniedFlowWithContainers;
 use super::tenant_attachments::{
     AccessVerdict, AttachmentWithAccessLists, FlowClientOrDestination,
 };
+use netpipe_base::command;
 use netpipe_spec::access::{
     AccessList, ListExtensionPrecision, MAX_ENTRIES, PING_PLACEHOLDER_PORT, TrafficProtocolPort,
 };
@@ -171,7 +172,15 @@ fn format_host_command(
 ) -> Option<String> {
     let network = host.record.network.as_ref()?;
     let list = inbound?;
-    Some(format!("netpipe attach host net:{network} --in '{list}'"))
+    Some(
+        command!(
+            "netpipe attach host",
+            format!("net:{network}"),
+            "--in",
+            list
+        )
+        .to_string(),
+    )
 }
 
 /// The access lists of a service. A list is `None` if no replica has one.

@@ -12,6 +12,7 @@
 
 use super::used_features::UsedKernelFeatures;
 use crate::finding::{Finding, FindingCode};
+use netpipe_base::command;
 use netpipe_sys::feature_probe::{KernelLinkFeature, QdiscKind, ScratchNetns};
 use netpipe_sys::firewall::NftFeature;
 use netpipe_sys::netlink::KernelError;
@@ -93,7 +94,8 @@ fn qdisc_error_finding(discipline: QdiscKind, error: &KernelError) -> Finding {
     FindingCode::HostSetup
         .finding(label, detail)
         .with_fix(format!(
-            "modprobe {module}, or use a kernel built with {option}"
+            "{}, or use a kernel built with {option}",
+            command!("modprobe", module)
         ))
 }
 
@@ -166,7 +168,10 @@ fn link_error_finding(feature: KernelLinkFeature, error: &KernelError) -> Findin
     let fix = match feature {
         // The bridge module is loaded, but was built without VLAN filtering.
         KernelLinkFeature::VlanFiltering => format!("use a kernel built with {option}"),
-        _ => format!("modprobe {module}, or use a kernel built with {option}"),
+        _ => format!(
+            "{}, or use a kernel built with {option}",
+            command!("modprobe", module)
+        ),
     };
     code.finding(link_check_label(feature), detail)
         .with_fix(fix)
@@ -283,7 +288,8 @@ fn nftables_error_finding(feature: NftFeature, error: &KernelError) -> Finding {
         // A lack of permission is not fixed by loading a module.
         libc::EPERM => finding,
         _ => finding.with_fix(format!(
-            "modprobe {module}, or use a kernel built with {option}"
+            "{}, or use a kernel built with {option}",
+            command!("modprobe", module)
         )),
     }
 }

@@ -11,7 +11,7 @@
 use super::outage::{OutageDiagnosis, diagnose_store_outage};
 use super::{FabricHostRole, FabricHostStatus};
 use crate::finding::{Finding, FindingCode};
-use netpipe_base::Result;
+use netpipe_base::{Result, command};
 use netpipe_context::records::membership::FabricMembership;
 use netpipe_context::records::removed_hosts::{self, HOST_REMOVED_MESSAGE, REJOIN_HINT};
 use netpipe_context::{Context, agent, links};
@@ -200,7 +200,10 @@ pub(super) fn find_removed_hosts_still_recorded(ctx: &Context) -> Result<Vec<Fin
     });
     let to_finding = |host: String| {
         let detail = "it was removed, but the store still has it";
-        let hint = format!("on a manager: netpipe host del {host} --force");
+        let hint = format!(
+            "on a manager: {}",
+            command!("netpipe host del", host, "--force")
+        );
         new_finding_for_host(FindingCode::HostRemoved, &host, detail, &hint)
     };
     Ok(hosts.into_keys().map(to_finding).collect())

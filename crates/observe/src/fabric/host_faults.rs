@@ -13,6 +13,7 @@
 use super::faults::{SEE_AGENT_LOG_HINT, START_AGENT_HINT, new_finding_for_host};
 use super::{FabricHostStatus, HostTunnelProbeResult};
 use crate::finding::{Finding, FindingCode};
+use netpipe_base::command;
 use netpipe_plan::router::LocalOverlayConfig;
 
 /// The packet loss at which a tunnel counts as faulty. TCP is hardly usable at this rate, and
@@ -54,7 +55,10 @@ pub fn packet_loss_finding(host: &FabricHostStatus) -> Option<Finding> {
         .lost_percent
         .filter(|lost| *lost >= LOSS_THRESHOLD_PERCENT)?;
     let detail = format!("{lost} % of the packets through the tunnel are lost");
-    let hint = format!("test the network between the hosts: ping {}", host.address);
+    let hint = format!(
+        "test the network between the hosts: {}",
+        command!("ping", host.address)
+    );
     Some(new_finding_for_host(
         FindingCode::PacketsLost,
         &host.name,
@@ -119,8 +123,10 @@ fn explain_dead_tunnel(overlay: &LocalOverlayConfig, host: &FabricHostStatus) ->
         let detail = "no packet passes, and its agent is silent: it may be off, or cut off from the \
                           network";
         let hint = format!(
-            "power it on, try `ping {address}`, and run `netpipe status` there; if it is \
-                 permanently lost, on a manager: netpipe host del {name}"
+            "power it on, try `{}`, and run `netpipe status` there; if it is permanently lost, on \
+             a manager: {}",
+            command!("ping", address),
+            command!("netpipe host del", name)
         );
         return Explanation {
             detail: detail.into(),
@@ -138,9 +144,10 @@ fn explain_dead_tunnel(overlay: &LocalOverlayConfig, host: &FabricHostStatus) ->
     let are_both_behind_nat = host.behind_nat && overlay.behind_nat;
     if !are_both_behind_nat {
         let hint = format!(
-            "run `netpipe status` on {name}; if `ping {address}` fails, check its power and \
-                 its provider's network; if it answers, let {transport_traffic} through between \
-                 the two hosts, in both directions"
+            "run `netpipe status` on {name}; if `{}` fails, check its power and its provider's \
+             network; if it answers, let {transport_traffic} through between the two hosts, in \
+             both directions",
+            command!("ping", address)
         );
         let detail = format!("no packet passes the tunnel to {address}");
         return Explanation { detail, hint };
@@ -180,8 +187,8 @@ fn explain_lost_full_size_packets(
 
     let detail = format!("packets of {} bytes are lost{largest_text}", host.mtu);
     let hint = format!(
-        "on this host, or on {name} if all others report it, set the path's MTU: \
-             netpipe fabric init --mtu {path_mtu}"
+        "on this host, or on {name} if all others report it, set the path's MTU: {}",
+        command!("netpipe fabric init --mtu", path_mtu)
     );
     Explanation { detail, hint }
 }

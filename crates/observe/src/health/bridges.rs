@@ -11,7 +11,7 @@
 //! In its messages, "them" means the VLANs.
 
 use crate::finding::{Finding, FindingCode};
-use netpipe_base::Result;
+use netpipe_base::{Result, command};
 use netpipe_context::Context;
 use netpipe_lookup::vlan_bridges::{self, VlanBridgeNotrackSnapshot, VlanFilteringBridge};
 use netpipe_plan::link_kind::bridge::{has_risky_mcast_snooping, is_created_by_netpipe};
@@ -44,7 +44,7 @@ fn check_multicast_snooping(bridge: &VlanFilteringBridge) -> Option<Finding> {
     let fix = if is_created_by_netpipe(&bridge.link) {
         REPAIR_HINT.into()
     } else {
-        format!("ip link set {name} type bridge mcast_snooping 0")
+        command!("ip link set", name, "type bridge mcast_snooping 0").to_string()
     };
     Some(
         FindingCode::MulticastSnooping
@@ -133,7 +133,11 @@ impl TrackingCause {
             Self::FirewallNeedsTracking => {
                 format!("{program} -I FORWARD -i {name} -o {name} -j ACCEPT")
             }
-            Self::KernelLacksNotrack => format!("sysctl -w net.bridge.bridge-nf-call-{program}=0"),
+            Self::KernelLacksNotrack => command!(
+                "sysctl -w",
+                format!("net.bridge.bridge-nf-call-{program}=0")
+            )
+            .to_string(),
         };
         format!(
             "if the host need not filter bridged frames, exempt them permanently, as in: \

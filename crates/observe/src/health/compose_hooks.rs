@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 
 use crate::finding::{Finding, FindingCode};
-use netpipe_base::Result;
+use netpipe_base::{Result, command};
 use netpipe_containers::ListedContainer;
 use netpipe_context::Context;
 use netpipe_registry::compose_hooks::{HookTarget, ProjectHooksRecord, RecordedHook, SidecarRun};
@@ -56,8 +56,9 @@ pub(super) fn find_failed_or_unfinished_hooks(
     let findings = causes.into_iter().map(|((project, service), cause)| {
         let detail = format!("project `{project}` may differ from its file, because {cause}");
         let fix = format!(
-            "in the project, correct any error in `docker compose logs {service}`, and run the \
-             hooks again: docker compose up -d --force-recreate {service}"
+            "in the project, correct any error in `{}`, and run the hooks again: {}",
+            command!("docker compose logs", service),
+            command!("docker compose up -d --force-recreate", service)
         );
         FindingCode::HookFailed
             .finding(project, detail)

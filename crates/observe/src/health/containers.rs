@@ -20,7 +20,7 @@ use super::compose_hooks::{
 use super::listening_ports::probe_and_describe_closed_tcp_port;
 use crate::finding::{Finding, FindingCode};
 use netpipe_attach::disconnected::{self, TargetMissingItsNetwork};
-use netpipe_base::{ErrorKind, Result};
+use netpipe_base::{ErrorKind, Result, command};
 use netpipe_containers::{ListedContainer, networks::DRIVER_NAME, run_state::ContainerRunState};
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
@@ -174,7 +174,10 @@ fn runs_steadily(container: &ListedContainer, unhealthy: &[ListedContainer]) -> 
 /// should be connected.
 fn disconnected_finding(name: &str, usage: &NetpipeUsage<'_>) -> Option<Finding> {
     let fix = match usage.network {
-        Some(network) => format!("docker network connect {network} {name}; {RECREATE_HINT}"),
+        Some(network) => format!(
+            "{}; {RECREATE_HINT}",
+            command!("docker network connect", network, name)
+        ),
         None if usage.is_hook_target => RERUN_HOOKS_HINT.into(),
         // The container just has a label, which does not say how to reconnect it.
         None => return None,
@@ -223,7 +226,7 @@ pub fn find_disconnected_by_netpipe(ctx: &Context) -> Result<Vec<Finding>> {
         );
         let reconnect_command = match entry.format_restart_command() {
             Some(restart) => restart,
-            None => format!("netpipe attach {target} net:{network}"),
+            None => command!("netpipe attach", target, format!("net:{network}")).to_string(),
         };
         let mut fix = format!("add the network again if it is missing, then: {reconnect_command}");
         if let Some(command) = entry.format_accept_command(&ctx.list_target_interfaces(target)?) {
@@ -252,14 +255,21 @@ fn crashed_or_unhealthy_finding(
         let detail = format!("container `{name}` {problem}");
         Some(code.finding(name, detail).with_fix(fix))
     };
-    let logs_hint = format!("correct the error that `docker logs {name}` shows");
-    let start_hint = format!("then: docker start {name}; if it is not needed: docker rm {name}");
+    let logs_hint = format!(
+        "correct the error that `{}` shows",
+        command!("docker logs", name)
+    );
+    let start_hint = format!(
+        "then: {}; if it is not needed: {}",
+        command!("docker start", name),
+        command!("docker rm", name)
+    );
     let crashing_finding = |count: i64| {
         let problem = format!("keeps crashing, and was restarted {count} times");
         build_finding(
             FindingCode::ContainerCrashing,
             &problem,
-            format!("{logs_hint}, then: docker restart {name}"),
+            format!("{logs_hint}, then: {}", command!("docker restart", name)),
         )
     };
     // An unhealthy or paused backend of a load-balanced service is left to the check of services,
@@ -305,7 +315,7 @@ fn crashed_or_unhealthy_finding(
         ContainerRunState::Paused if !is_backend => build_finding(
             FindingCode::ContainerPaused,
             "is paused",
-            format!("docker unpause {name}"),
+            command!("docker unpause", name).to_string(),
         ),
         // What remains is reported elsewhere or needs no finding, such as an unhealthy backend, or
         // a stopped container that still has attachments.
@@ -315,8 +325,13 @@ fn crashed_or_unhealthy_finding(
 
 pub fn failed_health_check_hint(name: &str) -> String {
     format!(
-        "see why its health check fails: docker logs {name}; docker inspect -f '{{{{json \
-         .State.Health}}}}' {name}"
+        "see why its health check fails: {}",
+        command!(
+            "docker logs",
+            name,
+            "; docker inspect -f '{{json .State.Health}}'",
+            name
+        )
     )
 }
 

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use crate::finding::{Finding, FindingCode};
-use netpipe_base::Result;
+use netpipe_base::{Result, command};
 use netpipe_context::{Context, links};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{PortMapping, PortProtocol, Target, join_with_commas};
@@ -84,9 +84,10 @@ fn find_ports_of_ipv4_only_containers(
 
     let detail = format!("IPv6 clients cannot reach the published ports in {names}");
     let fix = format!(
-        "stop the network's containers, run `netpipe network add {name} --ipv6`, and start \
-         them; if Compose creates the network, run `down`, set `enable_ipv6: true`, and run \
-         `up` instead. For IPv4 alone, publish at 0.0.0.0"
+        "stop the network's containers, run `{}`, and start them; if Compose creates the network, \
+         run `down`, set `enable_ipv6: true`, and run `up` instead. For IPv4 alone, publish at \
+         0.0.0.0",
+        command!("netpipe network add", name, "--ipv6")
     );
     Some(
         FindingCode::PortWithoutIpv6
@@ -132,7 +133,10 @@ fn other_nat_rule_finding(mapping: &PortMapping, target: &Target) -> Finding {
     let port = mapping.host_port;
     let protocol = mapping.protocol;
     let detail = format!("another NAT rule may take port {port}/{protocol} from `{target}`");
-    let fix = format!("remove that rule; find it with: nft -a list ruleset | grep -w {port}");
+    let fix = format!(
+        "remove that rule; find it with: {}",
+        command!("nft -a list ruleset | grep -w", port)
+    );
     FindingCode::PortAtRisk.finding(port, detail).with_fix(fix)
 }
 

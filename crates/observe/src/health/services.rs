@@ -12,7 +12,7 @@
 use super::containers::failed_health_check_hint;
 use crate::finding::{Finding, FindingCode};
 use crate::service::{AllServicesStatus, BackendView, ServiceView, no_healthy_backend_message};
-use netpipe_base::Result;
+use netpipe_base::{Result, command};
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::service::BackendState;
@@ -36,7 +36,10 @@ pub fn check_backends_and_drained_hosts(services: &AllServicesStatus) -> Vec<Fin
     for host in &services.drained {
         let host = escape_and_truncate(host);
         let detail = format!("host `{host}` is drained: its backends get no new connections");
-        let fix = format!("when its maintenance is over: netpipe host drain {host} --undo");
+        let fix = format!(
+            "when its maintenance is over: {}",
+            command!("netpipe host drain", host, "--undo")
+        );
         findings.push(FindingCode::HostDrained.finding(host, detail).with_fix(fix));
     }
     findings
@@ -95,7 +98,7 @@ fn fix_for_backend(service: &ServiceView, backend: &BackendView) -> Option<Strin
     let target = &backend.target;
     match backend.state {
         BackendState::Unhealthy => Some(format!("on {host}, {}", failed_health_check_hint(target))),
-        BackendState::Paused => Some(format!("on {host}: docker unpause {target}")),
+        BackendState::Paused => Some(format!("on {host}: {}", command!("docker unpause", target))),
         BackendState::Unreachable => Some(service.show_command_hint()),
         _ => None,
     }

@@ -17,6 +17,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::finding::{Finding, FindingCode, FindingStatus};
+use netpipe_base::command;
 use netpipe_containers::EngineInfo;
 use netpipe_containers::engine_info::CdiSupport;
 use netpipe_context::Context;
@@ -198,7 +199,10 @@ fn unit_state_to_finding(unit: &UnitStatus) -> Finding {
     } else if has_failed {
         fault(
             "",
-            &format!("fix the error that `journalctl -e -u {name}` shows, and run `{SETUP_HINT}`"),
+            &format!(
+                "fix the error that `{}` shows, and run `{SETUP_HINT}`",
+                command!("journalctl -e -u", name)
+            ),
         )
     } else if !unit.is_active() || !unit.is_enabled() {
         fault("", SETUP_HINT)

@@ -22,7 +22,7 @@ use super::{
     host_kernel, network_managers, ports, services, setup, store, tunnels, uplinks,
 };
 use crate::finding::{Finding, FindingCode, FindingStatus};
-use netpipe_base::Result;
+use netpipe_base::{Result, command};
 use netpipe_containers::{EngineClient, engine_status};
 use netpipe_context::Context;
 use netpipe_host::setup::{SetupPaths, systemd};
@@ -266,7 +266,10 @@ fn suggest_drift_fix(outcome: &ObjectReconcileOutcome) -> Option<String> {
     if *remedy == DriftRemedy::Repair
         && let Some(target) = attached_target(outcome)
     {
-        return Some(format!("`netpipe check {target} --repair` restores it"));
+        return Some(format!(
+            "`{}` restores it",
+            command!("netpipe check", target, "--repair")
+        ));
     }
     remedy.hint()
 }

@@ -18,7 +18,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use crate::finding::{Finding, FindingCode};
-use netpipe_base::{Result, ResultExt as _};
+use netpipe_base::{Result, ResultExt as _, command};
 use netpipe_context::{Context, links, tenant_snat_range};
 use netpipe_plan::router::names;
 use netpipe_spec::{NetworkName, NetworkSpec, subnets_overlap};
@@ -62,10 +62,12 @@ pub fn check_snat_range_route_conflicts(ctx: &Context) -> Result<Vec<Finding>> {
 /// address.
 fn check_snat_range(ctx: &Context, managed_networks: &ManagedNetworks) -> Result<Finding> {
     let range = managed_networks.snat_range;
-    let reset_command = format!(
-        "rm {} && netpipe check --repair",
-        tenant_snat_range::state_file_path(ctx).display()
-    );
+    let reset_command = command!(
+        "rm",
+        tenant_snat_range::state_file_path(ctx).display(),
+        "&& netpipe check --repair"
+    )
+    .to_string();
     let mut destinations = uplink_addressing::list_host_route_destinations(ctx)?;
     destinations.retain(|destination| destination.prefix() >= MIN_CONFLICT_PREFIX_LEN);
     let summary = format!("the host sees tenants in {}", range.subnet(IpFamily::V4));

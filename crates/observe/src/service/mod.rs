@@ -21,7 +21,7 @@ use std::net::IpAddr;
 use serde::Serialize;
 
 use crate::list::{self, KernelLinkState};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
 use netpipe_context::records::host_query::HostQueryKind;
 use netpipe_registry::host;
@@ -195,7 +195,10 @@ impl AllServicesStatus {
                 netpipe_spec::join_with_commas(services.iter().map(|service| &service.tenant));
             let message = format!("several tenants have a service `{name}`: {tenants}");
             let tenant = &first_match.tenant;
-            let hint = format!("choose one: netpipe service show {bare_name} --tenant {tenant}");
+            let hint = format!(
+                "choose one: {}",
+                command!("netpipe service show", bare_name, "--tenant", tenant)
+            );
             return Err(Error::usage(message).with_hint(hint));
         }
         Ok(())
@@ -393,7 +396,7 @@ impl ServiceView {
     pub fn show_command_hint(&self) -> String {
         let name = &self.name;
         let tenant = &self.tenant;
-        format!("netpipe service show {name} --tenant {tenant}")
+        command!("netpipe service show", name, "--tenant", tenant).to_string()
     }
 }
 

@@ -6,6 +6,7 @@ use super::endpoint::TraceEndpointNetns;
 use super::{Blockage, PathWalker};
 use netpipe_attach::check;
 use netpipe_attach::inspect::drift::Drift;
+use netpipe_base::command;
 use netpipe_spec::Target;
 
 impl PathWalker<'_> {
@@ -72,7 +73,7 @@ impl PathWalker<'_> {
         for endpoint in [Some(self.from), self.to].into_iter().flatten() {
             if self.has_drift_that_may_explain(endpoint, &blockage) {
                 return Blockage {
-                    hint: format!("netpipe check {} --repair", endpoint.name),
+                    hint: command!("netpipe check", endpoint.name, "--repair").to_string(),
                     ..blockage
                 };
             }

@@ -19,7 +19,7 @@ use std::net::IpAddr;
 use super::endpoint::{EgressRoute, TraceEndpointNetns};
 use super::host_topology::{TracedBridgePort, TracedL2Segment};
 use super::{Blockage, PathWalker};
-use netpipe_base::Result;
+use netpipe_base::{Result, command};
 use netpipe_spec::BridgeOrPortFlag;
 use netpipe_sys::firewall::{self, FlowProtocol, SimulatedFlow};
 use netpipe_sys::link::{BR_STATE_DISABLED, BR_STATE_FORWARDING, Link};
@@ -165,7 +165,7 @@ impl PathWalker<'_> {
             required_links.push(bridge);
         }
         if let Some(link) = required_links.iter().find(|link| !link.up) {
-            let hint = format!("ip link set {} up", link.name);
+            let hint = command!("ip link set", link.name, "up").to_string();
             return Some(Blockage::new(
                 host,
                 format!("`{}` is down", link.name),
@@ -189,10 +189,13 @@ impl PathWalker<'_> {
         let hint = if bridge.stp {
             "wait for the spanning tree: up to 30 seconds".to_owned()
         } else {
-            format!(
-                "bridge link set dev {} state {BR_STATE_FORWARDING}",
-                host_end.name
+            command!(
+                "bridge link set dev",
+                host_end.name,
+                "state",
+                BR_STATE_FORWARDING
             )
+            .to_string()
         };
         Some(Blockage::new(host, reason, hint))
     }
@@ -316,7 +319,8 @@ impl PathWalker<'_> {
                 "the ports `{}` and `{}` are both isolated",
                 source_port.name, destination_port.name
             );
-            let hint = format!("bridge link set dev {} isolated off", destination_port.name);
+            let hint =
+                command!("bridge link set dev", destination_port.name, "isolated off").to_string();
             Blockage::new(&self.ctx.host, reason, hint).with_final_hint()
         })
     }

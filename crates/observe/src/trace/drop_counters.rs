@@ -20,7 +20,7 @@ use std::path::Path;
 
 use super::{Blockage, PathWalker};
 use crate::conntrack_usage;
-use netpipe_base::Result;
+use netpipe_base::{Result, command};
 use netpipe_sys::counters;
 use netpipe_sys::firewall::{self, DropRule};
 use netpipe_sys::netns::Netns;
@@ -294,9 +294,12 @@ fn drop_rule_to_blockage(at: &str, rule: &DropRule, walker: &PathWalker<'_>) -> 
 fn docker_network_connect_hint(walker: &PathWalker<'_>) -> String {
     let network = first_engine_network_of_destination(walker);
     format!(
-        "connect both to one network: docker network connect {} {}",
-        network.as_deref().unwrap_or("NETWORK"),
-        walker.from.name
+        "connect both to one network: {}",
+        command!(
+            "docker network connect",
+            network.as_deref().unwrap_or("NETWORK"),
+            walker.from.name
+        )
     )
 }
 

@@ -10,7 +10,7 @@
 use std::net::IpAddr;
 
 use super::Blockage;
-use netpipe_base::Result;
+use netpipe_base::{Result, command};
 use netpipe_context::Context;
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_plan::router::names;
@@ -65,7 +65,8 @@ impl TraceEndpointNetns {
             return Ok(None);
         };
         Ok(Some(Self {
-            exec_prefix: format!("ip netns exec {}", names::router_netns_name(tenant, store)),
+            exec_prefix: command!("ip netns exec", names::router_netns_name(tenant, store))
+                .to_string(),
             ..Self::from_netns(format!("router of {tenant}"), netns, false)?
         }))
     }
@@ -73,7 +74,7 @@ impl TraceEndpointNetns {
     fn from_netns(name: String, netns: Netns, is_host: bool) -> Result<Self> {
         let (netns_state, _) = NetnsSnapshot::read(&netns, |_| Vec::new())?;
         Ok(Self {
-            exec_prefix: format!("netpipe exec {name} --"),
+            exec_prefix: command!("netpipe exec", name, "--").to_string(),
             name,
             netns,
             netns_state,
@@ -137,9 +138,9 @@ impl TraceEndpointNetns {
 
     pub fn link_down_blockage(&self, link: &Link) -> Blockage {
         let hint = if self.is_host {
-            format!("ip link set {} up", link.name)
+            command!("ip link set", link.name, "up").to_string()
         } else {
-            format!("netpipe check {} --repair", self.name)
+            command!("netpipe check", self.name, "--repair").to_string()
         };
         Blockage::new(&self.name, format!("`{}` is down", link.name), hint)
     }
@@ -149,7 +150,7 @@ impl TraceEndpointNetns {
     pub fn require_usable_link(&self, ip: IpAddr) -> Result<&Link, Blockage> {
         let link = self.link_by_address(ip).ok_or_else(|| {
             let reason = format!("it does not have the address {ip}");
-            let hint = format!("netpipe check {} --repair", self.name);
+            let hint = command!("netpipe check", self.name, "--repair").to_string();
             Blockage::new(&self.name, reason, hint)
         })?;
         self.check_link_usable(link).map_or(Ok(link), Err)
@@ -163,7 +164,7 @@ impl TraceEndpointNetns {
         }
         if !link.carrier {
             let reason = format!("`{}` has no carrier: its other end is down", link.name);
-            let hint = format!("netpipe check {} --repair", self.name);
+            let hint = command!("netpipe check", self.name, "--repair").to_string();
             return Some(Blockage::new(&self.name, reason, hint));
         }
 

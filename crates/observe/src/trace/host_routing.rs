@@ -21,7 +21,7 @@ use std::net::IpAddr;
 use super::bridged::build_ping_flow_to_host;
 use super::endpoint::EgressRoute;
 use super::{Blockage, PathWalker, describe_missing_reply};
-use netpipe_base::Result;
+use netpipe_base::{Result, command};
 use netpipe_host::direct_route;
 use netpipe_host::firewall_check::build_reverse_flow;
 use netpipe_sys::firewall::{AllowRuleLinksAndSubnets, FilterHook, IpFamily, SimulatedFlow};
@@ -93,7 +93,7 @@ impl PathWalker<'_> {
         }
         let key = forwarding::find_disabled_sysctl(family, &ingress_link.name)?;
         let reason = "this host does not forward packets";
-        let hint = format!("sysctl -w {key}=1");
+        let hint = command!("sysctl -w", format!("{key}=1")).to_string();
         Some(Blockage::new(&self.ctx.host, reason, hint).with_nat_as_remedy())
     }
 
@@ -236,7 +236,10 @@ impl PathWalker<'_> {
             "rp_filter drops packets from {source} that arrive on `{name}`: the return \
              route uses another interface"
         );
-        let hint = format!("sysctl -w net.ipv4.conf.{name}.rp_filter=2, and the same for `all`");
+        let hint = format!(
+            "{}, and the same for `all`",
+            command!("sysctl -w", format!("net.ipv4.conf.{name}.rp_filter=2"))
+        );
         Ok(Some(Blockage::new(&self.ctx.host, reason, hint)))
     }
 
@@ -343,8 +346,12 @@ impl PathWalker<'_> {
             )
         };
         Ok(Some(
-            Blockage::new(host, reason, format!("netpipe trace host {destination_ip}"))
-                .with_final_hint(),
+            Blockage::new(
+                host,
+                reason,
+                command!("netpipe trace host", destination_ip).to_string(),
+            )
+            .with_final_hint(),
         ))
     }
 
@@ -390,13 +397,15 @@ impl PathWalker<'_> {
         // destination, offer masquerading here or a route on the next hop.
         let hint = match self.remote_attachment {
             Some(remote) => format!(
-                "on `{}`: netpipe direct-route add {subnet} via {host_source_ip}",
-                remote.owner.host
+                "on `{}`: {}",
+                remote.owner.host,
+                command!("netpipe direct-route add", subnet, "via", host_source_ip)
             ),
             None => format!(
                 "{program} -t nat -A POSTROUTING -s {subnet} -o {link} -j MASQUERADE # or on {}: \
-                 ip route add {subnet} via {host_source_ip}",
-                host_route.gateway.unwrap_or(destination_ip)
+                 {}",
+                host_route.gateway.unwrap_or(destination_ip),
+                command!("ip route add", subnet, "via", host_source_ip)
             ),
         };
         let blockage = Blockage::new(&self.ctx.host, reason, hint);

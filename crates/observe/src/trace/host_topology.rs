@@ -26,7 +26,7 @@ use crate::access::tenant_attachments::TenantAttachmentIndex;
 use crate::managed_network::TenantAndNatNetworkList;
 use crate::service::AllServicesStatus;
 use crate::tunnels::TunnelAndBridgeSnapshot;
-use netpipe_base::Result;
+use netpipe_base::{Result, command};
 use netpipe_context::Context;
 use netpipe_plan::router::names::{is_host_member_ifname, parse_router_owner_mark};
 use netpipe_registry::record::AttachmentRecord;
@@ -246,7 +246,7 @@ impl<'a> HostTopology<'a> {
             vlans = read_vlans();
             if vlans.is_none() {
                 let reason = format!("the VLANs of `{}` cannot be read", host_end.name);
-                let hint = format!("bridge vlan show dev {}", host_end.name);
+                let hint = command!("bridge vlan show dev", host_end.name).to_string();
                 return Err(Blockage::new(&self.ctx.host, reason, hint));
             }
         }
@@ -288,7 +288,7 @@ impl<'a> HostTopology<'a> {
             inner.name
         );
         let hint = match record {
-            Some(record) => format!("netpipe check {} --repair", record.owner.target),
+            Some(record) => command!("netpipe check", record.owner.target, "--repair").to_string(),
             None => "netpipe did not create it; connect the container again".to_owned(),
         };
         Err(Blockage::new(&self.ctx.host, reason, hint))
@@ -420,13 +420,14 @@ impl<'a> HostTopology<'a> {
         let record = beside.and_then(|endpoint| self.attachments_of(endpoint).next());
         // A veth pair between two containers has no link or network that a third could join.
         let Some(record) = record.filter(|record| record.peer.is_none()) else {
-            return format!("netpipe attach {target} LINK ADDRESS");
+            return command!("netpipe attach", target, "LINK ADDRESS").to_string();
         };
 
         let networks = self.ctx.registry().and_then(|registry| registry.networks());
         for (name, _) in networks.unwrap_or_default() {
             if record.network.as_ref() == Some(&name) {
-                return format!("netpipe attach {target} net:{name} auto");
+                return command!("netpipe attach", target, format!("net:{name}"), "auto")
+                    .to_string();
             }
         }
 

@@ -28,6 +28,7 @@ use super::endpoint::TraceEndpointNetns;
 use super::host_topology::HostTopology;
 use super::{Blockage, PathWalker};
 use crate::managed_network::TenantOrNatNetwork;
+use netpipe_base::command;
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{LinkKind, PortProtocol, TenantName};
@@ -277,7 +278,10 @@ impl PathWalker<'_> {
             "`{name}` is in no tenant, and for tenant `{source_tenant}`, {ip} is in its own \
              network `{network}`"
         );
-        let hint = format!("if they should communicate: netpipe attach {name} net:{network}");
+        let hint = format!(
+            "if they should communicate: {}",
+            command!("netpipe attach", name, format!("net:{network}"))
+        );
         Some(Blockage::new(&self.from.name, reason, hint).with_final_hint())
     }
 
@@ -332,10 +336,17 @@ impl PathWalker<'_> {
                 let mut gateways = gateways.into_iter().flatten();
                 let via = gateways.find(|gateway| gateway.is_ipv4() == ip.is_ipv4());
                 let via = via.map_or_else(|| "GATEWAY".to_owned(), ToString::to_string);
-                let hint = format!(
-                    "netpipe route {} add {ip} via {via} dev {ifname}",
-                    from.name
-                );
+                let hint = command!(
+                    "netpipe route",
+                    from.name,
+                    "add",
+                    ip,
+                    "via",
+                    via,
+                    "dev",
+                    ifname
+                )
+                .to_string();
                 Blockage::new(&from.name, reason, hint)
             })
     }
@@ -372,8 +383,8 @@ impl PathWalker<'_> {
                 && let Some(host_port) = mapping.host_port_for(container_port)
             {
                 return format!(
-                    "its port {container_port} is published: netpipe trace {} host {host_port}",
-                    self.from.name
+                    "its port {container_port} is published: {}",
+                    command!("netpipe trace", self.from.name, "host", host_port)
                 );
             }
         }
@@ -385,8 +396,8 @@ impl PathWalker<'_> {
             && let Some(network) = &destination.network
         {
             return format!(
-                "this is by design; publish a port with -p, or make the host a member: netpipe \
-                         attach host net:{network}"
+                "this is by design; publish a port with -p, or make the host a member: {}",
+                command!("netpipe attach host", format!("net:{network}"))
             );
         }
         "this is by design; to let others in, publish a port, with --publish or -p".into()

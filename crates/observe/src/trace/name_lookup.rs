@@ -20,7 +20,7 @@ use super::endpoint::TraceEndpointNetns;
 use super::host_topology::HostTopology;
 use super::isolation::attachment_has_address;
 use super::{Blockage, access_lists, dns_client};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_dns::{NameRecord, NameTablesByTenant};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::reservation_note::ReservationNote;
@@ -415,7 +415,10 @@ fn error_if_reserved_for_stopped(note: &str, requested: &str) -> Option<Error> {
     let name = escape_and_truncate(&container.name);
     let host = escape_and_truncate(host);
     let error = Error::not_found(format!("container `{name}` is stopped, on host `{host}`"));
-    Some(error.with_hint(format!("start it on {host}: docker start {name}")))
+    Some(error.with_hint(format!(
+        "start it on {host}: {}",
+        command!("docker start", name)
+    )))
 }
 
 /// Returns whether a container has this name, or is named `PROJECT-NAME-NUMBER` like a Compose

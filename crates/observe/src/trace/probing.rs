@@ -25,7 +25,7 @@ use super::endpoint::{EgressRoute, TraceEndpointNetns};
 use super::{Blockage, PathWalker, describe_missing_reply};
 use crate::conntrack_usage;
 use crate::tunnels::compare::format_network_bridge_and_vlan;
-use netpipe_base::Result;
+use netpipe_base::{Result, command};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{LinkKind, Mac};
 use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
@@ -161,10 +161,9 @@ fn diagnose_unexplained_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> R
     }
 
     let reason = format!("packets to {destination_ip} are lost, and netpipe found no cause");
-    let command = from.format_command_in_netns(&format!(
-        "tcpdump -ni {} host {destination_ip}",
-        egress.link.name
-    ));
+    let command = from.format_command_in_netns(
+        &command!("tcpdump -ni", egress.link.name, "host", destination_ip).to_string(),
+    );
     let hint = format!("{command}, and the same on each interface above");
     Ok(Blockage::new(last_hop_name(walker), reason, hint))
 }
@@ -207,8 +206,8 @@ fn check_echo_ignore_sysctl(walker: &PathWalker<'_>) -> Option<Blockage> {
     }
 
     let hint = format!(
-        "specify a TCP port: netpipe trace {} {} PORT",
-        walker.from.name, walker.address
+        "specify a TCP port: {}",
+        command!("netpipe trace", walker.from.name, walker.address, "PORT")
     );
     Some(Blockage::new(&to.name, format!("it ignores pings: {key} is on"), hint).with_final_hint())
 }
@@ -450,7 +449,7 @@ fn check_stale_neighbour_entry(
         let reason = format!(
             "it sends packets for {next_hop} to {cached_mac}, and {current_mac} has that address"
         );
-        let command = format!("ip neighbour delete {next_hop} dev {}", link.name);
+        let command = command!("ip neighbour delete", next_hop, "dev", link.name).to_string();
         Blockage::new(
             &walker.from.name,
             reason,
@@ -510,7 +509,7 @@ fn diagnose_mtu_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> Result<Bl
         ),
         None => walker
             .from
-            .format_command_in_netns(&format!("ip link set {name} mtu {path_mtu}")),
+            .format_command_in_netns(&command!("ip link set", name, "mtu", path_mtu).to_string()),
     };
     Ok(
         Blockage::new(last_hop_name(walker), reason, hint)

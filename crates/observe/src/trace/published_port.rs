@@ -21,7 +21,7 @@ use super::endpoint::{EgressRoute, TraceEndpointNetns};
 use super::host_topology::HostTopology;
 use super::tenant_router::OkOrBlockage;
 use super::{Blockage, PathWalker};
-use netpipe_base::Result;
+use netpipe_base::{Result, command};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{PortMapping, PortProtocol};
 use netpipe_sys::reachability::{self, TcpProbeResult};
@@ -268,7 +268,10 @@ impl<'a> PathWalker<'a> {
 
         let to = to.ok_or_else(|| {
             let reason = format!("port {host_port} is forwarded to `{name}`, which is not running");
-            let hint = format!("start it, or free the port: netpipe detach {name}");
+            let hint = format!(
+                "start it, or free the port: {}",
+                command!("netpipe detach", name)
+            );
             Blockage::new(host, reason, hint).with_final_hint()
         })?;
         let link = to.require_usable_link(inner.ip())?;

@@ -12,6 +12,7 @@ use std::net::IpAddr;
 use super::Blockage;
 use super::endpoint::{EgressRoute, TraceEndpointNetns};
 use super::host_topology::{HostTopology, free_address_placeholder};
+use netpipe_base::command;
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
@@ -64,7 +65,8 @@ impl TraceEndpointNetns {
         let bridge = &port.bridge.name;
         let placeholder = free_address_placeholder(&address.ip);
         let is_missing = !bridge_addresses.any(|bridge_address| bridge_address.ip.contains(ip));
-        is_missing.then(|| format!("netpipe bridge add {bridge} --address {placeholder}"))
+        is_missing
+            .then(|| command!("netpipe bridge add", bridge, "--address", placeholder).to_string())
     }
 
     /// Explains why there is no route to `to`, by trying the most basic causes first.
@@ -77,7 +79,8 @@ impl TraceEndpointNetns {
         let name = &self.name;
         if self.is_host {
             let hint = other.and_then(|other| other.missing_bridge_address_hint(to, topology));
-            let hint = hint.unwrap_or_else(|| format!("ip route add {to} via ROUTER"));
+            let hint =
+                hint.unwrap_or_else(|| command!("ip route add", to, "via ROUTER").to_string());
             return Blockage::new(name, format!("this host has no route to {to}"), hint);
         }
 
@@ -97,11 +100,14 @@ impl TraceEndpointNetns {
         let Some(address) = addresses.find(|address| address.ip.is_ipv4() == to.is_ipv4()) else {
             let reason = format!("`{}` has no address in the family of {to}", link.name);
             let hint = match topology.attachment_of_link(self, link) {
-                Some(record) => format!(
-                    "netpipe attach {name} {} ADDRESS --ifname {}",
+                Some(record) => command!(
+                    "netpipe attach",
+                    name,
                     record.link_label(),
+                    "ADDRESS --ifname",
                     link.name
-                ),
+                )
+                .to_string(),
                 None => topology.attach_command_hint(name, other),
             };
             return Blockage::new(name, reason, hint);
@@ -119,7 +125,8 @@ impl TraceEndpointNetns {
                 .netns_state
                 .link_name(on_link.link)
                 .unwrap_or("INTERFACE");
-            let hint = self.format_command_in_netns(&format!("ip route add {subnet} dev {dev}"));
+            let hint = self
+                .format_command_in_netns(&command!("ip route add", subnet, "dev", dev).to_string());
             return Blockage::new(name, reason, hint).with_final_hint();
         }
         if let Some(destination) = destination_address {

@@ -23,7 +23,7 @@ use super::host_topology::HostTopology;
 use super::published_port::find_dnat_address;
 use super::{Blockage, PathWalker, TraceEndpointArg, TraceResult, Tracer, name_lookup};
 use crate::service::{BackendView, ServiceView, no_healthy_backend_message};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{PortProtocol, Target, join_with_commas};
@@ -502,8 +502,8 @@ impl TracedFrontend<'_> {
             if matches!(outcome, Ok(TcpProbeResult::Refused)) {
                 let reason = format!("nothing listens on port {} of {}", inner.port(), inner.ip());
                 let hint = format!(
-                    "see what listens there: netpipe exec {} -- ss -ltn",
-                    backend.target
+                    "see what listens there: {}",
+                    command!("netpipe exec", backend.target, "-- ss -ltn")
                 );
                 return Blockage::new(&backend.target, reason, hint).with_final_hint();
             }
@@ -518,7 +518,8 @@ impl TracedFrontend<'_> {
         let port = inner.unwrap_or(outer).port();
         let reason = format!("service `{name}` has healthy backends, but {outer} does not respond");
         let hint = format!(
-            "try each backend from a container of the tenant: netpipe trace CONTAINER {name}:{port}"
+            "try each backend from a container of the tenant: {}",
+            command!("netpipe trace CONTAINER", format!("{name}:{port}"))
         );
 
         let drift = self.topology.check_router_and_nat_drift(

@@ -28,7 +28,7 @@ use super::isolation::attachment_has_address;
 use super::{Blockage, PathWalker};
 use crate::fabric;
 use crate::managed_network::TenantOrNatNetwork;
-use netpipe_base::Result;
+use netpipe_base::{Result, command};
 use netpipe_context::tenant_snat_range;
 use netpipe_plan::router::names;
 use netpipe_registry::record::AttachmentRecord;
@@ -224,8 +224,12 @@ impl<'a> PathWalker<'a> {
         let reason =
             format!("the tunnel works, but `{target}` does not respond: it may have stopped");
         Some(
-            Blockage::new(host, reason, format!("on {host}: netpipe check {target}"))
-                .with_final_hint(),
+            Blockage::new(
+                host,
+                reason,
+                format!("on {host}: {}", command!("netpipe check", target)),
+            )
+            .with_final_hint(),
         )
     }
 
@@ -332,7 +336,7 @@ impl<'a> PathWalker<'a> {
             ),
             None => format!("no running container of network `{name}` has {ip}"),
         };
-        let hint = format!("netpipe list --tenant {}", attachment.tenant);
+        let hint = command!("netpipe list --tenant", attachment.tenant).to_string();
         Err(Blockage::new(attachment.router_label(), reason, hint).with_final_hint())
     }
 
@@ -434,9 +438,12 @@ impl<'a> PathWalker<'a> {
             let reason =
                 format!("{ip} is this host, and tenants are blocked from its own services");
             let hint = format!(
-                "this is by design; for host.docker.internal: netpipe attach host net:{} --in \
-                         'PORT from NAME'",
-                attachment.network.name
+                "this is by design; for host.docker.internal: {}",
+                command!(
+                    "netpipe attach host",
+                    format!("net:{}", attachment.network.name),
+                    "--in 'PORT from NAME'"
+                )
             );
             return Err(self.mark_intended_blockage(self.ctx.host.clone(), reason, hint));
         }

@@ -33,7 +33,7 @@ use crate::tunnels::topology::{
     DEFAULT_VLAN, TunnelEnd, TunnelTopology, attachment_host_bridge_vlan,
 };
 use crate::tunnels::{find_vlan_cut_off_by_stp, probe_for_loop};
-use netpipe_base::Result;
+use netpipe_base::{Result, command};
 use netpipe_host::firewall_check::FirewallBlockerCollector;
 use netpipe_host::loop_detection::{LiveBridge, PortWithVlansAndIsolation};
 use netpipe_host::tunnel;
@@ -449,7 +449,10 @@ impl<'a> PathWalker<'a> {
             "no tunnel or uplink of `{name}` carries {lost_traffic}: `{uplink_name}` has {uplink_vlans}"
         );
         let hint = match vlan.filter(|id| id.get() != DEFAULT_VLAN) {
-            Some(id) => format!("at both ends: netpipe vlan add {name} {uplink_name} {id}"),
+            Some(id) => format!(
+                "at both ends: {}",
+                command!("netpipe vlan add", name, uplink_name, id)
+            ),
             None => format!("repeat the `attach` command of `{from}` with --vlan and --exact"),
         };
         Some(self.tunnel_fault_to_blockage(TunnelFault::new(detail, hint)))
@@ -485,8 +488,12 @@ impl<'a> PathWalker<'a> {
         let hint = match self.destination_tunnel_end() {
             Some(remote_end) => format_add_remote_end_command(remote_end, Some(name)),
             None => format!(
-                "on both hosts, each with the other's address: \
-                 netpipe tunnel add vxlan vx1 --vni 1 --bridge {name} --remote ADDRESS"
+                "on both hosts, each with the other's address: {}",
+                command!(
+                    "netpipe tunnel add vxlan vx1 --vni 1 --bridge",
+                    name,
+                    "--remote ADDRESS"
+                )
             ),
         };
         Some(Blockage::new(&self.ctx.host, reason, hint))

@@ -21,6 +21,7 @@
 use std::net::IpAddr;
 
 use super::topology::{DEFAULT_VLAN, TunnelEnd, TunnelTopology};
+use netpipe_base::command;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, LinkKind, NetworkName, TunnelEncapParams, TunnelKind, VlanId};
@@ -457,7 +458,10 @@ fn add_vlan_hint(local_end: &TunnelEnd, remote_end: &TunnelEnd, id: VlanId) -> S
     if let Some(bridge) = &lacking_end.record.bridge
         && !is_untagged_somewhere
     {
-        return format!("on `{host}`: netpipe vlan add {bridge} {port} {id}");
+        return format!(
+            "on `{host}`: {}",
+            command!("netpipe vlan add", bridge, port, id)
+        );
     }
     "use the same --vlan or --trunk at all ends".into()
 }
@@ -523,7 +527,7 @@ pub fn missing_peer_fault(sender: &TunnelEnd, missing_peer: &TunnelEnd) -> Tunne
     let command = if sender.kind_key_and_port() == missing_peer.kind_key_and_port()
         && record.encap.kind != TunnelKind::Gre
     {
-        format!("netpipe tunnel peer add {} {address}", record.name)
+        command!("netpipe tunnel peer add", record.name, address).to_string()
     } else {
         format_add_remote_end_command(missing_peer, record.bridge.as_ref())
             + " # or with another name"
@@ -544,7 +548,7 @@ pub fn format_add_remote_end_command(end: &TunnelEnd, bridge: Option<&IfName>) -
     let bridge = bridge.or(record.bridge.as_ref());
     let trunk = record.port_vlans().and_then(|vlans| vlans.as_trunk());
 
-    let mut args = vec![format!("netpipe tunnel add {kind} {}", record.name)];
+    let mut args = vec![command!("netpipe tunnel add", kind, record.name).to_string()];
     // The new end joins the same multicast group, or else sends to the existing end's address.
     if let Some(group) = record.encap.remote.filter(IpAddr::is_multicast) {
         args.push(format!("--group {group} --dev NIC"));

@@ -15,6 +15,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use super::compare::{TunnelFault, mtu_change_hint};
 use super::topology::{DEFAULT_VLAN, TunnelEnd, TunnelTopology};
+use netpipe_base::command;
 use netpipe_host::loop_detection::{LiveBridge, PortWithVlansAndIsolation};
 use netpipe_spec::{TunnelEncapParams, TunnelKind, VlanId};
 use netpipe_sys::reachability::{self, TunnelProbeIcmpError};
@@ -272,7 +273,8 @@ impl TunnelProber<'_> {
         if reachability::measure_unfragmented_rtt(remote, MIN_IPV4_PACKET_BYTES).is_none() {
             let detail = format!("the other end of tunnel `{name}`, {remote}, does not respond");
             let hint = format!(
-                "check that it is running, and allows inbound {outer_protocol}: ping {remote}"
+                "check that it is running, and allows inbound {outer_protocol}: {}",
+                command!("ping", remote)
             );
             let only_containers_were_probed = self.remote_host_probe_address().is_none();
             return TunnelFault::new(detail, hint).warning_only_if(only_containers_were_probed);

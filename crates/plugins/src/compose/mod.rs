@@ -18,7 +18,7 @@ mod service_edit;
 
 pub use service_edit::ClapOptionParserAndNetworkUpdater;
 
-use netpipe_base::Result;
+use netpipe_base::{Result, command};
 use netpipe_context::Context;
 use netpipe_registry::compose::{ComposeServiceRecord, NetworkAndIp};
 use netpipe_spec::{
@@ -179,14 +179,20 @@ pub fn handle_down(
 pub fn dry_run_down(ctx: &Context, record: &ComposeServiceRecord) -> Result<Vec<String>> {
     let mut commands = Vec::new();
     for NetworkAndIp { network, ip } in compose_provider::list_reserved_addresses(ctx, record)? {
-        commands.push(format!("netpipe ip release {network} {ip}"));
+        commands.push(command!("netpipe ip release", network, ip).to_string());
     }
 
     for object in compose_provider::list_objects_down_would_remove(ctx, record)? {
         commands.push(match object {
-            NetworkBridgeOrTunnelName::Tunnel(name) => format!("netpipe tunnel del {name}"),
-            NetworkBridgeOrTunnelName::Network(name) => format!("netpipe network del {name}"),
-            NetworkBridgeOrTunnelName::Bridge(name) => format!("netpipe bridge del {name}"),
+            NetworkBridgeOrTunnelName::Tunnel(name) => {
+                command!("netpipe tunnel del", name).to_string()
+            }
+            NetworkBridgeOrTunnelName::Network(name) => {
+                command!("netpipe network del", name).to_string()
+            }
+            NetworkBridgeOrTunnelName::Bridge(name) => {
+                command!("netpipe bridge del", name).to_string()
+            }
         });
     }
     Ok(commands)

@@ -14,7 +14,7 @@ use clap::Args;
 use clap::builder::BoolishValueParser;
 
 use super::option_names::CliOptionsParsedFromCompose;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_spec::{
     BridgeOptions, DeclaredNetworkResources, IfName, IpReservationSpec, LinkSpec,
     NetworkAddOptions, NetworkName, NetworkSpec, ProviderBridge, TunnelBridgeAndIpOptions,
@@ -251,7 +251,7 @@ pub fn format_commands_equivalent_to_up(
             let ip = reservation
                 .ip
                 .map_or_else(|| "auto".into(), |ip| ip.to_string());
-            commands.push(format!("netpipe ip reserve {name} {ip}"));
+            commands.push(command!("netpipe ip reserve", name, ip).to_string());
         }
     }
     commands

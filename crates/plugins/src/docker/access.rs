@@ -30,7 +30,7 @@ use super::service_labels::JoiningContainer;
 use super::{CachedDataRoot, DockerDriver, records};
 use crate::format_error_line;
 use netpipe_attach::access;
-use netpipe_base::{Error, Result, lock_ignoring_poison};
+use netpipe_base::{Error, Result, command, lock_ignoring_poison};
 use netpipe_containers::{Container, EngineLabels};
 use netpipe_containers::{StartingContainer, read_labels_of_starting_containers, runc_init};
 use netpipe_context::Context;
@@ -440,9 +440,9 @@ pub(super) fn apply_access_lists_after_start(
     // to make the network block new containers by default.
     if was_open && let Some(network_name) = &record.network {
         ctx.warn(format!(
-            "the access lists of `{name}` took effect only after its start, as can happen \
-             before Docker 28; to close that gap, run `netpipe network add {network_name} --in none \
-             --out none`"
+            "the access lists of `{name}` took effect only after its start, as can happen before \
+             Docker 28; to close that gap, run `{}`",
+            command!("netpipe network add", network_name, "--in none --out none")
         ));
     }
     Ok(updated)

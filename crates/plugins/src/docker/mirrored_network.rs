@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use netpipe_base::{ErrorKind, Result};
+use netpipe_base::{ErrorKind, Result, command};
 use netpipe_containers::networks::ListedNetwork;
 use netpipe_containers::{EngineClient, engine_socket, engine_status};
 use netpipe_context::{Context, agent, agent::UnrepairedProblemReport, setup_state};
@@ -323,8 +323,9 @@ fn format_name_conflict_hint(name: &NetworkName) -> String {
         return RENAME_HINT.into();
     }
     format!(
-        "disconnect any containers from it, run `docker network rm {name}`, and connect them \
-         again when the agent has recreated it; or {RENAME_HINT}"
+        "disconnect any containers from it, run `{}`, and connect them again when the agent has \
+         recreated it; or {RENAME_HINT}",
+        command!("docker network rm", name)
     )
 }
 

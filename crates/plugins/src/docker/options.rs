@@ -28,7 +28,7 @@ use crate::builtin_driver_options::{
     take_option_with_one_allowed_value, take_text_option, unsupported_option_error,
 };
 use crate::options::{has_attach_point_option, take_attach_options, take_link_option};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_containers::networks::TENANT_OPTION;
 use netpipe_context::HostGlobalOptions;
 use netpipe_spec::options::DriverOptions;
@@ -436,8 +436,8 @@ fn take_access_lists(options: &mut DriverOptionMap, has_tenant: bool) -> Result<
     if !has_tenant && let Some(key) = list_options.keys().next() {
         let message = format!("the option `{key}` needs the option `tenant`");
         return Err(Error::usage(message).with_hint(format!(
-            "access lists work only in tenants; for an existing tenant's network: netpipe network \
-             add NAME --{key} LIST"
+            "access lists work only in tenants; for an existing tenant's network: {}",
+            command!("netpipe network add NAME", format!("--{key}"), "LIST")
         )));
     }
 

@@ -29,7 +29,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::options::{DHCP_ALTERNATIVE_HINT, dhcp_unsupported_error};
-use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
+use netpipe_base::{Error, ErrorKind, Result, ResultExt as _, command};
 use netpipe_context::{Context, links};
 use netpipe_registry::MAX_CAS_ATTEMPTS;
 use netpipe_registry::docker::PLACEHOLDER_NETWORK_NAME;
@@ -253,7 +253,8 @@ fn require_subnet_in_network(ctx: &Context, name: &NetworkName, subnet: IpNetwor
         return Ok(());
     }
     let message = format!("network `{name}` has no subnet {subnet}");
-    Err(Error::usage(message).with_hint(format!("see `netpipe network show {name}`")))
+    Err(Error::usage(message)
+        .with_hint(format!("see `{}`", command!("netpipe network show", name))))
 }
 
 /// Adds the pool with `token` to the network's `users`, if the network was registered on behalf of
@@ -325,8 +326,8 @@ fn reject_subnet_of_tenant(
 
     let message = format!("{subnet} is in the network `{name}` of a tenant");
     let hint = format!(
-        "if that is intended, pass --ipam-opt network={name}; otherwise, first run: netpipe \
-             network add NAME --subnet {subnet}"
+        "if that is intended, pass --ipam-opt network={name}; otherwise, first run: {}",
+        command!("netpipe network add NAME --subnet", subnet)
     );
     Err(Error::usage(message)
         .with_hint(hint)

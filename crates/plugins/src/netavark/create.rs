@@ -29,7 +29,7 @@ use super::network::{
 use crate::builtin_driver_options::{self, DriverOptionMap, first_usable_ip_of_subnet};
 use crate::options::has_attach_point_option;
 use netpipe_attach::engine_host;
-use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::{Context, StoreAccessMode, WarningPrinter, links};
 use netpipe_spec::{
     AttachLinkArgs, IfName, LinkArg, NetworkName, escape_and_truncate, subnets_overlap,
@@ -364,7 +364,8 @@ fn warn_if_existing_bridge_gets_no_gateway(
         let name = escape_and_truncate(&bridge.name);
         ctx.warn(format!(
             "the bridge `{name}` keeps its addresses, so the host is not the gateway; for that, \
-                 give it one: netpipe bridge add {name} --address ADDRESS"
+             give it one: {}",
+            command!("netpipe bridge add", name, "--address ADDRESS")
         ));
     }
 }

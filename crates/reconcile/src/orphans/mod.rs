@@ -29,7 +29,7 @@ use std::collections::HashSet;
 
 use crate::object::PruneReport;
 use netpipe_attach::stray_links;
-use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::locks::TargetLock;
 use netpipe_context::undo::first_failed_step_error;
 use netpipe_context::{Context, links};
@@ -278,7 +278,10 @@ fn parse_target_from_mark(name: &IfName, mark: &str, owner: &str) -> Result<Targ
             "link `{name}` has no record, and its alias `{}` does not name its owner",
             escape_and_truncate(mark)
         ))
-        .with_hint(format!("if nothing needs it: ip link del {name}"))
+        .with_hint(format!(
+            "if nothing needs it: {}",
+            command!("ip link del", name)
+        ))
     })
 }
 

@@ -16,7 +16,7 @@ use nix::fcntl::{Flock, FlockArg};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 use crate::netns;
-use netpipe_base::{Error, Result, ResultExt};
+use netpipe_base::{Error, Result, ResultExt, command};
 use netpipe_spec::NETNS_DIR;
 
 /// Creates a named network namespace with its loopback down, like `ip netns add`.
@@ -146,7 +146,8 @@ fn bind_mount(source: &Path, target: &Path, flags: MsFlags) -> nix::Result<()> {
 
 fn already_exists_error(name: &str) -> Error {
     Error::conflict(format!("network namespace `{name}` already exists")).with_hint(format!(
-        "specify another name, or remove it: netpipe netns del {name}"
+        "specify another name, or remove it: {}",
+        command!("netpipe netns del", name)
     ))
 }
 

@@ -31,7 +31,7 @@ use super::client::{
 use super::read::{self, OWNER_MARK_EXTERNAL_ID};
 use super::{value, vlan};
 use crate::signal::Interrupt;
-use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_spec::{IfName, Mac, escape_and_truncate};
 
 /// How long to wait for ovs-vswitchd to apply a deletion.
@@ -413,7 +413,8 @@ fn port_exists_error(client: &mut OvsdbClient, name: &str) -> Error {
         _ => " of Open vSwitch".into(),
     };
     Error::conflict(format!("`{name}` is already a port{bridge}")).with_hint(format!(
-        "remove it from the bridge first: ovs-vsctl del-port {name}"
+        "remove it from the bridge first: {}",
+        command!("ovs-vsctl del-port", name)
     ))
 }
 

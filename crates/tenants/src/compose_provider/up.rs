@@ -19,7 +19,7 @@ use std::net::IpAddr;
 use super::address_selection::AddressSelection;
 use super::{UNKNOWN_INDEX, down, is_bridge_created_by_service};
 use crate::ipam::network;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
 use netpipe_exec::fault_injection;
 use netpipe_host::bridge::{self, DesiredBridgeConfig, ovs_bridge};
@@ -487,7 +487,8 @@ fn require_bridge_has_ips_and_ports(
             "the bridge `{name}` already existed, and has no address {ip}"
         ))
         .with_hint(format!(
-            "add it with `ip address add {ip} dev {name}`, or specify another bridge"
+            "add it with `{}`, or specify another bridge",
+            command!("ip address add", ip, "dev", name)
         )));
     }
 
@@ -498,7 +499,8 @@ fn require_bridge_has_ips_and_ports(
             "the bridge `{name}` already existed, and has no port `{port}`"
         ))
         .with_hint(format!(
-            "add it with `netpipe bridge port add {name} {port}`, or specify another bridge"
+            "add it with `{}`, or specify another bridge",
+            command!("netpipe bridge port add", name, port)
         )));
     }
     Ok(())

@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 
 use super::desired::{ExitUnavailable, HostRoutingState, ResolvedExit};
 use crate::{exit, lookup};
-use netpipe_base::Result;
+use netpipe_base::{Result, command};
 use netpipe_context::Context;
 use netpipe_host::dns::upstream::UpstreamDnsConfig;
 use netpipe_spec::{TenantName, escape_and_truncate, join_with_commas};
@@ -52,8 +52,12 @@ impl ExitFault {
                     egress.link
                 ),
                 format!(
-                    "add one: ip route add default via GATEWAY dev {} metric 9999",
-                    egress.link
+                    "add one: {}",
+                    command!(
+                        "ip route add default via GATEWAY dev",
+                        egress.link,
+                        "metric 9999"
+                    )
                 ),
             ),
             _ => return None,
@@ -65,14 +69,17 @@ impl ExitFault {
 fn hint_for_unavailable_exit(exit: &ResolvedExit, reason: &ExitUnavailable) -> String {
     let tenant = &exit.tenant;
     let family = IpFamily::from_ip(exit.address);
-    let set_exit_command = format!("netpipe tenant set {tenant} --exit");
+    let set_exit_command = command!("netpipe tenant set", tenant, "--exit").to_string();
 
     match reason {
         ExitUnavailable::NoLink(_) => {
             format!("create the link, or choose another exit: {set_exit_command} EXIT")
         }
         ExitUnavailable::Down(name) => {
-            format!("bring it up: ip link set {} up", escape_and_truncate(name))
+            format!(
+                "bring it up: {}",
+                command!("ip link set", escape_and_truncate(name), "up")
+            )
         }
         ExitUnavailable::NoAddressOn(_) => format!("give it one if the tenant needs {family}"),
         ExitUnavailable::NoAddressOfFamily | ExitUnavailable::AddressNotOnHost => format!(

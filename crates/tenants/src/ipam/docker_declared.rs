@@ -15,7 +15,7 @@ use ipnetwork::IpNetwork;
 use super::{network, network_records};
 use crate::object_usage::ownership::NetworkBridgeOrTunnelName;
 use crate::object_usage::query::ObjectUsageReader;
-use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_context::Context;
 use netpipe_host::setup;
 use netpipe_registry::MAX_CAS_ATTEMPTS;
@@ -140,7 +140,8 @@ fn require_network_matches_request(
         format!("is {not}internal")
     } else if request.ipv6 && !has_ipv6 {
         format!(
-            "has no IPv6, which `netpipe network add {name} --ipv6` adds once the project is down"
+            "has no IPv6, which `{}` adds once the project is down",
+            command!("netpipe network add", name, "--ipv6")
         )
     } else if let Some(other) = missing_subnet {
         format!(
@@ -156,11 +157,14 @@ fn require_network_matches_request(
         return Ok(());
     };
 
-    Err(Error::conflict(format!("network `{name}` exists and {mismatch}")).with_hint(format!(
-        "create Docker's network as `netpipe network show {name}` describes it, or with another \
-         name; to change it, first run `docker compose down` on all hosts, and detach all else \
-         that `netpipe list` shows in it, such as the host"
-    )))
+    Err(
+        Error::conflict(format!("network `{name}` exists and {mismatch}")).with_hint(format!(
+            "create Docker's network as `{}` describes it, or with another name; to change it, \
+             first run `docker compose down` on all hosts, and detach all else that `netpipe \
+             list` shows in it, such as the host",
+            command!("netpipe network show", name)
+        )),
+    )
 }
 
 /// Fails if the declared default access lists differ from the existing network's. Adopting them

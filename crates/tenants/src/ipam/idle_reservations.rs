@@ -13,7 +13,7 @@
 use std::cell::RefCell;
 use std::net::IpAddr;
 
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentId;
 use netpipe_registry::reservation_note::{DockerContainerReservation, ReservationNote};
@@ -189,7 +189,8 @@ fn service_has_backend_error(
         escape_and_truncate(&backend.host)
     ))
     .with_hint(format!(
-        "remove the backends first; `netpipe service show {name}` lists them"
+        "remove the backends first; `{}` lists them",
+        command!("netpipe service show", name)
     ))
 }
 
@@ -210,6 +211,7 @@ fn container_running_error(
         "{subject} runs with {ip} in network `{network}`{on_host}"
     ))
     .with_hint(format!(
-        "stop or disconnect the containers of `docker ps --filter network={network}`{on_host}"
+        "stop or disconnect the containers of `{}`{on_host}",
+        command!("docker ps --filter", format!("network={network}"))
     ))
 }

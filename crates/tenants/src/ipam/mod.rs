@@ -24,7 +24,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use container_addresses::ContainerAddressRequest;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AddressRecord, decode};
@@ -41,7 +41,8 @@ fn format_reservation_owner_tag(ctx: &Context, owner: &str) -> String {
 pub fn get_network_spec_or_fail(ctx: &Context, name: &NetworkName) -> Result<NetworkSpec> {
     network::find(ctx, name)?.ok_or_else(|| {
         Error::not_found(format!("no such network: {name}")).with_hint(format!(
-            "see `netpipe network list`, or register it: netpipe network add {name} --subnet SUBNET"
+            "see `netpipe network list`, or register it: {}",
+            command!("netpipe network add", name, "--subnet SUBNET")
         ))
     })
 }

@@ -11,7 +11,7 @@
 
 use super::{network_records, network_update, resolve_request};
 use crate::exit;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
 use netpipe_context::messages::with_error_context;
 use netpipe_registry::docker::DockerNetworkRecord;
@@ -89,8 +89,9 @@ pub fn warn_of_kept_access_lists_and_exit(
         // `--exact` cannot remove an exit that other networks share, so that needs another hint.
         if tenant_has_other_networks(ctx, name, stored)? {
             ctx.warn(format!(
-                "network `{name}` keeps the exit {exit}, which it shares with its tenant's \
-                 other networks; to remove it from all: netpipe tenant set {tenant} --no-exit"
+                "network `{name}` keeps the exit {exit}, which it shares with its tenant's other \
+                 networks; to remove it from all: {}",
+                command!("netpipe tenant set", tenant, "--no-exit")
             ));
         } else {
             kept.push(format!("--exit {exit}"));

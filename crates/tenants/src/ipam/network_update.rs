@@ -27,7 +27,7 @@ use super::update_blockers::{
 };
 use super::{network, network_records};
 use crate::{access, exit};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
 use netpipe_plan::update::find_freed_addresses;
 use netpipe_registry::docker::DockerNetworkRecord;
@@ -406,8 +406,9 @@ fn reject_change_to_docker_network(
         escape_and_truncate(&docker.host)
     ))
     .with_hint(format!(
-        "remove it with `docker compose down` or `docker network rm {id}`, and afterwards \
-         recreate it and its containers"
+        "remove it with `docker compose down` or `{}`, and afterwards recreate it and its \
+         containers",
+        command!("docker network rm", id)
     )))
 }
 
@@ -498,7 +499,8 @@ pub fn reject_unmanaging_if_docker_uses(
                  without {option}"
             ))
             .with_hint(format!(
-                "add {option}, or remove the containers of `docker ps -a --filter network={name}`"
+                "add {option}, or remove the containers of `{}`",
+                command!("docker ps -a --filter", format!("network={name}"))
             )));
         }
     }

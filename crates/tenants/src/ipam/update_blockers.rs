@@ -17,7 +17,7 @@ use ipnetwork::IpNetwork;
 use super::member_settings::{
     find_containing_subnet, includes_ip_family_of, is_on_old_bridge_or_vlan,
 };
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, decode};
@@ -232,14 +232,20 @@ pub(super) fn blocked_by_member_error(
     let remedy = if member.engine_network.is_some() {
         format!("stop it{on_host}, repeat this command, and start it again")
     } else {
-        format!("detach it first{on_host}: netpipe detach {target} {ifname}")
+        format!(
+            "detach it first{on_host}: {}",
+            command!("netpipe detach", target, ifname)
+        )
     };
 
     Error::conflict(format!(
         "`{target}`{on_host} is in network `{name}`, and {obstacle}"
     ))
     .with_hint(remedy)
-    .with_hint(format!("`netpipe network show {name}` lists all members"))
+    .with_hint(format!(
+        "`{}` lists all members",
+        command!("netpipe network show", name)
+    ))
 }
 
 /// Returns whether `subnet`, one of the old subnets, is removed, resized or gets another gateway.

@@ -8,7 +8,7 @@
 //! mark, and the link's MAC identifies it then.
 
 use super::desired::{DesiredRouter, RouterToHostVethPair};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::links;
 use netpipe_lookup::router::RouterNetlinkDump;
 use netpipe_plan::router::names;
@@ -69,7 +69,10 @@ pub(crate) fn plan_veth_pair(
             return Err(Error::conflict(format!(
                 "the host has a link `{name}` that does not belong to this state directory"
             ))
-            .with_hint(format!("if nothing needs it: ip link del {name}")));
+            .with_hint(format!(
+                "if nothing needs it: {}",
+                command!("ip link del", name)
+            )));
         }
         steps.push(Step::DelLink {
             side: NetnsSide::Host,

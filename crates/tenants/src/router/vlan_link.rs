@@ -16,7 +16,7 @@ use super::desired::{DesiredRouter, RouterVlanLink};
 use super::veth_pair;
 use crate::change_plan::PlannedChange;
 use crate::managed_network::NamedNetworkSpec;
-use netpipe_base::{Result, ResultExt as _};
+use netpipe_base::{Result, ResultExt as _, command};
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
 use netpipe_host::bridge::{linux_bridge, ovs_bridge, vlan_filtering};
@@ -205,7 +205,8 @@ fn prepare_linux_bridge_steps(
                 if existing.is_some_and(bridge::is_created_by_netpipe) {
                     return error;
                 }
-                let command = format!("ip link set {name} type bridge vlan_filtering 1");
+                let command =
+                    command!("ip link set", name, "type bridge vlan_filtering 1").to_string();
                 error.replace_hints(format!("turn it on: {command}"))
             },
         )?;

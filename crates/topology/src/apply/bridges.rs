@@ -24,7 +24,7 @@ use std::net::IpAddr;
 use super::repairs::PendingRepairs;
 use super::snapshot::HostRecordsSnapshot;
 use super::{ChangeAction, PruneMode, ResourceChange, ResourceKind};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::messages::steps_to_shell_commands;
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::change::{self, PlannedBridgeChange};
@@ -488,7 +488,8 @@ fn dry_run_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
 /// Returns the commands that remove ports and change the bridge itself.
 fn bridge_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
     let name = &task.name;
-    let port_del_command = |nic: &IfName| format!("netpipe bridge port del {name} {nic}");
+    let port_del_command =
+        |nic: &IfName| command!("netpipe bridge port del", name, nic).to_string();
 
     let mut commands = Vec::new();
     commands.extend(

@@ -24,7 +24,7 @@ use super::{
 };
 use netpipe_attach::detach::{self, InterfaceSelector, dry_run};
 use netpipe_attach::stray_links;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::{ovs_bridge, port};
 use netpipe_host::ovs_port_owner;
@@ -516,7 +516,10 @@ impl PruneSet {
 
 fn dry_run_network_removal(name: &NetworkName) -> ChangeWithCommands {
     let change = build_removal_report_entry(ResourceKind::Network, name);
-    (change, Ok(vec![format!("netpipe network del {name}")]))
+    (
+        change,
+        Ok(vec![command!("netpipe network del", name).to_string()]),
+    )
 }
 
 /// Reports one result for several changes. On failure, the first change carries the error, and the
@@ -577,9 +580,9 @@ fn dry_run_bridge_deletion(ctx: &Context, name: &IfName) -> Result<Vec<String>> 
         commands.extend(port::dry_run_delete(ctx, name, &record.nic)?);
     }
     commands.push(if ovs_bridge::exists(ctx, name)? {
-        format!("ovs-vsctl --if-exists del-br {name}")
+        command!("ovs-vsctl --if-exists del-br", name).to_string()
     } else {
-        format!("ip link del {name}")
+        command!("ip link del", name).to_string()
     });
     Ok(commands)
 }

@@ -18,7 +18,7 @@
 use super::repairs::PendingRepairs;
 use super::snapshot::HostRecordsSnapshot;
 use super::{ChangeAction, ResourceChange, ResourceKind};
-use netpipe_base::Result;
+use netpipe_base::{Result, command};
 use netpipe_context::{Context, messages};
 use netpipe_host::tunnel as tunnels;
 use netpipe_host::tunnel::amend::{self, PeerAndVlanChange};
@@ -337,10 +337,17 @@ fn dry_run_add_to_new_bridge(
     let spec = &task.spec;
     let name = &spec.name;
     let mut commands = if bridge.ovs {
-        vec![format!(
-            "ovs-vsctl add-port {} {name} -- set Interface {name} type={}",
-            bridge.name, spec.kind
-        )]
+        vec![
+            command!(
+                "ovs-vsctl add-port",
+                bridge.name,
+                name,
+                "-- set Interface",
+                name,
+                format!("type={}", spec.kind)
+            )
+            .to_string(),
+        ]
     } else {
         dry_run_add_to_new_linux_bridge(ctx, task)?
     };
@@ -354,7 +361,7 @@ fn dry_run_add_to_new_bridge(
     commands.extend(
         spec.peers
             .iter()
-            .map(|ip| format!("netpipe tunnel peer add {name} {ip}")),
+            .map(|ip| command!("netpipe tunnel peer add", name, ip).to_string()),
     );
     Ok(commands)
 }
@@ -375,12 +382,11 @@ fn dry_run_add_to_new_linux_bridge(ctx: &Context, task: &TunnelTask) -> Result<V
     let mut commands = tunnels::dry_run_add(ctx, &without_bridge, task.existing_tunnel_policy())?;
 
     if let Some(bridge) = &task.spec.bridge {
-        commands.push(format!("ip link set {name} master {bridge}"));
+        commands.push(command!("ip link set", name, "master", bridge).to_string());
     }
     if let Some(vlan) = task.spec.vlan {
-        commands.push(format!(
-            "bridge vlan add dev {name} vid {vlan} pvid untagged"
-        ));
+        commands
+            .push(command!("bridge vlan add dev", name, "vid", vlan, "pvid untagged").to_string());
     }
     Ok(commands)
 }

@@ -16,7 +16,7 @@ use super::attach_hook::parse_hook_args;
 use super::conflicts::describe_single_container_option;
 use super::project::LockedProjectHooks;
 use netpipe_attach::{attach, shape};
-use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_containers::compose::ProjectContainer;
 use netpipe_registry::compose_hooks::{HookCommand, HookTarget, HookedInterface, ShapeHook};
 use netpipe_registry::record::AttachmentRecord;
@@ -362,7 +362,10 @@ impl LockedProjectHooks {
                 "`{target}` has the interface `{}`, but no hook requests `{name}`",
                 first.owner.ifname
             ))
-            .with_hint(format!("add `-i {name}` to its `attach` hook")));
+            .with_hint(format!(
+                "add `{}` to its `attach` hook",
+                command!("-i", name)
+            )));
         }
         Ok(Some(name.clone()))
     }

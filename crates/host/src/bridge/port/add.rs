@@ -12,7 +12,7 @@ use crate::address::host_link::{self, HostLinkIpAssignmentStage};
 use crate::bridge::NO_NETNS_PREFIX;
 use crate::lifecycle::{self, install_port_route_or_tunnel};
 use crate::lifecycle_plan::{self, PlannedRecovery};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
 use netpipe_context::messages::{steps_to_shell_commands, with_error_context};
 use netpipe_plan::bridge_port::{BridgeAndNicSnapshot, add_nic_to_bridge_steps};
@@ -214,7 +214,8 @@ fn check_existing_port_matches_request(
         };
         let message = format!("it is already a port, {mode}");
         return Err(Error::conflict(message).with_hint(format!(
-            "remove it from the bridge first: netpipe bridge port del {bridge} {nic}"
+            "remove it from the bridge first: {}",
+            command!("netpipe bridge port del", bridge, nic)
         )));
     }
 

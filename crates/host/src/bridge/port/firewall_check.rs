@@ -18,7 +18,7 @@ use ipnetwork::IpNetwork;
 
 use super::NicPortAddRequest;
 use crate::firewall_check::{build_reverse_flow, sample_external_address};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_registry::port::NicPortRecord;
 use netpipe_sys::firewall::{
     FilterHook, FirewallBlockerAdvice, FirewallSimulator, FlowProtocol, SimulatedFlow,
@@ -72,7 +72,13 @@ pub(super) fn require_same_verdicts_on_bridge_and_nic(
     ))
     .with_hint(format!(
         "give `{bridge}` the same firewall rules as `{nic}`, or the same firewalld zone; or \
-         continue anyway: netpipe bridge port add {bridge} {nic} --take-address --no-firewall"
+         continue anyway: {}",
+        command!(
+            "netpipe bridge port add",
+            bridge,
+            nic,
+            "--take-address --no-firewall"
+        )
     )))
 }
 

@@ -35,7 +35,7 @@ use std::net::IpAddr;
 
 use super::{linux_bridge, recorded_vlans};
 use crate::network_manager::NetworkManagerAdvice;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::{Context, links};
 use netpipe_plan::{HostIpConfigStep, Step};
 use netpipe_registry::keys;
@@ -187,7 +187,8 @@ pub fn require_no_moved_addresses(ctx: &Context, bridge: &IfName) -> Result<()> 
             "it has the addresses of `{nic}`"
         ))
         .with_hint(format!(
-            "return them first: netpipe bridge port del {bridge} {nic}"
+            "return them first: {}",
+            command!("netpipe bridge port del", bridge, nic)
         ))),
     }
 }

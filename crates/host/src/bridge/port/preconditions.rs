@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 use super::{NicPortAddRequest, network_managers};
 use crate::bridge::linux_bridge;
 use crate::{direct_route, lifecycle};
-use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::{Context, links};
 use netpipe_plan::bridge_port::{BridgeAndNicSnapshot, nic_routes_to_move};
 use netpipe_registry::keys;
@@ -142,8 +142,10 @@ fn require_bridge<'a>(
 ) -> Result<&'a Link> {
     let name = &request.bridge;
     let bridge = snapshot.bridge.as_ref().ok_or_else(|| {
-        Error::not_found(format!("no such bridge: {name}"))
-            .with_hint(format!("create it first: netpipe bridge add {name}"))
+        Error::not_found(format!("no such bridge: {name}")).with_hint(format!(
+            "create it first: {}",
+            command!("netpipe bridge add", name)
+        ))
     })?;
 
     if bridge.is_bridge() {
@@ -208,8 +210,10 @@ fn reject_port_of_other_bridge(ctx: &Context, request: &NicPortAddRequest) -> Re
             && lifecycle::is_record_active_in_this_boot(ctx, &other)?
         {
             let message = format!("`{nic}` is recorded as a port of `{bridge}`");
-            let hint =
-                format!("remove it from the bridge first: netpipe bridge port del {bridge} {nic}");
+            let hint = format!(
+                "remove it from the bridge first: {}",
+                command!("netpipe bridge port del", bridge, nic)
+            );
             return Err(Error::conflict(message).with_hint(hint));
         }
     }
@@ -342,8 +346,8 @@ fn check_can_move_addresses(
         ))
         .with_hint(format!(
             "use a bridge that `netpipe bridge add` created; or move the addresses yourself, and \
-             then: netpipe bridge port add {name} {}",
-            request.nic
+             then: {}",
+            command!("netpipe bridge port add", name, request.nic)
         )));
     }
 
@@ -353,7 +357,8 @@ fn check_can_move_addresses(
              seconds"
         ))
         .with_hint(format!(
-            "turn it off: ip link set {name} type bridge stp_state 0"
+            "turn it off: {}",
+            command!("ip link set", name, "type bridge stp_state 0")
         )));
     }
 
@@ -368,16 +373,18 @@ fn check_can_move_addresses(
             other.nic
         ))
         .with_hint(format!(
-            "return them first: netpipe bridge port del {name} {}",
-            other.nic
+            "return them first: {}",
+            command!("netpipe bridge port del", name, other.nic)
         ))),
     }
 }
 
 fn address_already_on_bridge_error(bridge: &Link, RawAddress { ip, .. }: &RawAddress) -> Error {
     let name = &bridge.name;
-    Error::conflict(format!("`{name}` has the address {ip} as well"))
-        .with_hint(format!("remove one: ip address del {ip} dev {name}"))
+    Error::conflict(format!("`{name}` has the address {ip} as well")).with_hint(format!(
+        "remove one: {}",
+        command!("ip address del", ip, "dev", name)
+    ))
 }
 
 /// Fails if a route's next hops may be shared with other interfaces, as for most routes with
@@ -404,7 +411,8 @@ pub fn reject_if_direct_route_pinned_to_link(ctx: &Context, dev: &IfName) -> Res
             "the direct route to {subnet} must use `{dev}`"
         ))
         .with_hint(format!(
-            "remove it first, and add it again afterwards: netpipe direct-route del {subnet}"
+            "remove it first, and add it again afterwards: {}",
+            command!("netpipe direct-route del", subnet)
         ))),
     }
 }
@@ -433,8 +441,8 @@ fn list_sysctls_to_copy(
 /// back.
 pub fn format_port_removal_command(ctx: &Context, nic: &str) -> String {
     match find_managing_bridge(ctx, nic) {
-        Some(bridge) => format!("netpipe bridge port del {bridge} {nic}"),
-        None => format!("ip link set {nic} nomaster"),
+        Some(bridge) => command!("netpipe bridge port del", bridge, nic).to_string(),
+        None => command!("ip link set", nic, "nomaster").to_string(),
     }
 }
 

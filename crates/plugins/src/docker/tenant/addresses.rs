@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 use ipnetwork::IpNetwork;
 
 use super::super::{DockerDriver, ifname, pool};
-use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_containers::StartingContainer;
 use netpipe_context::Context;
 use netpipe_context::targets::open_target::OpenTarget;
@@ -105,7 +105,10 @@ fn reject_replacing_static_ip(
     if !is_requested_static_ip(driver, ctx, name, ip) {
         return Ok(());
     }
-    let hint = format!("see `netpipe ip list {name}`, and specify another address");
+    let hint = format!(
+        "see `{}`, and specify another address",
+        command!("netpipe ip list", name)
+    );
     Err(Error::conflict(format!("{ip} is in use in network `{name}`")).with_hint(hint))
 }
 

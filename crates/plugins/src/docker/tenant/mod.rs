@@ -21,7 +21,7 @@ use ipnetwork::IpNetwork;
 use super::options::TenantChoice;
 use super::{DockerDriver, network, records};
 use crate::builtin_driver_options;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::{Context, agent::UnrepairedProblemReport};
 use netpipe_registry::docker::{
     DockerNetworkRecord, PLACEHOLDER_NETWORK_NAME, TenantNetworkDeclaration,
@@ -98,7 +98,10 @@ fn record_declaration(
     // Docker before 28 sends no `GwAllocCheck`, so nothing is pending. Reject those versions, because
     // they make no driver call between moving a link and starting the container.
     if pending_count == 0 {
-        let hint = format!("instead, run: netpipe network add NAME --tenant {tenant}");
+        let hint = format!(
+            "instead, run: {}",
+            command!("netpipe network add NAME --tenant", tenant)
+        );
         return Err(Error::usage("the option `tenant` needs Docker 28 or later").with_hint(hint));
     }
     let other_pending = pending_count - 1;
@@ -221,7 +224,10 @@ fn reject_host_subnet_overlap(
     let message = format!("subnet {subnet} overlaps a network of the host, on `{link}`");
     let error = Error::conflict(message).with_hint("specify another subnet, or none");
     Err(match choice {
-        TenantChoice::Own => error.with_hint(format!("to join it, pass `-o parent={link}`")),
+        TenantChoice::Own => error.with_hint(format!(
+            "to join it, pass `{}`",
+            command!("-o", format!("parent={link}"))
+        )),
         TenantChoice::Named => error,
     })
 }
@@ -364,7 +370,10 @@ pub fn join_new_and_delete_gone_networks(ctx: &Context) -> Result<Vec<Unrepaired
 fn report_failed_join(docker_name: &str, error: Error) -> UnrepairedProblemReport {
     let name = escape_and_truncate(docker_name);
     let summary = format!("no container can start on the Docker network `{name}`");
-    let hint = format!("run `docker network rm {name}`, and correct its name or options");
+    let hint = format!(
+        "run `{}`, and correct its name or options",
+        command!("docker network rm", name)
+    );
     let detail = crate::format_error_line(&error.with_prefix(&summary));
     UnrepairedProblemReport::new("engine", name, detail, &hint)
 }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::find;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
 use netpipe_host::address::{self, AddressConflictQuery, AddressRequesterKind};
 use netpipe_registry::record::AddressRecord;
@@ -69,7 +69,7 @@ pub fn address_with_subnet_prefix(
         .and_then(|subnet| IpNetwork::new(ip, subnet.prefix()).ok())
         .ok_or_else(|| {
             Error::usage(format!("{ip} is outside the subnets of network `{name}`"))
-                .with_hint(format!("see `netpipe network show {name}`"))
+                .with_hint(format!("see `{}`", command!("netpipe network show", name)))
         })
 }
 

@@ -24,7 +24,7 @@ use std::net::IpAddr;
 
 use super::network_records::{self, NetworkWriteOutcome};
 use crate::{ConvergeScope, access, exit, firewall_check};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::{Context, links};
 use netpipe_host::address::AddressRequesterKind;
 use netpipe_host::bridge::ovs_bridge;
@@ -267,7 +267,8 @@ fn require_no_members(ctx: &Context, name: &NetworkName, feature: &str) -> Resul
         "{ip} is in use in network `{name}`, which would get {feature}"
     ))
     .with_hint(format!(
-        "see `netpipe ip list {name}`; detach the containers first"
+        "see `{}`; detach the containers first",
+        command!("netpipe ip list", name)
     )))
 }
 
@@ -346,8 +347,8 @@ pub(super) fn reject_non_bridge_link(
     let kind = link.kind.unwrap_or_else(|| "network interface".into());
     Err(
         Error::conflict(format!("`{bridge}` is a {kind}, not a bridge")).with_hint(format!(
-            "omit --bridge, and specify both when you attach: netpipe attach TARGET {bridge} \
-             auto --network {name}"
+            "omit --bridge, and specify both when you attach: {}",
+            command!("netpipe attach TARGET", bridge, "auto --network", name)
         )),
     )
 }
