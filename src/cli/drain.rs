@@ -19,7 +19,7 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 
-use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_console::output::ConsolePrinter;
 use netpipe_console::seconds_parser;
 use netpipe_context::Context;
@@ -199,7 +199,7 @@ fn print_closed_count(closed_count: usize) {
 }
 
 fn format_undo_command(host: &str) -> String {
-    format!("netpipe host drain {} --undo", escape_and_truncate(host))
+    command!("netpipe host drain", host, "--undo").into()
 }
 
 /// Returns the hint for a command that fails after it has recorded the drain.

@@ -9,8 +9,8 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use super::secrets::may_reveal_secret;
-use netpipe_base::{Error, Result};
-use netpipe_context::command_line::shell_quote;
+use netpipe_base::{Error, Result, command};
+
 use netpipe_store::local::STORE_FILE_NAME;
 use netpipe_sys::capability::{self, Capability};
 
@@ -111,8 +111,7 @@ fn format_sudo_command(args: &[OsString]) -> String {
         words.insert(0, format!("--preserve-env={}", variables.join(",")));
     }
 
-    let quoted: Vec<_> = words.iter().map(|word| shell_quote(word)).collect();
-    format!("sudo {}", quoted.join(" "))
+    command!("sudo", ..words).into()
 }
 
 /// Returns the path of a program that the user's `PATH` leads to, as in ~/.cargo/bin, if sudo would

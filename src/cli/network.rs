@@ -457,9 +457,17 @@ impl NetworkAddArgs {
         let name = self.name.as_str();
         if only_manages_addresses && !is_named_after_link(name) {
             out.print_warning(&format!(
-                "a network with only --subnet just manages addresses, and Docker cannot use it; \
-                     for `docker run --network`, run: netpipe network add {name} --tenant {name} \
-                     --subnet {subnets} --exact"
+                "a network with only --subnet just manages addresses, and Docker cannot use \
+                     it; for `docker run --network`, run: {}",
+                command!(
+                    "netpipe network add",
+                    name,
+                    "--tenant",
+                    name,
+                    "--subnet",
+                    subnets,
+                    "--exact"
+                )
             ));
         }
         // Docker accepts `-p` on an internal network, and silently publishes nothing.
@@ -527,7 +535,7 @@ fn describe_settings(spec: &NetworkSpec) -> String {
         parts.push(format!(" {option}"));
     }
     if let Some(exit) = &spec.exit {
-        parts.push(format!(" --exit {exit}"));
+        parts.push(format!(" {}", command!("--exit", exit)));
     }
     parts.concat()
 }

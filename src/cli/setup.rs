@@ -538,7 +538,8 @@ fn require_runc_wrapper_file_exists() -> Result<()> {
     let path = runtime.path().display();
     Err(
         Error::not_found(format!("`{path}` does not exist")).with_hint(format!(
-            "make it a link to this program: ln -s netpipe {path}"
+            "make it a link to this program: {}",
+            command!("ln -s netpipe", path)
         )),
     )
 }

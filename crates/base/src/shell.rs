@@ -2,8 +2,8 @@
 
 use std::fmt::{self, Display, Write};
 
-/// Builds a [`ShellCommand`]. A string literal is taken as written, `..words` adds each item of an
-/// iterator as a word, and any other argument is one word.
+/// Builds a [`ShellCommand`]. A string literal is taken as written, `..words` adds the items of an
+/// iterator or the words of another command, and any other argument is one word.
 ///
 /// ```
 /// # use netpipe_base::command;
@@ -44,10 +44,35 @@ impl ShellCommand {
         self.append_text(&quote_word(word))
     }
 
-    pub fn words(self, words: impl IntoIterator<Item = impl Display>) -> Self {
-        words
-            .into_iter()
-            .fold(self, |command, word| command.word(&word))
+    pub fn words(self, words: impl ShellWords) -> Self {
+        words.append_to(self)
+    }
+
+    pub fn literal_if(self, is_wanted: bool, text: &'static str) -> Self {
+        if is_wanted { self.literal(text) } else { self }
+    }
+
+    /// Appends `keyword` and `value`, if there is a value.
+    pub fn option(self, keyword: &'static str, value: Option<impl Display>) -> Self {
+        match value {
+            Some(value) => self.literal(keyword).word(&value),
+            None => self,
+        }
+    }
+
+    /// Appends free text, such as an access list, as one word that is always in quotes.
+    pub fn quoted(self, text: &(impl Display + ?Sized)) -> Self {
+        self.append_text(&add_quotes(&text.to_string()))
+    }
+
+    /// Appends one word whose two parts are quoted separately, as in `--net='/a b'`.
+    pub fn joined(self, start: &str, end: &(impl Display + ?Sized)) -> Self {
+        self.append_text(&(quote_word(start) + &quote_word(end)))
+    }
+
+    /// Wraps text that a `ShellCommand` has printed. Any other text would go unquoted.
+    pub fn from_printed(text: &str) -> Self {
+        Self(text.to_owned())
     }
 
     /// Appends the words of `rest`. As an argument of [`command!`], a command is a single word,
@@ -73,6 +98,24 @@ impl ShellCommand {
     }
 }
 
+/// Several words of a command.
+pub trait ShellWords {
+    fn append_to(self, command: ShellCommand) -> ShellCommand;
+}
+
+impl<I: IntoIterator<Item: Display>> ShellWords for I {
+    fn append_to(self, command: ShellCommand) -> ShellCommand {
+        self.into_iter()
+            .fold(command, |command, word| command.word(&word))
+    }
+}
+
+impl ShellWords for ShellCommand {
+    fn append_to(self, command: ShellCommand) -> ShellCommand {
+        command.append(&self)
+    }
+}
+
 impl Display for ShellCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(&self.0)
@@ -85,6 +128,12 @@ impl From<ShellCommand> for String {
     }
 }
 
+/// Returns the words of a value that displays as several arguments, such as a route.
+pub fn split_words(value: &(impl Display + ?Sized)) -> Vec<String> {
+    let text = value.to_string();
+    text.split_whitespace().map(String::from).collect()
+}
+
 /// Quotes one word of a script. Commas and similar characters stay unquoted, as users type them.
 pub fn quote_word(word: &(impl Display + ?Sized)) -> String {
     let word = word.to_string();
@@ -92,6 +141,10 @@ pub fn quote_word(word: &(impl Display + ?Sized)) -> String {
     if !word.is_empty() && word.chars().all(is_plain) {
         return word;
     }
+    add_quotes(&word)
+}
+
+fn add_quotes(word: &str) -> String {
     if !word.chars().any(|c| c.is_control() && c != '\t') {
         return format!("'{}'", word.replace('\'', r"'\''"));
     }
@@ -136,6 +189,20 @@ mod tests {
         assert_eq!(
             command!("true").and_then(&inner).to_string(),
             "true && ip link del 'a;b'"
+        );
+    }
+
+    #[test]
+    fn parts_are_quoted_once() {
+        let options = command!("--mtu", 1400)
+            .option("--dev", Some("a b"))
+            .option("--vlan", None::<u16>);
+        let command = command!("x", ..options)
+            .joined("--net=", "/a b")
+            .quoted("none");
+        assert_eq!(
+            command.to_string(),
+            "x --mtu 1400 --dev 'a b' --net='/a b' 'none'"
         );
     }
 

@@ -1,6 +1,6 @@
 //! The `attach` command line as the user typed it, for hints that show a corrected command.
 
-use std::borrow::Cow;
+use netpipe_base::command;
 
 /// A function that returns this process's `attach` command line, or `None` for any other command.
 pub type AttachArgvGetter = fn() -> Option<OriginalAttachArgv>;
@@ -32,18 +32,6 @@ impl OriginalAttachArgv {
         }
 
         arguments.retain(|argument| !argument.is_empty());
-        let arguments: Vec<Cow<'_, str>> = arguments.into_iter().map(shell_quote).collect();
-        format!("netpipe {}", arguments.join(" "))
-    }
-}
-
-/// Quotes an argument for the shell. Commas and similar characters stay unquoted, as users type
-/// them.
-pub fn shell_quote(argument: &str) -> Cow<'_, str> {
-    let is_safe = |c: char| c.is_ascii_alphanumeric() || "+-./:@_=,%".contains(c);
-    if !argument.is_empty() && argument.chars().all(is_safe) {
-        argument.into()
-    } else {
-        shlex::try_quote(argument).unwrap_or_else(|_| "…".into())
+        command!("netpipe", ..arguments).into()
     }
 }

@@ -25,7 +25,7 @@ use serde_json::Value;
 use toml_edit::{Document, Item, Key, TableLike};
 
 use crate::options::HostGlobalOptions;
-use netpipe_base::{Error, Result, ResultExt as _, file};
+use netpipe_base::{Error, Result, ResultExt as _, command, file};
 use netpipe_containers::engine_socket;
 use netpipe_spec::options::{JsonOptionValue, SettableOptions as _};
 use netpipe_spec::{escape_and_truncate, find_similar_name};
@@ -397,8 +397,10 @@ fn read_settings_text(path: &Path) -> Result<Option<String>> {
     let is_world_writable = metadata.permissions().mode() & 0o002 != 0;
     if metadata.is_file() && is_world_writable {
         let message = format!("`{shown_path}` is refused, because it is world-writable");
-        return Err(Error::usage(message)
-            .with_hint(format!("review it, and then run: chmod go-w {shown_path}")));
+        return Err(Error::usage(message).with_hint(format!(
+            "review it, and then run: {}",
+            command!("chmod go-w", path.display())
+        )));
     }
 
     // Read one byte more than the limit, to tell a file that is too long from one that just fits.

@@ -135,12 +135,12 @@ pub struct CaSigner {
     issuer: Issuer<'static, KeyPair>,
 }
 
+const CA_NAME_PREFIX: &str = "netpipe fabric";
+
 impl CaSigner {
     fn ca_certificate_params(key: &KeyPair) -> CertificateParams {
-        let name = format!(
-            "netpipe fabric {:.16}",
-            PublicKey::from_pair(key).digest().to_string()
-        );
+        let digest = PublicKey::from_pair(key).digest().to_string();
+        let name = format!("{CA_NAME_PREFIX} {digest:.16}");
         let mut params = certificate_params(&name, CA_LIFETIME_SECS);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::enrolment::{self, EnrolmentOutcome, UnderlayOptions};
 use crate::init::{FabricInitOptions, init};
 use crate::{listener, underlay};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::records::membership::{ExternalEtcdConfig, FabricMembership};
 use netpipe_context::{Context, HostGlobalOptions};
 use netpipe_host::firewall_check::{FirewallBlockerCollector, sample_external_address};
@@ -223,11 +223,8 @@ fn choose_manager_address(
         }
     }
 
-    let option = match transport {
-        Some(transport) => format!(" --transport {transport}"),
-        None => String::new(),
-    };
-    let hint = format!("first run: netpipe fabric init --advertise ADDRESS{option}");
+    let init = command!("netpipe fabric init --advertise ADDRESS").option("--transport", transport);
+    let hint = format!("first run: {init}");
     underlay::choose_default_address().map_err(|error| error.replace_hints(hint))
 }
 

@@ -25,7 +25,7 @@ use nix::sys::inotify::Inotify;
 
 use crate::cgroup;
 use crate::net_admin::NetnsInodeAndMainPid;
-use netpipe_base::{Error, ErrorKind, Result, ResultExt};
+use netpipe_base::{Error, ErrorKind, Result, ResultExt, command};
 use netpipe_containers::EngineLabels;
 use netpipe_containers::{Container, EngineClient};
 use netpipe_spec::ComposeIdentity;
@@ -295,10 +295,12 @@ impl ResolvedTarget {
             (None, Some(path)) => path.display().to_string(),
             // Use the shell's PID instead of `/proc/self`, because the command may run inside a
             // router's namespace.
-            (None, None) if self.target == Target::Host => "/proc/$$/ns/net".into(),
+            (None, None) if self.target == Target::Host => {
+                return "nsenter --net=/proc/$$/ns/net".into();
+            }
             (None, None) => self.target.to_string(),
         };
-        format!("nsenter --net={path}")
+        command!("nsenter").joined("--net=", &path).into()
     }
 
     /// Returns whether the target still refers to this namespace: its process is alive, or its file

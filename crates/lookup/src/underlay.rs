@@ -18,7 +18,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use netpipe_base::{Error, Result, ResultExt};
+use netpipe_base::{Error, Result, ResultExt, command};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, PortVlans, TunnelKind, TunnelSpec};
 use netpipe_sys::addr::{self, InterfaceAddress};
@@ -162,7 +162,10 @@ fn find_route_to_remote(
     let dev_suffix = dev_suffix.unwrap_or_default();
     let route = route_get::lookup_route_to_ip(netlink, remote, dev.map(|dev| dev.index))
         .or_fail_with(|| format!("there is no route to {remote}{dev_suffix}"))
-        .map_err(|error| error.with_hint(format!("see `ip route get {remote}{dev_suffix}`")))?;
+        .map_err(|error| {
+            let command = command!("ip route get", remote).option("dev", dev.map(|dev| &dev.name));
+            error.with_hint(format!("see `{command}`"))
+        })?;
 
     if route.is_local {
         Err(Error::usage(format!(

@@ -10,8 +10,9 @@
 //! qdiscs by their handles: `6e70:` for netem, and `6e71:` for tbf.
 
 use crate::Step;
+use crate::step::shell_command::run_in;
 use crate::step::veth_step;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command, split_words};
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{ByteSize, BytesPerSecond, IfName, Nanoseconds, Percent, TrafficShape};
@@ -237,7 +238,8 @@ impl ShapingStep {
             before,
         } = self;
         let tc = |verb: &str, arguments: String| {
-            format!("{enter} tc qdisc {verb} dev {dev} {arguments}")
+            let arguments = split_words(&arguments);
+            run_in(enter, &command!("tc qdisc", verb, "dev", dev, ..arguments))
         };
         // A netem qdisc is always the root, so adding or removing netem changes the root's kind.
         let root_kind_changes = before.netem.is_some() != desired.netem.is_some();

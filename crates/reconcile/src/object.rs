@@ -14,7 +14,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use netpipe_attach::check::DriftChecker;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command, split_words};
 use netpipe_context::Context;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{IfName, OvsdbRemote, Target};
@@ -189,7 +189,8 @@ impl DriftRemedy {
         Some(match self {
             Self::Repair => "`netpipe check --repair` restores it".into(),
             Self::Start(Some(containers)) => {
-                format!("start the stopped containers: docker start {containers}")
+                let start = command!("docker start", ..split_words(containers));
+                format!("start the stopped containers: {start}")
             }
             Self::Start(None) => "if it lasts a minute: systemctl restart netpipe-agent".into(),
             Self::Prune => {

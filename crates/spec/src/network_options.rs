@@ -19,7 +19,7 @@ use crate::{
     OptionWithGivenValues, OutboundList, TenantExitSelector, TenantName, VlanIdOrAuto,
     collect_given_option_values, define_options, format_as_shell_options, parse_ip, parse_subnet,
 };
-use netpipe_base::Result;
+use netpipe_base::{Result, ShellCommand, command};
 
 define_options! {
     #[derive(serde::Serialize)]
@@ -142,9 +142,9 @@ impl From<NetworkSpec> for NetworkAddOptions {
 
 impl NetworkSpec {
     /// Formats the `netpipe network add` command line that would create this network.
-    pub fn format_add_command(&self, name: &NetworkName) -> String {
+    pub fn format_add_command(&self, name: &NetworkName) -> ShellCommand {
         let options = format_as_shell_options(&NetworkAddOptions::from(self.clone()));
-        format!("netpipe network add {name}{options}")
+        command!("netpipe network add", name, ..options)
     }
 
     /// Describes how this network differs from `desired`, with one phrase per differing option.

@@ -2,12 +2,13 @@
 //!
 //! netpipe needs this to write topology files, to print the command that would create an object,
 //! and to compare two objects option by option. For example, a struct with `mtu: Some(Mtu(1400))`
-//! and `stp: true` becomes ` --mtu 1400 --stp`.
+//! and `stp: true` becomes `--mtu 1400 --stp`.
 //!
 //! No code is written for each option. clap's definition of the struct supplies the options' names
 //! and defaults, and serialising the struct to JSON supplies their values.
 
 use clap::{Arg, Args, Command};
+use netpipe_base::{ShellCommand, command};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -73,28 +74,14 @@ fn json_to_strings(value: &Value) -> Vec<String> {
     }
 }
 
-/// Formats the options that are set as shell arguments, each preceded by a space.
-pub fn format_as_shell_options(options: &(impl Args + Serialize)) -> String {
-    let mut line = String::new();
+/// Formats the options that are set as shell arguments.
+pub fn format_as_shell_options(options: &(impl Args + Serialize)) -> ShellCommand {
+    let mut line = ShellCommand::default();
     for option in collect_given_option_values(options) {
-        let key = &option.key;
         for value in &option.values {
-            line += &format_shell_option(key, value, option.is_flag);
+            let value = (!option.is_flag).then_some(value);
+            line = command!(..line, format!("--{}", option.key), ..value);
         }
     }
     line
-}
-
-/// Formats one value of an option, with a leading space, and in quotes if a shell needs them.
-fn format_shell_option(key: &str, value: &str, is_flag: bool) -> String {
-    let is_shell_safe = |c: char| c.is_ascii_alphanumeric() || "+-./:@_=,%".contains(c);
-    if is_flag {
-        format!(" --{key}")
-    } else if value.chars().all(is_shell_safe) {
-        format!(" --{key} {value}")
-    } else {
-        // Single quotes are safe only for a value without a quote. That holds for the options of
-        // networks, bridges and tunnels, but not for a sysctl's value, for example.
-        format!(" --{key} '{value}'")
-    }
 }

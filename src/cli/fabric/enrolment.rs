@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::UnderlayAddressAndMtuArgs;
 use crate::cli::setup;
-use netpipe_base::{Result, ResultExt as _};
+use netpipe_base::{Result, ResultExt as _, command};
 use netpipe_console::GlobalOptions;
 use netpipe_console::output::ConsolePrinter;
 use netpipe_context::records::membership::FabricMembership;
@@ -316,5 +316,8 @@ fn print_join_command(change: EnrolmentChange, token: &JoinToken, out: &ConsoleP
         "next: each further host needs its own token, from `netpipe fabric token`\non one other \
          host, within an hour"
     };
-    out.print_line(&format!("{instruction}:\nnetpipe fabric join {token}"));
+    out.print_line(&format!(
+        "{instruction}:\n{}",
+        command!("netpipe fabric join", token)
+    ));
 }

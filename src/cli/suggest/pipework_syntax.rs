@@ -1,6 +1,7 @@
 //! Recognises the argument order of the shell script pipework, such as `br0 web 10.0.0.5/24`.
 
 use super::placeholders::WordForm;
+use netpipe_base::command;
 use netpipe_spec::pipework::{self, PipeworkAction};
 
 /// Returns tips if `words`, a command line without the program name, would attach a container in
@@ -19,16 +20,22 @@ pub(super) fn tips_for_pipework_syntax(words: &[&str]) -> Vec<String> {
     match words {
         // The arguments are in netpipe's order, and only the word `attach` is missing.
         [target, link, address] if is_link(link) && !is_link(target) => {
-            vec![format!("write `netpipe attach {target} {link} {address}`")]
+            vec![format!(
+                "write `{}`",
+                command!("netpipe attach", target, link, address)
+            )]
         }
         [link, target, address] => vec![
-            format!("write `netpipe attach {target} {link} {address}`"),
-            format!("as with pipework: `netpipe pipework {link} {target} {address}`"),
+            format!(
+                "write `{}`",
+                command!("netpipe attach", target, link, address)
+            ),
+            format!(
+                "as with pipework: `{}`",
+                command!("netpipe pipework", link, target, address)
+            ),
         ],
-        words => match shlex::try_join(words.iter().copied()) {
-            Ok(line) => vec![format!("write `netpipe pipework {line}`")],
-            Err(_) => Vec::new(),
-        },
+        words => vec![format!("write `{}`", command!("netpipe pipework", ..words))],
     }
 }
 

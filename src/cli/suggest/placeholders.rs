@@ -6,6 +6,7 @@
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
+use netpipe_base::command;
 
 /// The placeholder for the options that the command has, as the user typed them.
 const OPTIONS: &str = "OPTIONS";
@@ -135,6 +136,5 @@ fn find_subnet_of(word: &str) -> Option<String> {
 }
 
 fn quote_words(words: &[&str]) -> String {
-    // Only a NUL cannot be quoted, and no argument of a process has one.
-    shlex::try_join(words.iter().copied()).unwrap_or_default()
+    command!(..words).into()
 }

@@ -6,6 +6,7 @@ use clap::Command;
 
 use super::build_full_command;
 use super::typed_line::are_safe_to_repeat;
+use netpipe_base::command;
 use netpipe_spec::escape_and_truncate;
 
 /// Returns a hint if a command may have taken a misplaced word for a container's name, as in
@@ -49,7 +50,10 @@ pub(super) fn swap_verb_and_group(root: &Command, words: &[&str]) -> Option<Stri
     let group = root.find_subcommand(noun.strip_suffix('s').unwrap_or(noun));
     let group = group.or_else(|| root.find_subcommand(noun))?;
     let subcommand = group.find_subcommand(verb)?;
-    format_command(&[group.get_name(), subcommand.get_name()], rest)
+    Some(format_command(
+        &[group.get_name(), subcommand.get_name()],
+        rest,
+    ))
 }
 
 /// Corrects `route add web …` to `netpipe route web add …`, and likewise `rule` and `tc`.
@@ -80,7 +84,7 @@ fn put_container_first(words: &[&str]) -> Option<String> {
         ] => (command, "CONTAINER", object, rest),
         _ => return None,
     };
-    format_command(&[command, container, verb], rest)
+    Some(format_command(&[command, container, verb], rest))
 }
 
 /// Corrects `join TOKEN` to `netpipe fabric join …`, for each group with such a subcommand.
@@ -94,7 +98,7 @@ pub(super) fn tips_for_omitted_group(root: &Command, words: &[&str]) -> Vec<Stri
     root.get_subcommands()
         .filter(|group| !IGNORED_GROUPS.contains(&group.get_name()))
         .filter(|group| group.find_subcommand(verb).is_some())
-        .filter_map(|group| format_command(&[group.get_name(), verb], rest))
+        .map(|group| format_command(&[group.get_name(), verb], rest))
         .map(|command| format!("write `{command}`"))
         .collect()
 }
@@ -118,15 +122,14 @@ pub(super) fn tip_for_early_option(root: &Command, words: &[&str], option: &str)
 }
 
 /// Joins a command for the shell. `rest` is left out if a word is not safe to repeat.
-fn format_command(start: &[&str], rest: &[&str]) -> Option<String> {
-    let start_text = escape_and_truncate(&shlex::try_join(start.iter().copied()).ok()?);
-    if rest.is_empty() {
-        return Some(format!("netpipe {start_text}"));
+fn format_command(start: &[&str], rest: &[&str]) -> String {
+    let command = command!(
+        "netpipe",
+        ..start.iter().map(|word| escape_and_truncate(word))
+    );
+    if rest.is_empty() || (are_safe_to_repeat(start) && are_safe_to_repeat(rest)) {
+        command.words(rest).into()
+    } else {
+        command.literal("…").into()
     }
-    if !are_safe_to_repeat(start) || !are_safe_to_repeat(rest) {
-        return Some(format!("netpipe {start_text} …"));
-    }
-
-    let rest_text = shlex::try_join(rest.iter().copied()).ok()?;
-    Some(format!("netpipe {start_text} {rest_text}"))
 }

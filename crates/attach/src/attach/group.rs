@@ -32,7 +32,7 @@ use crate::change::{recover, remove};
 use crate::dhcp::lease_fallback;
 use crate::link::steps;
 use crate::multihomed;
-use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_context::Context;
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_host::address::{ip_and_mac_in_use, neighbour_probe};
@@ -603,12 +603,17 @@ fn add_extend_existing_link_hint(
     match overlapping {
         Some(record) if error.kind() == ErrorKind::Conflict && request.ifname.is_none() => {
             let ifname = &record.owner.ifname;
-            let exact_hint =
-                format!("to make `{ifname}` match this command, pass --ifname {ifname} --exact");
+            let exact_hint = format!(
+                "to make `{ifname}` match this command, pass {}",
+                command!("--ifname", ifname, "--exact")
+            );
             // `--ifname` alone is refused if a setting differs, such as the MTU.
             let diff = diff_request_against_record(request, record);
             if diff.conflicts.is_empty() {
-                let add_hint = format!("to add it to `{ifname}`, pass --ifname {ifname}");
+                let add_hint = format!(
+                    "to add it to `{ifname}`, pass {}",
+                    command!("--ifname", ifname)
+                );
                 prepend_hint(prepend_hint(error, add_hint), exact_hint)
             } else if diff.adds_addresses() {
                 prepend_hint(error, exact_hint)

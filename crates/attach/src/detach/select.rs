@@ -149,7 +149,7 @@ fn not_a_container_error(
         "`{name}` is not a container, but is in use by {users}"
     ))
     .with_hint(format!(
-        "specify the container, as in: netpipe detach {}",
-        describe(first)
+        "specify the container, as in: {}",
+        command!("netpipe detach", first.owner.target, first.owner.ifname)
     ))
 }

@@ -181,8 +181,8 @@ fn reject_abbreviated_auto_vlan_as_parent(netlink: &mut NetlinkSocket, link: &Li
         link.name, lower_link.name
     ))
     .with_hint(format!(
-        "specify the network interface: {} --vlan {vlan_id}",
-        lower_link.name
+        "specify the network interface: {}",
+        command!(lower_link.name, "--vlan", vlan_id)
     )))
 }
 

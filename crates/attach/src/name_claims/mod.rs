@@ -12,10 +12,10 @@ pub use engine_view::list_default_engine_sockets;
 
 use std::collections::BTreeSet;
 
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, quote_word};
 use netpipe_containers::{StartingContainer, engine_socket};
 use netpipe_context::Context;
-use netpipe_context::command_line::shell_quote;
+
 use netpipe_registry::host_removal::host_del_hint;
 use netpipe_registry::name_claim::NameClaimRecord;
 use netpipe_registry::record::{AttachmentRecord, ContainerDnsNamesAndServers};
@@ -218,7 +218,7 @@ impl<'a> NameRequest<'a> {
             ))
             .with_hint(format!(
                 "to move it here, copy its data, and remove {} on `{host}`",
-                shell_quote(&container)
+                quote_word(&container)
             ));
         let agents = self.ctx.records.kv();
         let agents = agents.and_then(netpipe_registry::host::list_running_agents);

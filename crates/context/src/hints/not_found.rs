@@ -8,7 +8,7 @@
 
 use super::spelling;
 use crate::{Context, RequestOrigin, links};
-use netpipe_base::{Error, ErrorKind};
+use netpipe_base::{Error, ErrorKind, command};
 use netpipe_containers::{EngineClient, engine_socket};
 use netpipe_spec::{AttachRequest, IfName, LinkSpec, Target, VlanId, has_ovs_prefix};
 use netpipe_sys::netlink::NetlinkSocket;
@@ -30,12 +30,7 @@ fn format_attach_command(
     {
         return typed.format_with_replacements(&[(TARGET_POSITION, target), (LINK_POSITION, link)]);
     }
-    let addresses: String = request
-        .addresses
-        .iter()
-        .map(|address| format!(" {address}"))
-        .collect();
-    format!("netpipe attach {target} {link}{addresses}")
+    command!("netpipe attach", target, link, ..&request.addresses).into()
 }
 
 /// Returns whether `name` is a link of the host, or the name of a bridge that netpipe would create.
@@ -58,7 +53,8 @@ pub fn add_missing_target_hint(ctx: &Context, request: &AttachRequest, error: Er
         && let Some(other) = find_other_engine_with_container(ctx, name)
     {
         return error.replace_hints(format!(
-            "another engine has it: pass --engine unix://{other}"
+            "another engine has it: pass {}",
+            command!("--engine", format!("unix://{other}"))
         ));
     }
 

@@ -5,12 +5,11 @@
 //! bridge permanent. Most hosts have only some of them, so a file or directory that cannot be read
 //! counts as empty.
 
-use netpipe_base::file;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-pub use netpipe_context::command_line::shell_quote;
+use netpipe_base::{command, file, quote_word};
 
 /// The maximum number of bytes to read from a configuration file.
 const MAX_FILE_BYTES: u64 = 256 * 1024;
@@ -128,30 +127,22 @@ impl IniEntry {
     }
 }
 
-/// Joins arguments with spaces, each quoted for a shell.
-pub fn shell_join<T: AsRef<str>>(arguments: impl IntoIterator<Item = T>) -> String {
-    arguments
-        .into_iter()
-        .map(|argument| shell_quote(argument.as_ref()).into_owned())
-        .collect::<Vec<_>>()
-        .join(" ")
-}
-
 /// Returns a shell command that writes `lines` to the file at `path`.
 pub fn format_write_file_command<T: AsRef<str>>(
     path: &str,
     lines: impl IntoIterator<Item = T>,
 ) -> String {
+    let lines = lines.into_iter().map(|line| line.as_ref().to_owned());
     format!(
-        "printf '%s\\n' {} >{}",
-        shell_join(lines),
-        shell_quote(path)
+        "{} >{}",
+        command!(r"printf '%s\n'", ..lines),
+        quote_word(path)
     )
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{IniFile, format_write_file_command, shell_join};
+    use super::{IniFile, format_write_file_command};
 
     #[test]
     fn the_last_value_counts_and_comments_do_not() {
@@ -161,12 +152,6 @@ mod tests {
         assert_eq!(settings.get("One", "A"), Some("3"));
         assert_eq!(settings.get("One", "C"), None);
         assert_eq!(settings.get("Two", "B"), Some("x  y"));
-    }
-
-    #[test]
-    fn an_empty_argument_keeps_its_place() {
-        let arguments = shell_join(["ipv4.dns-search", "", "ipv4.method", "auto"]);
-        assert_eq!(arguments, "ipv4.dns-search '' ipv4.method auto");
     }
 
     #[test]

@@ -13,8 +13,9 @@
 
 use std::path::{Path, PathBuf};
 
-use super::config_files::{self, shell_join, shell_quote};
+use super::config_files;
 use super::{LinkManagementState, LinkManagerConfig, ProposedManagerBridgeConfig};
+use netpipe_base::command;
 use netpipe_spec::IfName;
 use netpipe_sys::glob;
 use netpipe_sys::link::Link;
@@ -183,16 +184,25 @@ impl IfupdownLinkFiles {
             .iter()
             .map(|path| path.to_string_lossy())
             .filter(|path| path != INTERFACES_FILE);
-        let files = shell_join(included_files.chain([INTERFACES_FILE.into()]));
-        format!("mkdir -p /var/backups && cp --backup=numbered {files} /var/backups &&")
+        let copy = command!("cp --backup=numbered", ..included_files, INTERFACES_FILE);
+        command!("mkdir -p /var/backups &&", ..copy, "/var/backups &&").into()
     }
 
     /// Returns a `sed` command that replaces the start of each `iface` line of `nic`.
     fn format_iface_edit_command(&self, nic: &IfName, replacement: &str) -> String {
-        let nic = nic.as_str().replace('.', "[.]");
+        let escape = |c: char| match c {
+            '.' | '*' | '+' | '?' | '(' | ')' | '{' | '}' | '|' | '$' | '[' => format!("[{c}]"),
+            '^' | '\\' => format!("\\{c}"),
+            _ => c.to_string(),
+        };
+        let nic: String = nic.as_str().chars().map(escape).collect();
+        let replacement = replacement
+            .replace('\\', r"\\")
+            .replace('&', r"\&")
+            .replace('\n', r"\n");
         let script = format!("s/^[[:blank:]]*iface[[:blank:]]+{nic}[[:blank:]]/{replacement}/");
         let paths = self.paths.iter().map(|path| path.to_string_lossy());
-        format!("sed -E -i {} {}", shell_quote(&script), shell_join(paths))
+        command!("sed -E -i", script, ..paths).into()
     }
 
     /// Returns the commands that move the NIC's stanzas to the bridge. `ifdown` and the later
@@ -210,24 +220,30 @@ impl IfupdownLinkFiles {
         // before line 1. The bridge's `manual` stanza creates the bridge if it is missing, and
         // makes the NIC its port. The NIC's `manual` stanza makes the NIC a port again whenever it
         // comes up.
-        let insert_script = format!(
-            "1i auto {bridge}\\niface {bridge} inet manual\\n  pre-up test -e \
-             /sys/class/net/{bridge} || ip link add {bridge} address {mac} type bridge\\n  \
-             pre-up ip link set {nic} master {bridge} up || true\\niface {nic} inet manual\\n  \
-             post-up ip link set {nic} master {bridge} || true"
+        let create = command!("test -e", format!("/sys/class/net/{bridge}")).words(command!(
+            "|| ip link add",
+            bridge,
+            "address",
+            mac,
+            "type bridge"
+        ));
+        let enslave = command!("ip link set", nic, "master", bridge);
+        let stanzas = format!(
+            "auto {bridge}\niface {bridge} inet manual\n  pre-up {create}\n  \
+             pre-up {enslave} up || true\niface {nic} inet manual\n  post-up {enslave} || true"
         );
+        let insert_script = format!("1i {}", stanzas.replace('\\', r"\\").replace('\n', r"\n"));
 
-        let name = shell_quote(bridge.as_str());
         vec![
             self.format_backup_command(),
             // The subshell opens here, and closes in the last command.
-            format!("(ifdown {}", shell_quote(nic.as_str())),
+            command!("(ifdown", nic).into(),
             self.format_iface_edit_command(nic, &format!("iface {bridge} ")),
+            command!("sed -i", insert_script, INTERFACES_FILE).into(),
             format!(
-                "sed -i '{}' /etc/network/interfaces",
-                insert_script.replace('\'', "'\\''")
+                "{})",
+                command!("ip address flush dev", bridge, "scope global; ifup", bridge)
             ),
-            format!("ip address flush dev {name} scope global; ifup {name})"),
         ]
     }
 
@@ -236,12 +252,12 @@ impl IfupdownLinkFiles {
     pub(super) fn format_unmanage_commands(&self, nic: &IfName) -> Vec<String> {
         // This turns `iface eth0 inet dhcp` into the two lines `iface eth0 inet manual` and
         // `iface eth0-unused inet dhcp`.
-        let replacement = format!("iface {nic} inet manual\\niface {nic}-unused ");
+        let replacement = format!("iface {nic} inet manual\niface {nic}-unused ");
         vec![
             self.format_backup_command(),
-            format!("(ifdown {}", shell_quote(nic.as_str())),
+            command!("(ifdown", nic).into(),
             self.format_iface_edit_command(nic, &replacement),
-            format!("ifup {})", shell_quote(nic.as_str())),
+            format!("{})", command!("ifup", nic)),
         ]
     }
 }

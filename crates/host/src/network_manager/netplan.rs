@@ -8,8 +8,10 @@
 
 use std::path::Path;
 
+use netpipe_base::{command, quote_word};
+
 use super::ProposedManagerBridgeConfig;
-use super::config_files::{self, shell_join, shell_quote};
+use super::config_files;
 
 /// The netplan keys that move from a NIC to its bridge.
 const ADDRESSING_KEYS: [&str; 11] = [
@@ -54,11 +56,8 @@ fn format_ethernet_key(netplan_id: &str) -> String {
 /// Returns a command such as `netplan set 'ethernets.eth0={dhcp4: null, dhcp6: null, ...}'`.
 fn format_clear_addressing_command(netplan_id: &str) -> String {
     let keys = ADDRESSING_KEYS.map(|key| format!("{key}: null")).join(", ");
-    shell_join([
-        "netplan",
-        "set",
-        &format!("{}={{{keys}}}", format_ethernet_key(netplan_id)),
-    ])
+    let setting = format!("{}={{{keys}}}", format_ethernet_key(netplan_id));
+    command!("netplan set", setting).into()
 }
 
 /// Returns the commands that define the bridge in a new netplan file, and move the NIC's addressing
@@ -81,20 +80,22 @@ pub fn format_bridge_setup_commands(
         "   parameters: {stp: false}".to_owned(),
     ];
 
-    let nic_key = shell_join([format_ethernet_key(netplan_id)]);
-    let quoted_path = shell_quote(&path);
+    let get = command!("netplan get", format_ethernet_key(netplan_id));
     let addressing_keys = ADDRESSING_KEYS.join("|");
+    let awk_script = format!("/^[a-z]/ {{own = /^({addressing_keys}):/}} own {{print \"   \" $0}}");
     vec![
         format!(
-            "{}; chmod 600 {quoted_path}",
-            config_files::format_write_file_command(&path, lines)
+            "{}; {}",
+            config_files::format_write_file_command(&path, lines),
+            command!("chmod 600", path)
         ),
         // Append the NIC's addressing keys to the bridge's entry. At each top-level key of the
         // NIC's YAML, awk sets `own` to whether it is an addressing key. While `own` is set, it
         // prints the lines, indented to fit.
         format!(
-            "netplan get {nic_key} | awk '/^[a-z]/ {{own = /^({addressing_keys}):/}} own {{print \"   \" $0}}' \
-             >>{quoted_path}"
+            "{} >>{}",
+            command!(..get, "| awk", awk_script),
+            quote_word(&path)
         ),
         format_clear_addressing_command(netplan_id),
         "netplan apply".into(),

@@ -18,10 +18,11 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use super::config_files::{self, IniFile, format_write_file_command, shell_quote};
+use super::config_files::{self, IniFile, format_write_file_command};
 use super::{
     LinkManagementState, LinkManagerConfig, NetworkManagerAdvice, ProposedManagerBridgeConfig,
 };
+use netpipe_base::{command, quote_word};
 use netpipe_spec::IfName;
 use netpipe_sys::glob;
 use netpipe_sys::link::Link;
@@ -180,11 +181,9 @@ impl NetworkdConfig {
 /// Returns a command that appends the NIC's current DHCP client ID (IAID) to `network_file`. The
 /// default ID depends on the link's name, and a server may identify the host by it.
 fn format_keep_client_id_command(nic: &IfName, network_file: &str) -> String {
-    format!(
-        r"networkctl status -n0 {} | sed -n 's/.*v4 Client ID: IAID:\(0x[0-9a-f]*\).*/[DHCPv4]\nIAID=\1/p' >>{}",
-        shell_quote(nic.as_str()),
-        shell_quote(network_file)
-    )
+    let script = r"s/.*v4 Client ID: IAID:\(0x[0-9a-f]*\).*/[DHCPv4]\nIAID=\1/p";
+    let command = command!("networkctl status -n0", nic, "| sed -n", script);
+    format!("{command} >>{}", quote_word(network_file))
 }
 
 /// Returns the commands that make networkd ignore the links whose names match `patterns`, even

@@ -9,8 +9,9 @@
 
 use std::path::PathBuf;
 
-use super::config_files::{self, IniFile, format_write_file_command, shell_join};
+use super::config_files::{self, IniFile, format_write_file_command};
 use super::{LinkManagementState, LinkManagerConfig, ProposedManagerBridgeConfig};
+use netpipe_base::command;
 use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
 
@@ -171,7 +172,7 @@ impl NmProfile {
             "nmcli general reload conf".into(),
             self.format_add_bridge_profile_command(bridge_config),
             self.format_add_port_profile_command(bridge, nic),
-            format!("nmcli connection up {}", quoted_profile_name(bridge)),
+            command!("nmcli connection up", format_profile_name(bridge)).into(),
         ]
     }
 
@@ -184,37 +185,41 @@ impl NmProfile {
             ip_arguments.extend(["connection.zone".into(), zone.into()]);
         }
 
-        let profile = quoted_profile_name(bridge_config.bridge.as_str());
-        let quoted_bridge = shell_join([bridge_config.bridge.as_str()]);
-        let mac = bridge_config.mac;
-        let quoted_arguments = shell_join(ip_arguments);
-        format!(
-            "nmcli connection add type bridge con-name {profile} ifname {quoted_bridge} stp no \
-                     bridge.mac-address {mac} connection.autoconnect-slaves yes {quoted_arguments}"
+        let bridge = bridge_config.bridge.as_str();
+        command!(
+            "nmcli connection add type bridge con-name",
+            format_profile_name(bridge),
+            "ifname",
+            bridge,
+            "stp no bridge.mac-address",
+            bridge_config.mac,
+            "connection.autoconnect-slaves yes",
+            ..ip_arguments
         )
+        .into()
     }
 
     /// Returns the command that adds the NIC's port profile. Its priority of 999, the highest, makes it
     /// win over the NIC's old profile.
     fn format_add_port_profile_command(&self, bridge: &str, nic: &str) -> String {
-        let mtu_arguments = match self.settings.get("ethernet", "mtu") {
-            Some(mtu) => format!(" {}", shell_join(["ethernet.mtu", mtu])),
-            None => String::new(),
-        };
-        let profile = quoted_profile_name(nic);
-        let quoted_bridge = shell_join([bridge]);
-        let quoted_nic = shell_join([nic]);
-        format!(
-            "nmcli connection add type ethernet con-name {profile} ifname {quoted_nic} master \
-                     {quoted_bridge} slave-type bridge connection.autoconnect-priority 999{mtu_arguments}"
+        command!(
+            "nmcli connection add type ethernet con-name",
+            format_profile_name(nic),
+            "ifname",
+            nic,
+            "master",
+            bridge,
+            "slave-type bridge connection.autoconnect-priority 999"
         )
+        .option("ethernet.mtu", self.settings.get("ethernet", "mtu"))
+        .into()
     }
 }
 
 /// Returns the name of a link's new profile. It has a prefix, because NetworkManager already has a
 /// generated profile with the bridge's own name.
-fn quoted_profile_name(link: &str) -> String {
-    shell_join([format!("netpipe-{link}")])
+fn format_profile_name(link: &str) -> String {
+    format!("netpipe-{link}")
 }
 
 /// Returns the command that sets `keep-configuration=no` for both links. Without that, NetworkManager

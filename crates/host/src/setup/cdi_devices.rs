@@ -25,7 +25,7 @@ use super::SetupPaths;
 use super::files::{read_if_exists, remove_if_exists, write_atomically};
 use super::podman::PodmanNetworkDirs;
 use super::runc_wrapper::HOOK_TIMEOUT_SECS;
-use netpipe_base::Result;
+use netpipe_base::{Result, command};
 use netpipe_context::Context;
 use netpipe_context::settings_file::{
     CDI_SPEC_SYMLINK, parse_hook_command_in_cdi_spec, read_saved_setup_root,
@@ -279,9 +279,14 @@ pub fn warn_if_network_name_invalid_for_cdi(ctx: &Context, name: &NetworkName) {
              between"
         }
     };
+    let options = command!(
+        "--device",
+        format!("netpipe/net={LABEL_DEVICE_NAME}"),
+        "--label"
+    )
+    .joined("netpipe.attach=", &format!("net:{name} auto"));
     ctx.warn(format!(
-        "network `{name}` gets no device: {reason}; containers request it with `--device \
-         netpipe/net={LABEL_DEVICE_NAME} --label netpipe.attach='net:{name} auto'`"
+        "network `{name}` gets no device: {reason}; containers request it with `{options}`"
     ));
 }
 

@@ -97,9 +97,9 @@ pub fn run_systemctl(arguments: &[&str], units: &[&str]) -> Result<String> {
     }
 
     let stderr = String::from_utf8_lossy(&output.stderr);
-    let command_line = [arguments, units].concat().join(" ");
+    let command_line = command!("systemctl", ..arguments, ..units);
     let reason = stderr.lines().next().unwrap_or("it has failed");
-    Err(Error::failed(format!("systemctl {command_line}: {reason}")))
+    Err(Error::failed(format!("{command_line}: {reason}")))
 }
 
 fn filter_unit_names(

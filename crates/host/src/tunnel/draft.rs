@@ -279,8 +279,12 @@ fn routed_traffic_firewall_warnings(spec: &TunnelSpec) -> Vec<String> {
         .map(|route| {
             format!(
                 "this host's firewall may drop what is forwarded to {route}: if so, omit \
-                 --route, and let its packets through as well: netpipe direct-route add {route} \
-                 via ADDRESS-OF-THE-OTHER-END"
+                     --route, and let its packets through as well: {}",
+                command!(
+                    "netpipe direct-route add",
+                    route,
+                    "via ADDRESS-OF-THE-OTHER-END"
+                )
             )
         })
         .collect()

@@ -7,7 +7,7 @@
 //! does. Otherwise it fails, and shows the `ovs-vsctl` command that would make the change.
 
 use crate::bridge::ovs_bridge;
-use netpipe_base::{Error, Result, command};
+use netpipe_base::{Error, Result, ShellCommand, command};
 use netpipe_context::Context;
 use netpipe_spec::{IfName, VlanId, VlanSet};
 use netpipe_sys::ovsdb::OvsPortRow;
@@ -47,7 +47,8 @@ pub(super) fn require_vlans_as_requested(
     };
     Err(
         Error::conflict("netpipe does not change the trunks of Open vSwitch").with_hint(format!(
-            "do it yourself: ovs-vsctl set port {port} {settings}"
+            "do it yourself: {}",
+            command!("ovs-vsctl set port", port, ..settings)
         )),
     )
 }
@@ -94,33 +95,29 @@ impl<'a> PortVlanSettings<'a> {
     }
 
     /// Returns the `ovs-vsctl` settings that make the first of `vlans` untagged, if any are needed.
-    fn change_to_untagged(&self, vlans: &VlanSet) -> Option<String> {
+    fn change_to_untagged(&self, vlans: &VlanSet) -> Option<ShellCommand> {
         let vlan = vlans.ids().next()?.get();
         if self.tag == Some(vlan) && matches!(self.mode, "access" | "native-untagged") {
             return None;
         }
-        Some(format!("vlan_mode=native-untagged tag={vlan}"))
+        Some(command!("vlan_mode=native-untagged").joined("tag=", &vlan))
     }
 
     /// Returns the `ovs-vsctl` settings that add `vlans` as tagged VLANs, if any are needed.
-    fn change_to_tagged(&self, vlans: &VlanSet) -> Option<String> {
+    fn change_to_tagged(&self, vlans: &VlanSet) -> Option<ShellCommand> {
         if self.carries_all || vlans.is_subset(&self.trunks) {
             return None;
         }
 
         let ids = Vec::from_iter(self.trunks.union(vlans).ids().map(|id| id.to_string()));
-        let mode_setting = if self.is_trunk {
-            ""
-        } else {
-            "vlan_mode=native-untagged "
-        };
-        Some(format!("{mode_setting}trunks={}", ids.join(",")))
+        let mode = ShellCommand::default().literal_if(!self.is_trunk, "vlan_mode=native-untagged");
+        Some(mode.joined("trunks=", &ids.join(",")))
     }
 
     /// Returns a template of the `ovs-vsctl` settings that remove `vlans`, if the port has any of them.
-    fn change_to_absent(&self, vlans: &VlanSet) -> Option<String> {
+    fn change_to_absent(&self, vlans: &VlanSet) -> Option<ShellCommand> {
         let carries = |id: VlanId| self.trunks.contains(id) || self.tag == Some(id.get());
         let has_any = self.carries_all || vlans.ids().any(carries);
-        has_any.then(|| "trunks=VLAN,… tag=VLAN, listing the VLANs to keep".into())
+        has_any.then(|| command!("trunks=VLAN,… tag=VLAN, listing the VLANs to keep"))
     }
 }

@@ -8,6 +8,7 @@
 
 use super::connect::KvConnectionArgs;
 use super::prelude::*;
+use netpipe_base::command;
 use netpipe_console::GlobalOptions;
 use netpipe_context::StoreAccessMode;
 use netpipe_store::local::LocalKv;
@@ -218,7 +219,8 @@ fn missing_result_error() -> Error {
 /// Returns the error for a subcommand that needs a server but was given the embedded store.
 pub fn server_required_error(command: &str) -> Error {
     Error::usage(format!(
-        "`netpipe kv {command}` needs a server, and this host's store has none"
+        "`{}` needs a server, and this host's store has none",
+        command!("netpipe kv", ..command.split(' '))
     ))
     .with_hint("specify a server with --endpoints, such as --endpoints 127.0.0.1:2379")
 }

@@ -18,7 +18,9 @@ use serde::{Deserialize, Serialize};
 use crate::config::MemberConfig;
 use crate::{MemberId, RaftMember};
 use netpipe_base::file::{self, Durability, FileMode};
-use netpipe_base::{Error, Result, ResultExt as _, create_private_dir, private_open_options};
+use netpipe_base::{
+    Error, Result, ResultExt as _, command, create_private_dir, private_open_options,
+};
 
 /// The format version of the data directory.
 const FORMAT_VERSION: u32 = 1;
@@ -192,8 +194,8 @@ impl DataDirLock {
                 directory.display()
             ))
             .with_hint(format!(
-                "to find it: fuser -v {}",
-                directory.join(Self::FILE_NAME).display()
+                "to find it: {}",
+                command!("fuser -v", directory.join(Self::FILE_NAME).display())
             ))),
             Err(TryLockError::Error(error)) => Err(error).or_fail_with(error_message),
         }

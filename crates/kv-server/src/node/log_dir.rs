@@ -72,9 +72,13 @@ fn check_external_log(data_dir: &Path, symlink_path: &Path, external_log: &Path)
             command!("rm", link, "&& cp -a", external_path, link)
         ))
         .with_hint(format!(
-            "or, if the data was moved: realpath -z {} | tr -d '\\0' > {}",
-            data_dir.display(),
-            owner_file.display()
+            "or, if the data was moved: {}",
+            command!(
+                "realpath -z",
+                data_dir.display(),
+                r"| tr -d '\0' >",
+                owner_file.display()
+            )
         )));
     }
     Ok(())

@@ -173,13 +173,9 @@ fn format_host_command(
     let network = host.record.network.as_ref()?;
     let list = inbound?;
     Some(
-        command!(
-            "netpipe attach host",
-            format!("net:{network}"),
-            "--in",
-            list
-        )
-        .to_string(),
+        command!("netpipe attach host", format!("net:{network}"), "--in")
+            .quoted(list)
+            .to_string(),
     )
 }
 

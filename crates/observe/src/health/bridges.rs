@@ -131,7 +131,7 @@ impl TrackingCause {
                 "sysctl -w net.bridge.bridge-nf-filter-vlan-tagged=0".into()
             }
             Self::FirewallNeedsTracking => {
-                format!("{program} -I FORWARD -i {name} -o {name} -j ACCEPT")
+                command!(program, "-I FORWARD -i", name, "-o", name, "-j ACCEPT").into()
             }
             Self::KernelLacksNotrack => command!(
                 "sysctl -w",

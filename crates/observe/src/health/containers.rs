@@ -205,7 +205,10 @@ fn stopped_containers_finding(mut stopped: Vec<String>) -> Finding {
     }
 
     let names = stopped.join(" ");
-    let fix = format!("if they are needed: docker start {names}");
+    let fix = format!(
+        "if they are needed: {}",
+        command!("docker start", ..&stopped)
+    );
     FindingCode::ContainerStopped
         .finding(names, detail)
         .with_fix(fix)

@@ -9,6 +9,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use crate::finding::{Finding, FindingCode};
+use netpipe_base::command;
 use netpipe_spec::NETNS_DIR;
 use netpipe_sys::capability::{self, Capability};
 use netpipe_sys::firewall::{FilterTableForwardPolicy, ForwardFilterState, IpFamilyFilterState};
@@ -199,7 +200,8 @@ fn neighbour_overflow_finding(family: &str, statistics: &str) -> Option<Finding>
     let overflows = Some(counts.sum::<u64>()).filter(|overflows| *overflows > 0)?;
 
     let detail = format!("the table of {family} has been full {overflows} times since the boot");
-    let fix = format!("sysctl -w net.{family}.neigh.default.gc_thresh3=16384, or more");
+    let setting = format!("net.{family}.neigh.default.gc_thresh3=16384");
+    let fix = format!("{}, or more", command!("sysctl -w", setting));
     Some(
         FindingCode::HostSetup
             .finding("neighbours", detail)

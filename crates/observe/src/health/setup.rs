@@ -195,7 +195,8 @@ fn unit_state_to_finding(unit: &UnitStatus) -> Finding {
     // `activating` between restarts.
     let has_failed = !unit.is_active() && unit.active_state != "inactive";
     if unit.is_masked() {
-        fault("", &format!("systemctl unmask {name} && {SETUP_HINT}"))
+        let unmask = command!("systemctl unmask", name);
+        fault("", &format!("{unmask} && {SETUP_HINT}"))
     } else if has_failed {
         fault(
             "",

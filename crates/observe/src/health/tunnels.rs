@@ -21,7 +21,7 @@ use crate::tunnels::compare::TunnelFault;
 use crate::tunnels::probe::TunnelProber;
 use crate::tunnels::topology::{DEFAULT_VLAN, HostBridgeVlan};
 use crate::tunnels::{TunnelAndBridgeSnapshot, find_vlan_cut_off_by_stp, probe_for_loop};
-use netpipe_base::Result;
+use netpipe_base::{Result, command};
 use netpipe_context::Context;
 use netpipe_host::loop_detection;
 use netpipe_host::{tunnel, vlan};
@@ -76,15 +76,15 @@ fn find_unrecorded_vlans(ctx: &Context) -> Result<Vec<Finding>> {
     for (bridge, port, unrecorded) in vlan::list_unrecorded_port_vlans(ctx)? {
         // Tagged and untagged VLANs need different commands, so each kind gets its own finding.
         for (vlan_ids, option) in [
-            (unrecorded.tagged, ""),
-            (unrecorded.untagged, " --untagged"),
+            (unrecorded.tagged, None),
+            (unrecorded.untagged, Some("--untagged")),
         ] {
             if vlan_ids.is_empty() {
                 continue;
             }
             let detail =
                 format!("`{port}` has VLANs without a record, which a reboot loses: {vlan_ids}");
-            let hint = format!("netpipe vlan add {bridge} {port} {vlan_ids}{option}");
+            let hint = command!("netpipe vlan add", bridge, port, vlan_ids, ..option).to_string();
             let finding = FindingCode::TunnelAtRisk.finding(&port, detail);
             findings.push(finding.with_fix(hint));
         }

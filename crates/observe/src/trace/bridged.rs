@@ -276,14 +276,16 @@ impl PathWalker<'_> {
             .filter(|address| address.link == destination_link.index)
             .map(|address| address.ip.to_string())
             .collect();
-        let vlan = source_segment.pvid().map(|id| format!(" --vlan {id}"));
-        let hint = format!(
-            "if they should communicate, move one, adding its other options: netpipe attach \
-             {destination_name} {source_bridge} {}{} --ifname {} --exact",
-            addresses.join(" "),
-            vlan.unwrap_or_default(),
-            destination_link.name
-        );
+        let attach = command!(
+            "netpipe attach",
+            destination_name,
+            source_bridge,
+            ..addresses
+        )
+        .option("--vlan", source_segment.pvid())
+        .words(command!("--ifname", destination_link.name, "--exact"));
+        let hint =
+            format!("if they should communicate, move one, adding its other options: {attach}");
         Some(Blockage::new(&self.ctx.host, reason, hint))
     }
 
@@ -376,10 +378,8 @@ fn check_bridge_forward_rule(walker: &PathWalker<'_>, bridge: &Link) -> Result<O
     );
     let program = if is_v4 { "iptables" } else { "ip6tables" };
     let name = &bridge.name;
-    let hint = format!(
-        "{program} -A FORWARD -i {name} -o {name} -j ACCEPT; netpipe adds that rule unless \
-              --no-firewall is given"
-    );
+    let rule = command!(program, "-A FORWARD -i", name, "-o", name, "-j ACCEPT");
+    let hint = format!("{rule}; netpipe adds that rule unless --no-firewall is given");
     Ok(Some(Blockage {
         // Prefer this explanation to one that is derived from a rule's drop counter. Docker's
         // own bridges have accept rules of another form.

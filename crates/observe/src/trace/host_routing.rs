@@ -402,8 +402,15 @@ impl PathWalker<'_> {
                 command!("netpipe direct-route add", subnet, "via", host_source_ip)
             ),
             None => format!(
-                "{program} -t nat -A POSTROUTING -s {subnet} -o {link} -j MASQUERADE # or on {}: \
-                 {}",
+                "{} # or on {}: {}",
+                command!(
+                    program,
+                    "-t nat -A POSTROUTING -s",
+                    subnet,
+                    "-o",
+                    link,
+                    "-j MASQUERADE"
+                ),
                 host_route.gateway.unwrap_or(destination_ip),
                 command!("ip route add", subnet, "via", host_source_ip)
             ),

@@ -26,7 +26,7 @@ use crate::access::tenant_attachments::TenantAttachmentIndex;
 use crate::managed_network::TenantAndNatNetworkList;
 use crate::service::AllServicesStatus;
 use crate::tunnels::TunnelAndBridgeSnapshot;
-use netpipe_base::{Result, command};
+use netpipe_base::{Result, ShellCommand, command};
 use netpipe_context::Context;
 use netpipe_plan::router::names::{is_host_member_ifname, parse_router_owner_mark};
 use netpipe_registry::record::AttachmentRecord;
@@ -432,27 +432,25 @@ impl<'a> HostTopology<'a> {
         }
 
         // The attachment is in no registered network, so name its link and subnet instead.
-        let link = &record.link;
-        let vlan = record
-            .vlan
-            .as_ref()
-            .map(|vlan| format!(" --vlan {vlan}"))
-            .unwrap_or_default();
-        let address_placeholder = record
+        let address = record
             .static_and_leased_addresses()
             .first()
-            .map(free_address_placeholder);
-        format!(
-            "netpipe attach {target} {link}{vlan} {}",
-            address_placeholder.as_deref().unwrap_or("none")
-        )
+            .map_or_else(|| command!("none"), free_address_placeholder);
+        command!("netpipe attach", target, record.link)
+            .option("--vlan", record.vlan.as_ref())
+            .append(&address)
+            .into()
     }
 }
 
 /// Returns the end of a suggested command: the placeholder `ADDRESS` with the subnet's prefix
 /// length, and a shell comment that tells the user to choose a free address.
-pub(super) fn free_address_placeholder(subnet: &ipnetwork::IpNetwork) -> String {
+pub(super) fn free_address_placeholder(subnet: &ipnetwork::IpNetwork) -> ShellCommand {
     let network = subnet.network();
     let length = subnet.prefix();
-    format!("ADDRESS/{length} # a free one of {network}/{length}")
+    command!(
+        format!("ADDRESS/{length}"),
+        "# a free one of",
+        format!("{network}/{length}")
+    )
 }

@@ -13,6 +13,7 @@ use ipnetwork::IpNetwork;
 
 use super::route_lookup::format_comment_on_lasting_route;
 use super::{Blockage, PathWalker};
+use netpipe_base::command;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{LinkKind, NetworkSpec, subnets_overlap};
 use netpipe_sys::link::Link;
@@ -56,7 +57,7 @@ impl PathWalker<'_> {
         // A registered network keeps its settings, but cannot get a bridge under its containers.
         let name = record.network.as_ref()?;
         let registered = self.ctx.registry().ok()?.network(name).ok()?;
-        let exact_option = if registered.is_some() { " --exact" } else { "" };
+        let exact_option = registered.is_some().then_some("--exact");
         let mut spec = match registered {
             Some(spec) if spec.is_managed() || spec.bridge.is_none() => return None,
             Some(spec) => spec,
@@ -80,13 +81,17 @@ impl PathWalker<'_> {
             }
         }
         let gateway = *spec.gateways.iter().find(|ip| source.ip.contains(**ip))?;
-        let command = spec.validated().ok()?.format_add_command(name) + exact_option;
+        let command = spec
+            .validated()
+            .ok()?
+            .format_add_command(name)
+            .words(exact_option);
 
         match used_gateway {
-            Some(used) => (used == gateway).then_some(command),
+            Some(used) => (used == gateway).then(|| command.into()),
             None => Some(format!(
-                "{command} && netpipe route {} replace default via {gateway} {}",
-                from.name,
+                "{command} && {} {}",
+                command!("netpipe route", from.name, "replace default via", gateway),
                 format_comment_on_lasting_route("default", &gateway.to_string())
             )),
         }

@@ -504,8 +504,9 @@ fn diagnose_mtu_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> Result<Bl
             format!("create its network again, with the MTU {path_mtu}")
         }
         Some(_) => format!(
-            "repeat the `attach` command of `{}` with --ifname {name} --mtu {path_mtu} --exact",
-            walker.from.name
+            "repeat the `attach` command of `{}` with {}",
+            walker.from.name,
+            command!("--ifname", name, "--mtu", path_mtu, "--exact")
         ),
         None => walker
             .from
@@ -616,8 +617,9 @@ fn closed_port_blockage(walker: &PathWalker<'_>, reason: String, proof: &str) ->
         to.format_command_in_netns(command)
     } else if let Some(remote) = walker.remote_attachment {
         format!(
-            "on {}: netpipe exec {} -- {command}",
-            remote.owner.host, remote.owner.target
+            "on {}: {}",
+            remote.owner.host,
+            command!("netpipe exec", remote.owner.target, "--").literal(command)
         )
     } else {
         command.to_owned()

@@ -66,7 +66,7 @@ impl TraceEndpointNetns {
         let placeholder = free_address_placeholder(&address.ip);
         let is_missing = !bridge_addresses.any(|bridge_address| bridge_address.ip.contains(ip));
         is_missing
-            .then(|| command!("netpipe bridge add", bridge, "--address", placeholder).to_string())
+            .then(|| command!("netpipe bridge add", bridge, "--address", ..placeholder).to_string())
     }
 
     /// Explains why there is no route to `to`, by trying the most basic causes first.
@@ -175,10 +175,15 @@ impl TraceEndpointNetns {
         let router = topology.guess_gateway(self, address);
         let router = router.map_or_else(|| "ROUTER".to_owned(), |ip| ip.to_string());
         let comment = format_comment_on_lasting_route(destination, &router);
-        format!(
-            "netpipe route {} add {destination} via {router} {comment}",
-            self.name
-        )
+        let add = command!(
+            "netpipe route",
+            self.name,
+            "add",
+            destination,
+            "via",
+            router
+        );
+        format!("{add} {comment}")
     }
 }
 

@@ -548,23 +548,19 @@ pub fn format_add_remote_end_command(end: &TunnelEnd, bridge: Option<&IfName>) -
     let bridge = bridge.or(record.bridge.as_ref());
     let trunk = record.port_vlans().and_then(|vlans| vlans.as_trunk());
 
-    let mut args = vec![command!("netpipe tunnel add", kind, record.name).to_string()];
-    // The new end joins the same multicast group, or else sends to the existing end's address.
-    if let Some(group) = record.encap.remote.filter(IpAddr::is_multicast) {
-        args.push(format!("--group {group} --dev NIC"));
-    } else if let Some(ip) = end.local_address() {
-        args.push(format!("--remote {ip}"));
-    }
+    let add = command!("netpipe tunnel add", kind, record.name);
 
-    let optional_args = [
-        id.map(|id| format!("{key} {id}")),
-        non_default_port.map(|port| format!("--port {port}")),
-        bridge.map(|name| format!("--bridge {name}")),
-        record.vlan.map(|id| format!("--vlan {id}")),
-        trunk.map(|trunk| format!("--trunk {trunk}")),
-    ];
-    args.extend(optional_args.into_iter().flatten());
-    args.join(" ")
+    // The new end joins the same multicast group, or else sends to the existing end's address.
+    let add = match record.encap.remote.filter(IpAddr::is_multicast) {
+        Some(group) => command!(..add, "--group", group, "--dev NIC"),
+        None => add.option("--remote", end.local_address()),
+    };
+    add.option(key, id)
+        .option("--port", non_default_port)
+        .option("--bridge", bridge)
+        .option("--vlan", record.vlan)
+        .option("--trunk", trunk)
+        .into()
 }
 
 /// Returns a hint to add a tunnel again with another `setting`. The hint is prose, because a

@@ -4,6 +4,7 @@ use super::nic_subinterface_step::NicSubinterfaceStep;
 use crate::link_local::{find_affected_link, find_link_gaining_address};
 use crate::router::names;
 use crate::{NetnsSide, OvsStep, RouterStep, Step};
+use netpipe_base::command;
 use netpipe_spec::{IPV6_MIN_MTU, IfName};
 
 /// Open vSwitch keeps a bridge's owner mark in its database. The bridge's link shows its owner by
@@ -35,13 +36,10 @@ pub fn find_created_link(step: &Step) -> Option<&IfName> {
 pub(super) fn format_setup_commands(step: &Step) -> Vec<String> {
     let mut commands = Vec::new();
     if let Step::Ovs(OvsStep::AddBridge { bridge, .. }) = step {
-        commands.push(format!(
-            "ip link set {} group {OVS_BRIDGE_GROUP}",
-            bridge.name
-        ));
+        commands.push(command!("ip link set", bridge.name, "group", OVS_BRIDGE_GROUP).to_string());
     }
     if let Some(name) = find_created_link(step) {
-        commands.push(format!("ip link set {name} addrgenmode none"));
+        commands.push(command!("ip link set", name, "addrgenmode none").to_string());
     }
     commands
 }
@@ -64,7 +62,11 @@ pub(super) fn format_closing_commands(step: &Step, plan: &[Step]) -> Vec<String>
         return Vec::new();
     }
     vec![
-        format!("sysctl -w 'net/ipv4/conf/{name}/rp_filter=2'"),
-        format!("sysctl -w 'net/ipv6/conf/{name}/disable_ipv6=1'"),
+        command!("sysctl -w")
+            .quoted(&format!("net/ipv4/conf/{name}/rp_filter=2"))
+            .into(),
+        command!("sysctl -w")
+            .quoted(&format!("net/ipv6/conf/{name}/disable_ipv6=1"))
+            .into(),
     ]
 }

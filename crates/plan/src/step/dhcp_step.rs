@@ -10,8 +10,9 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::step::shell_command::{ip_address_add_flags, join_lines};
+use crate::step::shell_command::{ip_address_add_flags, join_lines, run_in};
 use crate::{NetnsSide, Step};
+use netpipe_base::command;
 use netpipe_registry::lease::{AddressLease, INFINITE_LEASE_SECS, LeaseKind};
 use netpipe_spec::{DhcpClientId, DhcpHostname, IfName, Mac};
 
@@ -157,7 +158,8 @@ impl DhcpStep {
             }
             Self::Follow(config) => format_accept_ra_commands(config, enter),
             Self::Ignore(AcceptRaConfig { dev, .. }) => {
-                format!("{enter} sysctl -w net.ipv6.conf.{dev}.accept_ra=0")
+                let setting = format!("net.ipv6.conf.{dev}.accept_ra=0");
+                run_in(enter, &command!("sysctl -w", setting))
             }
             Self::SetAddress(address) => format_address_command(address, enter),
         }
@@ -177,9 +179,10 @@ fn format_address_command(address: &AddressWithLifetimes, enter: &str) -> String
     let valid = format_lifetime(address.valid);
     let preferred = format_lifetime(address.preferred);
     let flags = ip_address_add_flags(*ip);
-    format!(
-        "{enter} ip address {verb} {ip} {flags} dev {dev} valid_lft {valid} \
-         preferred_lft {preferred}"
+    let lifetimes = command!("valid_lft", valid, "preferred_lft", preferred);
+    run_in(
+        enter,
+        &command!("ip address", verb, ip, ..flags, "dev", dev, ..lifetimes),
     )
 }
 
@@ -187,28 +190,27 @@ fn format_udhcpc_or_rdisc6_command(request: &DhcpOrSlaacRequest, enter: &str) ->
     let seconds = request.timeout_secs;
     let client = &request.client;
     let (enter, dev) = match &client.by_nic {
-        Some(nic) => (String::new(), nic),
-        None => (format!("{enter} "), &client.dev),
+        Some(nic) => ("", nic),
+        None => (enter, &client.dev),
     };
 
-    match request.kind {
+    let command = match request.kind {
         LeaseKind::Dhcp => {
             // 0x3d is DHCP option 61, the client identifier.
-            let id = format_client_id_hex(&client.id);
-            let hostname = match &client.hostname {
-                Some(hostname) => format!(" -x hostname:{hostname}"),
-                None => String::new(),
-            };
-            let requested_ip_option = format_requested_ip_option(request.previous_lease.as_ref());
-            format!(
-                "{enter}udhcpc -i {dev} -n -q -t {seconds} -T 1 -x \
-                     0x3d:{id}{hostname}{requested_ip_option}"
-            )
+            let id = format!("0x3d:{}", format_client_id_hex(&client.id));
+            let hostname = client
+                .hostname
+                .as_ref()
+                .map(|name| format!("hostname:{name}"));
+            command!("udhcpc -i", dev, "-n -q -t", seconds, "-T 1 -x", id)
+                .option("-x", hostname)
+                .option("-r", find_requested_ip(request.previous_lease.as_ref()))
         }
-        LeaseKind::Dhcp6 => format!("{enter}udhcpc6 -i {dev} -n -q -t {seconds} -T 1"),
+        LeaseKind::Dhcp6 => command!("udhcpc6 -i", dev, "-n -q -t", seconds, "-T 1"),
         // `rdisc6 -w` takes milliseconds.
-        LeaseKind::Slaac => format!("{enter}rdisc6 -1 -w {seconds}000 {dev}"),
-    }
+        LeaseKind::Slaac => command!("rdisc6 -1 -w", format!("{seconds}000"), dev),
+    };
+    run_in(enter, &command)
 }
 
 /// Formats a client identifier, with its type byte, as hexadecimal digits without separators.
@@ -218,23 +220,22 @@ fn format_client_id_hex(id: &DhcpClientId) -> String {
 }
 
 /// Returns the `udhcpc` option that asks for the previous lease's address. Empty if there is none.
-fn format_requested_ip_option(previous_lease: Option<&AddressLease>) -> String {
-    match previous_lease.map(|lease| lease.address.ip()) {
-        Some(IpAddr::V4(ip)) if !ip.is_unspecified() => format!(" -r {ip}"),
-        _ => String::new(),
-    }
+fn find_requested_ip(previous_lease: Option<&AddressLease>) -> Option<IpAddr> {
+    let ip = previous_lease?.address.ip();
+    (ip.is_ipv4() && !ip.is_unspecified()).then_some(ip)
 }
 
 fn format_release_command(kind: LeaseKind, client: &DhcpClientIdentity, enter: &str) -> String {
     let dev = &client.dev;
     let family = if kind == LeaseKind::Dhcp { "-4" } else { "-6" };
-    format!("{enter} dhclient {family} -r {dev}")
+    run_in(enter, &command!("dhclient", family, "-r", dev))
 }
 
 fn format_accept_ra_commands(config: &AcceptRaConfig, enter: &str) -> String {
     let dev = &config.dev;
     let format_sysctl = |(key, value): &(&str, String)| {
-        format!("{enter} sysctl -w net.ipv6.conf.{dev}.{key}={value}")
+        let setting = format!("net.ipv6.conf.{dev}.{key}={value}");
+        run_in(enter, &command!("sysctl -w", setting))
     };
     join_lines(config.sysctl_values().iter().map(format_sysctl))
 }

@@ -11,8 +11,9 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use crate::step::shell_command::{
-    format_announce_commands, format_iptables_deletes, ip_family_flag, join_lines,
+    format_announce_commands, format_iptables_deletes, ip_for_family, join_lines,
 };
+use netpipe_base::{command, split_words};
 use netpipe_spec::{IfName, Mac};
 use netpipe_sys::arp_probe::NeighbourQuery;
 use netpipe_sys::firewall::RouteAcceptRule;
@@ -134,33 +135,49 @@ impl HostIpConfigStep {
     /// Returns the equivalent iproute2, iptables or arping commands.
     pub fn to_shell_command(&self) -> String {
         match self {
-            Self::AddAddress { dev, address } => format!("ip address add {address} dev {dev}"),
-            Self::DelAddress { dev, address } => format!("ip address del {} dev {dev}", address.ip),
+            Self::AddAddress { dev, address } => {
+                command!("ip address add", ..split_words(address), "dev", dev).to_string()
+            }
+            Self::DelAddress { dev, address } => {
+                command!("ip address del", address.ip, "dev", dev).to_string()
+            }
             Self::RenewAddress { dev, address } => {
-                format!("ip address replace {address} dev {dev}")
+                command!("ip address replace", ..split_words(address), "dev", dev).to_string()
             }
-            Self::SetPrefix { dev, ip, before } => {
-                format!("ip address del {before} dev {dev}\nip address add {ip} dev {dev} nodad")
-            }
+            Self::SetPrefix { dev, ip, before } => join_lines([
+                command!("ip address del", before, "dev", dev),
+                command!("ip address add", ip, "dev", dev, "nodad"),
+            ]),
             Self::AddRoute { dev, route } => format_route_command("prepend", dev, route),
             Self::DelRoute { dev, route } => format_route_command("del", dev, route),
-            Self::SetMac { name, mac, .. } => format!("ip link set {name} address {mac}"),
-            Self::SetAdmin { name, up } => {
-                format!("ip link set {name} {}", if *up { "up" } else { "down" })
+            Self::SetMac { name, mac, .. } => {
+                command!("ip link set", name, "address", mac).to_string()
             }
-            Self::LimitMtu { bridge, mtu, .. } => format!("ip link set {bridge} mtu {mtu}"),
-            Self::RestoreMtu { bridge, before, .. } => format!("ip link set {bridge} mtu {before}"),
+            Self::SetAdmin { name, up } => {
+                command!("ip link set", name, if *up { "up" } else { "down" }).to_string()
+            }
+            Self::LimitMtu { bridge, mtu, .. } => {
+                command!("ip link set", bridge, "mtu", mtu).to_string()
+            }
+            Self::RestoreMtu { bridge, before, .. } => {
+                command!("ip link set", bridge, "mtu", before).to_string()
+            }
             Self::Confirm {
                 dev,
                 queries,
                 seconds,
                 ..
             } => join_lines(queries.iter().map(|query| match query.neighbour {
-                IpAddr::V4(v4) => format!(
-                    "arping -q -f -w {seconds} -I {dev} -s {} {v4}",
-                    query.source
+                IpAddr::V4(v4) => command!(
+                    "arping -q -f -w",
+                    seconds,
+                    "-I",
+                    dev,
+                    "-s",
+                    query.source,
+                    v4
                 ),
-                IpAddr::V6(v6) => format!("ndisc6 -q -1 -w {seconds}000 {v6} {dev}"),
+                IpAddr::V6(v6) => command!("ndisc6 -q -1 -w", format!("{seconds}000"), v6, dev),
             })),
             Self::Announce { dev, addresses, .. } => format_announce_commands("", dev, addresses),
             Self::AddRules(rules) => join_lines(rules),
@@ -170,6 +187,6 @@ impl HostIpConfigStep {
 }
 
 fn format_route_command(verb: &str, dev: &IfName, route: &RawRoute) -> String {
-    let family = ip_family_flag(route.destination);
-    format!("ip {family}route {verb} {route} dev {dev}")
+    let ip = ip_for_family(route.destination);
+    command!(..ip, "route", verb, ..split_words(route), "dev", dev).into()
 }

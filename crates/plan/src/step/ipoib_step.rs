@@ -2,7 +2,8 @@
 //! until netpipe has set the link's alias (the owner mark), the link is identified by its name,
 //! kind and parent NIC.
 
-use crate::step::shell_command::netns_path_from_nsenter;
+use crate::step::shell_command::{netns_path_from_nsenter, run_in};
+use netpipe_base::{command, split_words};
 use netpipe_spec::{IfName, IpoibOptions};
 
 /// A child interface of an InfiniBand NIC, in the target.
@@ -45,9 +46,20 @@ impl IpoibStep {
                     ..
                 } = child;
                 let netns = netns_path_from_nsenter(enter);
-                format!("ip link add link {parent} name {ifname} netns {netns} mtu {mtu} {ipoib}")
+                command!(
+                    "ip link add link",
+                    parent,
+                    "name",
+                    ifname,
+                    "netns",
+                    ..netns,
+                    "mtu",
+                    mtu
+                )
+                .words(split_words(ipoib))
+                .into()
             }
-            Self::Del(child) => format!("{enter} ip link del {}", child.ifname),
+            Self::Del(child) => run_in(enter, &command!("ip link del", child.ifname)),
         }
     }
 }

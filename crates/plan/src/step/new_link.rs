@@ -10,6 +10,7 @@ use std::fmt;
 
 use crate::step::shell_command::netns_path_from_nsenter;
 use crate::{NetnsSide, Step};
+use netpipe_base::{ShellCommand, command, split_words};
 use netpipe_spec::{IfName, Mac, NicSubinterfaceMode};
 
 /// A dummy, macvlan or ipvlan link to create in the target.
@@ -44,7 +45,7 @@ impl fmt::Display for DummyOrSubinterfaceSpec {
         match self {
             Self::Dummy => f.write_str("type dummy"),
             Self::OnNic { mode, sources, .. } => {
-                f.write_str(&format_type_and_mode_args(*mode, sources))
+                fmt::Display::fmt(&format_type_and_mode_args(*mode, sources), f)
             }
         }
     }
@@ -52,15 +53,13 @@ impl fmt::Display for DummyOrSubinterfaceSpec {
 
 /// Formats the `type` and `mode` arguments of `ip link add` or `ip link set` for a macvlan or
 /// ipvlan link.
-pub fn format_type_and_mode_args(mode: NicSubinterfaceMode, sources: &[Mac]) -> String {
-    let mut text = format!("type {} mode {mode}", mode.link_kind());
+pub fn format_type_and_mode_args(mode: NicSubinterfaceMode, sources: &[Mac]) -> ShellCommand {
+    let arguments = command!("type", mode.link_kind(), "mode", mode);
     if mode == NicSubinterfaceMode::Source {
-        text += " macaddr set";
-        for mac in sources {
-            text += &format!(" {mac}");
-        }
+        arguments.literal("macaddr set").words(sources)
+    } else {
+        arguments
     }
-    text
 }
 
 impl NewTargetLink {
@@ -82,15 +81,15 @@ impl NewTargetLink {
             ifname, mtu, spec, ..
         } = self;
         let netns = netns_path_from_nsenter(enter);
-        let parent_argument = match spec {
-            DummyOrSubinterfaceSpec::Dummy => String::new(),
-            DummyOrSubinterfaceSpec::OnNic { parent, .. } => format!("link {parent} "),
+        let parent = match spec {
+            DummyOrSubinterfaceSpec::Dummy => None,
+            DummyOrSubinterfaceSpec::OnNic { parent, .. } => Some(parent),
         };
-        let address = self.mac.map(|mac| format!("address {mac} "));
-
-        format!(
-            "ip link add {parent_argument}name {ifname} netns {netns} {}mtu {mtu} {spec}",
-            address.unwrap_or_default()
-        )
+        command!("ip link add")
+            .option("link", parent)
+            .words(command!("name", ifname, "netns", ..netns))
+            .option("address", self.mac)
+            .words(command!("mtu", mtu, ..split_words(spec)))
+            .into()
     }
 }

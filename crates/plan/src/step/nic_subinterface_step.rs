@@ -12,8 +12,9 @@
 use std::net::{IpAddr, Ipv6Addr};
 
 use crate::step::new_link::format_type_and_mode_args;
-use crate::step::shell_command::nsenter_prefix;
+use crate::step::shell_command::{join_lines, run_in, run_on};
 use crate::{NetnsSide, teardown};
+use netpipe_base::command;
 use netpipe_registry::nic_link::HostShim;
 use netpipe_spec::{IfName, Mac, NicSubinterfaceMode, VlanId, VlanProtocol};
 
@@ -133,36 +134,40 @@ impl NicSubinterfaceStep {
     /// Returns the equivalent iproute2 commands. `enter` is the command prefix that runs a program
     /// in the target.
     pub fn to_shell_command(&self, enter: &str) -> String {
-        let prefix_for = |side: &NetnsSide| nsenter_prefix(*side, enter);
         match self {
-            Self::AddVlan(vlan) => format!(
-                "ip link add link {} name {} type vlan proto {} id {}",
-                vlan.parent, vlan.name, vlan.protocol, vlan.id
+            Self::AddVlan(vlan) => command!(
+                "ip link add link",
+                vlan.parent,
+                "name",
+                vlan.name,
+                "type vlan proto",
+                vlan.protocol,
+                "id",
+                vlan.id
+            )
+            .to_string(),
+            Self::DelUnusedVlan { name, .. } => command!("ip link del", name).to_string(),
+            Self::AddShim { shim } => command!("ip link add link", shim.parent, "name", shim.name)
+                .option("address", shim.mac)
+                .words(format_type_and_mode_args(shim.mode, &[]))
+                .into(),
+            Self::Mark { side, name, mark } => run_on(
+                *side,
+                enter,
+                &command!("ip link set", name, "alias").quoted(mark),
             ),
-            Self::DelUnusedVlan { name, .. } => format!("ip link del {name}"),
-            Self::AddShim { shim } => {
-                let address = shim.mac.map(|mac| format!("address {mac} "));
-                format!(
-                    "ip link add link {} name {} {}{}",
-                    shim.parent,
-                    shim.name,
-                    address.unwrap_or_default(),
-                    format_type_and_mode_args(shim.mode, &[])
-                )
-            }
-            Self::Mark { side, name, mark } => {
-                format!("{}ip link set {name} alias '{mark}'", prefix_for(side))
-            }
             Self::Unmark { side, name, .. } => {
-                format!("{}ip link set {name} alias ''", prefix_for(side))
+                run_on(*side, enter, &command!("ip link set", name, "alias ''"))
             }
-            Self::SetMode { name, desired, .. } => format!(
-                "{enter} ip link set {name} {}",
-                format_type_and_mode_args(desired.mode, &desired.sources)
-            ),
+            Self::SetMode { name, desired, .. } => {
+                let mode = format_type_and_mode_args(desired.mode, &desired.sources);
+                run_in(enter, &command!("ip link set", name, ..mode))
+            }
             Self::AddHostRoute(route) => format_host_route_commands(route, "add"),
             Self::DelHostRoute(route) => format_host_route_commands(route, "del"),
-            Self::AddProxy { dev, ip } => format!("ip neigh add proxy {ip} dev {dev}"),
+            Self::AddProxy { dev, ip } => {
+                command!("ip neigh add proxy", ip, "dev", dev).to_string()
+            }
         }
     }
 }
@@ -170,17 +175,18 @@ impl NicSubinterfaceStep {
 fn format_host_route_commands(route: &HostRouteToContainer, verb: &str) -> String {
     let HostRouteToContainer { dev, ip, mac, .. } = route;
     let neighbour = mac.map(|mac| match verb {
-        "add" => format!("ip neigh replace {ip} lladdr {mac} dev {dev} nud permanent\n"),
-        _ => format!("ip neigh del {ip} dev {dev}\n"),
+        "add" => command!(
+            "ip neigh replace",
+            ip,
+            "lladdr",
+            mac,
+            "dev",
+            dev,
+            "nud permanent"
+        ),
+        _ => command!("ip neigh del", ip, "dev", dev),
     });
-    let source = match route.source {
-        Some(ip) if verb == "add" => format!(" src {ip}"),
-        _ => String::new(),
-    };
-
-    format!(
-        "{}ip route {verb} {ip} dev {dev}{} proto static",
-        neighbour.unwrap_or_default(),
-        source
-    )
+    let source = route.source.filter(|_| verb == "add");
+    let route = command!("ip route", verb, ip, "dev", dev).option("src", source);
+    join_lines(neighbour.into_iter().chain([route.literal("proto static")]))
 }

@@ -6,6 +6,10 @@
 //! step that deletes one carries the expected `mark`, so that it does not remove someone else's
 //! bridge or port of the same name.
 
+use std::fmt::Display;
+
+use crate::step::shell_command::run_in;
+use netpipe_base::{ShellCommand, command};
 use netpipe_spec::{IfName, OvsdbRemote};
 use netpipe_sys::ovsdb::{
     OWNER_MARK_EXTERNAL_ID, OvsBridgeConfig, OvsBridgeSetting, OvsPortConfig,
@@ -114,87 +118,80 @@ impl OvsStep {
 
     /// Returns the equivalent `ovs-vsctl` or `ethtool` command.
     pub fn to_shell_command(&self, enter: &str) -> String {
-        match self {
-            Self::AddBridge { db, bridge } => format_add_bridge_command(db, bridge),
-            Self::DelBridge { db, name, .. } => {
-                format!("{} del-br {name}", format_vsctl_prefix(db))
-            }
-            Self::MarkBridge { db, name, mark, .. } if mark.is_empty() => {
-                format!(
-                    "{} remove Bridge {name} external_ids {OWNER_MARK_EXTERNAL_ID}",
-                    format_vsctl_prefix(db)
-                )
-            }
-            Self::MarkBridge { db, name, mark, .. } => {
-                format!(
-                    "{} set Bridge {name} {}",
-                    format_vsctl_prefix(db),
-                    format_owner_mark_arg(mark)
-                )
-            }
+        let (db, arguments) = match self {
+            Self::AddBridge { db, bridge } => (db, format_add_bridge_args(bridge)),
+            Self::DelBridge { db, name, .. } => (db, command!("del-br", name)),
+            Self::MarkBridge { db, name, mark, .. } if mark.is_empty() => (
+                db,
+                command!(
+                    "remove Bridge",
+                    name,
+                    "external_ids",
+                    OWNER_MARK_EXTERNAL_ID
+                ),
+            ),
+            Self::MarkBridge { db, name, mark, .. } => (
+                db,
+                command!("set Bridge", name, ..format_owner_mark_arg(mark)),
+            ),
             Self::SetBridge {
                 db, name, setting, ..
-            } => {
-                format!(
-                    "{} {}",
-                    format_vsctl_prefix(db),
-                    format_bridge_setting_args(name, setting)
-                )
-            }
-            Self::AddPort { db, port } => {
-                format_vsctl_port_command(db, &format!("add-port {}", port.bridge), port)
-            }
+            } => (db, format_bridge_setting_args(name, setting)),
+            Self::AddPort { db, port } => (
+                db,
+                command!("add-port", port.bridge, ..format_port_args(port)),
+            ),
             Self::SetPort { db, port, .. } => {
-                let clear = format!("clear Port {} tag trunks vlan_mode", port.name);
-                format_vsctl_port_command(
+                let clear = command!("clear Port", port.name, "tag trunks vlan_mode")
+                    .words(command!("-- set Port", port.name, "protected=false"));
+                (
                     db,
-                    &format!(
-                        "{clear} -- set Port {} protected=false -- set Port",
-                        port.name
-                    ),
-                    port,
+                    command!(..clear, "-- set Port", ..format_port_args(port)),
                 )
             }
-            Self::DelPort { db, name, .. } => {
-                format!("{} del-port {name}", format_vsctl_prefix(db))
+            Self::DelPort { db, name, .. } => (db, command!("del-port", name)),
+            Self::DisableChecksumOffload { dev } => {
+                return run_in(enter, &command!("ethtool -K", dev, "tx off"));
             }
-            Self::DisableChecksumOffload { dev } => format!("{enter} ethtool -K {dev} tx off"),
-        }
+        };
+        format_vsctl_prefix(db).append(&arguments).into()
     }
 }
 
-fn format_add_bridge_command(db: &OvsdbRemote, bridge: &OvsBridgeConfig) -> String {
+fn format_add_bridge_args(bridge: &OvsBridgeConfig) -> ShellCommand {
     let name = &bridge.name;
     let datapath = bridge
         .datapath_type
         .as_ref()
-        .map(|kind| format!(" datapath_type={kind}"));
-    let mtu = bridge
-        .mtu
-        .map(|mtu| format!(" -- set Interface {name} mtu_request={mtu}"));
-    let stp = if bridge.stp { " stp_enable=true" } else { "" };
-
-    format!(
-        "{} add-br {name} -- set Bridge {name}{}{stp} other_config:hwaddr='\"{}\"' {}{}",
-        format_vsctl_prefix(db),
-        datapath.unwrap_or_default(),
-        bridge.mac,
-        format_owner_mark_arg(&bridge.mark),
-        mtu.unwrap_or_default()
-    )
-}
-
-/// Formats the `ovs-vsctl` arguments that apply one setting to the bridge `name`.
-fn format_bridge_setting_args(name: &IfName, setting: &OvsBridgeSetting) -> String {
-    match setting {
-        OvsBridgeSetting::Stp(on) => format!("set Bridge {name} stp_enable={on}"),
-        OvsBridgeSetting::Mac(mac) => format!("set Bridge {name} other_config:hwaddr='\"{mac}\"'"),
-        OvsBridgeSetting::Mtu(Some(mtu)) => format!("set Interface {name} mtu_request={mtu}"),
-        OvsBridgeSetting::Mtu(None) => format!("clear Interface {name} mtu_request"),
+        .map(|kind| format!("datapath_type={kind}"));
+    let arguments = command!("add-br", name, "-- set Bridge", name, ..datapath)
+        .literal_if(bridge.stp, "stp_enable=true")
+        .words(format_mac_arg(&bridge.mac))
+        .words(format_owner_mark_arg(&bridge.mark));
+    match bridge.mtu {
+        Some(mtu) => command!(
+            ..arguments,
+            "-- set Interface",
+            name,
+            format!("mtu_request={mtu}")
+        ),
+        None => arguments,
     }
 }
 
-fn format_vsctl_port_command(db: &OvsdbRemote, verb: &str, port: &OvsPortConfig) -> String {
+/// Formats the `ovs-vsctl` arguments that apply one setting to the bridge `name`.
+fn format_bridge_setting_args(name: &IfName, setting: &OvsBridgeSetting) -> ShellCommand {
+    match setting {
+        OvsBridgeSetting::Stp(on) => command!("set Bridge", name).joined("stp_enable=", on),
+        OvsBridgeSetting::Mac(mac) => command!("set Bridge", name, ..format_mac_arg(mac)),
+        OvsBridgeSetting::Mtu(Some(mtu)) => {
+            command!("set Interface", name).joined("mtu_request=", mtu)
+        }
+        OvsBridgeSetting::Mtu(None) => command!("clear Interface", name, "mtu_request"),
+    }
+}
+
+fn format_port_args(port: &OvsPortConfig) -> ShellCommand {
     let OvsPortConfig {
         name,
         kind,
@@ -208,33 +205,39 @@ fn format_vsctl_port_command(db: &OvsdbRemote, verb: &str, port: &OvsPortConfig)
     if port.protected {
         columns.push(("protected", "true".into()));
     }
-    let columns: String = columns
+    let columns = columns
         .iter()
-        .map(|(column, value)| format!(" {column}={value}"))
-        .collect();
+        .map(|(column, value)| format!("{column}={value}"));
 
-    let kind = kind.as_ref().map(|kind| format!(" type={kind}"));
-    let options: String = options
+    let kind = kind.as_ref().map(|kind| format!("type={kind}"));
+    let options = options
         .iter()
-        .map(|(key, value)| format!(" options:{key}={value}"))
-        .collect();
+        .map(|(key, value)| format!("options:{key}={value}"));
     let mark = format_owner_mark_arg(mark);
-    format!(
-        "{} {verb} {name}{columns} {mark} -- set Interface {name}{}{options} {mark}",
-        format_vsctl_prefix(db),
-        kind.unwrap_or_default(),
-    )
+    command!(name, ..columns)
+        .append(&mark)
+        .words(command!("-- set Interface", name, ..kind, ..options))
+        .append(&mark)
 }
 
-fn format_vsctl_prefix(db: &OvsdbRemote) -> String {
+fn format_vsctl_prefix(db: &OvsdbRemote) -> ShellCommand {
     match db.to_string() {
-        address if address == DEFAULT_OVSDB_SOCKET => "ovs-vsctl".into(),
-        other => format!("ovs-vsctl --db={other}"),
+        address if address == DEFAULT_OVSDB_SOCKET => command!("ovs-vsctl"),
+        other => command!("ovs-vsctl").joined("--db=", &other),
     }
 }
 
-fn format_owner_mark_arg(mark: &str) -> String {
-    format!("external_ids:{OWNER_MARK_EXTERNAL_ID}='\"{mark}\"'")
+fn format_owner_mark_arg(mark: &str) -> ShellCommand {
+    format_string_column(&format!("external_ids:{OWNER_MARK_EXTERNAL_ID}="), mark)
+}
+
+fn format_mac_arg(mac: &impl Display) -> ShellCommand {
+    format_string_column("other_config:hwaddr=", &mac.to_string())
+}
+
+/// `ovs-vsctl` takes a string with a colon only in JSON's quotes.
+fn format_string_column(key: &str, value: &str) -> ShellCommand {
+    ShellCommand::default().joined(key, &format!("{value:?}"))
 }
 
 #[cfg(test)]

@@ -6,7 +6,8 @@
 //! the container exits first, the kernel moves the NIC back by itself, and netpipe finds it by its
 //! alias, the *owner mark*.
 
-use crate::step::shell_command::netns_path_from_nsenter;
+use crate::step::shell_command::{join_lines, netns_path_from_nsenter, run_in};
+use netpipe_base::{ShellCommand, command, split_words};
 use netpipe_registry::link_ends::OriginalNicState;
 use netpipe_spec::IfName;
 
@@ -50,11 +51,11 @@ impl PhysicalNicStep {
                 let NicMovedIntoTarget { name, ifname, .. } = nic;
                 let netns = netns_path_from_nsenter(enter);
                 match nic.original_state.radio {
-                    Some(radio) => format!(
-                        "iw phy#{radio} set netns name {netns}\n{enter} ip link set {name} name \
-                         {ifname}"
-                    ),
-                    None => format!("ip link set {name} netns {netns} name {ifname}"),
+                    Some(radio) => join_lines([
+                        command!(..iw_for_radio(radio), "set netns name", ..netns).to_string(),
+                        run_in(enter, &command!("ip link set", name, "name", ifname)),
+                    ]),
+                    None => command!("ip link set", name, "netns", ..netns, "name", ifname).into(),
                 }
             }
             Self::ReturnToHost(nic) => nic.format_return_to_host_commands(enter).join("\n"),
@@ -62,9 +63,9 @@ impl PhysicalNicStep {
                 name,
                 original_state,
                 ..
-            }) => {
-                format!("ip link set {name} alias '{}'", original_state.alias)
-            }
+            }) => command!("ip link set", name, "alias")
+                .quoted(&original_state.alias)
+                .into(),
         }
     }
 }
@@ -81,28 +82,51 @@ impl NicMovedIntoTarget {
         } = self;
         let mut lines = match original_state.radio {
             _ if enter.is_empty() && ifname == name => Vec::new(),
-            _ if enter.is_empty() => vec![format!("ip link set {ifname} down name {name}")],
+            _ if enter.is_empty() => {
+                vec![command!("ip link set", ifname, "down name", name).to_string()]
+            }
             Some(radio) => vec![
-                format!("{enter} iw phy#{radio} set netns 1"),
-                format!("ip link set {ifname} name {name}"),
+                run_in(enter, &iw_for_radio(radio).literal("set netns 1")),
+                command!("ip link set", ifname, "name", name).to_string(),
             ],
-            None => vec![format!("{enter} ip link set {ifname} netns 1 name {name}")],
+            None => vec![run_in(
+                enter,
+                &command!("ip link set", ifname, "netns 1 name", name),
+            )],
         };
 
-        lines.push(format!(
-            "ip link set {name} mtu {} address {}",
-            original_state.mtu, original_state.mac
-        ));
+        lines.push(
+            command!(
+                "ip link set",
+                name,
+                "mtu",
+                original_state.mtu,
+                "address",
+                original_state.mac
+            )
+            .to_string(),
+        );
         let settings = original_state.settings.iter();
-        lines.extend(settings.map(|setting| format!("sysctl -w '{setting}'")));
+        lines.extend(settings.map(|setting| command!("sysctl -w").quoted(setting).to_string()));
         if original_state.up {
-            lines.push(format!("ip link set {name} up"));
+            lines.push(command!("ip link set", name, "up").to_string());
         }
 
         let addresses = original_state.addresses.iter();
-        lines.extend(addresses.map(|address| format!("ip address add {address} dev {name}")));
+        lines.extend(addresses.map(|address| {
+            command!("ip address add", ..split_words(address), "dev", name).to_string()
+        }));
         let routes = original_state.routes.iter();
-        lines.extend(routes.map(|route| format!("ip route add {route} dev {name}")));
+        lines.extend(
+            routes.map(|route| {
+                command!("ip route add", ..split_words(route), "dev", name).to_string()
+            }),
+        );
         lines
     }
+}
+
+fn iw_for_radio(radio: u32) -> ShellCommand {
+    // A `#` starts a comment only at the start of a word, so it needs no quotes here.
+    command!("iw", ..ShellCommand::from_printed(&format!("phy#{radio}")))
 }

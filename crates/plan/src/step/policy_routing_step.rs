@@ -15,9 +15,9 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::step::shell_command::{ip_family_flag, nsenter_prefix};
-use crate::{NetnsSide, Step};
-use netpipe_base::{Error, Result};
+use crate::Step;
+use crate::step::shell_command::{ip_for_family, run_in};
+use netpipe_base::{Error, Result, ShellCommand, command, split_words};
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, escape_and_truncate};
@@ -53,19 +53,13 @@ impl PolicyRoutingStep {
     /// Returns the equivalent shell command. `enter` is the command prefix that runs a program in
     /// the target.
     pub fn to_shell_command(&self, enter: &str) -> String {
-        let enter = if enter.is_empty() {
-            String::new()
-        } else {
-            nsenter_prefix(NetnsSide::Target, enter)
-        };
-
         let command = match self {
             Self::AddRoute { dev, route } => format_route_command("add", dev, route),
             Self::DelRoute { dev, route } => format_route_command("del", dev, route),
             Self::AddRule(rule) => format_rule_command("add", *rule),
             Self::DelRule(rule) => format_rule_command("del", *rule),
         };
-        format!("{enter}{command}")
+        run_in(enter, &command)
     }
 }
 
@@ -73,18 +67,19 @@ fn format_route_command(
     verb: &str,
     dev: &IfName,
     NonMainTableRoute { table, route }: &NonMainTableRoute,
-) -> String {
-    let family = ip_family_flag(route.destination);
-    let sizes = route.format_mtu_and_advmss();
-    format!("ip {family}route {verb} {route} dev {dev} table {table} proto static{sizes}")
+) -> ShellCommand {
+    let ip = ip_for_family(route.destination);
+    command!(..ip, "route", verb, ..split_words(route), "dev", dev)
+        .words(command!("table", table, "proto static"))
+        .words(split_words(&route.format_mtu_and_advmss()))
 }
 
 fn format_rule_command(
     verb: &str,
     SourceRoutingRule { source, table }: SourceRoutingRule,
-) -> String {
-    let family = ip_family_flag(source.into());
-    format!("ip {family}rule {verb} from {source} table {table}")
+) -> ShellCommand {
+    let ip = ip_for_family(source.into());
+    command!(..ip, "rule", verb, "from", source, "table", table)
 }
 
 /// Plans adding the attachment's missing routes and rules for non-main tables.

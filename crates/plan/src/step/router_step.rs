@@ -17,13 +17,15 @@ use crate::router::names::ROUTER_PORT_MAC;
 use crate::router::stale::StaleFlowsAndSetElements;
 use crate::router::{DesiredOverlayLink, NetnsConfigObject};
 use crate::step::shell_command::{
-    format_iptables_deletes, ip_family_flag, join_lines, netns_path_from_nsenter,
+    format_iptables_deletes, ip_for_family, join_lines, netns_path_from_nsenter,
 };
 use crate::{NetnsSide, Step, TenantExitRoutingStep};
+use netpipe_base::{ShellCommand, command, split_words};
 use netpipe_spec::{HexBytes32, IfName, Mac};
 use netpipe_sys::firewall::{
     ForwardAcceptRule, NftTable, NftTablePatch, SetElement, SetElementChanges,
 };
+use netpipe_sys::route::static_route::StaticRoute;
 use netpipe_sys::wireguard::KernelWireguardPeer;
 
 /// The network namespace in which a router step runs.
@@ -119,7 +121,7 @@ impl RouterStep {
         let is_comment = text.starts_with('#');
         match netns {
             HostOrRouterNetns::Router(name) if !is_comment => {
-                format!("ip netns exec {name} {text}")
+                command!("ip netns exec", name, ..ShellCommand::from_printed(&text)).into()
             }
             _ => text,
         }
@@ -137,16 +139,24 @@ impl RouterStep {
             } => {
                 // `$$` is the shell's own PID, which names the host's namespace.
                 let netns = if *side == NetnsSide::Host {
-                    "$$"
+                    command!("$$")
                 } else {
                     netns_path_from_nsenter(enter)
                 };
-                format!(
-                    "ip link add {port} address {port_mac} mtu {mtu} up type veth peer name {name} \
-                     address {mac} mtu {mtu} netns {netns}"
+                command!(
+                    "ip link add",
+                    port,
+                    "address",
+                    port_mac,
+                    "mtu",
+                    mtu,
+                    "up type veth"
                 )
+                .words(command!("peer name", name, "address", mac, "mtu", mtu))
+                .words(command!("netns", ..netns))
+                .into()
             }
-            Self::DelPort(port) => format!("ip link del {port}"),
+            Self::DelPort(port) => command!("ip link del", port).to_string(),
             Self::AddTunnel(DesiredOverlayLink { name, encap, .. }) => match encap {
                 Some(encap) => format!(
                     "# make the {} tunnel {name}, {}",
@@ -168,11 +178,13 @@ impl RouterStep {
             }
             Self::Add(item) => format_netns_config_command(item, ObjectChange::Add),
             Self::Del(item) => format_netns_config_command(item, ObjectChange::Delete),
-            Self::DisableChecksumOffload(port) => format!("ethtool -K {port} tx off"),
+            Self::DisableChecksumOffload(port) => {
+                command!("ethtool -K", port, "tx off").to_string()
+            }
             Self::WriteTable { table, .. } => {
                 format!("# write the nftables table {} {}", table.family, table.name)
             }
-            Self::DelTable(name, _) => format!("nft delete table inet {name}"),
+            Self::DelTable(name, _) => command!("nft delete table inet", name).to_string(),
             Self::EditTable { name, edit, .. } => format!(
                 "# add {} elements, and delete {}, in the nftables table inet {name}",
                 edit.added.len(),
@@ -214,44 +226,79 @@ impl ObjectChange {
 fn format_netns_config_command(item: &NetnsConfigObject, change: ObjectChange) -> String {
     let verb = change.verb();
     match item {
-        NetnsConfigObject::Setting { key, value, .. } => format!("sysctl -w '{key}={value}'"),
+        NetnsConfigObject::Setting { key, value, .. } => command!("sysctl -w")
+            .quoted(&format!("{key}={value}"))
+            .into(),
         NetnsConfigObject::Bridge(link) => match change {
-            ObjectChange::Add => {
-                format!("ip link add {link} address {ROUTER_PORT_MAC} type bridge")
-            }
-            ObjectChange::Delete => format!("ip link del {link}"),
+            ObjectChange::Add => command!(
+                "ip link add",
+                link,
+                "address",
+                ROUTER_PORT_MAC,
+                "type bridge"
+            )
+            .to_string(),
+            ObjectChange::Delete => command!("ip link del", link).to_string(),
         },
         NetnsConfigObject::Master(link, bridge) => match change {
-            ObjectChange::Add => format!("ip link set {link} master {bridge}"),
-            ObjectChange::Delete => format!("ip link set {link} nomaster"),
+            ObjectChange::Add => command!("ip link set", link, "master", bridge).to_string(),
+            ObjectChange::Delete => command!("ip link set", link, "nomaster").to_string(),
         },
         NetnsConfigObject::Fdb(link, mac, to) => {
             // The all-zero MAC, for flooding, has one entry per remote host, so a new entry must
             // not replace the others.
             let appends = change == ObjectChange::Add && *mac == NetnsConfigObject::FLOOD_MAC;
             let fdb_verb = if appends { "append" } else { verb };
-            format!("bridge fdb {fdb_verb} {mac} dev {link} dst {to} self permanent")
-        }
-        NetnsConfigObject::Neighbour(link, ip, mac) => {
-            format!("ip neigh {verb} {ip} lladdr {mac} dev {link} nud permanent")
-        }
-        NetnsConfigObject::Mtu(link, mtu) => format!("ip link set {link} mtu {mtu}"),
-        NetnsConfigObject::NoSnooping(link) => {
-            format!("ip link set {link} type bridge mcast_snooping 0")
-        }
-        NetnsConfigObject::Up(link) => format!("ip link set {link} up"),
-        NetnsConfigObject::Address(link, ip) => format!("ip address {verb} {ip} dev {link}"),
-        NetnsConfigObject::Route(route) => format!(
-            "ip {}route {verb} {route} proto static",
-            ip_family_flag(route.to)
-        ),
-        NetnsConfigObject::MarkedRoute(mark, route) => {
-            let family = ip_family_flag(route.to);
-            let rule_verb = change.rule_verb();
-            format!(
-                "ip {family}route {verb} {route} table {mark} proto static # and: ip \
-                 {family}rule {rule_verb} fwmark {mark} table {mark}"
+            command!(
+                "bridge fdb",
+                fdb_verb,
+                mac,
+                "dev",
+                link,
+                "dst",
+                to,
+                "self permanent"
             )
+            .to_string()
+        }
+        NetnsConfigObject::Neighbour(link, ip, mac) => command!(
+            "ip neigh",
+            verb,
+            ip,
+            "lladdr",
+            mac,
+            "dev",
+            link,
+            "nud permanent"
+        )
+        .to_string(),
+        NetnsConfigObject::Mtu(link, mtu) => command!("ip link set", link, "mtu", mtu).to_string(),
+        NetnsConfigObject::NoSnooping(link) => {
+            command!("ip link set", link, "type bridge mcast_snooping 0").to_string()
+        }
+        NetnsConfigObject::Up(link) => command!("ip link set", link, "up").to_string(),
+        NetnsConfigObject::Address(link, ip) => {
+            command!("ip address", verb, ip, "dev", link).to_string()
+        }
+        NetnsConfigObject::Route(route) => format_route_command(verb, route)
+            .literal("proto static")
+            .into(),
+        NetnsConfigObject::MarkedRoute(mark, route) => {
+            let rule = command!("rule", change.rule_verb(), "fwmark", mark, "table", mark);
+            format_route_command(verb, route)
+                .words(command!("table", mark, "proto static # and:"))
+                .words(ip_for_family(route.to))
+                .words(rule)
+                .into()
         }
     }
+}
+
+fn format_route_command(verb: &str, route: &StaticRoute<IfName>) -> ShellCommand {
+    command!(
+        ..ip_for_family(route.to),
+        "route",
+        verb,
+        ..split_words(route)
+    )
 }

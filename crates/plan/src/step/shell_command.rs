@@ -13,6 +13,7 @@ use ipnetwork::IpNetwork;
 use crate::placeholder_address::PLACEHOLDER_LIFETIME_SECS;
 use crate::step::{HostToTargetVeth, created_link};
 use crate::{NetnsSide, RouteWithIfName, Step};
+use netpipe_base::{ShellCommand, command, split_words};
 use netpipe_spec::{BridgeOrPortFlag, IfName, Mac};
 
 /// The route protocol that iproute2 uses by default (linux/rtnetlink.h).
@@ -45,57 +46,61 @@ impl Step {
                 stp,
                 ..
             } => format_add_bridge(name, *mac, *mtu, *stp),
-            Self::DelUnusedBridge { name, .. } => format!("ip link del {name}"),
+            Self::DelUnusedBridge { name, .. } => command!("ip link del", name).to_string(),
             Self::DelLink { side, name, .. } => {
-                format!("{}ip link del {name}", nsenter_prefix(*side, enter))
+                run_on(*side, enter, &command!("ip link del", name))
             }
             Self::DelLinks { names } => {
-                join_lines(names.iter().map(|name| format!("ip link del {name}")))
+                join_lines(names.iter().map(|name| command!("ip link del", name)))
             }
             Self::AddVeth(pair) => format_add_veth(pair, enter),
             Self::AddLink(link) => link.to_shell_command(enter),
             Self::SetAlias {
                 side, name, alias, ..
-            } => format!(
-                "{}ip link set {name} alias '{alias}'",
-                nsenter_prefix(*side, enter)
+            } => run_on(
+                *side,
+                enter,
+                &command!("ip link set", name, "alias").quoted(alias),
             ),
             Self::SetUp { side, name } => {
-                format!("{}ip link set {name} up", nsenter_prefix(*side, enter))
+                run_on(*side, enter, &command!("ip link set", name, "up"))
             }
             Self::SetMaster { name, master, .. } => match master {
-                Some(master) => format!("ip link set {name} master {master}"),
-                None => format!("ip link set {name} nomaster"),
+                Some(master) => command!("ip link set", name, "master", master).to_string(),
+                None => command!("ip link set", name, "nomaster").to_string(),
             },
             Self::SetMtu {
                 side, name, mtu, ..
-            } => format!(
-                "{}ip link set {name} mtu {mtu}",
-                nsenter_prefix(*side, enter)
-            ),
+            } => run_on(*side, enter, &command!("ip link set", name, "mtu", mtu)),
             Self::SetSnooping { name, on } => format_set_mcast_snooping(name, *on),
             Self::SetStp { name, on } => {
-                format!("ip link set {name} type bridge stp_state {}", u8::from(*on))
+                command!("ip link set", name, "type bridge stp_state", u8::from(*on)).to_string()
             }
             Self::SetFlag { name, flag, on } => format_bridge_port_flag_command(name, *flag, *on),
-            Self::SetMac { name, mac, .. } => format!("{enter} ip link set {name} address {mac}"),
-            Self::Rename { name, before } => format!(
-                "{enter} ip link set {before} name {name} && \
-                 {enter} ip link property add dev {name} altname {before}"
-            ),
+            Self::SetMac { name, mac, .. } => {
+                run_in(enter, &command!("ip link set", name, "address", mac))
+            }
+            Self::Rename { name, before } => [
+                run_in(enter, &command!("ip link set", before, "name", name)),
+                run_in(
+                    enter,
+                    &command!("ip link property add dev", name, "altname", before),
+                ),
+            ]
+            .join(" && "),
             Self::SetSysctl { side, setting, .. } => {
-                format!("{}sysctl -w '{setting}'", nsenter_prefix(*side, enter))
+                run_on(*side, enter, &command!("sysctl -w").quoted(setting))
             }
             Self::AddAddress { side, dev, ip } => {
-                let prefix = nsenter_prefix(*side, enter);
                 let flags = ip_address_add_flags(*ip);
-                format!("{prefix}ip address add {ip} {flags} dev {dev}")
+                run_on(
+                    *side,
+                    enter,
+                    &command!("ip address add", ip, ..flags, "dev", dev),
+                )
             }
             Self::DelAddress { side, dev, ip } => {
-                format!(
-                    "{}ip address del {ip} dev {dev}",
-                    nsenter_prefix(*side, enter)
-                )
+                run_on(*side, enter, &command!("ip address del", ip, "dev", dev))
             }
             Self::AddStandIn { dev, ip } => {
                 format_add_short_lived_address(enter, dev, (*ip).into())
@@ -104,8 +109,8 @@ impl Step {
                 Self::new_delete_address(NetnsSide::Target, dev, (*ip).into())
                     .to_shell_command(enter)
             }
-            Self::AddRoute(route) => format!("{enter} {}", format_route_command("add", route)),
-            Self::DelRoute(route) => format!("{enter} {}", format_route_command("del", route)),
+            Self::AddRoute(route) => run_in(enter, &format_route_command("add", route)),
+            Self::DelRoute(route) => run_in(enter, &format_route_command("del", route)),
             Self::AddRules(rules) => join_lines(rules),
             Self::DelRules(rules) => format_iptables_deletes(rules),
             Self::SecurePort { port, .. } => format_port_filter_shell_comment("write", &port.name),
@@ -114,14 +119,14 @@ impl Step {
                 format_port_filter_shell_comment("delete any leftover of", port)
             }
             Self::AwaitForwarding { port } => {
-                format!("# wait for state forwarding: bridge link show dev {port}")
+                command!("# wait for state forwarding: bridge link show dev", port).to_string()
             }
-            Self::AddNetns { name } => format!("ip netns add {name}"),
-            Self::DelNetns { name } => format!("ip netns del {name}"),
+            Self::AddNetns { name } => command!("ip netns add", name).to_string(),
+            Self::DelNetns { name } => command!("ip netns del", name).to_string(),
             Self::Router(netns, step) => step.to_shell_command(netns, enter),
             Self::Lan(step) => step.to_shell_command(),
             Self::Announce { dev, addresses, .. } => {
-                format_announce_commands(&format!("{enter} "), dev, addresses)
+                format_announce_commands(enter, dev, addresses)
             }
             Self::Ovs(step) => step.to_shell_command(enter),
             Self::Vlan(step) => step.to_shell_command(),
@@ -146,34 +151,42 @@ pub(crate) fn join_lines(commands: impl IntoIterator<Item = impl ToString>) -> S
     lines.join("\n")
 }
 
-/// Returns the prefix for a command that runs on `side`: `enter` for the target, and nothing for
-/// the host.
-pub(super) fn nsenter_prefix(side: NetnsSide, enter: &str) -> String {
+/// Formats `command` behind the prefix `enter`, which may be empty.
+pub(crate) fn run_in(enter: &str, command: &ShellCommand) -> String {
+    ShellCommand::from_printed(enter).append(command).into()
+}
+
+/// Formats a command that runs on `side`.
+pub(super) fn run_on(side: NetnsSide, enter: &str, command: &ShellCommand) -> String {
     match side {
-        NetnsSide::Host => String::new(),
-        NetnsSide::Target => format!("{enter} "),
+        NetnsSide::Host => command.to_string(),
+        NetnsSide::Target => run_in(enter, command),
     }
 }
 
 /// Extracts the namespace path from an `nsenter` prefix, for the `netns` argument of `ip link`.
-pub(super) fn netns_path_from_nsenter(enter: &str) -> &str {
-    enter.rsplit('=').next().unwrap_or_default()
+pub(super) fn netns_path_from_nsenter(enter: &str) -> ShellCommand {
+    ShellCommand::from_printed(enter.split_once('=').map_or(enter, |(_, path)| path))
 }
 
-/// Returns the `ip` option that selects the address family of `destination`.
-pub(super) fn ip_family_flag(destination: IpNetwork) -> &'static str {
-    if destination.is_ipv6() { "-6 " } else { "" }
+/// Returns `ip`, with the option that selects the address family of `destination`.
+pub(super) fn ip_for_family(destination: IpNetwork) -> ShellCommand {
+    command!("ip").literal_if(destination.is_ipv6(), "-6")
 }
 
 /// Returns the `ip address add` flags for an address that must be usable immediately.
-pub(super) fn ip_address_add_flags(ip: IpNetwork) -> &'static str {
-    if ip.is_ipv6() { "nodad" } else { "brd +" }
+pub(super) fn ip_address_add_flags(ip: IpNetwork) -> ShellCommand {
+    if ip.is_ipv6() {
+        command!("nodad")
+    } else {
+        command!("brd +")
+    }
 }
 
-pub(super) fn format_announce_commands(prefix: &str, dev: &IfName, addresses: &[IpAddr]) -> String {
+pub(super) fn format_announce_commands(enter: &str, dev: &IfName, addresses: &[IpAddr]) -> String {
     join_lines(addresses.iter().map(|ip| match ip {
-        IpAddr::V4(v4) => format!("{prefix}arping -q -c 3 -U -I {dev} {v4}"),
-        IpAddr::V6(v6) => format!("{prefix}ndsend {v6} {dev}"),
+        IpAddr::V4(v4) => run_in(enter, &command!("arping -q -c 3 -U -I", dev, v4)),
+        IpAddr::V6(v6) => run_in(enter, &command!("ndsend", v6, dev)),
     }))
 }
 
@@ -184,13 +197,12 @@ pub(super) fn format_iptables_deletes(rules: &[impl ToString]) -> String {
 }
 
 fn format_bridge_port_flag_command(name: &IfName, flag: BridgeOrPortFlag, on: bool) -> String {
-    let port_type = if flag.is_port_flag() {
-        " type bridge_slave"
-    } else {
-        ""
-    };
     let state = if on { "on" } else { "off" };
-    format!("ip link set {name}{port_type} {flag} {state}")
+    command!("ip link set", name)
+        .literal_if(flag.is_port_flag(), "type bridge_slave")
+        .word(&flag)
+        .literal(state)
+        .into()
 }
 
 fn format_port_filter_shell_comment(verb: &str, port: &IfName) -> String {
@@ -211,56 +223,81 @@ fn format_add_veth(pair: &HostToTargetVeth, enter: &str) -> String {
         mac,
     } = pair;
 
-    let netns = netns_path_from_nsenter(enter);
-    let master = bridge
-        .as_ref()
-        .map(|bridge| format!(" master {bridge}"))
-        .unwrap_or_default();
-    let up = if *up { "up" } else { "down" };
-    format!(
-        "ip link add {host_ifname} address {host_mac} mtu {host_mtu} numtxqueues 1 numrxqueues 1\
-         {master} {up} type veth peer name {ifname} address {mac} mtu {mtu} \
-         numtxqueues 1 numrxqueues 1 netns {netns}"
+    let queues = "numtxqueues 1 numrxqueues 1";
+    command!(
+        "ip link add",
+        host_ifname,
+        "address",
+        host_mac,
+        "mtu",
+        host_mtu
     )
+    .literal(queues)
+    .option("master", bridge.as_ref())
+    .literal(if *up { "up" } else { "down" })
+    .words(command!(
+        "type veth peer name",
+        ifname,
+        "address",
+        mac,
+        "mtu",
+        mtu
+    ))
+    .literal(queues)
+    .words(command!("netns", ..netns_path_from_nsenter(enter)))
+    .into()
 }
 
 fn format_add_bridge(name: &IfName, mac: Mac, mtu: Option<u32>, stp: bool) -> String {
-    let mtu = mtu.map(|mtu| format!(" mtu {mtu}")).unwrap_or_default();
-    let stp = if stp { " stp_state 1" } else { "" };
-    format!("ip link add {name} address {mac}{mtu} type bridge{stp} mcast_snooping 0")
+    command!("ip link add", name, "address", mac)
+        .option("mtu", mtu)
+        .literal("type bridge")
+        .literal_if(stp, "stp_state 1")
+        .literal("mcast_snooping 0")
+        .into()
 }
 
 fn format_set_mcast_snooping(bridge: &IfName, on: bool) -> String {
-    format!(
-        "ip link set {bridge} type bridge mcast_snooping {}",
+    command!(
+        "ip link set",
+        bridge,
+        "type bridge mcast_snooping",
         u8::from(on)
     )
+    .to_string()
 }
 
 fn format_add_short_lived_address(enter: &str, dev: &IfName, ip: IpNetwork) -> String {
-    let nodad = if ip.is_ipv6() { " nodad" } else { "" };
-    let lifetimes =
-        format!("valid_lft {PLACEHOLDER_LIFETIME_SECS} preferred_lft {PLACEHOLDER_LIFETIME_SECS}");
-    format!("{enter} ip address replace {ip} dev {dev} {lifetimes} noprefixroute{nodad}")
+    let command = command!(
+        "ip address replace",
+        ip,
+        "dev",
+        dev,
+        "valid_lft",
+        PLACEHOLDER_LIFETIME_SECS,
+        "preferred_lft",
+        PLACEHOLDER_LIFETIME_SECS,
+        "noprefixroute"
+    );
+    run_in(enter, &command.literal_if(ip.is_ipv6(), "nodad"))
 }
 
-fn format_route_command(verb: &str, RouteWithIfName { dev, route }: &RouteWithIfName) -> String {
-    let family = ip_family_flag(route.destination);
-    let source = route.source.map(|ip| format!(" src {ip}"));
-    let onlink = if route.onlink { " onlink" } else { "" };
-    let tos = match route.tos {
-        0 => String::new(),
-        tos => format!(" tos {tos:#x}"),
-    };
+fn format_route_command(
+    verb: &str,
+    RouteWithIfName { dev, route }: &RouteWithIfName,
+) -> ShellCommand {
+    let tos = (route.tos != 0).then(|| format!("{:#x}", route.tos));
     let protocol = match route.protocol {
-        RTPROT_BOOT => String::new(),
-        RTPROT_STATIC => " proto static".to_owned(),
-        other => format!(" proto {other}"),
+        RTPROT_BOOT => None,
+        RTPROT_STATIC => Some("static".to_owned()),
+        other => Some(other.to_string()),
     };
 
-    format!(
-        "ip {family}route {verb} {route} dev {dev}{tos}{}{onlink}{protocol}{}",
-        source.unwrap_or_default(),
-        route.format_mtu_and_advmss()
-    )
+    let ip = ip_for_family(route.destination);
+    command!(..ip, "route", verb, ..split_words(route), "dev", dev)
+        .option("tos", tos)
+        .option("src", route.source)
+        .literal_if(route.onlink, "onlink")
+        .option("proto", protocol)
+        .words(split_words(&route.format_mtu_and_advmss()))
 }

@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crate::step::shell_command::ip_family_flag;
+use crate::step::shell_command::ip_for_family;
+use netpipe_base::{command, split_words};
 use netpipe_spec::join_with_commas;
 use netpipe_sys::route::policy_routing::NonMainTableRoute;
 use netpipe_sys::route::tenant_exit_rule::TenantExitRule;
@@ -26,21 +27,23 @@ impl TenantExitRoutingStep {
     pub fn to_shell_command(&self) -> String {
         match self {
             Self::AddRule(rule) => {
-                format!("ip {}rule add {rule}", ip_family_flag(rule.address.into()))
+                let ip = ip_for_family(rule.address.into());
+                command!(..ip, "rule add", ..split_words(rule)).into()
             }
             Self::DelRule(rule) => {
-                format!("ip {}rule del {rule}", ip_family_flag(rule.address.into()))
+                let ip = ip_for_family(rule.address.into());
+                command!(..ip, "rule del", ..split_words(rule)).into()
             }
             Self::AddRoute(NonMainTableRoute { table, route }, link) => {
-                let family = ip_family_flag(route.destination);
-                let onlink = if route.onlink { " onlink" } else { "" };
-                format!(
-                    "ip {family}route add {route} dev {link} table {table} proto static{onlink}"
-                )
+                let ip = ip_for_family(route.destination);
+                command!(..ip, "route add", ..split_words(route), "dev", link)
+                    .words(command!("table", table, "proto static"))
+                    .literal_if(route.onlink, "onlink")
+                    .into()
             }
             Self::DelRoute(NonMainTableRoute { table, route }) => {
-                let family = ip_family_flag(route.destination);
-                format!("ip {family}route del {route} table {table}")
+                let ip = ip_for_family(route.destination);
+                command!(..ip, "route del", ..split_words(route), "table", table).into()
             }
             Self::DeleteConnections(addresses) => {
                 format!(

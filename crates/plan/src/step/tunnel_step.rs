@@ -13,7 +13,8 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::step::shell_command::ip_family_flag;
+use crate::step::shell_command::{ip_for_family, join_lines};
+use netpipe_base::{ShellCommand, command};
 use netpipe_spec::{IfName, Mac, TunnelEncapParams, TunnelKind};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -162,8 +163,10 @@ impl TunnelStep {
     pub fn to_shell_command(&self) -> String {
         match self {
             Self::Add(tunnel) => format_ip_link_add_command(tunnel),
-            Self::Mark { name, alias } => format!("ip link set {name} group 0 alias '{alias}'"),
-            Self::Del { name, .. } => format!("ip link del {name}"),
+            Self::Mark { name, alias } => command!("ip link set", name, "group 0 alias")
+                .quoted(alias)
+                .into(),
+            Self::Del { name, .. } => command!("ip link del", name).to_string(),
             Self::SetRemote {
                 name,
                 kind: "vxlan",
@@ -174,48 +177,50 @@ impl TunnelStep {
                     name: name.clone(),
                     host: *before,
                 };
-                format!(
-                    "ip link set {name} type vxlan remote {remote}\n{}",
-                    keep_old_peer.to_shell_command()
-                )
+                join_lines([
+                    command!("ip link set", name, "type vxlan remote", remote).to_string(),
+                    keep_old_peer.to_shell_command(),
+                ])
             }
             Self::SetRemote {
                 name, kind, remote, ..
-            } => format!("ip link set {name} type {kind} remote {remote}"),
+            } => command!("ip link set", name, "type", kind, "remote", remote).to_string(),
             Self::TakeOverPeer {
                 name,
                 kind,
                 from,
                 remote,
-            } => format!(
-                "ip link set {from} type {kind} local any\nip link set {name} type {kind} \
-                 remote {remote}"
-            ),
+            } => join_lines([
+                command!("ip link set", from, "type", kind, "local any"),
+                command!("ip link set", name, "type", kind, "remote", remote),
+            ]),
             Self::Rename { desired, before } => {
                 let MeshLinkNameAliasMac { name, alias, mac } = desired;
-                let mac = mac.map(|mac| format!(" address {mac}")).unwrap_or_default();
-                format!(
-                    "ip link set {} name {name}{mac} alias '{alias}'",
-                    before.name
-                )
+                command!("ip link set", before.name, "name", name)
+                    .option("address", *mac)
+                    .literal("alias")
+                    .quoted(alias)
+                    .into()
             }
-            Self::BridgeMtu { bridge, mtu, .. } => format!("ip link set {bridge} mtu {mtu}"),
-            Self::AddRoute { name, to } => {
-                format!("{} proto static", format_route_command("add", name, *to))
+            Self::BridgeMtu { bridge, mtu, .. } => {
+                command!("ip link set", bridge, "mtu", mtu).to_string()
             }
-            Self::DelRoute { name, to } => format_route_command("del", name, *to),
+            Self::AddRoute { name, to } => format_route_command("add", name, *to)
+                .literal("proto static")
+                .into(),
+            Self::DelRoute { name, to } => format_route_command("del", name, *to).into(),
             Self::AddPeer { name, host } => {
-                format!("bridge fdb append 00:00:00:00:00:00 dev {name} dst {host}")
+                command!("bridge fdb append 00:00:00:00:00:00 dev", name, "dst", host).to_string()
             }
             Self::DelPeer { name, host } => {
-                format!("bridge fdb del 00:00:00:00:00:00 dev {name} dst {host}")
+                command!("bridge fdb del 00:00:00:00:00:00 dev", name, "dst", host).to_string()
             }
         }
     }
 }
 
-fn format_route_command(verb: &str, name: &IfName, to: IpNetwork) -> String {
-    format!("ip {}route {verb} {to} dev {name}", ip_family_flag(to))
+fn format_route_command(verb: &str, name: &IfName, to: IpNetwork) -> ShellCommand {
+    command!(..ip_for_family(to), "route", verb, to, "dev", name)
 }
 
 fn format_ip_link_add_command(tunnel: &NewTunnelLink) -> String {
@@ -224,72 +229,49 @@ fn format_ip_link_add_command(tunnel: &NewTunnelLink) -> String {
     } = tunnel;
     let kind = encap.link_kind();
 
-    let mut arguments = vec![format!("ip link add {name}")];
-    if let Some(mac) = tunnel.mac {
-        arguments.push(format!("address {mac}"));
-    }
-    arguments.push(format!("mtu {} group {group} type {kind}", tunnel.mtu));
-
-    arguments.extend(format_endpoint_args(tunnel));
-    arguments.extend(format_outer_header_args(tunnel));
-    if encap.kind == TunnelKind::Vxlan && !encap.learning {
-        arguments.push("nolearning".into());
-    }
-    arguments.join(" ")
+    let is_not_learning = encap.kind == TunnelKind::Vxlan && !encap.learning;
+    command!("ip link add", name)
+        .option("address", tunnel.mac)
+        .words(command!("mtu", tunnel.mtu, "group", group, "type", kind))
+        .words(format_endpoint_args(tunnel))
+        .words(format_outer_header_args(tunnel))
+        .literal_if(is_not_learning, "nolearning")
+        .into()
 }
 
 /// Formats the `ip link add` arguments for the tunnel's key or VNI, endpoints and underlay device.
-fn format_endpoint_args(tunnel: &NewTunnelLink) -> Vec<String> {
+fn format_endpoint_args(tunnel: &NewTunnelLink) -> ShellCommand {
     let encap = &tunnel.encap;
-    let mut arguments = Vec::new();
-    if let Some(number) = encap.id {
-        let id_keyword = if encap.kind.is_gre() { "key" } else { "id" };
-        arguments.push(format!("{id_keyword} {number}"));
-    }
-
+    let id_keyword = if encap.kind.is_gre() { "key" } else { "id" };
     // Geneve has no `local` option in iproute2, because the kernel has none.
-    if let Some(ip) = encap.local
-        && encap.kind != TunnelKind::Geneve
-    {
-        arguments.push(format!("local {ip}"));
-    }
-    if let Some(ip) = encap.remote {
-        let is_group = ip.is_multicast() && encap.kind == TunnelKind::Vxlan;
-        arguments.push(format!(
-            "{} {ip}",
-            if is_group { "group" } else { "remote" }
-        ));
-    }
-    if let Some(dev) = &tunnel.dev {
-        arguments.push(format!("dev {dev}"));
-    }
-    arguments
+    let local = encap.local.filter(|_| encap.kind != TunnelKind::Geneve);
+    let is_group =
+        encap.kind == TunnelKind::Vxlan && encap.remote.is_some_and(|ip| ip.is_multicast());
+
+    ShellCommand::default()
+        .option(id_keyword, encap.id)
+        .option("local", local)
+        .option(if is_group { "group" } else { "remote" }, encap.remote)
+        .option("dev", tunnel.dev.as_ref())
 }
 
 /// Formats the `ip link add` arguments that control the outer IP and UDP headers.
-fn format_outer_header_args(tunnel: &NewTunnelLink) -> Vec<String> {
+fn format_outer_header_args(tunnel: &NewTunnelLink) -> ShellCommand {
     let encap = &tunnel.encap;
-    let mut arguments = vec![match encap.ttl {
-        0 => "ttl inherit".into(),
-        ttl => format!("ttl {ttl}"),
-    }];
-
+    let ttl = match encap.ttl {
+        0 => "inherit".to_owned(),
+        ttl => ttl.to_string(),
+    };
+    let tos = match encap.tos {
+        0 => None,
+        1 => Some("inherit".to_owned()),
+        tos => Some(format!("{tos:#x}")),
+    };
     let is_gre_over_ipv6 = encap.kind.is_gre() && encap.is_over_ipv6();
-    let tos_keyword = if is_gre_over_ipv6 { "tclass" } else { "tos" };
-    match encap.tos {
-        0 => {}
-        1 => arguments.push(format!("{tos_keyword} inherit")),
-        tos => arguments.push(format!("{tos_keyword} {tos:#x}")),
-    }
 
-    if is_gre_over_ipv6 {
-        arguments.push("encaplimit none".into());
-    }
-    if tunnel.fragments {
-        arguments.push("nopmtudisc ignore-df".into());
-    }
-    if let Some(port) = encap.port {
-        arguments.push(format!("dstport {port}"));
-    }
-    arguments
+    command!("ttl", ttl)
+        .option(if is_gre_over_ipv6 { "tclass" } else { "tos" }, tos)
+        .literal_if(is_gre_over_ipv6, "encaplimit none")
+        .literal_if(tunnel.fragments, "nopmtudisc ignore-df")
+        .option("dstport", encap.port)
 }

@@ -6,7 +6,8 @@
 //! instead, which saves having a second variant of every step.
 
 use crate::step::Step;
-use crate::step::shell_command::netns_path_from_nsenter;
+use crate::step::shell_command::{netns_path_from_nsenter, run_in};
+use netpipe_base::command;
 use netpipe_spec::{IfName, Mac};
 
 /// A veth pair with an end in each of two targets.
@@ -73,15 +74,19 @@ impl VethStep {
                     enter: enter_peer,
                 } = pair;
                 let netns = netns_path_from_nsenter(enter_peer);
-                format!(
-                    "{enter} ip link add {ifname} address {mac} mtu {mtu} numtxqueues 1 \
-                     numrxqueues 1 type veth peer name {peer_ifname} address {peer_mac} mtu {mtu} \
-                     numtxqueues 1 numrxqueues 1 netns {netns}"
-                )
+                let queues = "numtxqueues 1 numrxqueues 1";
+                let command = command!("ip link add", ifname, "address", mac, "mtu", mtu)
+                    .literal(queues)
+                    .words(command!("type veth peer name", peer_ifname))
+                    .words(command!("address", peer_mac, "mtu", mtu))
+                    .literal(queues)
+                    .words(command!("netns", ..netns));
+                run_in(enter, &command)
             }
             Self::InPeer { enter, step } => step.to_shell_command(enter),
             Self::AwaitCarrier { enter, ifname } => {
-                format!("# wait for LOWER_UP: {enter} ip link show dev {ifname}")
+                let command = run_in(enter, &command!("ip link show dev", ifname));
+                format!("# wait for LOWER_UP: {command}")
             }
         }
     }

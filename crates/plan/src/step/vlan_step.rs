@@ -8,6 +8,7 @@
 
 use std::mem::swap;
 
+use netpipe_base::command;
 use netpipe_spec::{IfName, PortVlans, VlanProtocol, VlanSet};
 
 /// One change to the VLANs of a bridge or one of its ports.
@@ -61,13 +62,16 @@ impl VlanStep {
 
     pub fn to_shell_command(&self) -> String {
         match self {
-            Self::SetFiltering { bridge, on, .. } => format!(
-                "ip link set {bridge} type bridge vlan_filtering {}",
+            Self::SetFiltering { bridge, on, .. } => command!(
+                "ip link set",
+                bridge,
+                "type bridge vlan_filtering",
                 u8::from(*on)
-            ),
+            )
+            .to_string(),
             Self::SetProtocol {
                 bridge, protocol, ..
-            } => format!("ip link set {bridge} type bridge vlan_protocol {protocol}"),
+            } => command!("ip link set", bridge, "type bridge vlan_protocol", protocol).to_string(),
             Self::SetPortVlans {
                 port,
                 is_bridge_itself,
@@ -129,29 +133,46 @@ fn format_bridge_vlan_commands(
     is_bridge_itself: bool,
     changes: &PortVlanDiff,
 ) -> String {
-    let self_flag = if is_bridge_itself { " self" } else { "" };
+    let self_flag = is_bridge_itself.then_some("self");
     let mut lines = Vec::new();
 
     for (ids, untagged) in [
-        (&changes.to_add.tagged, ""),
-        (&changes.to_add.untagged, " untagged"),
+        (&changes.to_add.tagged, None),
+        (&changes.to_add.untagged, Some("untagged")),
     ] {
         let pvid = changes.to_add.pvid.filter(|pvid| ids.contains(*pvid));
         let others = ids.without(&pvid.into_iter().collect());
         for range in others.range_strings() {
-            lines.push(format!(
-                "bridge vlan add dev {port} vid {range}{untagged}{self_flag}"
-            ));
+            lines.push(
+                command!(
+                    "bridge vlan add dev",
+                    port,
+                    "vid",
+                    range,
+                    ..untagged,
+                    ..self_flag
+                )
+                .to_string(),
+            );
         }
         if let Some(pvid) = pvid {
-            lines.push(format!(
-                "bridge vlan add dev {port} vid {pvid} pvid{untagged}{self_flag}"
-            ));
+            lines.push(
+                command!(
+                    "bridge vlan add dev",
+                    port,
+                    "vid",
+                    pvid,
+                    "pvid",
+                    ..untagged,
+                    ..self_flag
+                )
+                .to_string(),
+            );
         }
     }
 
     for range in changes.to_remove.range_strings() {
-        lines.push(format!("bridge vlan del dev {port} vid {range}{self_flag}"));
+        lines.push(command!("bridge vlan del dev", port, "vid", range, ..self_flag).to_string());
     }
     lines.join("\n")
 }

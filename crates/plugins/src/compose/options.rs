@@ -226,10 +226,10 @@ pub fn format_commands_equivalent_to_up(
     let mut commands = Vec::new();
     if let Some(bridge) = &declared.bridge {
         let options = format_as_shell_options(&bridge.options);
-        commands.push(format!("netpipe bridge add {}{options}", bridge.link));
+        commands.push(command!("netpipe bridge add", bridge.link, ..options).to_string());
     }
     if let Some((name, spec)) = &declared.network {
-        commands.push(spec.format_add_command(name));
+        commands.push(spec.format_add_command(name).to_string());
     }
 
     if let Some(tunnel @ TunnelSpec { kind, name, .. }) = &declared.tunnel {
@@ -241,9 +241,16 @@ pub fn format_commands_equivalent_to_up(
             trunk: tunnel.vlans.as_trunk(),
             ..service.tunnel_link_args.options.clone()
         });
-        commands.push(format!(
-            "netpipe tunnel add {kind} {name}{encap_options}{link_options}"
-        ));
+        commands.push(
+            command!(
+                "netpipe tunnel add",
+                kind,
+                name,
+                ..encap_options,
+                ..link_options
+            )
+            .to_string(),
+        );
     }
 
     if let Some((name, _)) = &declared.network {

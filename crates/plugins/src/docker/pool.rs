@@ -305,7 +305,10 @@ fn find_only_network_with_subnet(
     if let Some((second, _)) = matching.next() {
         let message = format!("{subnet} is in the networks `{first}` and `{second}`");
         return Err(Error::usage(message)
-            .with_hint(format!("name one: --ipam-opt network={first}"))
+            .with_hint(format!(
+                "name one: {}",
+                command!("--ipam-opt").joined("network=", &first)
+            ))
             .with_hint(COMPOSE_IPAM_OPTION_HINT));
     }
     Ok(Some(first.clone()))
@@ -326,7 +329,8 @@ fn reject_subnet_of_tenant(
 
     let message = format!("{subnet} is in the network `{name}` of a tenant");
     let hint = format!(
-        "if that is intended, pass --ipam-opt network={name}; otherwise, first run: {}",
+        "if that is intended, pass {}; otherwise, first run: {}",
+        command!("--ipam-opt").joined("network=", &name),
         command!("netpipe network add NAME --subnet", subnet)
     );
     Err(Error::usage(message)

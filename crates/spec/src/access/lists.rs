@@ -22,7 +22,7 @@ use super::{
     PortRange,
 };
 use crate::{AttachLinkOptions, NetworkName, NetworkSpec, PortProtocol, Target};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 
 /// The inbound and outbound lists of an attachment, or the default lists of a network. `None` means
 /// that no list is set for that direction.
@@ -152,13 +152,12 @@ impl AccessLists {
         }
     }
 
-    /// Formats the lists as `--in` and `--out` options for a shell. Single quotes are safe, because
-    /// no list contains a quote.
+    /// Formats the lists as `--in` and `--out` options for a shell.
     pub fn to_shell_options(&self) -> Vec<String> {
         let mut options = Vec::new();
         for (key, text) in self.text_by_direction() {
             if let Some(text) = text {
-                options.push(format!("--{key} '{text}'"));
+                options.push(command!(format!("--{key}")).quoted(&text).to_string());
             }
         }
         options

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use simple_dns::rdata::{RData, SRV};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, TYPE};
 
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 
 /// The SRV service name of the members' client ports.
 pub const CLIENT_SERVICE_NAME: &str = "etcd-client";
@@ -59,10 +59,10 @@ pub fn lookup_service_urls(service: &str, cluster: &str, domain: &str) -> Result
     }
 
     if urls.is_empty() {
-        let message = format!("the DNS has no SRV record of _{service}{name}._tcp.{domain}");
-        return Err(Error::not_found(message).with_hint(format!(
-            "look with `dig _{service}{name}._tcp.{domain} SRV`"
-        )));
+        let record = format!("_{service}{name}._tcp.{domain}");
+        let message = format!("the DNS has no SRV record of {record}");
+        let hint = format!("look with `{}`", command!("dig", record, "SRV"));
+        return Err(Error::not_found(message).with_hint(hint));
     }
     Ok(urls)
 }

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use crate::{KvError, KvResult};
 use netpipe_base::lock_holder::find_lock_holder_pid;
-use netpipe_base::{Error, private_open_options};
+use netpipe_base::{Error, command, private_open_options};
 
 /// Whether a lock excludes all other processes, or only writers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -216,7 +216,10 @@ fn lock_timeout_error(path: &Path, timeout: Duration) -> KvError {
         path.display()
     ));
     KvError::from_storage_error(match holder_pid {
-        Some(pid) => error.with_hint(format!("to see that process: ps -fp {pid}")),
-        None => error.with_hint(format!("to find the process: fuser -v {}", path.display())),
+        Some(pid) => error.with_hint(format!("to see that process: {}", command!("ps -fp", pid))),
+        None => error.with_hint(format!(
+            "to find the process: {}",
+            command!("fuser -v", path.display())
+        )),
     })
 }

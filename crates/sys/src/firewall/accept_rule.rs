@@ -13,6 +13,7 @@
 use std::fmt;
 use std::net::IpAddr;
 
+use netpipe_base::command;
 use serde::{Deserialize, Serialize};
 
 use super::bridge_name::IptablesSafeBridgeName;
@@ -125,8 +126,9 @@ impl fmt::Display for ForwardAcceptRule {
         };
         let program = self.family.iptables_program();
         let chain = self.chain.as_str();
-        let matches = self.iptables_args(&self.subject.owner_comment()).join(" ");
-        write!(f, "{program}{flavour} -A {chain} {matches}")
+        let matches = self.iptables_args(&self.subject.owner_comment());
+        let command = command!(format!("{program}{flavour}"), "-A", chain, ..matches);
+        fmt::Display::fmt(&command, f)
     }
 }
 

@@ -9,7 +9,7 @@ use super::nfnetlink::{ALL_FAMILIES, NfnetlinkSocket, is_nftables_unsupported, n
 use super::table::nfproto_to_nft_family_name;
 use super::uapi::*;
 use crate::netlink::attribute::AttributeReader;
-use netpipe_base::{Result, ResultExt as _};
+use netpipe_base::{Result, ResultExt as _, command};
 
 /// An nf_tables rule that drops or rejects packets, with its packet counter.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,15 +25,11 @@ pub struct DropRule {
 impl DropRule {
     /// Returns the `nft` commands that list this rule's chain, and that delete the rule.
     pub fn list_and_delete_commands(&self) -> [String; 2] {
-        let chain = format!(
-            "{} {} {}",
-            nfproto_to_nft_family_name(self.family),
-            self.table,
-            self.chain
-        );
+        let family = nfproto_to_nft_family_name(self.family);
+        let chain = command!(family, self.table, self.chain);
         [
-            format!("nft -a list chain {chain}"),
-            format!("nft delete rule {chain} handle {}", self.handle),
+            command!("nft -a list chain").append(&chain).into(),
+            command!("nft delete rule", ..chain, "handle", self.handle).into(),
         ]
     }
 

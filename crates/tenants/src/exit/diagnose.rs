@@ -16,7 +16,7 @@ use crate::{exit, lookup};
 use netpipe_base::{Result, command};
 use netpipe_context::Context;
 use netpipe_host::dns::upstream::UpstreamDnsConfig;
-use netpipe_spec::{TenantName, escape_and_truncate, join_with_commas};
+use netpipe_spec::{TenantName, join_with_commas};
 use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::route::Route;
 
@@ -76,10 +76,7 @@ fn hint_for_unavailable_exit(exit: &ResolvedExit, reason: &ExitUnavailable) -> S
             format!("create the link, or choose another exit: {set_exit_command} EXIT")
         }
         ExitUnavailable::Down(name) => {
-            format!(
-                "bring it up: {}",
-                command!("ip link set", escape_and_truncate(name), "up")
-            )
+            format!("bring it up: {}", command!("ip link set", name, "up"))
         }
         ExitUnavailable::NoAddressOn(_) => format!("give it one if the tenant needs {family}"),
         ExitUnavailable::NoAddressOfFamily | ExitUnavailable::AddressNotOnHost => format!(

@@ -15,7 +15,7 @@ use std::net::IpAddr;
 
 use super::diagnose;
 use crate::access::validate::{find_hosts_on_older_release, reject_outdated_agent};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_context::{Context, links};
 use netpipe_plan::router::names;
 use netpipe_registry::fabric::FabricHosts;
@@ -153,12 +153,13 @@ pub fn reject_conflicting_exit(
         return Ok(());
     }
 
-    let option = requested.map_or("--no-exit".into(), |exit| format!("--exit {exit}"));
+    let option = requested.map_or(command!("--no-exit"), |exit| command!("--exit", exit));
     Err(Error::conflict(format!(
         "tenant `{tenant}` has the exit `{current}`, which applies to all its networks"
     ))
     .with_hint(format!(
-        "omit the exit, or change it first: netpipe tenant set {tenant} {option}"
+        "omit the exit, or change it first: {}",
+        command!("netpipe tenant set", tenant, ..option)
     )))
 }
 

@@ -185,7 +185,8 @@ fn reject_mismatched_access_lists(
     let options = requested.to_shell_options().join(" ");
     Err(
         Error::conflict(format!("network `{name}` exists, and {mismatch}")).with_hint(format!(
-            "change its lists on all hosts: netpipe network add {name} {options}"
+            "change its lists on all hosts: {} {options}",
+            command!("netpipe network add", name)
         )),
     )
 }
@@ -208,7 +209,8 @@ fn reject_mismatched_exit(
         "network `{name}` exists, and its tenant has {current}"
     ))
     .with_hint(format!(
-        "change it on all hosts: netpipe network add {name} --exit {requested}"
+        "change it on all hosts: {}",
+        command!("netpipe network add", name, "--exit", requested)
     )))
 }
 

@@ -94,7 +94,7 @@ pub fn warn_of_kept_access_lists_and_exit(
                 command!("netpipe tenant set", tenant, "--no-exit")
             ));
         } else {
-            kept.push(format!("--exit {exit}"));
+            kept.push(command!("--exit", exit).to_string());
         }
     }
 

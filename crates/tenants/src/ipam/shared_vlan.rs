@@ -1,7 +1,7 @@
 //! Keeps a new network out of a VLAN that a network of netpipe or of Docker has, because their
 //! containers would reach each other. Networks that share a VLAN already stay as they are.
 
-use netpipe_base::Result;
+use netpipe_base::{Result, command};
 use netpipe_context::Context;
 use netpipe_plan::router::allocation::{reject_shared_vlan, shared_vlan_error};
 use netpipe_registry::docker::DockerNetworkRecord;
@@ -46,8 +46,12 @@ pub fn reject_docker_network_in_used_vlan(
         let is_same =
             (network.gives_addresses && has_subnet) || named_network.as_ref() == Some(&name);
         if !is_same && Segment::from_network(&name, Some(&spec)).as_ref() == Some(&segment) {
-            return Err(shared_vlan_error(&format!("network `{name}`"), &segment)
-                .with_hint(format!("or join that network: -o network={name}")));
+            return Err(
+                shared_vlan_error(&format!("network `{name}`"), &segment).with_hint(format!(
+                    "or join that network: {}",
+                    command!("-o").joined("network=", &name)
+                )),
+            );
         }
     }
     Ok(())

@@ -435,10 +435,14 @@ pub(super) fn apply_planned_network_change(ctx: &Context, task: &NetworkTask) ->
 /// Returns the commands that a dry run prints for a task.
 pub(super) fn dry_run_commands(ctx: &Context, task: &NetworkTask) -> Result<Vec<String>> {
     match task {
-        NetworkTask::Add(name, spec) => Ok(vec![spec.format_add_command(name)]),
-        NetworkTask::Change(name, edit) => {
-            Ok(vec![edit.after.spec.format_add_command(name) + " --exact"])
-        }
+        NetworkTask::Add(name, spec) => Ok(vec![spec.format_add_command(name).into()]),
+        NetworkTask::Change(name, edit) => Ok(vec![
+            edit.after
+                .spec
+                .format_add_command(name)
+                .literal("--exact")
+                .into(),
+        ]),
         NetworkTask::Repair(_, repairs) => repairs.dry_run_commands(ctx),
     }
 }

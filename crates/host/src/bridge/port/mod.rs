@@ -60,12 +60,9 @@ impl NicPortAddRequest {
     /// Returns the `netpipe` command that adds the port, for a dry run that cannot plan its steps.
     pub fn to_shell_command(&self) -> String {
         let Self { bridge, nic, .. } = self;
-        let option = if self.take_addresses {
-            " --take-address"
-        } else {
-            ""
-        };
-        format!("netpipe bridge port add {bridge} {nic}{option}")
+        command!("netpipe bridge port add", bridge, nic)
+            .literal_if(self.take_addresses, "--take-address")
+            .into()
     }
 }
 

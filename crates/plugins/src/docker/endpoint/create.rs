@@ -11,7 +11,7 @@ use super::options::EndpointOptions;
 use super::{EndpointInterface, NetworkOrEndpointRequest};
 use crate::docker::{DockerDriver, address_owner, ifname, records, tenant};
 use netpipe_attach::attach;
-use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_context::{Context, RequestOrigin};
 use netpipe_registry::MAX_CAS_ATTEMPTS;
 use netpipe_registry::docker::DockerNetworkRecord;
@@ -262,7 +262,10 @@ fn require_ip_from_network(ctx: &Context, name: &NetworkName, first_ip: IpAddr) 
         return Ok(());
     }
     let message = format!("{first_ip} is not from network `{name}`");
-    let hint = format!("create Docker's network with --ipam-opt network={name}");
+    let hint = format!(
+        "create Docker's network with {}",
+        command!("--ipam-opt").joined("network=", &name)
+    );
     Err(Error::usage(message)
         .with_hint(hint)
         .with_hint(super::pool::COMPOSE_IPAM_OPTION_HINT))

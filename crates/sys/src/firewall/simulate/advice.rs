@@ -33,6 +33,7 @@ use super::chain_walk::{DropCause, DropLocation};
 use super::flow::{FilterHook, FlowProtocol, SimulatedFlow};
 use crate::firewall::FirewallBackend;
 use crate::firewall::base_chains::BaseChain;
+use netpipe_base::command;
 use netpipe_spec::escape_and_truncate;
 
 /// The table of Docker's nftables backend. Docker rewrites this table, so netpipe never suggests
@@ -132,8 +133,13 @@ impl FirewallBlockerAdvice {
                 escape_and_truncate(chain)
             ),
             fix: format!(
-                "repeat the rule with `-o npr+ -p {protocol} -m conntrack --ctdir ORIGINAL \
-                 --ctorigdstport {port}` in place of the address and the port"
+                "repeat the rule with `{}` in place of the address and the port",
+                command!(
+                    "-o npr+ -p",
+                    protocol,
+                    "-m conntrack --ctdir ORIGINAL --ctorigdstport",
+                    port
+                )
             ),
             is_command: false,
             position: None,

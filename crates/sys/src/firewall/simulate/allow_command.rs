@@ -4,6 +4,7 @@
 use std::fs;
 
 use ipnetwork::IpNetwork;
+use netpipe_base::{command, quote_word};
 
 use super::chain_walk::DropCause;
 use super::flow::{AllowRuleLinksAndSubnets, FilterHook, FlowProtocol, SimulatedFlow};
@@ -29,21 +30,11 @@ pub(super) fn protocol_name(flow: &SimulatedFlow) -> &'static str {
     name
 }
 
-/// Quotes `text` as one shell word, if necessary.
-fn shell_quote(text: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:/".contains(c);
-    if text.chars().all(is_plain) {
-        text.to_owned()
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
-    }
-}
-
 /// Formats a link name or name prefix in the syntax of iptables and ufw.
 fn format_iptables_ifname(name: &str) -> String {
     match name.strip_suffix('*') {
-        Some(prefix) => format!("{}+", shell_quote(prefix)),
-        None => shell_quote(name),
+        Some(prefix) => quote_word(&format!("{prefix}+")),
+        None => quote_word(name),
     }
 }
 
@@ -169,7 +160,7 @@ pub(super) fn format_iptables_allow_command(
     };
 
     let program = flow.family().iptables_program();
-    let mut chain_and_position = shell_quote(chain);
+    let mut chain_and_position = quote_word(chain);
     // `-I` inserts at the top of the chain, unless it is given the number that the new rule should
     // get.
     if after_rule > 0 {
@@ -282,13 +273,13 @@ pub(super) fn format_nft_allow_command(
         format!("add rule {table} {chain}{scope}{service} accept")
     };
 
-    let nft_command = format!("nft {}", shell_quote(&rule));
+    let nft_command = command!("nft", rule);
     // sed's `$a` appends a line to the end of the file.
-    let sed_script = shell_quote(&format!("$a {rule}"));
+    let sed_script = format!("$a {rule}");
     // Do not save a rule that has an index: a later edit could invalidate the index, and make the
     // whole file fail to load.
     match file {
-        Some(file) if !needs_index => format!("{nft_command} && sed -i {sed_script} {file}"),
+        Some(file) if !needs_index => command!(..nft_command, "&& sed -i", sed_script, file).into(),
         _ => format!("{nft_command} # and add it to the file that defines the chain"),
     }
 }
@@ -318,7 +309,7 @@ pub(super) fn format_firewalld_allow_command(
     // firewalld keeps the deny rules of a zone or policy in a chain whose name ends in `_deny`.
     let is_denied = dropping_chain.ends_with("_deny");
     let zone_option =
-        find_firewalld_zone(visited_chains).map(|zone| format!(" --zone={}", shell_quote(zone)));
+        find_firewalld_zone(visited_chains).map(|zone| format!(" --zone={}", quote_word(zone)));
     let zone_command = format!(
         "{FIREWALL_CMD_PERMANENT}{}",
         zone_option.unwrap_or_default()
@@ -347,7 +338,7 @@ pub(super) fn format_firewalld_allow_command(
         (FilterHook::Output, _, Some(_)) => " # this opens it on every interface",
         _ => "",
     };
-    format!("{commands} && firewall-cmd --reload{scope_warning}")
+    format!("{commands} && firewall-cmd --reload") + scope_warning
 }
 
 /// Adds `rich_rule` to a zone. `zone_command` is the start of a firewall-cmd command for that zone.
@@ -361,7 +352,7 @@ fn format_zone_rule_command(zone_command: &str, rich_rule: &str) -> String {
 /// Keeping the zone leaves the bridge's access to the host unchanged. `zone_command` is the start
 /// of a firewall-cmd command for that zone.
 fn format_zone_forward_commands(zone_command: &str, bridge: &str) -> String {
-    let bridge = shell_quote(bridge);
+    let bridge = quote_word(bridge);
     format!("{zone_command} --add-interface={bridge} && {zone_command} --add-forward")
 }
 
@@ -440,7 +431,7 @@ fn format_firewalld_rich_rule(flow: &SimulatedFlow, is_denied: bool) -> String {
     };
     // Without an explicit priority, firewalld evaluates deny rules before allow rules.
     let priority = if is_denied { " priority=-1" } else { "" };
-    shell_quote(&format!(
+    quote_word(&format!(
         "rule{priority} family={family}{source}{destination}{service} accept"
     ))
 }
