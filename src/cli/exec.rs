@@ -38,7 +38,7 @@ impl RunCommand for ExecCommand {
 
 /// Replaces this process with `command`, run in the target's network namespace. Returns only on
 /// failure.
-pub fn exec_in_target_netns(
+fn exec_in_target_netns(
     ctx: &Context,
     out: &ConsolePrinter,
     target: &Target,

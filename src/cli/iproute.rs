@@ -6,15 +6,49 @@
 //! commands differ only in the program and their help text, so one macro defines them.
 
 use std::ffi::OsString;
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::{self, ExitStatus};
 
 use clap::Args;
 
 use super::RunCommand;
-use super::exec::exec_in_target_netns;
+use netpipe_attach::iproute;
 use netpipe_base::Result;
 use netpipe_console::output::ConsolePrinter;
-use netpipe_context::Context;
+use netpipe_console::run_and_print_warnings;
+use netpipe_context::targets::netns_exec;
+use netpipe_context::{Context, StoreAccessMode};
+use netpipe_lookup::ResolvedTarget;
 use netpipe_spec::Target;
+
+/// A shell reports a program that a signal has ended as this plus the signal's number.
+const SIGNAL_STATUS_BASE: i32 = 128;
+
+/// Runs `command` in the target. Ends this process with the program's status if that is not 0.
+pub(super) fn run_iproute_command(
+    ctx: &Context,
+    out: &ConsolePrinter,
+    target: &ResolvedTarget,
+    command: &[OsString],
+) -> Result<()> {
+    if !iproute::may_change_settings(command) {
+        for warning in netns_exec::enter_resolved_netns(target)? {
+            out.print_warning(&warning);
+        }
+        return Err(netns_exec::exec_program(command));
+    }
+
+    let mut status = ExitStatus::default();
+    run_and_print_warnings(ctx.clone(), out, |ctx| {
+        status = iproute::run_and_record_edits(ctx, target, command)?;
+        Ok(())
+    })?;
+    match status.code() {
+        Some(0) => Ok(()),
+        Some(code) => process::exit(code),
+        None => process::exit(SIGNAL_STATUS_BASE + status.signal().unwrap_or_default()),
+    }
+}
 
 /// Defines a subcommand that runs `$command_prefix`, followed by the user's arguments, in a
 /// target's network namespace.
@@ -23,7 +57,8 @@ macro_rules! define_passthrough_command {
         #[doc = $about]
         ///
         /// The host's program runs in the container's network namespace, as with `netpipe exec`.
-        /// netpipe exits with the program's status, and does not record the program's changes.
+        /// netpipe exits with the program's status. No repair reverts what the program deletes or
+        /// changes, but what it adds is lost when the container restarts.
         #[derive(Debug, Args)]
         #[command(after_long_help = $examples)]
         pub struct $name {
@@ -37,11 +72,15 @@ macro_rules! define_passthrough_command {
         }
 
         impl RunCommand for $name {
+            const STORE_ACCESS: StoreAccessMode = StoreAccessMode::RESTORE;
+
             fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
                 let mut command: Vec<OsString> =
                     $command_prefix.split(' ').map(Into::into).collect();
                 command.extend(self.arguments);
-                exec_in_target_netns(ctx, out, &self.target, &command)
+                let target = ctx.resolve_compose_service(&self.target)?;
+                let target = netns_exec::resolve_target_of_program(ctx, &target)?;
+                run_iproute_command(ctx, out, &target, &command)
             }
         }
     };

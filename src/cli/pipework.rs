@@ -108,8 +108,8 @@ impl PipeworkCompatCommand {
             }
             // There is nothing to roll back, so keep the default signal handling.
             PipeworkAction::Run(command) => {
-                let ctx = open_context(StoreAccessMode::Claim, Interrupt::default())?;
-                exec_in_guest_netns(&ctx, out, &command)
+                let ctx = open_context(StoreAccessMode::RESTORE, Interrupt::default())?;
+                run_in_guest_netns(&ctx, out, &command)
             }
             PipeworkAction::Attach(attach_args) => {
                 let store_access = StoreAccessMode::from_read_only_flag(self.dry_run);
@@ -146,20 +146,16 @@ fn with_pipework_option_hint(error: Error) -> Error {
     ))
 }
 
-/// Runs `pipework route`, `rule` or `tc` by replacing this process with the program, in the guest's
-/// network namespace. Returns only on failure.
-fn exec_in_guest_netns(
+/// Runs `pipework route`, `rule` or `tc`.
+fn run_in_guest_netns(
     ctx: &Context,
     out: &ConsolePrinter,
     command: &GuestIprouteCommand,
 ) -> Result<()> {
-    let warnings = pipework::with_container_or_cgroup(ctx, &command.guest, |guest, _| {
-        netns_exec::enter_target_netns(ctx, guest)
+    let guest = pipework::with_container_or_cgroup(ctx, &command.guest, |guest, _| {
+        netns_exec::resolve_target_of_program(ctx, guest)
     })?;
-    for warning in &warnings {
-        out.print_warning(warning);
-    }
-    Err(netns_exec::exec_program(&command.command))
+    super::iproute::run_iproute_command(ctx, out, &guest, &command.command)
 }
 
 fn attach_guest(

@@ -30,6 +30,7 @@ pub mod evict;
 pub mod fabric_port;
 mod inherited_settings;
 pub mod inspect;
+pub mod iproute;
 pub mod link;
 pub mod name_claims;
 pub mod network_change;

@@ -62,7 +62,10 @@ impl AttachmentEnd {
         let mut end = self.clone();
         match &mut end.record.peer {
             Some(peer) if self.is_peer => peer.shape = shape,
-            _ => end.record.shape = shape,
+            _ => {
+                end.record.shape = shape;
+                end.record.iproute_edits.has_changed_qdiscs = false;
+            }
         }
         end
     }

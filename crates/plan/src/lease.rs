@@ -521,6 +521,7 @@ fn add_or_replace_route_steps(
     };
     let mut steps = addressing::ip_config_steps(&desired, netns_state)?;
     steps.retain(|step| matches!(step, Step::AddRoute(_) | Step::DelRoute(_)));
+    crate::iproute_edits::apply_to_steps(record, netns_state, &mut steps);
     Ok(steps)
 }
 

@@ -7,6 +7,7 @@
 pub mod addressing;
 pub mod bridge_port;
 pub mod default_routes;
+pub mod iproute_edits;
 pub mod lease;
 pub mod lease_dependent_routes;
 pub mod link_kind;

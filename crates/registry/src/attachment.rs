@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::discovery_listing::ContainerDiscoveryRecord;
 use crate::inherited_settings::InheritedAndOwnSettings;
+use crate::iproute_edits::IprouteEdits;
 use crate::lease::DhcpConfigAndLeases;
 use crate::lifecycle::LifecyclePhase;
 use crate::link_ends::{OriginalNicState, VethPeerRecord, format_alias_with_owner_and_old_name};
@@ -270,6 +271,9 @@ pub struct AttachmentRecord {
     /// The traffic shaping of the interface, such as a rate limit or a delay.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub shape: Option<TrafficShape>,
+    /// The exceptions to the routes and the shaping, which no repair reverts.
+    #[serde(skip_serializing_if = "IprouteEdits::is_empty", default)]
+    pub iproute_edits: IprouteEdits,
     /// Whether netpipe may add firewall rules that accept the bridge's traffic (no
     /// `--no-firewall`).
     #[serde(default)]
@@ -456,6 +460,7 @@ impl AttachmentRecord {
             listing: None,
             addresses: Vec::new(),
             leasing: DhcpConfigAndLeases::default(),
+            iproute_edits: IprouteEdits::default(),
             rules: Vec::new(),
             topology: None,
             pipework_for: None,

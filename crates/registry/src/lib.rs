@@ -60,6 +60,7 @@ pub mod host_records;
 pub mod host_removal;
 pub mod host_republish;
 pub mod inherited_settings;
+pub mod iproute_edits;
 pub mod keyed_record;
 pub mod keys;
 pub mod lease;

@@ -168,6 +168,7 @@ impl AttachmentRecord {
             default_route: false,
             metric: None,
             routes: Vec::new(),
+            iproute_edits: Default::default(),
             sysctls: Vec::new(),
             replaces: None,
             ..self.clone()

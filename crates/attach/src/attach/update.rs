@@ -9,8 +9,8 @@ use crate::change::repair;
 use crate::change::transaction::{self, PendingRecordAndNewIps};
 use crate::services::{backend, service_labels};
 use netpipe_base::{Error, Result};
-use netpipe_context::Context;
 use netpipe_context::targets::open_target::OpenTarget;
+use netpipe_context::{Context, RequestOrigin};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{AccessLists, AttachRequest, ServiceName};
 use netpipe_tenants::services;
@@ -36,6 +36,10 @@ fn write_request_flags_to_store(
     if request.is_from_pipework && updated.pipework_for.is_some() {
         let container = open_target.resolved_target.container.clone();
         updated.pipework_for = Some(container.unwrap_or_default());
+    }
+
+    if request.is_from_pipework || matches!(ctx.origin, RequestOrigin::Typed(_)) {
+        crate::iproute::drop_edits_of_requested_settings(request, &mut updated.iproute_edits);
     }
 
     updated.leasing.no_probe |= request.no_probe;

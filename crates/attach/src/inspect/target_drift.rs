@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use super::drift::Drift;
 use super::{cni_chain, leases};
 use netpipe_lookup::NetnsSnapshot;
+use netpipe_plan::iproute_edits::is_route_as_edited;
 use netpipe_plan::step::policy_routing_step;
 use netpipe_plan::{default_routes, shaping};
 use netpipe_registry::record::AttachmentRecord;
@@ -69,6 +70,7 @@ pub fn find_missing_connected_routes(
             .iter()
             .all(|requested| requested.destination != route.destination)
     });
+    lost.retain(|route| !is_route_as_edited(record, None, route.destination, netns_state));
     lost
 }
 
@@ -93,7 +95,9 @@ pub(super) fn find_target_side_drift(
     drifts.extend(find_default_route_drift(record, others, link, netns_state));
     drifts.extend(find_requested_route_drift(record, link, netns_state));
 
-    if let Some(mismatch) = shaping::find_qdisc_mismatch(record, link, netns_state) {
+    if !record.iproute_edits.has_changed_qdiscs
+        && let Some(mismatch) = shaping::find_qdisc_mismatch(record, link, netns_state)
+    {
         drifts.push(Drift::Shape(record.owner.ifname.clone(), mismatch));
     }
     drifts.extend(find_sysctl_drift(record, others, netns_state));
@@ -143,6 +147,7 @@ fn find_default_route_drift(
         }
         if let Some(overriding) =
             default_routes::find_overriding_engine_route(record, others, default_route, netns_state)
+            && !is_route_as_edited(record, None, overriding.destination, netns_state)
         {
             drifts.push(Drift::DefaultRouteOverridden(overriding.to_string()));
         }
@@ -165,7 +170,7 @@ fn find_requested_route_drift(
     }
 
     for expected in record.routes.iter().filter(|route| route.table.is_none()) {
-        if !leases::link_has_route_with_any_metric(link, netns_state, expected) {
+        if !leases::is_route_satisfied(record, link, netns_state, expected) {
             let destination = expected.destination;
             drifts.push(Drift::NoRoute(destination, destination.to_string()));
         }

@@ -171,6 +171,7 @@ pub fn plan_addresses_and_routes(
         accepts_router_advertisements: record.accepts_ra(),
     };
     let mut steps = addressing::ip_config_steps(&desired, netns_state)?;
+    netpipe_plan::iproute_edits::apply_to_steps(record, netns_state, &mut steps);
 
     // If IPv6 is off in the namespace, the steps turn it on for loopback. If the target is the
     // host, fail instead, because the host's own settings must not be changed.

@@ -5,8 +5,9 @@
 //! `tcpdump` that the container's image lacks. The command calls `enter_target_netns`, then
 //! `exec_program`.
 
-use std::ffi::OsString;
-use std::io;
+use std::ffi::{OsStr, OsString};
+use std::process::{Command, ExitStatus};
+use std::{io, thread};
 
 use crate::Context;
 use crate::hints::spelling;
@@ -20,10 +21,23 @@ use netpipe_sys::process;
 /// Moves this process into the target's network namespace and a private mount namespace. Returns
 /// warnings.
 pub fn enter_target_netns(ctx: &Context, target: &Target) -> Result<Vec<String>> {
-    with_error_context(&format!("cannot run a program in `{target}`"), || {
-        let resolved_target = resolve_target_or_replica(ctx, target)
-            .map_err(|error| add_start_or_spelling_hint(ctx, target, error))?;
+    enter_resolved_netns(&resolve_target_of_program(ctx, target)?)
+}
 
+pub fn resolve_target_of_program(ctx: &Context, target: &Target) -> Result<ResolvedTarget> {
+    with_error_context(&format_error_context(target), || {
+        resolve_target_or_replica(ctx, target)
+            .map_err(|error| add_start_or_spelling_hint(ctx, target, error))
+    })
+}
+
+fn format_error_context(target: &Target) -> String {
+    format!("cannot run a program in `{target}`")
+}
+
+/// Moves the calling thread, and returns warnings.
+pub fn enter_resolved_netns(resolved_target: &ResolvedTarget) -> Result<Vec<String>> {
+    with_error_context(&format_error_context(&resolved_target.target), || {
         let mut warnings = netns_exec::enter_netns_and_remount_sysfs(&resolved_target.netns)?;
         // The open namespace outlives the target's process, so entering it succeeds even if that
         // process has exited since the lookup.
@@ -33,6 +47,35 @@ pub fn enter_target_netns(ctx: &Context, target: &Target) -> Result<Vec<String>>
         }
         Ok(warnings)
     })
+}
+
+/// Runs the program as a child in the target, while this thread stays on the host.
+pub fn run_program_in_netns(
+    ctx: &Context,
+    resolved_target: &ResolvedTarget,
+    command: &[OsString],
+) -> Result<ExitStatus> {
+    let (program, arguments) = split_command(command)?;
+    let enter_and_run = || -> Result<_> {
+        let warnings = enter_resolved_netns(resolved_target)?;
+        let status = Command::new(program).args(arguments).status();
+        Ok((
+            warnings,
+            status.map_err(|error| not_run_error(program, error))?,
+        ))
+    };
+
+    let joined = thread::scope(|scope| {
+        let thread = thread::Builder::new().spawn_scoped(scope, enter_and_run);
+        thread.map(thread::ScopedJoinHandle::join)
+    });
+    let (warnings, status) = joined
+        .map_err(|error| Error::failed("cannot start a thread").with_cause(error))?
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+    for warning in warnings {
+        ctx.warn(warning);
+    }
+    Ok(status)
 }
 
 /// Looks up the target. If the name is no target itself, it may stand for a single container on
@@ -69,11 +112,20 @@ fn add_start_or_spelling_hint(ctx: &Context, target: &Target, error: Error) -> E
 /// Executes the program in place of this process. Returns only on failure, with the shell's status:
 /// 127 if there is no such program, 126 if it cannot be run.
 pub fn exec_program(command: &[OsString]) -> Error {
-    let Some((program, arguments)) = command.split_first() else {
-        return Error::usage("no program is specified");
-    };
+    match split_command(command) {
+        Ok((program, arguments)) => {
+            not_run_error(program, process::exec_program(program, arguments))
+        }
+        Err(error) => error,
+    }
+}
 
-    let error = process::exec_program(program, arguments);
+fn split_command(command: &[OsString]) -> Result<(&OsString, &[OsString])> {
+    let parts = command.split_first();
+    parts.ok_or_else(|| Error::usage("no program is specified"))
+}
+
+fn not_run_error(program: &OsStr, error: io::Error) -> Error {
     let name = program.to_string_lossy();
     let name = name.escape_debug();
     match error.kind() {

@@ -113,6 +113,7 @@ pub fn plan_route_and_rule_additions(
     let mut rules = desired_source_ip_rules(record, sources);
     rules.retain(|rule| !netns_state.policy.rules.contains(rule));
     steps.extend(rules.into_iter().map(PolicyRoutingStep::AddRule));
+    crate::iproute_edits::apply_to_policy_steps(record, netns_state, &mut steps);
     steps
 }
 
@@ -193,7 +194,7 @@ pub fn reject_route_held_by_other_link(
 
 /// Returns the source rules for the given addresses of an attachment: one per address and table
 /// that has routes of its family.
-fn desired_source_ip_rules(
+pub(crate) fn desired_source_ip_rules(
     record: &AttachmentRecord,
     sources: impl Iterator<Item = IpAddr>,
 ) -> Vec<SourceRoutingRule> {
@@ -221,7 +222,7 @@ fn tables_for_source(record: &AttachmentRecord, source: IpAddr) -> impl Iterator
 /// Returns the routes for the non-main tables: first the subnets of the attachment's static
 /// addresses, then the requested routes. Without the subnet routes, packets to neighbours would go
 /// to a gateway.
-fn desired_non_main_table_routes(record: &AttachmentRecord) -> Vec<NonMainTableRoute> {
+pub(crate) fn desired_non_main_table_routes(record: &AttachmentRecord) -> Vec<NonMainTableRoute> {
     let requested: Vec<_> = record
         .routes
         .iter()
