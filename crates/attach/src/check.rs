@@ -27,7 +27,7 @@ use crate::change::{recover, repair};
 use crate::dhcp::renewer_process;
 use crate::inspect::drift::Drift;
 use crate::inspect::host_view::HostLinkSnapshot;
-use crate::inspect::{HostSideState, list_sysctl_keys_of_records, self_managed};
+use crate::inspect::{HostSideState, awaited_link, list_sysctl_keys_of_records, self_managed};
 use crate::{inherited_settings, network_change};
 use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_context::Context;
@@ -231,6 +231,12 @@ impl<'a> DriftChecker<'a> {
         )?;
 
         let ctx = self.ctx;
+        if !drift.is_empty()
+            && let Some(awaited) = awaited_link::find(ctx, record, &host_side)?
+        {
+            return Ok(vec![Drift::Waits(awaited)]);
+        }
+
         let network = self.read_network(record);
         // Check the container's nftables tables only if the link is intact.
         if drift.is_empty() {

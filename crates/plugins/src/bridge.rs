@@ -28,6 +28,8 @@ pub fn create_if_missing(
         return Ok(());
     }
 
+    netpipe_host::ownership::check_may_create(ctx, name)?;
+
     let has_vlans = options.vlan.is_some() || options.trunk.is_some();
     let bridge_config = DesiredBridgeConfig {
         addresses: addresses.to_vec(),

@@ -114,6 +114,10 @@ impl ReconciledObject for AttachmentObject {
         check::repair_attachment_and_renewer(ctx, &self.record, diff.rebuild)
     }
 
+    fn list_ports_in_bridge(&self, _ctx: &Context, _bridge: &IfName) -> Vec<IfName> {
+        Vec::from_iter(self.record.host_ifname.clone())
+    }
+
     fn prune(self: Box<Self>, ctx: &Context) -> Result<Option<PruneOutcome>> {
         // Take the lock, and read the record and the target's state under it.
         let Some(locked) = target_state::query_and_lock_attachment(ctx, &self.record)? else {
@@ -179,6 +183,7 @@ fn choose_remedy(record: &AttachmentRecord, drift: &[Drift]) -> Option<DriftReme
         Drift::Stopped(name) => DriftRemedy::Start(name.clone()),
         Drift::TargetGone(_) => DriftRemedy::Prune,
         Drift::TargetUnreadable(_) => DriftRemedy::Unknown,
+        Drift::Waits(awaited) if !record.is_unfinished() => DriftRemedy::Wait(awaited.clone()),
         _ => DriftRemedy::Repair,
     })
 }

@@ -21,6 +21,7 @@ use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_context::messages::steps_to_shell_commands;
 use netpipe_host::lifecycle::{self, RecordedPortRouteOrTunnel};
+use netpipe_host::ownership::{self, AwaitedLink};
 use netpipe_host::tunnel::ovs_tunnel;
 use netpipe_host::{bridge, tunnel};
 use netpipe_registry::bridge::BridgeRecord;
@@ -145,8 +146,16 @@ impl ReconciledObject for TunnelRecord {
     }
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
+        if let Some(awaited) = tunnel::find_awaited_bridge(checker.ctx, self)? {
+            return Ok(ObjectDiff::for_wait(awaited));
+        }
         let diff = ObjectDiff::from_lines(tunnel::find_drift(checker.ctx, self)?);
         Ok(diff.with_remedy(self.is_unfinished().then_some(DriftRemedy::Repair)))
+    }
+
+    fn list_ports_in_bridge(&self, _ctx: &Context, _bridge: &IfName) -> Vec<IfName> {
+        let links = self.per_link_records().into_iter();
+        links.map(|link| link.name).collect()
     }
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
@@ -184,6 +193,13 @@ impl ReconciledObject for NicPortRecord {
     }
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
+        if self.lifecycle.is_active()
+            && self.moved.is_none()
+            && let Some(awaited @ AwaitedLink::Missing(_)) =
+                ownership::find_wait_for_bridge(checker.ctx, &self.bridge)?
+        {
+            return Ok(ObjectDiff::for_wait(awaited));
+        }
         lifecycle::describe_kernel_drift_from_record(checker.ctx, self).map(ObjectDiff::from_lines)
     }
 

@@ -16,6 +16,7 @@ use serde_json::Value;
 use netpipe_attach::check::DriftChecker;
 use netpipe_base::{Error, Result, command, split_words};
 use netpipe_context::Context;
+use netpipe_host::ownership::{self, AwaitedLink};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{IfName, OvsdbRemote, Target};
 use netpipe_sys::netns::Netns;
@@ -42,6 +43,11 @@ pub trait ReconciledObject {
 
     /// Makes the host match the record.
     fn repair(&self, ctx: &Context, diff: &ObjectDiff) -> Result<()>;
+
+    /// Lists netpipe's links that should be ports of the object's bridge `bridge`.
+    fn list_ports_in_bridge(&self, _ctx: &Context, _bridge: &IfName) -> Vec<IfName> {
+        Vec::new()
+    }
 
     /// Returns the shell commands that a repair would run, as far as they are known in advance.
     fn dry_run_repair(&self, _ctx: &Context) -> Result<Vec<String>> {
@@ -86,6 +92,18 @@ pub trait ReconciledObject {
     fn open_netns(&self, _ctx: &Context) -> Option<Netns> {
         None
     }
+}
+
+/// Keeps an object from sending to the host itself while it waits for its bridge.
+pub fn suspend_waiting_object(
+    ctx: &Context,
+    object: &dyn ReconciledObject,
+    diff: &ObjectDiff,
+) -> Result<()> {
+    let Some(DriftRemedy::Wait(AwaitedLink::Missing(bridge))) = &diff.remedy else {
+        return Ok(());
+    };
+    ownership::set_loose_ports_down(ctx, bridge, &object.list_ports_in_bridge(ctx, bridge))
 }
 
 /// Lists the names by which an administrator may refer to an object: its own, and those of its
@@ -172,6 +190,8 @@ pub enum DriftRemedy {
     /// Docker.
     Start(Option<String>),
     Prune,
+    /// Only the owner of a foreign link can bring it back.
+    Wait(AwaitedLink),
     /// An address has two owners, and only an administrator can decide which one gives it up.
     ChooseAddressOwner,
     /// A port that every host opens is already in use on this host, and only an administrator can
@@ -196,6 +216,7 @@ impl DriftRemedy {
             Self::Prune => {
                 "`netpipe gc` removes the records of targets that no longer exist".into()
             }
+            Self::Wait(awaited) => awaited.hint(),
             Self::ChooseAddressOwner => {
                 "detach one owner of each conflicting address; if its host is permanently lost, \
                  run: netpipe host del HOST"
@@ -220,6 +241,10 @@ impl ObjectDiff {
             remedy,
             ..Self::default()
         }
+    }
+
+    pub(super) fn for_wait(awaited: AwaitedLink) -> Self {
+        Self::from_lines(vec![awaited.to_string()]).with_remedy(Some(DriftRemedy::Wait(awaited)))
     }
 
     /// Replaces the remedy, unless `remedy` is `None`.

@@ -20,13 +20,14 @@ use crate::kind::ObjectKind;
 use crate::link_local::LinkLocalAddressesObject;
 use crate::object::{
     DriftRemedy, ObjectDiff, PruneOutcome, PruneReport, ReconciledObject, ReconciledObjects,
-    WatchKey,
+    WatchKey, suspend_waiting_object,
 };
 use crate::{attachment, driver_bridges, duplicate_addresses, services};
 use netpipe_attach::check::{self, DriftChecker};
 use netpipe_base::{ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_host::address::migration;
+use netpipe_host::ownership;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::Target;
 
@@ -94,6 +95,9 @@ pub fn check_or_repair_scope(
     // First add the ownership entries that earlier releases did not write for the addresses of the
     // host's links.
     migration::backfill_host_addresses(ctx)?;
+    if should_repair && let Err(error) = propagate_interrupt(ownership::note_links_in_use(ctx))? {
+        ctx.warn(format!("cannot note who created the bridges: {error}"));
+    }
     let mut objects = list_objects_in_scope(ctx, scope)?;
     let mut checker = DriftChecker::new(ctx);
 
@@ -147,7 +151,7 @@ pub fn check_or_repair_scope(
 }
 
 /// Compares one object, and repairs it if it differs and `should_repair` is set. An unreadable
-/// record is never repaired.
+/// record is never repaired, nor an object that waits for a foreign link.
 pub fn check_or_repair_object(
     ctx: &Context,
     checker: &mut DriftChecker<'_>,
@@ -157,7 +161,15 @@ pub fn check_or_repair_object(
 ) -> Result<ObjectReconcileOutcome> {
     let diff = compare_object_with_host(checker, &*object)?;
     // No remedy means that the object matches its record.
-    let is_repairable = !matches!(diff.remedy, None | Some(DriftRemedy::Unreadable));
+    let is_repairable = !matches!(
+        diff.remedy,
+        None | Some(DriftRemedy::Unreadable | DriftRemedy::Wait(_))
+    );
+    if should_repair
+        && let Err(error) = propagate_interrupt(suspend_waiting_object(ctx, &*object, &diff))?
+    {
+        ctx.warn(format!("{}: {error}", object.label()));
+    }
 
     let mut outcome = ObjectReconcileOutcome {
         kind,
@@ -412,6 +424,9 @@ pub fn prune_objects_and_remove_orphans(
         }
         clean_up_kind(ctx, kind, force, &progress, report)?;
     }
+    report
+        .errors
+        .extend(ownership::forget_unused_links(ctx).err());
     Ok(())
 }
 

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use crate::fabric_ports;
 use crate::object::{
-    ObjectDiff, PruneReport, ReconciledObject, ReconciledObjects, WatchKey,
+    DriftRemedy, ObjectDiff, PruneReport, ReconciledObject, ReconciledObjects, WatchKey,
     box_as_reconciled_objects,
 };
 use netpipe_attach::check::DriftChecker;
@@ -28,7 +28,7 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::records::membership::FabricFileName;
 use netpipe_plan::router::names;
-use netpipe_spec::{HOST_KEYWORD, NETNS_DIR, TenantExitSelector, TenantName};
+use netpipe_spec::{HOST_KEYWORD, IfName, NETNS_DIR, TenantExitSelector, TenantName};
 use netpipe_sys::netns::Netns;
 use netpipe_tenants::access::container_guard;
 use netpipe_tenants::{ConvergeComponentId, ConvergeScope, access, host_member, lookup, nat};
@@ -97,10 +97,21 @@ impl ReconciledObject for ConvergeComponentId {
     }
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
-        Ok(ObjectDiff::from_lines(
-            netpipe_tenants::plan_convergence_to_depth(checker.ctx, self, checker.depth)?
-                .into_descriptions(),
-        ))
+        let plan = netpipe_tenants::plan_convergence_to_depth(checker.ctx, self, checker.depth)?;
+        let wait = plan.find_sole_wait(checker.ctx)?.map(DriftRemedy::Wait);
+        Ok(ObjectDiff::from_lines(plan.into_descriptions()).with_remedy(wait))
+    }
+
+    fn list_ports_in_bridge(&self, ctx: &Context, bridge: &IfName) -> Vec<IfName> {
+        let Self::Router(tenant) = self else {
+            return Vec::new();
+        };
+        let managed_networks = lookup::read_managed_networks(ctx).unwrap_or_default();
+        managed_networks
+            .networks_of_tenant(tenant)
+            .filter(|(_, spec)| spec.bridge.as_ref() == Some(bridge))
+            .map(|(name, _)| names::vlan_link_ifname(name))
+            .collect()
     }
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {

@@ -25,6 +25,7 @@ use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
 use netpipe_host::nat_undo::NatUndoState;
+use netpipe_host::ownership::{self, AwaitedLink};
 use netpipe_lookup::router::RouterNetnsHandle;
 use netpipe_plan::router::stale::StaleFlowsAndSetElements;
 use netpipe_plan::router::{NetnsConfigObject, names};
@@ -68,6 +69,28 @@ impl ConvergePlan {
     pub(crate) fn has_nothing_to_apply(&self) -> bool {
         let [undo_state_before, undo_state_after] = &self.nat_undo_states;
         self.is_empty() && undo_state_before == undo_state_after
+    }
+
+    /// Returns a foreign bridge that the plan waits for, if it has nothing else to do.
+    pub fn find_sole_wait(&self, ctx: &Context) -> Result<Option<AwaitedLink>> {
+        let mut first_wait = None;
+        for change in &self.changes {
+            let (Some(network), Err(_)) = (&change.network, &change.steps) else {
+                return Ok(None);
+            };
+            let Some(bridge) = ctx
+                .registry()?
+                .network(network)?
+                .and_then(|spec| spec.bridge)
+            else {
+                return Ok(None);
+            };
+            let Some(awaited) = ownership::find_wait_for_bridge(ctx, &bridge)? else {
+                return Ok(None);
+            };
+            first_wait.get_or_insert(awaited);
+        }
+        Ok(first_wait)
     }
 
     /// Returns a description of each difference, for the user.

@@ -303,6 +303,11 @@ impl AgentSharedResources {
         self.inbox.add(WorkKey::Ports, Duration::ZERO);
         self.inbox
             .add(WorkKey::UnusedPorts, REMOVED_CONTAINER_GRACE);
+
+        // The checks of the objects report a store that cannot be read.
+        if let Ok(ctx) = self.open_read_context(None) {
+            let _ = self.flush_context(&ctx, netpipe_host::ownership::note_links_in_use(&ctx));
+        }
         WorkOutcome::Again(FULL_PASS_INTERVAL)
     }
 

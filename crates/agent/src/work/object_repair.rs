@@ -53,6 +53,8 @@ enum ReconcileAction {
     PruneAfterGrace,
     /// Only report the difference, because an administrator must decide.
     Report,
+    /// Wait for the event of a foreign link's return. `status` reports the wait.
+    Wait,
 }
 
 /// Reconciles one object with its record. The first comparison reads the record from the cache, and
@@ -253,6 +255,7 @@ fn action_for_remedy(
         // A later CNI plugin or `dhcp release` may have made the differences on purpose.
         DriftRemedy::Repair if diff.may_be_intentional => None,
         DriftRemedy::Repair => Some(ReconcileAction::Repair),
+        DriftRemedy::Wait(_) => Some(ReconcileAction::Wait),
         DriftRemedy::Unknown
         | DriftRemedy::Unreadable
         | DriftRemedy::ChooseAddressOwner
@@ -535,6 +538,10 @@ fn recheck_then_repair_or_prune(
     let differences = diff.lines.join("; ");
     match planned_action {
         ReconcileAction::Report => Ok(WorkOutcome::Failed(differences)),
+        ReconcileAction::Wait => {
+            netpipe_reconcile::suspend_waiting_object(ctx, &*object, &diff)?;
+            Ok(WorkOutcome::Done)
+        }
         // The other end's namespace still exists, and has only lost its name. Pruning would take a
         // working link from a running container, so report the difference instead.
         ReconcileAction::PruneAfterGrace if has_live_peer_in_unnamed_netns(ctx, &*object)? => {

@@ -292,6 +292,7 @@ impl AttachmentDraft {
         open_target: &mut OpenTarget<'_>,
         request: &AttachRequest,
     ) -> Result<PlannedAttachment> {
+        netpipe_host::ownership::admit_attach_point(ctx, &self.attach_point)?;
         let mut warnings = self.link_warnings();
         self.choose_addresses(ctx, open_target, request)?;
         if self.record.is_host_target() {

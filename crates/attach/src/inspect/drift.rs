@@ -12,6 +12,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use crate::link::ovs_side::OvsDrift;
+use netpipe_host::ownership::AwaitedLink;
 use netpipe_plan::step::nic_subinterface_step::MacvlanOrIpvlanMode;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
@@ -43,6 +44,8 @@ pub enum Drift {
     /// The interface in the target is missing.
     NoLink(IfName),
     NoBridge(IfName),
+    /// A link that only its owner can bring back. It stands for all other drift.
+    Waits(AwaitedLink),
     /// The NIC or VLAN link that the interface is stacked on is missing.
     NoParent(IfName),
     /// The interface's parent is not the named host link.
@@ -143,6 +146,7 @@ impl fmt::Display for Drift {
             Self::NoHostLink(name) => write!(f, "`{name}` is missing on the host"),
             Self::NoLink(name) => write!(f, "`{name}` is missing in the target"),
             Self::NoBridge(name) => write!(f, "bridge `{name}` is missing"),
+            Self::Waits(awaited) => awaited.fmt(f),
             Self::NoParent(name) => write!(f, "`{name}` does not exist on the host"),
             Self::WrongParent(name) => write!(f, "the interface is not on the host's `{name}`"),
             Self::NotInBridge(name) => write!(f, "the host's end is not in bridge `{name}`"),

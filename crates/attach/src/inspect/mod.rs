@@ -22,6 +22,7 @@
 //! - `find_link_by_mac_or_alias` just compares the MAC, or the mark if the link has no MAC of its
 //!   own.
 
+pub mod awaited_link;
 pub mod cni_chain;
 pub mod drift;
 mod find_link;

@@ -24,7 +24,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, LinkKind, LinkSpec, escape_and_truncate};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::ovsdb::{self, OvsPortRow, OvsdbClient};
+use netpipe_sys::ovsdb::{self, OvsPortRow, OvsPortVlans, OvsdbClient};
 
 /// An attachment's host end and its state in Open vSwitch.
 #[derive(Debug)]
@@ -34,6 +34,22 @@ pub struct OvsSideState {
     /// The host end's name, if its port security rules are missing or outdated.
     pub unsecured_port: Option<netpipe_spec::IfName>,
     ovsdb: OvsdbState,
+}
+
+impl OvsSideState {
+    pub fn is_bridge_missing(&self) -> bool {
+        matches!(&self.ovsdb, OvsdbState::Reachable(bridge, _) if bridge.row.is_none())
+    }
+
+    /// Returns the VLANs of the attachment's port, if no command has requested any and somebody
+    /// has set some.
+    pub fn find_administrators_vlans(&self, record: &AttachmentRecord) -> Option<OvsPortVlans> {
+        let OvsdbState::Reachable(_, bridge_name_and_port) = &self.ovsdb else {
+            return None;
+        };
+        let port = find_recorded_port(record, bridge_name_and_port.as_ref())?;
+        port.to_custom_vlans().filter(|_| record.vlan.is_none())
+    }
 }
 
 #[derive(Debug)]
@@ -238,6 +254,10 @@ pub fn remove_dead_port(ctx: &Context, record: &AttachmentRecord) -> Result<bool
         return Ok(false);
     };
     if side.link.is_some() || !port.matches_owner_mark(&record.owner_mark()) {
+        return Ok(false);
+    }
+    // Only the port knows these VLANs, and the container's next one must get them.
+    if side.find_administrators_vlans(record).is_some() {
         return Ok(false);
     }
 

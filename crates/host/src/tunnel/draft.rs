@@ -169,6 +169,7 @@ fn plan_new_links(
     if record.ovs {
         return ovs_tunnel::plan_create_or_update_ports(ctx, old_record, record, existing_policy);
     }
+    super::reconcile::admit_linux_bridge(ctx, record, missing_link_state.bridge.as_ref())?;
     let link_states = vec![missing_link_state; record.per_link_records().len()];
     Ok(plan::converge_all_links_steps(
         old_record,

@@ -41,7 +41,8 @@ pub use peer::{
     format_peer_removals_for_other_hosts, list as list_peers,
 };
 pub use reconcile::{
-    adopt_unrecorded, delete_own_unrecorded_tunnel, find_drift, is_table_outdated, list_unrecorded,
+    adopt_unrecorded, delete_own_unrecorded_tunnel, find_awaited_bridge, find_drift,
+    is_table_outdated, list_unrecorded,
 };
 
 use crate::bridge::{self, ovs_bridge};

@@ -23,6 +23,7 @@ use std::net::IpAddr;
 use super::{ExistingTunnelPolicy, build_minimal_record, context_with_tunnel_ovs_db, mtu};
 use crate::bridge::{bridge_record, linux_bridge};
 use crate::ovs_port_owner::TUNNEL_OWNER_MARK;
+use crate::ownership;
 use netpipe_base::{Error, Result, command};
 use netpipe_context::{Context, links};
 use netpipe_lookup::ovs::{self, OvsBridge, interface_type_to_tunnel_kind};
@@ -219,6 +220,7 @@ fn reject_link_with_port_name(
 
 /// Plans creating the bridge if the database does not have it.
 fn plan_missing_bridge(ctx: &Context, bridge: &OvsBridge) -> Result<Vec<Step>> {
+    ownership::admit_ovs_bridge(ctx, bridge)?;
     if bridge.row.is_some() {
         return Ok(Vec::new());
     }

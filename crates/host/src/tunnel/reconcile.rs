@@ -19,8 +19,10 @@ use super::{
 };
 use crate::address_drift;
 use crate::bridge::recorded_vlans::apply_port_vlans_and_probe_for_loop;
+use crate::bridge::{ovs_bridge, vlan_filtering};
 use crate::lifecycle::{self, RecordedPortRouteOrTunnel};
 use crate::loop_detection::LoopCheck;
+use crate::ownership::{self, AwaitedLink};
 use crate::tunnel_firewall;
 use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::messages::describe_drift_fixed_by_step;
@@ -58,11 +60,28 @@ pub(super) fn plan_converge_to_record(
             ExistingTunnelPolicy::Respect,
         )
     } else {
-        Ok(plan::converge_all_links_steps(
-            old_record,
-            record,
-            &underlay::read_kernel_state_per_tunnel_link(netlink, record)?,
-        ))
+        let states = underlay::read_kernel_state_per_tunnel_link(netlink, record)?;
+        let bridge = states.first().and_then(|state| state.bridge.as_ref());
+        admit_linux_bridge(ctx, record, bridge)?;
+        Ok(plan::converge_all_links_steps(old_record, record, &states))
+    }
+}
+
+/// Fails if the tunnel's plan would create a foreign bridge, or turn its VLAN filtering on.
+pub(super) fn admit_linux_bridge(
+    ctx: &Context,
+    record: &TunnelRecord,
+    bridge: Option<&Link>,
+) -> Result<()> {
+    match (&record.bridge, bridge) {
+        (None, _) => Ok(()),
+        (Some(name), None) => ownership::check_may_create(ctx, name),
+        (Some(_), Some(bridge)) => {
+            if record.port_vlans().is_some() && ownership::is_foreign(ctx, bridge)? {
+                vlan_filtering::require_enabled_if_foreign(bridge)?;
+            }
+            ownership::note_link(ctx, bridge)
+        }
     }
 }
 
@@ -98,6 +117,27 @@ pub fn find_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
         };
     }
     describe_drift(ctx, record)
+}
+
+/// Returns the wait of a finished tunnel whose foreign bridge is missing.
+pub fn find_awaited_bridge(ctx: &Context, record: &TunnelRecord) -> Result<Option<AwaitedLink>> {
+    let Some(bridge) = &record.bridge else {
+        return Ok(None);
+    };
+    if record.is_unfinished()
+        || has_pending_change(record)
+        || links::find(&mut ctx.open_host_netlink()?, bridge)?.is_some()
+    {
+        return Ok(None);
+    }
+
+    let awaited = ownership::find_wait_for_missing(ctx, bridge)?;
+    // A bridge of Open vSwitch has no link while ovs-vswitchd is stopped.
+    let tunnel_ctx = super::context_with_tunnel_ovs_db(ctx, record);
+    if awaited.is_some() && record.ovs && ovs_bridge::exists(&tunnel_ctx, bridge)? {
+        return Ok(None);
+    }
+    Ok(awaited)
 }
 
 /// Returns one line for each difference between the record and the host, without taking a lock.

@@ -25,6 +25,12 @@ pub enum OvsPortVlans {
     /// administrator makes an access port.
     Untagged,
     Only(PortVlanMode),
+    /// The columns as somebody else has set them.
+    Custom {
+        tag: Option<u16>,
+        trunks: Vec<u16>,
+        vlan_mode: Option<String>,
+    },
 }
 
 impl OvsPortVlans {
@@ -61,6 +67,17 @@ pub fn vsctl_vlan_column_values(vlan: &OvsPortVlans) -> Vec<(&'static str, Strin
             columns.push(("trunks", tagged_ids.join(",")));
             columns
         }
+        OvsPortVlans::Custom {
+            tag,
+            trunks,
+            vlan_mode,
+        } => {
+            let trunks: Vec<_> = trunks.iter().map(u16::to_string).collect();
+            let mut columns = Vec::from_iter(vlan_mode.clone().map(|mode| ("vlan_mode", mode)));
+            columns.extend(tag.map(|tag| ("tag", tag.to_string())));
+            columns.extend((!trunks.is_empty()).then(|| ("trunks", trunks.join(","))));
+            columns
+        }
     }
 }
 
@@ -77,10 +94,31 @@ pub(super) fn fill_port_row_vlan_columns(vlan: &OvsPortVlans, row: &mut Value) {
                 row["tag"] = json!(native.get());
             }
         }
+        OvsPortVlans::Custom {
+            tag,
+            trunks,
+            vlan_mode,
+        } => {
+            row["tag"] = value::encode_set(tag.iter().map(|tag| json!(tag)));
+            row["trunks"] = value::encode_set(trunks.iter().map(|id| json!(id)));
+            row["vlan_mode"] = value::encode_set(vlan_mode.iter().map(|mode| json!(mode)));
+        }
     }
 }
 
 impl OvsPortRow {
+    /// Returns the port's VLAN columns, unless they are empty or those of [`OvsPortVlans::Untagged`].
+    pub fn to_custom_vlans(&self) -> Option<OvsPortVlans> {
+        let has_trunk = self.trunks.iter().any(|id| *id != UNTAGGED_VLAN);
+        (has_trunk || self.tag.is_some() || self.vlan_mode.is_some()).then(|| {
+            OvsPortVlans::Custom {
+                tag: self.tag,
+                trunks: self.trunks.clone(),
+                vlan_mode: self.vlan_mode.clone(),
+            }
+        })
+    }
+
     /// Returns the port's access VLAN or its trunk. Returns `None` if its columns describe neither,
     /// as when it carries all VLANs.
     pub fn access_or_trunk_vlan(&self) -> Option<PortVlanMode> {

@@ -210,6 +210,7 @@ fn recreate_bridge_of_other_user(
     let old_claim = service_record.and_then(|service_record| service_record.bridge.as_ref());
     if old_claim.is_none_or(|claim| !claim.created) {
         bridge::repair::recreate_if_missing(ctx, name)?;
+        netpipe_host::ownership::admit_bridge(ctx, name)?;
     }
     Ok(())
 }

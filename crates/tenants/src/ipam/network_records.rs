@@ -102,6 +102,11 @@ pub(super) fn store_network_and_converge_host(
     validate: impl Fn(&NetworkSpec) -> Result<()>,
     update_members: &dyn Fn(&Context) -> Result<()>,
 ) -> Result<NetworkWriteOutcome> {
+    // Once the record is written, a foreign bridge that is long gone would count as in use.
+    if let Some(bridge) = &request.spec.bridge {
+        netpipe_host::ownership::note_bridge(ctx, bridge)?;
+    }
+
     let registry = ctx.registry()?;
     for _ in 0..MAX_CAS_ATTEMPTS {
         // Read all networks, and fill in what the request leaves open. `revision` lets the write

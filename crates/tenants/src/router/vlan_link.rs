@@ -20,6 +20,7 @@ use netpipe_base::{Result, ResultExt as _, command};
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
 use netpipe_host::bridge::{linux_bridge, ovs_bridge, vlan_filtering};
+use netpipe_host::ownership;
 use netpipe_lookup::attach_point::{self, AttachPoint, ExistingOrMissingBridge};
 use netpipe_lookup::ovs::OvsBridge;
 use netpipe_lookup::router::RouterNetlinkDump;
@@ -42,7 +43,7 @@ pub(crate) type AlreadyPlannedBridges = BTreeSet<IfName>;
 /// already in `planned_bridges`.
 ///
 /// A missing bridge is created as an automatic bridge, as for an attachment, so it is removed once
-/// it has no port and no address.
+/// it has no port and no address. Fails while a foreign bridge is missing or down.
 pub(crate) fn plan_bridge_setup(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -61,6 +62,13 @@ pub(crate) fn plan_bridge_setup(
     // `None` means that there is no earlier lookup of the link to reuse.
     let attach_point =
         attach_point::resolve_from_link_spec(host, &spec, None, &ctx.ovs_connect_options())?;
+
+    ownership::admit_attach_point(ctx, &attach_point)?;
+    if let AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)) = &attach_point
+        && let Some(awaited) = ownership::find_wait_for_existing(ctx, link)?
+    {
+        return Err(awaited.to_error());
+    }
 
     let store = Some(ctx.store_id()?);
     // Several networks may share a bridge. Only the first of them gets the steps.

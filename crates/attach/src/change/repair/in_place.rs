@@ -217,6 +217,7 @@ fn drift_to_repair_steps(
         | Drift::Peer(_) => Vec::new(),
         // These need a new link, or a repair that does not consist of steps on the link.
         Drift::Lease(..)
+        | Drift::Waits(_)
         | Drift::NoRenewer
         | Drift::DnsGuard { .. }
         | Drift::AccessGuard

@@ -25,12 +25,15 @@
 
 mod in_place;
 mod name_clash;
+mod port_vlans;
 mod recreate;
 
 use crate::access::labels;
 use crate::dhcp;
 use crate::inspect::drift::{Drift, needs_new_link};
-use crate::inspect::{HostSideState, find_attachment_drift, read_host_side, self_managed};
+use crate::inspect::{
+    HostSideState, awaited_link, find_attachment_drift, read_host_side, self_managed,
+};
 use crate::link::{displaced_config, nic};
 use crate::services::backend;
 use in_place::{plan_peer_repair_steps, plan_repair_steps};
@@ -42,6 +45,7 @@ use netpipe_host::address::neighbour_probe;
 use netpipe_host::bridge::vlan_filtering;
 use netpipe_host::dns::bypass_guard;
 use netpipe_host::firewall_check;
+use netpipe_host::ownership::{self, AwaitedLink};
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_plan::step::policy_routing_step;
 use netpipe_plan::{Step, lease};
@@ -268,6 +272,7 @@ fn try_repair_once(
 ) -> Result<Option<AttachmentRecord>> {
     let host_side = read_host_side(ctx, &mut open_target.host_netlink, record)?;
     let drift = net_admin_mode.find_drift(ctx, open_target, record, records, &host_side)?;
+    let drift = leave_foreign_link_alone(ctx, record, &host_side, drift)?;
     if drift.is_empty() {
         return Ok(None);
     }
@@ -286,6 +291,7 @@ fn try_repair_once(
             open_target,
             renamed.as_ref().unwrap_or(record),
             records,
+            &host_side,
         )
         .map(Some);
     }
@@ -294,11 +300,12 @@ fn try_repair_once(
     let bridge_lock = ctx.lock_bridge(&record.link)?;
     let host_side = read_host_side(ctx, &mut open_target.host_netlink, record)?;
     let drift = net_admin_mode.find_drift(ctx, open_target, record, records, &host_side)?;
+    let drift = leave_foreign_link_alone(ctx, record, &host_side, drift)?;
     if needs_new_link(record, &drift) {
         // The link was deleted while this process waited for the lock. A veth pair's ends are
         // deleted together, so recreate the whole link.
         drop(bridge_lock);
-        return recreate_link(ctx, open_target, record, records).map(Some);
+        return recreate_link(ctx, open_target, record, records, &host_side).map(Some);
     }
 
     // Repair the existing link. Leases are slow, so request them after the lock is released.
@@ -312,10 +319,44 @@ fn try_repair_once(
         &host_side,
         &open_target.netns_state,
     )?;
+    port_vlans::keep_unrequested_vlans(
+        &mut open_target.host_netlink,
+        record,
+        &host_side,
+        &mut steps,
+    )?;
     steps.extend(plan_peer_repair_steps(record, &drift, open_target)?);
     let repaired = apply_repair_steps(ctx, open_target, record, &steps)?;
     drop(bridge_lock);
     reacquire_leases(ctx, open_target, repaired, &drift).map(Some)
+}
+
+/// Returns the drift that netpipe may repair. Fails while a foreign link is missing.
+fn leave_foreign_link_alone(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    host_side: &HostSideState,
+    mut drift: Vec<Drift>,
+) -> Result<Vec<Drift>> {
+    if drift.is_empty() {
+        return Ok(drift);
+    }
+
+    match awaited_link::find(ctx, record, host_side)? {
+        Some(awaited @ AwaitedLink::Missing(_)) => return Err(awaited.to_error()),
+        Some(AwaitedLink::Down(name)) => {
+            ctx.warn_once(format!("`{name}` is down"));
+            drift.retain(|item| !matches!(item, Drift::Down(link) if *link == name));
+        }
+        None => {}
+    }
+    // The bridge may have been replaced by another of its name.
+    if let HostSideState::Bridge(side) = host_side
+        && let Some(bridge) = &side.bridge
+    {
+        ownership::note_link(ctx, bridge)?;
+    }
+    Ok(drift)
 }
 
 /// Warns about other firewall rules that drop a bridge's packets, if the repair is about to restore

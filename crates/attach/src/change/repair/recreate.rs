@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use crate::change::transaction::{self, PendingRecordAndNewIps};
-use crate::inspect::{find_link_ignoring_name, find_missing_bridge_accept_rules};
+use crate::inspect::{HostSideState, find_link_ignoring_name, find_missing_bridge_accept_rules};
 use crate::link::{displaced_config, names, nic, physical_nic, steps, veth};
 use crate::services::health;
 use crate::{dhcp, inherited_settings};
@@ -63,6 +63,7 @@ fn resolve_and_check_attach_point(
 ) -> Result<AttachPoint> {
     let mut attach_point =
         nic::resolve_recorded_attach_point(ctx, &mut open_target.host_netlink, record)?;
+    netpipe_host::ownership::admit_attach_point(ctx, &attach_point)?;
     nic::refresh_record_parent_and_mac(pending, &attach_point)?;
     nic::validate_parent_and_load_shim(
         ctx,
@@ -122,6 +123,7 @@ pub(super) fn recreate_link(
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     records: &[AttachmentRecord],
+    host_side: &HostSideState,
 ) -> Result<AttachmentRecord> {
     // Build the new record, and plan the removal of whatever is left of the old link.
     let bridge_lock = ctx.lock_bridge(&record.link)?;
@@ -160,6 +162,8 @@ pub(super) fn recreate_link(
         &attach_point,
         &missing_rules,
     )?);
+    let netlink = &mut open_target.host_netlink;
+    super::port_vlans::keep_unrequested_vlans(netlink, record, host_side, &mut steps)?;
     // If the DHCP server does not answer, the new link may fall back on the recorded leases.
     dhcp::lease_fallback::allow_fallback_in_steps(ctx, record, &mut steps);
     add_displaced_config_to_record(&mut pending, record, is_same_netns, &steps);
@@ -334,6 +338,7 @@ fn build_record_for_current_netns(
     pending.state = RecordState::Pending;
     pending.restoring = true;
     pending.detaching = false;
+    pending.iproute_edits.has_changed_qdiscs = false;
     pending.boot_id = ctx.boot_id()?.to_owned();
     pending.netns_cookie = cookie;
     pending.host_cookie = ctx.host_cookie;

@@ -75,6 +75,7 @@ pub fn add(ctx: &Context, request: &NicPortAddRequest) -> Result<PortAddOutcome>
 /// Does the work of `add`, under the locks for the bridge, the port and the routes.
 fn lock_and_add(ctx: &Context, request: &NicPortAddRequest) -> Result<PortAddOutcome> {
     let _lock = ctx.lock_bridge_port_and_routes(&request.bridge, &request.nic)?;
+    crate::ownership::note_bridge(ctx, &request.bridge)?;
     let mut netlink = ctx.open_host_netlink()?;
     let outcome = match recover_and_reuse_existing(ctx, &mut netlink, request)? {
         Some(existing_outcome) => existing_outcome,

@@ -153,7 +153,12 @@ impl RecordedPortRouteOrTunnel for NicPortRecord {
         let missing = self.missing_links(netlink)?;
         Ok(match missing.first() {
             None => None,
-            Some(name) if *name == self.bridge => Some("returned, the bridge no longer exists"),
+            Some(name) if *name == self.bridge => {
+                // A NIC whose addresses are gone with the bridge gets them back in any case.
+                let is_waiting = self.moved.is_none()
+                    && crate::ownership::find_wait_for_missing(ctx, name)?.is_some();
+                (!is_waiting).then_some("returned, the bridge no longer exists")
+            }
             // Keep the record if the bridge holds the missing NIC's addresses. The NIC may have
             // been renamed or may return, so the addresses stay until the user removes the port.
             Some(_) if self.moved.is_some() => None,

@@ -326,6 +326,7 @@ fn record_and_create_host_links(
         // missing only because of a reboot would count as created by this network, and be deleted
         // with it.
         repair::recreate_if_missing(ctx, name)?;
+        netpipe_host::ownership::admit_bridge(ctx, name)?;
         let is_missing = links::find(&mut ctx.open_host_netlink()?, name)?.is_none();
         // The record names the bridge only if this network is the one to create it.
         network.bridge = is_missing.then(|| name.clone());

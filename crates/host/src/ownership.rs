@@ -1,0 +1,336 @@
+//! Decides whether a bridge or VLAN link is netpipe's. Any other is *foreign*: netpipe uses it, but
+//! never creates it again or sets it up, because that would get in the way of its own manager.
+//!
+//! An existing link shows its owner by its mark. A missing one cannot, so each foreign link in use
+//! has an empty file in the state directory. A link that was never seen counts as netpipe's.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::{fmt, fs, io};
+
+use crate::bridge::{bridge_record, linux_bridge};
+use crate::ovs_port_owner::is_netpipe_bridge;
+use netpipe_base::{Error, Result, ResultExt as _, command, file};
+use netpipe_context::undo::run_steps_or_roll_back;
+use netpipe_context::{Context, links};
+use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
+use netpipe_lookup::ovs::{OvsBridge, may_be_internal_port};
+use netpipe_plan::{HostIpConfigStep, Step};
+use netpipe_registry::keys;
+use netpipe_registry::nic_link::auto_vlan_owner_mark;
+use netpipe_registry::port::NicPortRecord;
+use netpipe_registry::record::auto_bridge_owner_mark;
+use netpipe_spec::{IfName, LinkArg};
+use netpipe_sys::link::Link;
+use netpipe_sys::ovsdb;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum LinkOwner {
+    Netpipe,
+    Foreign,
+}
+
+/// A foreign link without which a recorded object cannot work.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AwaitedLink {
+    Missing(IfName),
+    Down(IfName),
+}
+
+impl fmt::Display for AwaitedLink {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (name, state) = match self {
+            Self::Missing(name) => (name, "missing"),
+            Self::Down(name) => (name, "down"),
+        };
+        write!(
+            f,
+            "it waits for `{name}`, which is {state} and not netpipe's"
+        )
+    }
+}
+
+impl AwaitedLink {
+    pub fn hint(&self) -> String {
+        match self {
+            Self::Missing(name) => format!(
+                "let the host's network manager create `{name}` again; for a bridge of netpipe's \
+                 own instead: {}",
+                command!("netpipe bridge add", name)
+            ),
+            Self::Down(name) => format!("set it up: {}", command!("ip link set", name, "up")),
+        }
+    }
+
+    pub fn to_error(&self) -> Error {
+        Error::conflict(self.to_string()).with_hint(self.hint())
+    }
+}
+
+/// Returns whether somebody else has created this Linux bridge or VLAN link. A link that a killed
+/// command has left without its mark is netpipe's.
+pub fn is_foreign(ctx: &Context, link: &Link) -> Result<bool> {
+    if link.alias.is_some() {
+        return Ok(!links::has_owner_mark(link));
+    }
+    if let Ok(name) = link.name.parse()
+        && linux_bridge::is_half_created(ctx, link, &name)
+    {
+        return Ok(false);
+    }
+    if link.group == 0 {
+        return Ok(true);
+    }
+
+    let store = Some(ctx.store_id()?);
+    let marks = [auto_bridge_owner_mark(store), auto_vlan_owner_mark(store)];
+    let is_being_created = |mark: &String| link.is_unmarked_in_creation_group(Some(mark));
+    Ok(!marks.iter().any(is_being_created))
+}
+
+/// Returns the wait for the link `name`, which is missing and has a user, if it was foreign.
+pub fn find_wait_for_missing(ctx: &Context, name: &IfName) -> Result<Option<AwaitedLink>> {
+    let path = note_dir(ctx).join(name.as_str());
+    let was_foreign = path.try_exists().or_file_error("read", &path)?;
+    let is_awaited = was_foreign && !has_recorded_options(ctx, name)?;
+    Ok(is_awaited.then(|| AwaitedLink::Missing(name.clone())))
+}
+
+/// Returns the wait for a Linux bridge or VLAN link, if it is foreign and down.
+pub fn find_wait_for_existing(ctx: &Context, link: &Link) -> Result<Option<AwaitedLink>> {
+    if link.up || !is_foreign(ctx, link)? {
+        return Ok(None);
+    }
+    let name = link.name.parse()?;
+    Ok((!has_recorded_options(ctx, &name)?).then_some(AwaitedLink::Down(name)))
+}
+
+/// Returns the wait for the bridge `name`, which has a user. Open vSwitch forwards whether or not
+/// its bridge's link is up.
+pub fn find_wait_for_bridge(ctx: &Context, name: &IfName) -> Result<Option<AwaitedLink>> {
+    match links::find(&mut ctx.open_host_netlink()?, name)? {
+        None => find_wait_for_missing(ctx, name),
+        Some(link) if link.is_bridge() => find_wait_for_existing(ctx, &link),
+        Some(_) => Ok(None),
+    }
+}
+
+/// A bridge from `bridge add` stays netpipe's, even if a network manager runs it too.
+fn has_recorded_options(ctx: &Context, name: &IfName) -> Result<bool> {
+    Ok(bridge_record::find(ctx, name)?.is_some_and(|record| record.config.is_some()))
+}
+
+/// Fails if the missing link `name` is still awaited. Otherwise the name is free for netpipe.
+pub fn check_may_create(ctx: &Context, name: &IfName) -> Result<()> {
+    match find_wait_or_free_name(ctx, name)? {
+        Some(awaited) => Err(awaited.to_error()),
+        None => Ok(()),
+    }
+}
+
+fn find_wait_or_free_name(ctx: &Context, name: &IfName) -> Result<Option<AwaitedLink>> {
+    // An engine's configuration names the link even while none of its containers has a record.
+    if let Some(awaited) = find_wait_for_missing(ctx, name)?
+        && (ctx.origin.is_from_engine()
+            || ctx.registry()?.link_is_used(name)?
+            || list_links_of_host_objects(ctx)?.contains(name))
+    {
+        return Ok(Some(awaited));
+    }
+    note_owner(ctx, name, LinkOwner::Netpipe);
+    Ok(None)
+}
+
+/// Notes who owns the links of `attach_point`. Fails if using it would create an awaited link.
+pub fn admit_attach_point(ctx: &Context, attach_point: &AttachPoint) -> Result<()> {
+    match attach_point {
+        AttachPoint::Bridge(ExistingOrMissingBridge::Missing(name)) => check_may_create(ctx, name),
+        AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)) => note_link(ctx, link),
+        AttachPoint::Ovs(bridge) => admit_ovs_bridge(ctx, bridge),
+        AttachPoint::OnNic(nic) => {
+            nic.vlans
+                .iter()
+                .try_for_each(|vlan| match &vlan.existing_link {
+                    Some(link) => note_link(ctx, link),
+                    None => check_may_create(ctx, &vlan.name),
+                })
+        }
+        AttachPoint::Nic(..)
+        | AttachPoint::Router(_)
+        | AttachPoint::Nothing
+        | AttachPoint::Veth => Ok(()),
+    }
+}
+
+pub fn admit_ovs_bridge(ctx: &Context, bridge: &OvsBridge) -> Result<()> {
+    let Some(row) = &bridge.row else {
+        return check_may_create(ctx, &bridge.name);
+    };
+    note_owner(ctx, &bridge.name, owner_of_ovs_bridge(row));
+    Ok(())
+}
+
+/// Notes who owns the bridge `name`, which is about to get a user. Returns the wait if it is missing
+/// and must not be created.
+pub fn note_bridge(ctx: &Context, name: &IfName) -> Result<Option<AwaitedLink>> {
+    match links::find(&mut ctx.open_host_netlink()?, name)? {
+        Some(link) => note_link(ctx, &link).map(|()| None),
+        None => find_wait_or_free_name(ctx, name),
+    }
+}
+
+/// Like [`note_bridge`], but fails instead of returning the wait.
+pub fn admit_bridge(ctx: &Context, name: &IfName) -> Result<()> {
+    note_bridge(ctx, name)?.map_or(Ok(()), |awaited| Err(awaited.to_error()))
+}
+
+pub fn note_link(ctx: &Context, link: &Link) -> Result<()> {
+    if let (Ok(name), Some(owner)) = (link.name.parse(), read_owner(ctx, link)?) {
+        note_owner(ctx, &name, owner);
+    }
+    Ok(())
+}
+
+/// Notes the owners of all links in use. This covers the records of releases up to 0.6.0, of a
+/// backup, and of other hosts' networks.
+pub fn note_links_in_use(ctx: &Context) -> Result<()> {
+    let mut candidates = links::list(&mut ctx.open_host_netlink()?)?;
+    candidates.retain(|link| link.is_bridge() || link.vlan.is_some() || may_be_internal_port(link));
+    if candidates.is_empty() {
+        return Ok(());
+    }
+
+    let links_of_host_objects = list_links_of_host_objects(ctx)?;
+    for link in candidates {
+        let Ok(name) = link.name.parse() else {
+            continue;
+        };
+        let is_used =
+            links_of_host_objects.contains(&name) || ctx.registry()?.link_is_used(&name)?;
+        if is_used && let Some(owner) = read_owner(ctx, &link)? {
+            write_note_or_warn(ctx, &name, owner);
+        }
+    }
+    Ok(())
+}
+
+/// Forgets the foreign links that are missing and have no user.
+pub fn forget_unused_links(ctx: &Context) -> Result<()> {
+    let directory = note_dir(ctx);
+    let entries = file::none_if_not_found(fs::read_dir(&directory));
+    for entry in entries
+        .or_file_error("read", &directory)?
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
+        if let Ok(name) = entry.file_name().to_string_lossy().parse()
+            && links::find(&mut ctx.open_host_netlink()?, &name)?.is_none()
+        {
+            find_wait_or_free_name(ctx, &name)?;
+        }
+    }
+    Ok(())
+}
+
+/// Sets down those of netpipe's `ports` that have lost their `bridge`, because the frames of a
+/// link outside any bridge go to the host itself. The repair sets them up again.
+pub fn set_loose_ports_down(ctx: &Context, bridge: &IfName, ports: &[IfName]) -> Result<()> {
+    let _lock = ctx.lock_bridge(bridge)?;
+    let mut netlink = ctx.open_host_netlink()?;
+    if links::find(&mut netlink, bridge)?.is_some() {
+        return Ok(());
+    }
+
+    let mut steps = Vec::new();
+    for name in ports {
+        let is_loose =
+            |link: Link| link.up && link.master.is_none() && links::has_owner_mark(&link);
+        if links::find(&mut netlink, name)?.is_some_and(is_loose) {
+            let name = name.clone();
+            steps.push(Step::Lan(HostIpConfigStep::SetAdmin { name, up: false }));
+        }
+    }
+    run_steps_or_roll_back(ctx, &mut netlink, &steps)
+}
+
+/// Returns `None` for a link that netpipe never creates, and if Open vSwitch does not answer.
+fn read_owner(ctx: &Context, link: &Link) -> Result<Option<LinkOwner>> {
+    if link.is_bridge() || link.vlan.is_some() {
+        return Ok(Some(if is_foreign(ctx, link)? {
+            LinkOwner::Foreign
+        } else {
+            LinkOwner::Netpipe
+        }));
+    }
+    if !may_be_internal_port(link) || !ctx.has_ovs() {
+        return Ok(None);
+    }
+
+    let answer = ctx
+        .connect_ovsdb()
+        .and_then(|mut client| ovsdb::query_bridge_and_datapaths(&mut client, &link.name));
+    let row = answer.ok().and_then(|answer| answer.bridge);
+    Ok(row.as_ref().map(owner_of_ovs_bridge))
+}
+
+fn owner_of_ovs_bridge(row: &ovsdb::OvsBridgeRow) -> LinkOwner {
+    if is_netpipe_bridge(row) {
+        LinkOwner::Netpipe
+    } else {
+        LinkOwner::Foreign
+    }
+}
+
+/// Lists the links that this host's records name, apart from those of attachments.
+fn list_links_of_host_objects(ctx: &Context) -> Result<BTreeSet<IfName>> {
+    let registry = ctx.registry()?;
+    let mut names = BTreeSet::new();
+
+    let tunnels = registry.tunnel_record_results()?.into_iter().flatten();
+    names.extend(tunnels.filter_map(|tunnel| tunnel.bridge));
+    let networks = registry.readable_networks()?.into_iter();
+    names.extend(networks.filter_map(|(_, spec)| spec.bridge));
+    let ports = registry.list_records::<NicPortRecord>(&keys::host_nic_ports_prefix(&ctx.host))?;
+    names.extend(ports.into_iter().flatten().map(|port| port.bridge));
+    let services = registry.list_compose_records()?.into_iter().flatten();
+    names.extend(services.filter_map(|service| Some(service.bridge?.name)));
+    for network in registry.docker_networks()? {
+        if let Ok(LinkArg::Link(spec)) = network.link_arg() {
+            names.insert(spec.name);
+        }
+    }
+    Ok(names)
+}
+
+fn note_dir(ctx: &Context) -> PathBuf {
+    ctx.state_dir.join("foreign-links")
+}
+
+/// Does nothing in a dry run or a comparison.
+fn note_owner(ctx: &Context, name: &IfName, owner: LinkOwner) {
+    if !ctx.records.purpose().is_read_only() && !netpipe_exec::dry_run::is_enabled() {
+        write_note_or_warn(ctx, name, owner);
+    }
+}
+
+/// A full disk must not keep a container from its link.
+fn write_note_or_warn(ctx: &Context, name: &IfName, owner: LinkOwner) {
+    if let Err(error) = write_note(ctx, name, owner) {
+        ctx.warn_once(format!("cannot note who created `{name}`: {error}"));
+    }
+}
+
+fn write_note(ctx: &Context, name: &IfName, owner: LinkOwner) -> io::Result<()> {
+    let directory = note_dir(ctx);
+    let path = directory.join(name.as_str());
+    match (owner, path.exists()) {
+        (LinkOwner::Foreign, true) | (LinkOwner::Netpipe, false) => return Ok(()),
+        (LinkOwner::Foreign, false) => {
+            file::create_private_dir(&directory)?;
+            file::private_open_options().create(true).open(&path)?;
+        }
+        (LinkOwner::Netpipe, true) => drop(file::none_if_not_found(fs::remove_file(&path))?),
+    }
+    file::sync_dir(&directory)
+}
