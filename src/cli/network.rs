@@ -28,6 +28,7 @@ use netpipe_base::{Error, Result, command};
 use netpipe_console::output::{ConsolePrinter, split_column_names};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_plugins::docker::mirrored_network;
+use netpipe_plugins::docker::network_removal::{RemovedObject, refuse_if_made_by_docker};
 use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::{
     AccessLists, IfName, NetworkAddOptions, NetworkName, NetworkRequest, NetworkSpec, TenantName,
@@ -182,6 +183,8 @@ fn print_unregistered_networks(ctx: &Context, out: &ConsolePrinter) {
 
 /// Runs `network del`.
 fn delete_network(ctx: &Context, name: &NetworkName, out: &ConsolePrinter) -> Result<()> {
+    refuse_if_made_by_docker(ctx, RemovedObject::Network(name))?;
+
     // A link can be attached to the network without having a record, for example after records were
     // lost. Removing the network would cut off such a stray link.
     let is_being_removed = |candidate: &NetworkName, _: &NetworkSpec| candidate == name;

@@ -23,6 +23,7 @@ use netpipe_console::output::{ConsolePrinter, split_column_names};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_observe::remote_attachments::{self, RemoteHostAttachments};
 use netpipe_plugins::docker::mirrored_network;
+use netpipe_plugins::docker::network_removal::{RemovedObject, refuse_if_made_by_docker};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{
     AccessLists, IfName, NetworkName, PortMapping, TenantExitSelector, TenantName,
@@ -134,6 +135,8 @@ impl TenantSetArgs {
 }
 
 fn delete_tenant(ctx: &Context, tenant: &TenantName, out: &ConsolePrinter) -> Result<()> {
+    refuse_if_made_by_docker(ctx, RemovedObject::Tenant(tenant))?;
+
     // A stray link is attached to a network but has no record. The removal would cut it off.
     stray_links::refuse_network_removal_if_strays(ctx, |_, spec| {
         spec.tenant.as_ref() == Some(tenant)

@@ -108,6 +108,7 @@ impl NetworkSpec {
             return Err(Error::usage("a VLAN needs a bridge").with_hint("pass --bridge as well"));
         }
 
+        self.check_list_lengths()?;
         self.check_subnets()?;
         // Each gateway is compared with those before it, which finds a second gateway in the same
         // subnet.
@@ -135,6 +136,28 @@ impl NetworkSpec {
         self.default_access_lists()
             .check_enforceable(&"the network", &self)?;
         Ok(self)
+    }
+
+    /// Bounds the other checks, which compare the entries of these lists in pairs.
+    fn check_list_lengths(&self) -> Result<()> {
+        const MAX_SUBNETS: usize = 256;
+        const MAX_RANGES: usize = 16_384;
+
+        for (what, count, limit) in [
+            ("subnets", self.subnets.len(), MAX_SUBNETS),
+            (
+                "ranges and exclusions",
+                self.ranges.len() + self.exclude.len(),
+                MAX_RANGES,
+            ),
+        ] {
+            if count > limit {
+                let message =
+                    format!("{count} {what} are more than the {limit} that a network can have");
+                return Err(Error::usage(message).with_hint("merge some, or use several networks"));
+            }
+        }
+        Ok(())
     }
 
     /// Checks that each subnet can hold hosts, and that no two subnets overlap.
@@ -285,6 +308,9 @@ validated_string_type! {
 }
 
 impl NetworkName {
+    /// The length to which [`Self::parse_or_shorten`] shortens a name.
+    pub const MAX_BYTES: usize = MAX_NAME_BYTES;
+
     /// Converts a container engine's network name. A name over 63 bytes is truncated and given a
     /// suffix with its hash, so that long names stay distinct and all hosts derive the same name.
     pub fn parse_or_shorten(text: &str) -> Result<Self> {

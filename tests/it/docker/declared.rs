@@ -251,6 +251,8 @@ fn other_allocators_and_a_removed_host(one: &Machine, two: &mut Machine) {
     one.docker("rm -f web");
     one.docker("network rm lan");
     assert!(one.has("lan"));
+    let refusal = one.call("network del lan").run().status(3);
+    refusal.stderr_has("on `h2`: docker network rm lan");
     for (options, cause) in [
         ("-o tenant=emca", "belongs to tenant `acme`"),
         ("-o tenant=acme --internal", "is not internal"),
@@ -400,6 +402,37 @@ fn two_tenants_have_one_subnet_with_netpipes_allocator() {
     machine.comes_to_have("acme", false);
     assert!(machine.has("emca"));
     machine.docker("rm -f emca");
+}
+
+#[test]
+fn netpipe_does_not_remove_a_network_that_docker_made() {
+    skip_unless_docker_28();
+    let mut machine = Machine::new("h1");
+    machine.start_agent();
+    let assert_refused = |line: &str, network: &str| {
+        let hint = format!("hint: run: docker network rm {network}\n");
+        machine.call(line).run().status(3).stderr_has(&hint);
+    };
+
+    machine.docker("network create -d netpipe -o tenant=acme --subnet 10.5.0.0/24 vault");
+    assert_refused("network del vault", "vault");
+    machine.docker("run --rm --network vault local/busybox true");
+    assert_refused("network del vault", "vault");
+    assert_refused("tenant del acme", "vault");
+    assert!(machine.has("vault"));
+
+    machine.docker("network create -d netpipe -o bridge=br7 --subnet 10.6.0.0/24 plain");
+    assert_refused("network del plain", "plain");
+
+    // Once it is permanent, the network outlasts Docker's, and has a mirror that goes with it.
+    machine
+        .call("network add vault --tenant acme")
+        .run()
+        .status(0);
+    assert_refused("network del vault", "vault");
+    machine.docker("network rm vault plain");
+    machine.call("network del vault").run().status(0);
+    assert!(!machine.has("vault"));
 }
 
 #[test]

@@ -152,7 +152,7 @@ fn spec_if_needs_mirror(record: NetworkRecord) -> Option<NetworkSpec> {
 ///
 /// The label alone is no proof, because a network that a user copied from a mirror has the label
 /// too.
-fn is_mirrored_network(listed: &ListedNetwork) -> bool {
+pub(super) fn is_mirrored_network(listed: &ListedNetwork) -> bool {
     // `registered_network` is the netpipe network that a Docker network's options refer to.
     listed.labels.contains_key(MIRROR_LABEL)
         && listed.registered_network.as_ref() == Some(&listed.name)

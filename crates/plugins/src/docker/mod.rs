@@ -34,6 +34,7 @@ mod ifname;
 mod late_sandbox;
 pub mod mirrored_network;
 mod network;
+pub mod network_removal;
 mod options;
 mod pool;
 mod port_bindings;
