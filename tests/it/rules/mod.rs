@@ -6,6 +6,7 @@ mod fresh_machine;
 mod generated;
 mod layers;
 mod modules;
+mod printed_commands;
 mod scripts;
 mod stdout;
 mod system_changes;

@@ -1,0 +1,81 @@
+//! A printed command does what it says when it is pasted into a shell, whatever names it has.
+
+use crate::checkout::netpipe_binary;
+use crate::support::Host;
+
+/// Runs `script` in bash, where `netpipe` is the program under test.
+#[track_caller]
+fn paste(host: &Host, script: &str) {
+    let script = format!("set -e; netpipe() {{ \"$PROGRAM\" \"$@\"; }}\n{script}");
+    let shell = host.command_as("bash", ["-c", &script]);
+    shell.env("PROGRAM", netpipe_binary()).run().status(0);
+}
+
+/// Mounts a new container's namespace at a file with this name, and returns the file's path.
+fn add_namespace_file(host: &Host, container: &str, name: &str) -> String {
+    let source = host.add_container(container).netns_path();
+    let path = host.directory().join(name).display().to_string();
+    std::fs::write(&path, "").unwrap();
+    host.command_as("mount", ["--bind", &source, &path])
+        .run()
+        .status(0);
+    path
+}
+
+const AWKWARD_NAMES: [&str; 3] = ["web;old", "web$(true) 'a'", "a=b &c"];
+
+#[test]
+fn a_hint_detaches_the_container_that_it_names() {
+    let host = Host::new();
+    host.add_container("new");
+    for (index, name) in AWKWARD_NAMES.into_iter().enumerate() {
+        let container = format!("c{index}");
+        let path = add_namespace_file(&host, &container, name);
+        host.netpipe(["attach", &path, "br0", "10.0.0.5/24", "-i", "lan;2"])
+            .status(0);
+
+        let refusal = host
+            .netpipe("attach netns:new br0 10.0.0.5/24")
+            .status(3)
+            .err;
+        let hint = &refusal[refusal.find("netpipe detach").unwrap()..];
+        paste(&host, hint.split(['`', '\n']).next().unwrap());
+        assert!(
+            !host
+                .get_container(&container)
+                .sh("ip link")
+                .contains("lan;2"),
+            "{hint}"
+        );
+    }
+}
+
+#[test]
+fn the_lines_of_a_dry_run_attach() {
+    let host = Host::new();
+    for (index, name) in AWKWARD_NAMES.into_iter().enumerate() {
+        let container = format!("c{index}");
+        let path = add_namespace_file(&host, &container, name);
+        let bridge = format!("br({index})");
+        let attach = [
+            "attach",
+            &path,
+            &bridge,
+            "10.0.0.5/24",
+            "-i",
+            "a&b",
+            "--route",
+            "10.9.0.0/16,via=10.0.0.1",
+            "--no-announce",
+            "--no-firewall",
+            "--dry-run",
+        ];
+        paste(&host, &host.netpipe(attach).status(0).out);
+
+        let routes = host.get_container(&container).sh("ip route");
+        assert!(
+            routes.contains("10.9.0.0/16 via 10.0.0.1 dev a&b"),
+            "{routes}"
+        );
+    }
+}
