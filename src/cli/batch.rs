@@ -7,7 +7,7 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Parser};
+use clap::{Args, CommandFactory as _, FromArgMatches as _};
 
 use super::attach::{self, AttachCommand, AttachOutcomeView};
 use super::{Cli, Command, RunCommand, topology_file};
@@ -18,7 +18,11 @@ use netpipe_console::output::ConsolePrinter;
 use netpipe_context::Context;
 
 /// The maximum size of a batch file.
-const MAX_BATCH_FILE_BYTES: u64 = 64 << 20;
+const MAX_BATCH_FILE_BYTES: u64 = 8 << 20;
+
+/// A parsed command takes a hundred times the bytes of its line, so the file's size is no bound.
+const MAX_COMMANDS: usize = 65_536;
+const MAX_LINE_BYTES: usize = 1 << 20;
 
 /// Attach many containers from a file of attach commands
 ///
@@ -91,19 +95,40 @@ impl BatchAttachCommand {
 
 /// Returns the file's commands, each with its line number.
 fn parse_batch_file(text: &str) -> Result<Vec<(usize, AttachCommand)>> {
-    non_comment_lines(text)
-        .map(|(line_number, line)| Ok((line_number, parse_attach_line(line_number, line)?)))
-        .collect()
+    if non_comment_lines(text).nth(MAX_COMMANDS).is_some() {
+        let message = format!("the file has more than {MAX_COMMANDS} commands");
+        return Err(Error::usage(message).with_hint("split it into several"));
+    }
+
+    // Building the definition takes much longer than parsing a line with it.
+    let mut definition = Cli::command();
+    let mut commands = Vec::new();
+    for (line_number, line) in non_comment_lines(text) {
+        commands.push((
+            line_number,
+            parse_attach_line(&mut definition, line_number, line)?,
+        ));
+    }
+    Ok(commands)
 }
 
-fn parse_attach_line(line_number: usize, line: &str) -> Result<AttachCommand> {
+fn parse_attach_line(
+    definition: &mut clap::Command,
+    line_number: usize,
+    line: &str,
+) -> Result<AttachCommand> {
     let usage_error = |reason: &str| {
         Error::usage(format!("line {line_number}: {reason}"))
             .with_hint("each line is an attach command such as: attach web br0 10.0.0.5/24")
     };
 
+    if line.len() > MAX_LINE_BYTES {
+        return Err(usage_error("the line is longer than 1 MiB"));
+    }
     let args = shlex::split(line).ok_or_else(|| usage_error("a quote is not closed"))?;
-    let cli = Cli::try_parse_from(std::iter::once("netpipe".to_owned()).chain(args))
+    let cli = definition
+        .try_get_matches_from_mut(std::iter::once("netpipe".to_owned()).chain(args))
+        .and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches))
         .map_err(|error| usage_error(error.to_string().trim_start_matches("error: ").trim()))?;
 
     let Command::Attach(attach) = cli.command else {

@@ -21,6 +21,7 @@
 use std::collections::HashSet;
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::RangeInclusive;
 
 use ipnetwork::IpNetwork;
 
@@ -391,12 +392,8 @@ impl<'a> AddressPool<'a> {
         subnet: IpNetwork,
         known_used: &KnownUsedAddresses<'_>,
     ) -> impl DoubleEndedIterator<Item = IpNetwork> {
-        let exclude = &self.network.exclude;
-        allocatable_addresses(subnet, &self.network.ranges)
-            .filter(|ip| {
-                !known_used.ips.contains(ip)
-                    && !exclude.iter().any(|excluded| excluded.contains(*ip))
-            })
+        allocatable_addresses(subnet, &self.network.ranges, &self.network.exclude)
+            .filter(|ip| !known_used.ips.contains(ip))
             // Give each address the subnet's prefix length, and drop those that an interface cannot
             // have, such as the subnet's broadcast address.
             .filter_map(move |ip| IpNetwork::new(ip, subnet.prefix()).ok())
@@ -415,10 +412,11 @@ fn pick_at_random(addresses: &[IpNetwork]) -> Option<IpNetwork> {
 }
 
 /// Returns the addresses of a subnet that `auto` may allocate: each of the subnet's ranges in turn,
-/// in ascending order, or the whole subnet if it has no range.
+/// in ascending order, or the whole subnet if it has no range. Excluded ranges are skipped whole.
 fn allocatable_addresses(
     subnet: IpNetwork,
     ranges: &[AddressRange],
+    exclude: &[AddressRange],
 ) -> impl DoubleEndedIterator<Item = IpAddr> {
     // `ranges` has the ranges of all of the network's subnets. Keep those that start in this
     // subnet.
@@ -436,23 +434,60 @@ fn allocatable_addresses(
     } else {
         subnet_ranges
     };
-    ranges.into_iter().flat_map(iter_ips_in_range)
+    let is_ipv4 = subnet.is_ipv4();
+    let same_family = exclude
+        .iter()
+        .filter(|range| range.first.is_ipv4() == is_ipv4);
+    let mut excluded: Vec<_> = same_family
+        .map(|range| (ip_to_number(range.first), ip_to_number(range.last)))
+        .collect();
+    excluded.sort_unstable();
+
+    let parts = ranges
+        .into_iter()
+        .flat_map(move |range| split_at_exclusions(range, &excluded));
+    parts.flatten().map(move |number| {
+        if is_ipv4 {
+            IpAddr::from(Ipv4Addr::from_bits(number as u32))
+        } else {
+            IpAddr::from(Ipv6Addr::from_bits(number))
+        }
+    })
 }
 
-/// Returns the addresses of `range` in ascending order. An IPv6 range is cut off by
-/// `MAX_IPV6_CANDIDATES`, and a range that mixes IPv4 and IPv6 is empty.
-fn iter_ips_in_range(range: AddressRange) -> Box<dyn DoubleEndedIterator<Item = IpAddr>> {
-    match (range.first, range.last) {
-        (IpAddr::V4(first), IpAddr::V4(last)) => Box::new(
-            (first.to_bits()..=last.to_bits()).map(|bits| Ipv4Addr::from_bits(bits).into()),
-        ),
-        (IpAddr::V6(first), IpAddr::V6(last)) => {
-            let last_bits = last
-                .to_bits()
-                .min(first.to_bits().saturating_add(MAX_IPV6_CANDIDATES));
-            Box::new((first.to_bits()..=last_bits).map(|bits| Ipv6Addr::from_bits(bits).into()))
+/// Returns the parts of `range` outside the sorted `excluded` ranges, in ascending order. An IPv6
+/// range is cut off by `MAX_IPV6_CANDIDATES`, and a range that mixes IPv4 and IPv6 is empty.
+fn split_at_exclusions(
+    range: AddressRange,
+    excluded: &[(u128, u128)],
+) -> Vec<RangeInclusive<u128>> {
+    let mut next = ip_to_number(range.first);
+    let last = match (range.first, range.last) {
+        (IpAddr::V4(_), IpAddr::V4(_)) => ip_to_number(range.last),
+        (IpAddr::V6(_), IpAddr::V6(last)) => {
+            last.to_bits().min(next.saturating_add(MAX_IPV6_CANDIDATES))
         }
-        _ => Box::new(std::iter::empty()),
+        _ => return Vec::new(),
+    };
+
+    let mut parts = Vec::new();
+    for &(gap_first, gap_last) in excluded.iter().take_while(|(first, _)| *first <= last) {
+        if gap_first > next {
+            parts.push(next..=gap_first - 1);
+        }
+        if gap_last >= last {
+            return parts;
+        }
+        next = next.max(gap_last + 1);
+    }
+    parts.push(next..=last);
+    parts
+}
+
+fn ip_to_number(ip: IpAddr) -> u128 {
+    match ip {
+        IpAddr::V4(ip) => ip.to_bits().into(),
+        IpAddr::V6(ip) => ip.to_bits(),
     }
 }
 
@@ -562,7 +597,7 @@ mod tests {
     fn ranges_limit_their_own_subnet_only() {
         let ranges = ["10.0.0.9-10.0.0.10".parse().unwrap()];
         let texts = |subnet: &str| -> Vec<String> {
-            allocatable_addresses(subnet.parse().unwrap(), &ranges)
+            allocatable_addresses(subnet.parse().unwrap(), &ranges, &[])
                 .take(3)
                 .map(|ip| ip.to_string())
                 .collect()
@@ -570,5 +605,27 @@ mod tests {
         assert_eq!(texts("10.0.0.0/24"), ["10.0.0.9", "10.0.0.10"]);
         assert_eq!(texts("10.0.1.0/24"), ["10.0.1.0", "10.0.1.1", "10.0.1.2"]);
         assert_eq!(texts("fd00::/64"), ["fd00::", "fd00::1", "fd00::2"]);
+    }
+
+    #[test]
+    fn exclusions_are_skipped_whole_from_both_ends() {
+        let exclude = [
+            "64.0.0.4-127.255.255.253",
+            "64.0.0.0-64.0.0.1",
+            "64.0.0.1",
+            "65.0.0.0",
+            "127.255.255.255",
+            "::-::ffff:ffff",
+        ]
+        .map(|text| text.parse().unwrap());
+        let addresses = || {
+            allocatable_addresses("64.0.0.0/2".parse().unwrap(), &[], &exclude)
+                .map(|ip| ip.to_string())
+        };
+        assert_eq!(
+            Vec::from_iter(addresses()),
+            ["64.0.0.2", "64.0.0.3", "127.255.255.254"]
+        );
+        assert_eq!(addresses().next_back().unwrap(), "127.255.255.254");
     }
 }

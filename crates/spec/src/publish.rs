@@ -10,6 +10,7 @@
 //! does not clash with `80:80/udp`. Mappings also arrive from Docker and Podman, and
 //! `merge_into_ranges` and `restrict_overlaps_to_ipv4` tidy up what those send.
 
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
@@ -117,40 +118,75 @@ impl PortMapping {
     /// Podman before version 6 passes `0.0.0.0` as no address. So `-p 0.0.0.0:80:80 -p [::]:80:90`
     /// arrives as `80:80` and `[::]:80:90`, which would both claim IPv6 port 80.
     pub fn restrict_overlaps_to_ipv4(mappings: Vec<Self>) -> Vec<Self> {
-        let any_ipv6_address = Some(IpAddr::from(Ipv6Addr::UNSPECIFIED));
-        let ipv6_wildcards: Vec<Self> = mappings
-            .iter()
-            .copied()
-            .filter(|mapping| mapping.address == any_ipv6_address)
-            .collect();
-        // If no mapping without an address shares a port with a `[::]` mapping, the mappings are
-        // returned unsorted and unmerged.
-        if !mappings
-            .iter()
-            .any(|mapping| mapping.is_dual_stack_overlapping(&ipv6_wildcards))
-        {
+        // `validate_list` refuses so many, and a few ranges could expand into gigabytes here.
+        if count_ports(&mappings) > MAX_PUBLISHED_PORTS {
             return mappings;
         }
 
-        // Only part of a range may overlap, so restrict single ports and merge them again.
-        let mut single_ports: Vec<Self> = mappings
-            .into_iter()
-            .flat_map(Self::into_single_ports)
+        let single_ports = || mappings.iter().copied().flat_map(Self::into_single_ports);
+        let any_ipv6_address = Some(IpAddr::from(Ipv6Addr::UNSPECIFIED));
+        let ipv6_ports: HashSet<_> = single_ports()
+            .filter(|port| port.address == any_ipv6_address)
+            .map(|port| (port.protocol, port.host_port))
             .collect();
-        for mapping in &mut single_ports {
-            if mapping.is_dual_stack_overlapping(&ipv6_wildcards) {
-                mapping.address = Some(Ipv4Addr::UNSPECIFIED.into());
-            }
+        let overlaps = |port: &Self| {
+            port.address.is_none() && ipv6_ports.contains(&(port.protocol, port.host_port))
+        };
+        if !single_ports().any(|port| overlaps(&port)) {
+            return mappings;
         }
-        Self::merge_into_ranges(single_ports)
+
+        // Only a part of a range may overlap, so the ranges are split and merged again.
+        let restrict = |mut port: Self| {
+            if overlaps(&port) {
+                port.address = Some(Ipv4Addr::UNSPECIFIED.into());
+            }
+            port
+        };
+        Self::merge_into_ranges(single_ports().map(restrict).collect())
     }
 
-    /// Returns whether the mapping has no address and shares a host port with one of `others`.
-    fn is_dual_stack_overlapping(&self, others: &[Self]) -> bool {
-        self.address.is_none()
-            && others
-                .iter()
-                .any(|other| other.conflicting_host_port(self).is_some())
+    /// Returns a host port for which two of `mappings` conflict, as [`Self::conflicting_host_port`]
+    /// defines it, without comparing all pairs.
+    pub fn find_conflict<'m>(
+        mappings: impl IntoIterator<Item = &'m Self>,
+    ) -> Option<(u16, PortProtocol)> {
+        let mut sorted = Vec::from_iter(mappings);
+        sorted.sort_by_key(|mapping| (mapping.protocol, mapping.host_port));
+
+        for same_protocol in sorted.chunk_by(|a, b| a.protocol == b.protocol) {
+            // Of the ranges that start earlier, only the one that reaches furthest matters. So it is
+            // enough to remember that one for each address, and for each family.
+            let mut furthest_by_address: HashMap<Option<IpAddr>, &Self> = HashMap::new();
+            let mut furthest_by_family: [Option<&Self>; 2] = [None; 2];
+            for &mapping in same_protocol {
+                let addresses = [
+                    mapping.address,
+                    None,
+                    Some(Ipv4Addr::UNSPECIFIED.into()),
+                    Some(Ipv6Addr::UNSPECIFIED.into()),
+                ];
+                let rivals = addresses
+                    .iter()
+                    .filter_map(|address| furthest_by_address.get(address));
+                let conflict = rivals
+                    .chain(furthest_by_family.iter().flatten())
+                    .find_map(|rival| rival.conflicting_host_port(mapping));
+                if let Some(port) = conflict {
+                    return Some((port, mapping.protocol));
+                }
+
+                furthest_by_address.insert(mapping.address, mapping);
+                let family = usize::from(mapping.address.is_some_and(|ip| ip.is_ipv6()));
+                let last_port = |mapping: &Self| *mapping.host_ports().end();
+                if furthest_by_family[family]
+                    .is_none_or(|other| last_port(other) < last_port(mapping))
+                {
+                    furthest_by_family[family] = Some(mapping);
+                }
+            }
+        }
+        None
     }
 
     /// Returns whether the mapping applies to IPv6 packets (if `ipv6`) or to IPv4 packets.
@@ -180,10 +216,7 @@ impl PortMapping {
     /// Validates each mapping, since callers may build mappings without the parser, and checks that
     /// no host port is published twice.
     pub fn validate_list(mappings: &[Self]) -> Result<()> {
-        let count: usize = mappings
-            .iter()
-            .map(|mapping| usize::from(mapping.count))
-            .sum();
+        let count = count_ports(mappings);
         if count > MAX_PUBLISHED_PORTS {
             return Err(Error::usage(format!(
                 "{count} ports are more than the {MAX_PUBLISHED_PORTS} that one interface can \
@@ -191,19 +224,13 @@ impl PortMapping {
             )));
         }
 
-        for (index, mapping) in mappings.iter().enumerate() {
-            mapping.validate()?;
-            let conflicting_port = mappings[..index]
-                .iter()
-                .find_map(|earlier| earlier.conflicting_host_port(mapping));
-            if let Some(port) = conflicting_port {
-                let protocol = mapping.protocol;
-                return Err(Error::usage(format!(
-                    "port {port}/{protocol} of the host is published twice"
-                )));
-            }
+        mappings.iter().try_for_each(Self::validate)?;
+        match Self::find_conflict(mappings) {
+            Some((port, protocol)) => Err(Error::usage(format!(
+                "port {port}/{protocol} of the host is published twice"
+            ))),
+            None => Ok(()),
         }
-        Ok(())
     }
 
     /// Checks that both port ranges lie within 1 to 65535, that the kernel can forward from the
@@ -240,6 +267,13 @@ impl PortMapping {
         }
         Ok(())
     }
+}
+
+fn count_ports(mappings: &[PortMapping]) -> usize {
+    mappings
+        .iter()
+        .map(|mapping| usize::from(mapping.count))
+        .sum()
 }
 
 impl FromStr for PortMapping {
@@ -433,6 +467,35 @@ mod tests {
                 clash,
                 "{other} {a}"
             );
+        }
+    }
+
+    #[test]
+    fn the_sweep_finds_what_comparing_all_pairs_finds() {
+        let addresses = [
+            "",
+            "0.0.0.0:",
+            "[::]:",
+            "10.0.0.1:",
+            "10.0.0.2:",
+            "[fd00::1]:",
+        ];
+        let ranges = ["1-4:1-4", "2:2", "3-5:3-5", "5:5", "2:2/udp"];
+        let all: Vec<PortMapping> = addresses
+            .iter()
+            .flat_map(|address| ranges.map(|range| format!("{address}{range}").parse().unwrap()))
+            .collect();
+        for a in &all {
+            for b in &all {
+                for c in &all {
+                    let conflicts =
+                        [(a, b), (a, c), (b, c)].map(|(x, y)| x.conflicting_host_port(y));
+                    match PortMapping::find_conflict([a, b, c]) {
+                        Some((port, _)) => assert!(conflicts.contains(&Some(port)), "{a} {b} {c}"),
+                        None => assert_eq!(conflicts, [None; 3], "{a} {b} {c}"),
+                    }
+                }
+            }
         }
     }
 }

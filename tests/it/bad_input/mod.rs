@@ -5,6 +5,7 @@ mod addresses;
 mod compose;
 mod dhcp;
 mod engines;
+mod expansion;
 mod graph;
 mod kinds;
 mod lan;

@@ -42,11 +42,37 @@ pub struct FabricBackup {
 }
 
 /// A store key or value. netpipe's records are text, but `netpipe kv put` can store any bytes.
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize)]
 #[serde(untagged)]
 pub enum TextOrBytes {
     Text(String),
     Other(Vec<u8>),
+}
+
+/// The derived code for an untagged enum would first buffer each byte as a value of 32 bytes.
+impl<'de> Deserialize<'de> for TextOrBytes {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(TextOrBytesVisitor)
+    }
+}
+
+struct TextOrBytesVisitor;
+
+impl<'de> serde::de::Visitor<'de> for TextOrBytesVisitor {
+    type Value = TextOrBytes;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("a text or a list of bytes")
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<TextOrBytes, E> {
+        Ok(TextOrBytes::Text(text.to_owned()))
+    }
+
+    fn visit_seq<A: serde::de::SeqAccess<'de>>(self, bytes: A) -> Result<TextOrBytes, A::Error> {
+        Vec::deserialize(serde::de::value::SeqAccessDeserializer::new(bytes))
+            .map(TextOrBytes::Other)
+    }
 }
 
 impl From<Vec<u8>> for TextOrBytes {

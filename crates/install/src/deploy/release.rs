@@ -9,6 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -20,6 +21,9 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The first bytes of an `ar` archive, which is the format of a Debian package.
 const DEBIAN_PACKAGE_MAGIC: &[u8] = b"!<arch>\n";
+
+/// The maximum size of a Debian package, and of a program once it is unpacked.
+const MAX_FILE_BYTES: u64 = 400 << 20;
 
 /// The paths of the two programs inside a release archive or Debian package.
 struct Layout {
@@ -133,9 +137,32 @@ fn extract_from_package(package: fs::File, name: &str) -> Result<Option<Vec<u8>>
 /// Runs `tar` to extract the file `name` from its stdin. Consumes the command to close its copy of
 /// the input pipe, on which dpkg-deb could otherwise block.
 fn extract_with_tar(mut tar: Command, name: &str) -> Result<Option<Vec<u8>>> {
-    let output = tar.args(["-xOf", "-", name]).output();
-    let output = output.or_fail_with(|| "cannot run tar".into())?;
-    Ok(output.status.success().then_some(output.stdout))
+    let tar_failed = || "cannot run tar".to_owned();
+    tar.args(["-xOf", "-", name])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null());
+    let mut child = tar.spawn().or_fail_with(tar_failed)?;
+
+    // The pipe closes after this read, which ends a tar that has more to write.
+    let contents = child.stdout.take().map(read_bounded).transpose();
+    let status = child.wait().or_fail_with(tar_failed)?;
+    let contents = contents.or_fail_with(|| format!("cannot unpack `{name}`"))?;
+    Ok(contents.filter(|_| status.success()))
+}
+
+fn read_bounded(mut stream: impl Read) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    stream
+        .by_ref()
+        .take(MAX_FILE_BYTES)
+        .read_to_end(&mut bytes)?;
+    if stream.read(&mut [0])? > 0 {
+        return Err(io::Error::other(format!(
+            "it is larger than {} MiB",
+            MAX_FILE_BYTES >> 20
+        )));
+    }
+    Ok(bytes)
 }
 
 impl ReleaseBinaries {
@@ -157,7 +184,9 @@ impl ReleaseBinaries {
                 && let Some(architecture) = parse_elf_arch(&netpipe)
             {
                 let package = if is_package {
-                    read_file(path)?
+                    fs::File::open(path)
+                        .and_then(read_bounded)
+                        .or_file_error("read", path)?
                 } else {
                     Vec::new()
                 };

@@ -23,7 +23,7 @@ use super::field_reader::{
 };
 use super::option_keys::CliOptionsAsYamlKeys;
 use super::problem::{FilePosition, FileProblems};
-use super::yaml_tree::{YamlMapEntry, YamlNode, YamlValue};
+use super::yaml_tree::{MAX_TEXT_BYTES, YamlMapEntry, YamlNode, YamlValue, too_much_text_error};
 use super::yaml_writer::MappingBuilder;
 use crate::{
     AddressSpec, AttachLinkOptions, AttachRequest, IfName, LinkArg, LinkKind, LinkSpec, Sysctl,
@@ -92,6 +92,12 @@ pub(super) fn parse_attachments(
                 parse_attachment(item, path, parent_target, problems)
             })
         }
+        YamlValue::Map(entries) if count_repeated_target_bytes(entries) > MAX_TEXT_BYTES => {
+            let error = too_much_text_error()
+                .replace_hints("split it into several; each attachment counts its target again");
+            problems.add(section.position, SECTION_KEY, error);
+            Vec::new()
+        }
         YamlValue::Map(entries) => entries
             .iter()
             .flat_map(|entry| parse_attachments_of_target(entry, problems))
@@ -103,6 +109,18 @@ pub(super) fn parse_attachments(
             Vec::new()
         }
     }
+}
+
+/// Returns the length of the targets' names, of which each attachment gets a copy.
+fn count_repeated_target_bytes(entries: &[YamlMapEntry]) -> usize {
+    let count_bytes = |entry: &YamlMapEntry| match &entry.node.value {
+        YamlValue::List(items) => entry.key.len().saturating_mul(items.len()),
+        _ => entry.key.len(),
+    };
+    entries
+        .iter()
+        .map(count_bytes)
+        .fold(0, usize::saturating_add)
 }
 
 /// Parses an entry of the mapping form. Its key is a target, and its value is one attachment or a

@@ -10,6 +10,7 @@
 //! an explicit stack, both here and in the YAML parser, rather than by recursion.
 
 use std::collections::{HashMap, HashSet};
+use std::ops::AddAssign;
 use std::rc::Rc;
 
 use saphyr_parser::{Event, Marker, Parser, ScalarStyle, Span, Tag};
@@ -21,8 +22,11 @@ use netpipe_base::Error;
 /// The maximum nesting depth of a document. A topology needs seven levels.
 const MAX_DEPTH: usize = 16;
 
-/// The maximum number of nodes in a document, counting every alias as fully expanded.
-const MAX_NODES: usize = 1 << 19;
+/// The maximum number of values in a document, counting every alias as fully expanded.
+const MAX_VALUES: usize = 1 << 19;
+
+/// The maximum length of all texts in a document, counting every alias as fully expanded.
+pub(super) const MAX_TEXT_BYTES: usize = 8 << 20;
 
 /// The anchor ID that the YAML parser reports for a node without an anchor.
 const NO_ANCHOR: usize = 0;
@@ -93,7 +97,7 @@ pub(super) fn parse(text: &str, problems: &mut FileProblems) -> Option<Rc<YamlNo
     let mut builder = TreeBuilder {
         stack: Vec::new(),
         anchors: HashMap::new(),
-        node_count: 0,
+        size: ExpandedSize::default(),
         root: None,
         problems,
     };
@@ -145,8 +149,7 @@ struct TreeBuilder<'p> {
     stack: Vec<OpenCollection>,
     /// The completed nodes that have an anchor, by the parser's anchor ID.
     anchors: HashMap<usize, CompletedNode>,
-    /// The number of nodes in the document so far, with aliases expanded.
-    node_count: usize,
+    size: ExpandedSize,
     root: Option<Rc<YamlNode>>,
     problems: &'p mut FileProblems,
 }
@@ -195,12 +198,13 @@ impl TreeBuilder<'_> {
             value: YamlValue::from_scalar(text, style),
             is_merge_key: style == ScalarStyle::Plain && text == "<<",
         });
+        let size = ExpandedSize::of_text(text);
         let completed = CompletedNode {
             node,
-            node_count: 1,
+            size,
             depth: 1,
         };
-        self.add_to_node_count(position, 1)?;
+        self.add_to_size(position, size)?;
         self.add_completed_node(completed, anchor)
     }
 
@@ -219,26 +223,25 @@ impl TreeBuilder<'_> {
                     .with_hint("write the value itself"),
             ));
         };
-        self.add_to_node_count(position, completed.node_count)?;
+        self.add_to_size(position, completed.size)?;
         // The alias shares the anchor's node, and defines no anchor of its own.
         self.add_completed_node(completed, NO_ANCHOR)
     }
 
-    /// Adds `count` to the document's node count, and fails if the total exceeds `MAX_NODES`.
-    fn add_to_node_count(
+    /// Adds `size` to the document's, and fails if the total exceeds a limit.
+    fn add_to_size(
         &mut self,
         position: FilePosition,
-        count: usize,
+        size: ExpandedSize,
     ) -> Result<(), FatalParseError> {
-        self.node_count += count;
-        if self.node_count <= MAX_NODES {
-            return Ok(());
+        self.size += size;
+        if self.size.text_bytes > MAX_TEXT_BYTES {
+            return Err((position, too_much_text_error()));
         }
-        Err((
-            position,
-            Error::usage(format!("the file has more than {MAX_NODES} values"))
-                .with_hint("split it into several; aliases count in full"),
-        ))
+        if self.size.values > MAX_VALUES {
+            return Err((position, too_large_error(&format!("{MAX_VALUES} values"))));
+        }
+        Ok(())
     }
 
     fn open_collection(
@@ -247,7 +250,7 @@ impl TreeBuilder<'_> {
         anchor: usize,
         items: CollectionItems,
     ) -> Result<(), FatalParseError> {
-        self.add_to_node_count(position, 1)?;
+        self.add_to_size(position, ExpandedSize::COLLECTION)?;
         if self.stack.len() == MAX_DEPTH {
             return Err(too_deep_error(position));
         }
@@ -256,7 +259,7 @@ impl TreeBuilder<'_> {
         self.stack.push(OpenCollection {
             position,
             anchor,
-            node_count: 1,
+            size: ExpandedSize::COLLECTION,
             depth: 1,
             items,
         });
@@ -302,7 +305,7 @@ impl TreeBuilder<'_> {
                 value,
                 is_merge_key: false,
             }),
-            node_count: collection.node_count,
+            size: collection.size,
             depth: collection.depth,
         };
         self.add_completed_node(completed, collection.anchor)
@@ -325,7 +328,7 @@ impl TreeBuilder<'_> {
             return Ok(());
         };
 
-        collection.node_count += completed.node_count;
+        collection.size += completed.size;
         collection.depth = collection.depth.max(completed.depth + 1);
         // Check the depth again. `open_collection` limits only the nesting written in the file, but
         // an alias (`*NAME`) can insert a deep subtree. `MAX_DEPTH` counts collections, and the
@@ -342,11 +345,40 @@ impl TreeBuilder<'_> {
     }
 }
 
-/// A fully parsed node, with its node count and depth for the size limits.
+/// The size of a node as if its aliases were written out.
+#[derive(Clone, Copy, Default)]
+struct ExpandedSize {
+    values: usize,
+    text_bytes: usize,
+}
+
+impl ExpandedSize {
+    const COLLECTION: Self = Self {
+        values: 1,
+        text_bytes: 0,
+    };
+
+    /// Many keys split their text at commas, so each part counts as a value.
+    fn of_text(text: &str) -> Self {
+        Self {
+            values: 1 + text.matches(',').count(),
+            text_bytes: text.len(),
+        }
+    }
+}
+
+impl AddAssign for ExpandedSize {
+    fn add_assign(&mut self, other: Self) {
+        self.values += other.values;
+        self.text_bytes += other.text_bytes;
+    }
+}
+
+/// A fully parsed node, with its size and depth for the limits.
 #[derive(Clone)]
 struct CompletedNode {
     node: Rc<YamlNode>,
-    node_count: usize,
+    size: ExpandedSize,
     depth: usize,
 }
 
@@ -355,8 +387,8 @@ struct OpenCollection {
     position: FilePosition,
     /// The parser's ID for the collection's anchor (`&NAME`), or `NO_ANCHOR`.
     anchor: usize,
-    /// The number of nodes in the collection so far, including itself, with aliases expanded.
-    node_count: usize,
+    /// The size of the collection so far, including itself.
+    size: ExpandedSize,
     /// The number of levels in the collection so far, including itself.
     depth: usize,
     items: CollectionItems,
@@ -421,6 +453,15 @@ impl OpenMapping {
         }
         Ok(())
     }
+}
+
+pub(super) fn too_much_text_error() -> Error {
+    too_large_error(&format!("{} MiB of text", MAX_TEXT_BYTES >> 20))
+}
+
+fn too_large_error(limit: &str) -> Error {
+    Error::usage(format!("the file has more than {limit}"))
+        .with_hint("split it into several; aliases count in full")
 }
 
 fn too_deep_error(position: FilePosition) -> FatalParseError {

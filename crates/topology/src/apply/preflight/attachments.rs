@@ -53,6 +53,10 @@ pub(super) fn check_networks_and_ports(
     let networks = host_records.networks_after_apply();
     let future_host_ips = collect_bridge_tunnel_and_nat_ips(host_records.topology);
 
+    // Comparing all pairs of ports is slow in a large file, and needless if no two conflict.
+    let all_ports = requested.iter().flat_map(|other| &other.request.publish);
+    let may_clash = PortMapping::find_conflict(all_ports).is_some();
+
     // Stop at each attachment's first problem. A clash within the file is reported for the later of
     // the two attachments.
     let mut earlier_publishers: Vec<&RequestedAttachment<'_>> = Vec::new();
@@ -63,7 +67,7 @@ pub(super) fn check_networks_and_ports(
                 reject_ports_in_use(host_records, attachment, &port_owners, &future_host_ips)
             });
         problems.ok_or_add(attachment.item.position, &attachment.item.path, result);
-        if !attachment.request.publish.is_empty() {
+        if may_clash && !attachment.request.publish.is_empty() {
             earlier_publishers.push(attachment);
         }
     }

@@ -1,0 +1,139 @@
+//! A small input that stands for a huge one is refused or handled, within a cap on memory and on
+//! processor time.
+
+use serde_json::{Value, json};
+
+use crate::checkout::netpipe_binary;
+use crate::plugin::netavark;
+use crate::support::{Host, RunOutput};
+
+/// Runs netpipe with 1 GiB of memory and 20 seconds of a processor, and `input` as the file
+/// `input` and as standard input.
+fn run_capped(host: &Host, line: &str, input: &str) -> RunOutput {
+    run_capped_as(host, netpipe_binary(), line, input)
+}
+
+fn run_capped_as(host: &Host, program: &str, line: &str, input: &str) -> RunOutput {
+    std::fs::write(host.directory().join("input"), input).unwrap();
+    let script = format!("ulimit -c 0 -v 1048576 -t 20; exec \"$0\" {line} <input");
+
+    let shell = host.command_as("bash", ["-c", &script, program]);
+    shell.current_dir(host.directory()).run()
+}
+
+fn join(count: usize, item: impl Fn(usize) -> String) -> String {
+    Vec::from_iter((0..count).map(item)).join(",")
+}
+
+fn topology(sections: &str) -> String {
+    format!("{{version: 1, {sections}}}")
+}
+
+#[test]
+fn a_topology_counts_as_if_written_out() {
+    let host = Host::new();
+    let names = join(250, |n| format!("a{n}"));
+    let nested = format!(
+        "attachments: {{c: &list [&one {{link: br0, address: none, alias: '{names}'}}, {}], {}}}",
+        join(260, |_| "*one".into()),
+        join(260, |n| format!("c{n}: *list"))
+    );
+    let long_text = format!(
+        "name: [&text {}, {}]",
+        "a".repeat(40_000),
+        join(20_000, |_| "*text".into())
+    );
+    let long_key = format!(
+        "name: [&key {}, {}]",
+        "a".repeat(40_000),
+        join(30_000, |_| "{*key : 1}".into())
+    );
+    let long_target = format!(
+        "attachments: {{? {} : [&one {{link: br0, address: none}}, {}]}}",
+        "/a".repeat(2000),
+        join(100_000, |_| "*one".into())
+    );
+    let subnets = format!(
+        "networks: {{lan: {{subnet: '{}'}}}}",
+        join(60_000, |n| format!("fd00:{n:x}::/64"))
+    );
+    let ports = format!(
+        "attachments: {{c: {{link: 'net:lan', publish: [{}, '65000:1']}}}}",
+        join(65_000, |n| format!("'{}:1'", n + 1))
+    );
+
+    for (sections, refusal) in [
+        (nested, "more than 524288 values"),
+        (long_text, "more than 8 MiB of text"),
+        (long_key, "more than 8 MiB of text"),
+        (long_target, "more than 8 MiB of text"),
+        (subnets, "60000 subnets are more than the 256"),
+        (ports, "port 65000/tcp of the host is published twice"),
+    ] {
+        run_capped(&host, "plan -f input", &topology(&sections))
+            .status(2)
+            .stderr_has(refusal);
+    }
+}
+
+#[test]
+fn a_batch_has_a_limit_on_commands_and_lines() {
+    let host = Host::new();
+    let many = "attach a b none\n".repeat(500_000);
+    let wide = format!("attach a b none --alias {}a\n", "a,".repeat(4_000_000));
+    for (text, refusal) in [
+        (many, "more than 65536 commands"),
+        (wide, "line 1: the line is longer than 1 MiB"),
+    ] {
+        run_capped(&host, "batch input", &text)
+            .status(2)
+            .stderr_has(refusal);
+    }
+}
+
+#[test]
+fn auto_skips_a_huge_exclusion_at_once() {
+    let host = Host::new();
+    host.add_container("web");
+    host.netpipe("network add br0 --subnet 64.0.0.0/3 --exclude 64.0.0.0-95.255.255.0")
+        .status(0);
+    run_capped(&host, "attach netns:web br0 auto", "")
+        .status(0)
+        .stdout_has("95.255.255.1/3");
+}
+
+#[test]
+fn the_port_ranges_of_netavark_are_counted_before_they_are_split() {
+    let host = Host::new();
+    let container = host.add_container("web");
+    host.netpipe("network add lan --subnet 10.1.0.0/24 --bridge br0 --nat")
+        .status(0);
+    let range = |ip| json!({ "host_ip": ip, "host_port": 1, "container_port": 1, "range": 65535, "protocol": "tcp" });
+    let mut ports = vec![range(""); 5000];
+    ports.push(range("::"));
+    let network = json!({ "name": "lan", "id": "f00d", "options": { "network": "lan" } });
+    let mut request = netavark::build_request(&network, ("web", "web"), &Value::Null);
+    request["port_mappings"] = ports.into();
+
+    netavark::run_plugin(&host, "info", &Value::Null).status(0);
+    let plugin = host
+        .directory()
+        .join("netavark/netpipe")
+        .display()
+        .to_string();
+    let line = format!("setup {}", container.netns_path());
+    run_capped_as(&host, &plugin, &line, &request.to_string())
+        .stdout_has("ports are more than the 65535");
+}
+
+#[test]
+fn a_release_archive_is_unpacked_only_up_to_a_limit() {
+    let host = Host::new();
+    let directory = host.directory().display();
+    host.sh(&format!(
+        "cd {directory} && mkdir bin && truncate -s 2G bin/netpipe && tar -Sczf big.tar.gz bin"
+    ));
+    run_capped(&host, "fabric upgrade --from big.tar.gz", "")
+        .status(1)
+        .stderr_has("larger than 400 MiB");
+}
