@@ -19,6 +19,7 @@ mod compose;
 mod fabric;
 mod firewalls;
 mod harness;
+mod host_bridge;
 mod leases;
 mod lists;
 mod managers;

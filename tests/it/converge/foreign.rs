@@ -1,0 +1,259 @@
+//! Bridges, VLAN links and ports' VLANs that are the administrator's.
+
+use super::agent::Agent;
+use super::{host_end, make, until_checked, until_sh, wired};
+use crate::support::{Host, needs};
+
+const ADD_BRIDGE: &str = "ip link add br0 address 02:00:00:00:00:01 up type bridge && \
+     ip address add 10.0.0.1/24 dev br0";
+const ADD_SWITCH: &str = "add-br ovs0 -- set bridge ovs0 datapath_type=netdev";
+const WAITS: &str = "waits for `br0`, which is missing";
+
+/// Makes the records look as after a boot.
+fn age_records(host: &Host) {
+    let boot_id = host.sh("cat /proc/sys/kernel/random/boot_id");
+    host.rewrite_store_values(|value| value.replace(boot_id.trim(), "an-earlier-boot"));
+}
+
+#[track_caller]
+fn assert_no_link(host: &Host, name: &str) {
+    host.sh(&format!("! ip link show {name}"));
+}
+
+#[test]
+fn the_agent_waits_for_a_bridge_and_plugs_in_again() {
+    let host = wired();
+    let web = host.add_container("web");
+    host.sh(ADD_BRIDGE);
+    make(
+        &host,
+        &[
+            "attach netns:web br0 10.0.0.5/24",
+            "tunnel add vxlan vx0 --vni 7 --remote 192.168.7.9 --bridge br0",
+        ],
+    );
+    let end = host_end(&host, "netns:web");
+    let agent = Agent::start_settled(&host);
+
+    host.sh("ip link del br0");
+    until_sh(
+        &host,
+        &format!("! ip link show up | grep -E ' ({end}@|vx0)'"),
+    );
+    assert_no_link(&host, "br0");
+    host.netpipe("status").status(1).stdout_has(WAITS);
+    agent.wait_for_no_problems();
+
+    host.sh(ADD_BRIDGE);
+    until_checked(&host);
+    assert!(web.eventually_reaches("10.0.0.1"));
+    host.sh("ip link show up master br0 | grep vx0");
+
+    host.sh("ip link set br0 down");
+    agent.settle();
+    host.netpipe("check --repair")
+        .status(1)
+        .stdout_has("waits for `br0`, which is down")
+        .stderr_has("ip link set br0 up");
+    host.netpipe("attach netns:web br0 10.0.0.5/24").status(0);
+    assert_eq!(host.sh("ip link show up dev br0"), "");
+}
+
+#[test]
+fn nothing_creates_an_awaited_bridge() {
+    for user in [
+        "attach netns:web br0 10.0.0.5/24",
+        "tunnel add vxlan vx0 --vni 7 --remote 192.168.7.9 --bridge br0",
+        "network add lan --bridge br0 --subnet 10.7.0.0/24 --nat",
+        "bridge port add br0 eth7",
+    ] {
+        let host = wired();
+        host.add_container("web");
+        host.add_container("db");
+        host.sh(&format!(
+            "{ADD_BRIDGE} && ip link add eth7 type veth peer name switch7"
+        ));
+        host.netpipe(user).status(0);
+
+        host.sh("ip link del br0");
+        host.netpipe("gc").status(0);
+        host.netpipe("check --repair").status(1).stdout_has(WAITS);
+        age_records(&host);
+        host.netpipe("check --repair").status(1).stdout_has(WAITS);
+        for command in [
+            "attach netns:db br0 10.0.0.6/24",
+            "attach netns:db br0 10.0.0.6/24 --dry-run",
+            "tunnel add vxlan vx1 --vni 8 --remote 192.168.7.9 --bridge br0",
+        ] {
+            let refused = host.netpipe(command).status(3);
+            refused
+                .stderr_has(WAITS)
+                .stderr_has("netpipe bridge add br0");
+        }
+        assert_no_link(&host, "br0");
+
+        host.sh(ADD_BRIDGE);
+        make(&host, &["check --repair", "check"]);
+    }
+}
+
+#[test]
+fn a_bridge_from_attach_comes_back_after_a_boot() {
+    let host = Host::new();
+    host.add_container("web");
+    // The name was the administrator's once.
+    host.sh(ADD_BRIDGE);
+    make(
+        &host,
+        &["attach netns:web br0 10.0.0.5/24", "detach netns:web --all"],
+    );
+    host.sh("ip link del br0");
+    make(&host, &["attach netns:web br0 10.0.0.5/24"]);
+
+    host.sh("ip link del br0 && ip -n web link del eth1");
+    age_records(&host);
+    make(&host, &["check --repair", "check"]);
+    host.sh("ip link show br0 | grep 'alias netpipe:bridge:auto'");
+}
+
+#[test]
+fn bridge_add_takes_the_place_of_an_awaited_bridge() {
+    let host = Host::new();
+    let web = host.add_container("web");
+    host.sh(ADD_BRIDGE);
+    make(&host, &["attach netns:web br0 10.0.0.5/24"]);
+    host.sh("ip link del br0");
+    make(
+        &host,
+        &["bridge add br0 --address 10.0.0.1/24", "check --repair"],
+    );
+    assert!(web.eventually_reaches("10.0.0.1"));
+}
+
+#[test]
+fn the_owners_of_an_earlier_releases_bridges_are_noted() {
+    let host = Host::new();
+    host.add_container("web");
+    host.sh(ADD_BRIDGE);
+    make(&host, &["attach netns:web br0 10.0.0.5/24"]);
+    let notes = host.state_dir().join("foreign-links");
+    let assert_waits = || {
+        host.sh("ip link del br0");
+        host.netpipe("check --repair").status(1).stdout_has(WAITS);
+        host.sh(ADD_BRIDGE);
+        make(&host, &["check --repair"]);
+    };
+
+    std::fs::remove_dir_all(&notes).unwrap();
+    make(&host, &["check --repair"]);
+    assert_waits();
+
+    std::fs::remove_dir_all(&notes).unwrap();
+    let agent = Agent::start(&host);
+    until_sh(&host, &format!("test -e {}/br0", notes.display()));
+    drop(agent);
+    assert_waits();
+}
+
+#[test]
+fn a_repair_waits_for_a_bridge_of_open_vswitch() {
+    let host = wired();
+    host.start_ovs();
+    host.add_container("web");
+    host.vsctl(ADD_SWITCH);
+    make(
+        &host,
+        &[
+            "attach netns:web ovs0 10.0.0.5/24",
+            "tunnel add vxlan vx0 --vni 7 --remote 192.168.7.9 --bridge ovs0",
+            "network add office --tenant acme --bridge ovs0 --vlan 10 --subnet 10.7.0.0/24",
+        ],
+    );
+
+    host.vsctl("del-br ovs0");
+    let report = host.netpipe("check --repair").status(1).out;
+    assert_eq!(report.matches("waits for `ovs0`").count(), 3, "{report}");
+    let agent = Agent::start_settled(&host);
+    assert_eq!(host.vsctl("list-br"), "");
+
+    host.vsctl(ADD_SWITCH);
+    until_checked(&host);
+    assert_eq!(host.vsctl("list-ports ovs0").lines().count(), 3);
+    agent.wait_for_no_problems();
+}
+
+#[test]
+fn an_administrators_vlans_of_an_ovs_port_outlast_repairs() {
+    let host = Host::new();
+    host.start_ovs();
+    host.add_container("web");
+    host.vsctl(ADD_SWITCH);
+    make(
+        &host,
+        &["attach netns:web ovs0 10.0.0.5/24 --host-ifname web0"],
+    );
+
+    for settings in ["tag=10", "tag=20 vlan_mode=native-tagged trunks=30,40"] {
+        host.vsctl(&format!("set port web0 {settings}"));
+        let read_vlans = || host.vsctl("get port web0 tag trunks vlan_mode");
+        let vlans = read_vlans();
+        make(&host, &["check", "check --repair"]);
+        assert_eq!(read_vlans(), vlans);
+
+        host.sh("ip link del web0");
+        make(&host, &["gc", "check --repair", "check"]);
+        assert_eq!(read_vlans(), vlans);
+    }
+}
+
+#[test]
+fn an_administrators_vlans_on_a_linux_bridge_outlast_repairs() {
+    if !needs("vlan_filtering") {
+        return;
+    }
+    let host = wired();
+    host.add_container("web");
+    host.sh(&format!(
+        "{ADD_BRIDGE} && ip link set br0 type bridge vlan_filtering 1"
+    ));
+    make(
+        &host,
+        &[
+            "attach netns:web br0 10.0.0.5/24 --host-ifname web0",
+            "tunnel add vxlan vx0 --vni 7 --remote 192.168.7.9 --bridge br0 --trunk 10",
+        ],
+    );
+    host.sh("bridge vlan del dev web0 vid 1 && bridge vlan add dev web0 vid 10 pvid untagged");
+    let vlans = host.sh("bridge vlan show dev web0");
+
+    for damage in ["true", "ip -n web link set eth1 down name other"] {
+        host.sh(damage);
+        make(&host, &["check --repair"]);
+        assert_eq!(host.sh("bridge vlan show dev web0"), vlans, "{damage}");
+    }
+
+    host.sh("ip link set br0 type bridge vlan_filtering 0");
+    host.netpipe("check --repair").status(1);
+    host.sh("ip -d link show br0 | grep 'vlan_filtering 0'");
+}
+
+#[test]
+fn a_repair_waits_for_a_vlan_link() {
+    if !needs("vlan") {
+        return;
+    }
+    let add_vlan = "ip link add link eth0 name vlan10 up type vlan id 10";
+    let host = wired();
+    host.add_container("web");
+    host.sh(add_vlan);
+    make(&host, &["attach netns:web eth0 10.0.0.5/24 --vlan 10"]);
+
+    for (damage, state) in [("set vlan10 down", "down"), ("del vlan10", "missing")] {
+        host.sh(&format!("ip link {damage}"));
+        let wait = format!("waits for `vlan10`, which is {state}");
+        host.netpipe("check --repair").status(1).stdout_has(&wait);
+        assert_eq!(host.sh("ip link show up type vlan").trim(), "");
+    }
+    host.sh(add_vlan);
+    make(&host, &["check --repair", "check"]);
+}

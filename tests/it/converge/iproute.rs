@@ -1,0 +1,95 @@
+//! What `netpipe route`, `rule` and `tc` delete or change stays so.
+
+use super::agent::Agent;
+use super::{make, wired};
+use crate::support::Host;
+
+const ATTACH: &str = "attach netns:web br0 10.0.0.5/24@10.0.0.1 --route 10.8.0.0/16,via=10.0.0.2 \
+     --route 10.9.0.0/16,via=10.0.0.3,table=7";
+
+fn read_routing(host: &Host) -> String {
+    host.sh("(ip -4 -n web route show table all; ip -n web rule) | \
+         grep -v local | sed 's/ proto [a-z]*//' | sort")
+}
+
+#[test]
+fn a_default_route_that_pipework_deletes_stays_deleted() {
+    let host = wired();
+    host.add_container("web");
+    let attach = "pipework eth0 netns:web 192.168.7.20/24@192.168.7.9";
+    make(&host, &[attach]);
+    let agent = Agent::start_settled(&host);
+
+    let delete = "pipework route netns:web del default";
+    make(&host, &[delete]);
+    agent.settle();
+    make(&host, &["check --repair"]);
+    assert_eq!(host.sh("ip -n web route show default"), "");
+    host.netpipe(delete).status(2).stderr_has("No such process");
+
+    // The script can run again.
+    make(&host, &[attach, delete]);
+}
+
+#[test]
+fn edits_outlast_repairs_and_a_new_link() {
+    for edit in [
+        "route netns:web del default",
+        "route netns:web replace default via 10.0.0.9",
+        "route netns:web d 10.8.0.0/16",
+        "route netns:web change 10.8.0.0/16 via 10.0.0.9",
+        "route netns:web del 10.9.0.0/16 table 7",
+        "route netns:web del 10.0.0.0/24",
+        "route netns:web flush table main",
+        "rule netns:web del from 10.0.0.5 table 7",
+    ] {
+        let host = Host::new();
+        host.add_container("web");
+        make(&host, &[ATTACH, edit]);
+        let edited = read_routing(&host);
+        make(&host, &["check"]);
+
+        for damage in [
+            "ip -n web link set eth1 mtu 1400",
+            "ip -n web link del eth1",
+        ] {
+            host.sh(damage);
+            make(&host, &["check --repair", "check"]);
+            assert_eq!(read_routing(&host), edited, "{edit}; {damage}");
+        }
+    }
+}
+
+#[test]
+fn other_damage_is_repaired_and_an_edit_can_be_taken_back() {
+    let host = Host::new();
+    host.add_container("web");
+    make(&host, &[ATTACH]);
+    let whole = read_routing(&host);
+
+    for take_back in ["route netns:web add default via 10.0.0.1", ATTACH] {
+        host.sh("ip -n web route del 10.8.0.0/16");
+        make(&host, &["route netns:web del default", "check --repair"]);
+        host.sh("ip -n web route | grep 10.8.0.0/16 && ! ip -n web route | grep default");
+
+        make(&host, &[take_back]);
+        host.sh("ip -n web route del default");
+        make(&host, &["check --repair"]);
+        assert_eq!(read_routing(&host), whole, "{take_back}");
+    }
+}
+
+#[test]
+fn shaping_that_tc_deletes_stays_deleted_until_it_is_requested_again() {
+    let host = Host::new();
+    host.add_container("web");
+    let shape = "shape netns:web eth1 --rate 1mbit";
+    let delete = "tc netns:web qdisc del dev eth1 root";
+    make(&host, &[ATTACH, shape, delete, "check --repair"]);
+    host.sh("! tc -n web qdisc | grep tbf");
+
+    make(&host, &[shape]);
+    host.sh("tc -n web qdisc del dev eth1 root");
+    make(&host, &["check --repair"]);
+    host.sh("tc -n web qdisc | grep tbf");
+}
