@@ -214,6 +214,16 @@ pub fn read_first_bytes(path: impl AsRef<Path>, limit: u64) -> io::Result<Vec<u8
     read_stream_truncated(File::open(path)?, limit)
 }
 
+/// Reads a file of keys or certificates. Users name such files, so one may be endless, like a device.
+pub fn read_key_file(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
+    const MAX_BYTES: u64 = 16 << 20;
+    let bytes = read_first_bytes(path, MAX_BYTES + 1)?;
+    if bytes.len() as u64 > MAX_BYTES {
+        return Err(io::Error::other("it is larger than 16 MiB"));
+    }
+    Ok(bytes)
+}
+
 /// Converts a "not found" error into `Ok(None)`.
 pub fn none_if_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {

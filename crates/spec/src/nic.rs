@@ -156,14 +156,14 @@ impl AttachLinkOptions {
 
     /// Checks that the source MACs are distinct, and not too many.
     fn check_source_mac_list(&self) -> Result<()> {
-        if let Some(mac) = first_duplicate(&self.source_macs) {
-            return Err(Error::usage(format!("--source-mac {mac} is given twice")));
-        }
         if self.source_macs.len() > MAX_SOURCE_MACS {
             return Err(Error::usage(format!(
                 "{} MACs are more than the {MAX_SOURCE_MACS} that a link accepts",
                 self.source_macs.len()
             )));
+        }
+        if let Some(mac) = first_duplicate(&self.source_macs) {
+            return Err(Error::usage(format!("--source-mac {mac} is given twice")));
         }
         Ok(())
     }

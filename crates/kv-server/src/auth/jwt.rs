@@ -10,7 +10,7 @@
 //! counter of the changes to users and roles. See RFC 7519, and etcd's `server/auth/jwt.go`.
 
 use std::collections::BTreeMap;
-use std::fs;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -207,7 +207,8 @@ fn flag_error(reason: &str) -> Error {
 }
 
 fn read_key_file(path: &str) -> Result<Vec<u8>> {
-    let bytes = fs::read(path).or_fail_with(|| format!("cannot read `{path}`"))?;
+    let bytes =
+        netpipe_base::file::read_key_file(path).or_fail_with(|| format!("cannot read `{path}`"))?;
     Ok(netpipe_base::strip_bom(bytes))
 }
 
@@ -223,7 +224,7 @@ mod tests {
     #[test]
     fn only_unexpired_tokens_of_real_users_are_accepted() {
         let key = tempfile::NamedTempFile::new().unwrap();
-        fs::write(key.path(), "secret").unwrap();
+        std::fs::write(key.path(), "secret").unwrap();
         let signer = |ttl: &str| {
             let path = key.path().display();
             let flag = format!("jwt,sign-method=HS256,priv-key={path},ttl={ttl}");

@@ -61,7 +61,9 @@ impl CertificateFile {
         Self {
             path: path.into(),
             role,
-            contents: parse_pem_names_and_expiry(fs::read(path).unwrap_or_default()),
+            contents: parse_pem_names_and_expiry(
+                netpipe_base::file::read_key_file(path).unwrap_or_default(),
+            ),
             remedy: remedy.into(),
         }
     }

@@ -31,6 +31,9 @@ use netpipe_spec::{AddressRange, NetworkName, NetworkSpec, escape_and_truncate};
 /// Where `host-local` keeps a directory for each network, unless `dataDir` says otherwise.
 const DEFAULT_DATA_DIR: &str = "/var/lib/cni/networks";
 
+/// Each range may cost a search of the store for a free address.
+const MAX_RANGES: usize = 256;
+
 /// The maximum number of bytes read from the `resolvConf` file.
 const MAX_RESOLV_CONF_BYTES: u64 = 64 << 10;
 
@@ -81,6 +84,11 @@ impl HostLocalConfig {
         sets.extend(take_typed_key::<Vec<RangeSet>>(ipam, "ranges")?.unwrap_or_default());
 
         sets.retain(|set| !set.is_empty());
+        if sets.iter().flatten().count() > MAX_RANGES {
+            return Err(Error::usage(format!(
+                "`ipam` has more than {MAX_RANGES} ranges"
+            )));
+        }
         for range in sets.iter().flatten() {
             range.validate()?;
         }

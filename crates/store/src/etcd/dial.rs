@@ -274,7 +274,7 @@ async fn connect_and_wait_for_quorum(connection: EtcdConnection) -> Result<EtcdC
 
 /// Reads a PEM file, without any byte order mark (BOM) at its start.
 pub(super) fn read_pem_file(path: &Path) -> Result<Vec<u8>> {
-    std::fs::read(path)
+    netpipe_base::file::read_key_file(path)
         .map(strip_bom)
         .or_file_error("read", path)
 }
