@@ -99,7 +99,10 @@ impl HostGlobalOptions {
         // In a fabric (a cluster of hosts), the fabric determines the store and the host's name.
         let fabric_store = build_fabric_store_config(&membership, &settings.state_dir)?;
         settings.remote = Some(match settings.remote.take() {
-            Some(configured) => merge_with_fabric_store(configured, fabric_store)?,
+            Some(configured) => {
+                let merged = merge_with_fabric_store(configured, fabric_store)?;
+                membership.complete_etcd_credentials(&settings.state_dir, merged)?
+            }
             None => fabric_store,
         });
         settings.host_name = Some(membership.name.clone());

@@ -84,7 +84,14 @@ fn watch_settings_files(shared: &AgentSharedResources, path: PathBuf) {
     shared.subscribe_key_to_topics(WorkKey::Settings, vec![WatchKey::File(directory.clone())]);
 
     let mut files = vec![path, directory];
-    let fabric_files = [FabricFileName::Membership, FabricFileName::Certificate];
+    let fabric_files = [
+        FabricFileName::Membership,
+        FabricFileName::Certificate,
+        FabricFileName::EtcdCa,
+        FabricFileName::EtcdCertificate,
+        FabricFileName::EtcdKey,
+        FabricFileName::EtcdPassword,
+    ];
     files.extend(fabric_files.map(|file| file.path(&shared.settings.state_dir)));
     let options = &shared.initial_fingerprint.options;
     if let Ok(HostGlobalOptions { remote, .. }) = options.with_settings_file_defaults() {

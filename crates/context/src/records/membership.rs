@@ -31,7 +31,7 @@ use netpipe_base::{Result, ResultExt as _, command};
 use netpipe_plan::router::LocalOverlayConfig;
 use netpipe_registry::fabric::{self, FabricRecord};
 use netpipe_registry::record::{RECORD_VERSION, decode, encode};
-use netpipe_spec::{FabricTransport, IfName};
+use netpipe_spec::{FabricTransport, HexBytes32, IfName};
 use netpipe_store::KvClientConfig;
 use netpipe_store::client_config::{ClientTlsFiles, UserCredentials};
 use netpipe_sys::lock;
@@ -57,6 +57,10 @@ pub struct FabricMembership {
     pub fabric: FabricRecord,
     /// The external etcd, or `None` if the fabric runs its own store.
     pub etcd: Option<ExternalEtcdConfig>,
+    /// The digests of credentials in this host's own settings that the fabric's have replaced. The
+    /// settings and their files are the administrator's, so they are overruled instead of edited.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replaced_credentials: Vec<HexBytes32>,
     /// The host's name in the fabric.
     pub name: String,
     /// The host's number in the fabric.
@@ -123,6 +127,7 @@ impl FabricMembership {
             version: RECORD_VERSION,
             fabric,
             etcd: None,
+            replaced_credentials: Vec::new(),
             name: name.to_owned(),
             number: 1,
             local,
@@ -351,6 +356,24 @@ impl FabricMembership {
         }
     }
 
+    /// Returns `configured`, the host's own settings for the fabric's etcd. If these have no
+    /// credentials, or replaced ones, the result has the fabric's.
+    pub fn complete_etcd_credentials(
+        &self,
+        state_dir: &Path,
+        mut configured: SharedStoreConfig,
+    ) -> Result<SharedStoreConfig> {
+        let replaced = &self.replaced_credentials;
+        let is_replaced =
+            || !replaced.is_empty() && replaced.contains(&configured.hash_credentials());
+        if self.etcd.is_some() && (!configured.has_credentials() || is_replaced()) {
+            let fabric_store = self.shared_store_config(state_dir, FabricFileName::Certificate)?;
+            configured.access.tls = fabric_store.access.tls;
+            configured.access.user = fabric_store.access.user;
+        }
+        Ok(configured)
+    }
+
     /// Returns the settings for reaching the store that the fabric's managers run.
     fn own_store_config(
         &self,
@@ -379,12 +402,20 @@ impl FabricMembership {
 }
 
 impl ExternalEtcdConfig {
+    /// Returns the etcd's URLs and prefix, without credentials.
+    pub fn to_location(&self) -> Result<SharedStoreConfig> {
+        Ok(SharedStoreConfig {
+            access: KvClientConfig::parse_endpoints(&self.urls)?,
+            prefix: self.prefix.clone(),
+        })
+    }
+
     /// Returns the settings for reaching the etcd, with the TLS files and password in `state_dir`.
-    fn store_config(&self, state_dir: &Path) -> Result<SharedStoreConfig> {
+    pub fn store_config(&self, state_dir: &Path) -> Result<SharedStoreConfig> {
         let path_if_exists =
             |file: FabricFileName| Some(file.path(state_dir)).filter(|path| path.exists());
 
-        let mut access = KvClientConfig::parse_endpoints(&self.urls)?;
+        let SharedStoreConfig { mut access, prefix } = self.to_location()?;
         access.tls = ClientTlsFiles {
             ca: path_if_exists(FabricFileName::EtcdCa),
             cert: path_if_exists(FabricFileName::EtcdCertificate),
@@ -395,10 +426,7 @@ impl ExternalEtcdConfig {
             let password = FabricFileName::EtcdPassword.read(state_dir)?;
             access.user = Some(UserCredentials { name, password });
         }
-        Ok(SharedStoreConfig {
-            access,
-            prefix: self.prefix.clone(),
-        })
+        Ok(SharedStoreConfig { access, prefix })
     }
 }
 
@@ -448,6 +476,8 @@ pub enum FabricFileName {
     RestoredMember,
     /// A request to the controller to make this host's store member the only voter.
     Recover,
+    /// Why the last attempt at a daily backup has failed, shown by `status`.
+    BackupError,
     /// The SSH destinations that `fabric add` has used.
     Destinations,
     /// The controller's log.
@@ -484,6 +514,7 @@ impl FabricFileName {
             Self::MemberError => "member/error",
             Self::RestoredMember => "member.restored",
             Self::Recover => "recover",
+            Self::BackupError => "backup-error",
             Self::Destinations => "destinations.json",
             Self::Log => "controller.log",
             Self::EtcdCa => "etcd-ca.crt",

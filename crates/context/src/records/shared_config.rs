@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_registry::keys;
-use netpipe_spec::join_with_commas;
+use netpipe_spec::{HexBytes32, join_with_commas};
 use netpipe_store::local::takeover::is_taken_over_by_member;
 use netpipe_store::{Kv, KvClientConfig, StoreLocation, local_member};
 
@@ -109,6 +109,33 @@ impl SharedStoreConfig {
         let seconds = self.access.request_timeout.as_secs().max(1).to_string();
         args.extend(["--kv-timeout".into(), seconds.into()]);
         Ok(args)
+    }
+
+    /// Returns whether a user or any TLS setting is given.
+    pub fn has_credentials(&self) -> bool {
+        self.access.user.is_some() || self.access.tls.is_configured()
+    }
+
+    /// Computes a digest of the user, the password and the contents of the TLS files. An unreadable
+    /// file counts as empty.
+    pub fn hash_credentials(&self) -> HexBytes32 {
+        let tls = &self.access.tls;
+        let user = self.access.user.as_ref();
+        let texts = [
+            user.map(|user| user.name.as_str()),
+            self.password(),
+            tls.server_name.as_deref(),
+        ];
+
+        let mut digests = Vec::new();
+        for text in texts {
+            digests.extend(HexBytes32::sha256(text.unwrap_or_default().as_bytes()).0);
+        }
+        for path in [&tls.ca, &tls.cert, &tls.key] {
+            let contents = path.as_ref().and_then(|path| std::fs::read(path).ok());
+            digests.extend(HexBytes32::sha256(&contents.unwrap_or_default()).0);
+        }
+        HexBytes32::sha256(&digests)
     }
 
     pub fn password(&self) -> Option<&str> {
