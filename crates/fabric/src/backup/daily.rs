@@ -13,9 +13,11 @@ use std::time::{Duration, Instant};
 
 use crate::admin::FabricAdminClient;
 use crate::ca;
-use netpipe_base::{Result, ResultExt as _, create_private_dir, file, unix_now_secs};
+use netpipe_base::{
+    Error, ErrorKind, Result, ResultExt as _, create_private_dir, file, unix_now_secs,
+};
 use netpipe_context::SharedStoreConfig;
-use netpipe_context::records::membership::{self, FabricMembership};
+use netpipe_context::records::membership::{self, FabricFileName, FabricMembership};
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::record::encode;
 use netpipe_spec::HexBytes32;
@@ -29,11 +31,13 @@ const MIN_ATTEMPT_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub struct DailyBackupScheduler {
     last_attempt: Option<Instant>,
+    has_last_attempt_failed: bool,
 }
 
 impl DailyBackupScheduler {
     /// Creates today's backup, and then deletes outdated backups. Does nothing if today's backup
-    /// exists for the current hosts, CA and transport, or the last attempt was too recent.
+    /// exists for the current hosts, CA and transport, or the last attempt was too recent. A
+    /// failure is also left in a file for `netpipe status`.
     pub fn back_up_and_prune(
         &mut self,
         admin: &FabricAdminClient,
@@ -62,14 +66,39 @@ impl DailyBackupScheduler {
         let is_too_soon = self
             .last_attempt
             .is_some_and(|attempted_at| attempted_at.elapsed() < MIN_ATTEMPT_INTERVAL);
-        if path.exists() || is_too_soon {
+        if path.exists() {
+            return self.clear_failure(state_dir);
+        }
+        if is_too_soon {
             return Ok(());
         }
 
         self.last_attempt = Some(Instant::now());
-        create_private_dir(&directory).or_file_error("create", &directory)?;
-        super::read_store_into_backup(admin, state_dir, etcd)?.write(&path)?;
+        let result = create_private_dir(&directory)
+            .or_file_error("create", &directory)
+            .and_then(|()| super::read_store_into_backup(admin, state_dir, etcd)?.write(&path));
+        if let Err(error) = result {
+            self.save_failure(state_dir, &error);
+            return Err(error);
+        }
+
+        self.clear_failure(state_dir)?;
         remove_files(&select_outdated(list_backups(state_dir, membership), &path))
+    }
+
+    fn clear_failure(&mut self, state_dir: &Path) -> Result<()> {
+        self.has_last_attempt_failed = false;
+        FabricFileName::BackupError.remove(state_dir)
+    }
+
+    fn save_failure(&mut self, state_dir: &Path, error: &Error) {
+        // One request may go unanswered during an election.
+        let may_pass = error.kind() == ErrorKind::Unreachable && !self.has_last_attempt_failed;
+        self.has_last_attempt_failed = true;
+        if !may_pass {
+            // This fails on a full disk, which has its own finding.
+            let _ = FabricFileName::BackupError.write(state_dir, error.to_string());
+        }
     }
 }
 
@@ -77,6 +106,7 @@ impl DailyBackupScheduler {
 /// CA's key.
 pub fn remove_all(state_dir: &Path, membership: &FabricMembership) -> Result<()> {
     remove_files(&list_backups(state_dir, membership))?;
+    FabricFileName::BackupError.remove(state_dir)?;
 
     // Also delete backups that were never written to the end.
     let infix = fabric_id_infix(membership);

@@ -1,10 +1,7 @@
-//! The times of a fabric's latest backups, and the warnings about missing or stale ones.
+//! The times of a fabric's latest backups, and the findings about missing or failing ones.
 //!
-//! The hosts of a fabric share one database, the store, and the hosts that keep a copy of it are
-//! its managers. Each manager writes a daily backup to its own disk. If there is only one manager,
-//! a single disk failure takes the store and those backups together. `netpipe status` therefore
-//! warns unless the user has also saved a backup with `netpipe fabric backup FILE` in the last
-//! seven days. It also warns if the daily backups have stopped.
+//! Each manager writes a daily backup to its own disk. With only one manager, a single disk failure
+//! takes the store and those backups together, so the user should also run `fabric backup`.
 
 use std::os::unix::fs::MetadataExt as _;
 
@@ -76,6 +73,22 @@ pub fn missing_or_stale_backup_findings(
         findings.push(stale_daily_backup_finding(&membership.name));
     }
     Ok(findings)
+}
+
+/// Returns a problem if this host is a manager whose last attempt at a daily backup has failed.
+pub fn check_daily_backup(ctx: &Context) -> Result<Vec<Finding>> {
+    let state_dir = &ctx.state_dir;
+    if ctx.membership.is_none() || !FabricFileName::CaKey.path(state_dir).exists() {
+        return Ok(Vec::new());
+    }
+    let Some(reason) = FabricFileName::BackupError.read_if_exists(state_dir)? else {
+        return Ok(Vec::new());
+    };
+
+    let detail = format!("the daily backup fails: {reason}");
+    let fix = "mend that, and the agent tries again; until then, run `netpipe fabric backup FILE`";
+    let finding = FindingCode::BackupFailed.finding("daily", detail);
+    Ok(vec![finding.with_fix(fix)])
 }
 
 /// Returns the name of the manager that has the only copy of the store. Returns `None` if there are

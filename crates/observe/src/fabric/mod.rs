@@ -26,6 +26,7 @@ mod outage;
 mod settle;
 
 pub use backup::LatestBackupTimes;
+pub(crate) use backup::check_daily_backup;
 pub use faults::{CHOOSE_TRANSPORT_HINT, ENCRYPT_HINT, NO_AGENT_MESSAGE};
 pub use host_faults::{explain_fault_in_host_status, packet_loss_finding};
 pub use outage::{START_MEMBERS_HINT, probe_store_and_explain_tls_failure};

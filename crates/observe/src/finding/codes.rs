@@ -118,6 +118,8 @@ define_finding_codes! {
     ClockWrong: Problem after 5 s, check "fabric";
     /// The fabric has no recent backup.
     BackupMissing: Warning after 0 s, check "backup";
+    /// A manager cannot create its daily backup.
+    BackupFailed: Problem after 0 s, check "backup", explained by [DiskFull];
     /// An agent does not run, or cannot reach the store.
     AgentDown: Problem after 0 s, check "agent", explained by [HostUnreachable];
     /// An agent runs, and does not respond.

@@ -168,6 +168,7 @@ fn run_feature_checks(ctx: &Context, prerequisites: Prerequisites, findings: &mu
     }
     if is_online {
         run("discovery", services::find_containers_not_in_discovery);
+        run("backup", crate::fabric::check_daily_backup);
     }
 }
 
