@@ -2,7 +2,7 @@
 
 use crate::support::{Host, RunOutput, TestEtcd};
 
-fn setup_line(host: &Host, store: &str) -> String {
+pub(super) fn setup_line(host: &Host, store: &str) -> String {
     format!("setup --root {} --kv {store}", host.directory().display())
 }
 
@@ -73,11 +73,55 @@ fn records_follow_the_host_and_removed_ones_do_not_return() {
         host.netpipe(next_change).status(0);
     }
 
-    move_to(&host, &one.url)
-        .status(0)
-        .stderr_has("left it: network idle, 10.0.0.9 in lan;");
-    host.netpipe("ip list").status(0).stdout_lacks("web");
+    let records = list_records(&host);
+    move_to(&host, &one.url).status(0).stderr("");
+    assert_eq!(list_records(&host), records);
     host.netpipe("check").status(0);
+}
+
+#[test]
+fn a_container_that_was_detached_after_leaving_a_dead_store_stays_detached() {
+    let host = host_in_use();
+    let mut etcd = TestEtcd::start(host.namespaces());
+    move_to(&host, &etcd.url).status(0);
+    etcd.stop();
+    move_to(&host, "embedded").status(0);
+    host.netpipe("detach netns:web").status(0);
+    host.netpipe("network del idle").status(0);
+
+    etcd.start_again();
+    move_to(&host, &etcd.url.replace("127.0.0.1", "localhost")).status(0);
+    host.netpipe("check --repair").status(0);
+    host.netpipe("network list").status(0).stdout_lacks("idle");
+    // The reservation could not come along, and nobody has released it.
+    host.netpipe("ip list")
+        .status(0)
+        .stdout_lacks("web")
+        .stdout_has("10.0.0.9");
+}
+
+#[test]
+fn a_returning_host_leaves_other_hosts_their_networks() {
+    let host = host_in_use();
+    let etcd = TestEtcd::start(host.namespaces());
+    move_to(&host, &etcd.url).status(0);
+    run_on_other_host(&host, &etcd, "bridge add br9");
+    move_to(&host, "embedded").status(0);
+    for line in [
+        "detach netns:web",
+        "ip release lan 10.0.0.9",
+        "network del lan",
+    ] {
+        host.netpipe(line).status(0);
+    }
+
+    move_to(&host, &etcd.url)
+        .status(0)
+        .stderr_has("network lan")
+        .stderr_has("10.0.0.9 in lan");
+    run_on_other_host(&host, &etcd, "ip list")
+        .stdout_has("10.0.0.9")
+        .stdout_lacks("web");
 }
 
 #[test]

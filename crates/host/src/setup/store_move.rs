@@ -1,27 +1,16 @@
-//! Takes the host's records along when `netpipe setup --kv` switches it to another database
-//! (*store*).
+//! Takes the host's records along when `netpipe setup --kv` switches it to another store.
 //!
-//! A host starts out with an *embedded* store, a local file. After
-//! `netpipe setup --kv http://192.0.2.9:2379`, it uses a *shared* one, which must learn of the
-//! host's networks and running containers. `StoreMove::plan` checks that they fit in, and
-//! `StoreMove::run` copies them. The records are written before the settings, so a crash leaves the
-//! host on a store that has all of them.
-//!
-//! The former store keeps its copies, because its other hosts must not hand out addresses that are
-//! still in use. It only gets a marker that the host has left. If the host returns one day, the
-//! marker shows that its older records there are stale, and they are deleted before the import.
-//!
-//! For a shared store, the host also keeps a *local copy* to read during an outage (the store is
-//! then "offline"), and a *journal* of its own writes. Both describe the former store, and have to
-//! be discarded. A *member* is a `netpipe kv serve` server on this host, which can take over the
-//! embedded store and share it.
-//!
-//! Throughout this file, `ctx` is the context for the new store, and `former` that for the old one.
-//! A context's `records` is its handle on its store.
+//! The records are written before the settings, so a crash leaves the host on a store that has all
+//! of them. The former store keeps its copies, so that its hosts reuse no address; they are deleted
+//! if the host returns. Here, `ctx` is the context for the new store, and `former` that for the old.
 
 use std::collections::BTreeSet;
 
+use crate::record_transfer::departure::{Departure, DeparturesFile, HostInStore};
 use crate::record_transfer::import::{ImportUndoLog, import_records, read_destination_records};
+use crate::record_transfer::leftovers::{
+    EarlierDeparture, Leftovers, put_departure_marker, read_host_records,
+};
 use crate::record_transfer::merge::{is_transferable_key, plan_merge};
 use crate::record_transfer::select::retain_records_of_leaving_host;
 use netpipe_base::{Error, ErrorKind, Result};
@@ -34,7 +23,7 @@ use netpipe_registry::record::{AddressRecord, decode};
 use netpipe_registry::{host, host_republish, keys};
 use netpipe_spec::{NetworkName, escape_and_truncate, join_with_commas};
 use netpipe_store::local::takeover::is_taken_over_by_member;
-use netpipe_store::{KeyValue, Kv, LocalKv, Op, Txn};
+use netpipe_store::{KeyValue, Kv, LocalKv};
 use netpipe_sys::boot;
 
 const NEW_STORE_LABEL: &str = "the new store";
@@ -45,15 +34,10 @@ pub(super) struct StoreMove {
     former: Context,
     /// The records to write to the new store.
     moving_records: KeyValueMap,
-    /// Set if the host is returning to a store that it left earlier.
-    earlier_departure: Option<EarlierDeparture>,
-}
-
-/// What a host left behind in a store when it moved out.
-struct EarlierDeparture {
-    stale_records: Vec<KeyValue>,
-    /// The key that marks the host as moved.
-    marker: KeyValue,
+    /// What the new store still has from an earlier visit of the host.
+    leftovers: Leftovers,
+    /// Whether the new store has records of this host that are not known to be outdated.
+    has_valid_records: bool,
 }
 
 impl StoreMove {
@@ -65,7 +49,7 @@ impl StoreMove {
     /// - The new store does not answer, but there is nothing to move, or it is this host's own
     ///   member, which will have the records without a copy.
     /// - The new store is the former one at another address.
-    /// - The host has no records, and has left none behind in the new store on an earlier visit.
+    /// - The host has no records, and neither store has outdated ones.
     pub fn plan(
         ctx: &Context,
         former: Context,
@@ -86,42 +70,43 @@ impl StoreMove {
             result => result?,
         };
         let kv = new_store.kv;
-        let earlier_departure = find_earlier_departure(ctx, kv)?;
         let knows_host = new_store.knows_host(&former.host)?;
+        // Two shared stores count as one if both have the same last write of this host. If that
+        // store was restored from a backup, the host's journal supplies the missing records.
+        let are_both_shared = ctx.records.is_shared() && former.records.is_shared();
+        let seems_same_store =
+            are_both_shared && knows_host && new_store.has_same_last_write(&former)?;
 
-        if earlier_departure.is_none() {
-            // Two shared stores count as one if both have the same last write of this host. If that
-            // store was restored from a backup, the host's journal supplies the missing records.
-            let are_both_shared = ctx.records.is_shared() && former.records.is_shared();
-            let is_same_store =
-                are_both_shared && knows_host && new_store.has_same_last_write(&former)?;
-            if is_same_store || moving_records.is_empty() {
-                return Ok(None);
-            }
+        let may_have_other_urls = knows_host && !seems_same_store;
+        let departure = EarlierDeparture::find(ctx, &name_store(ctx), kv, may_have_other_urls)?;
+        let is_offline = former.records.is_offline();
+        let needs_move = match &departure {
+            Some(departure) => departure.marker.is_some() || !seems_same_store || is_offline,
+            // A store that is down still has the records that were deleted during its outage.
+            None => !seems_same_store && (!moving_records.is_empty() || is_offline),
+        };
+        if !needs_move {
+            return Ok(None);
         }
 
         let store_move = Self {
+            has_valid_records: departure.is_none() && !read_host_records(kv, &ctx.host)?.is_empty(),
+            leftovers: match departure {
+                Some(departure) => departure.read_leftovers(kv, &moving_records)?,
+                None => Leftovers::default(),
+            },
             former,
             moving_records,
-            earlier_departure,
         };
         store_move
             .check_no_conflicts(ctx, kv)
             .map_err(|error| error.with_hint("nothing was changed"))?;
         store_move.warn_of_unmoved_records(ctx)?;
-        store_move.warn_of_reappearing_records(ctx, kv)?;
+        store_move.warn_of_kept_records(ctx);
 
         // Discard the warning that the new store lacks the host's changes: the move fixes that.
         ctx.records.take_warnings();
         Ok(Some(store_move))
-    }
-
-    /// Returns the keys to delete from the new store: the stale records, and then the marker of the
-    /// host's earlier departure.
-    fn leftovers(&self) -> impl Iterator<Item = &KeyValue> {
-        self.earlier_departure
-            .iter()
-            .flat_map(|departure| departure.stale_records.iter().chain([&departure.marker]))
     }
 
     /// Fails if the host's name or records do not fit into the new store, `kv`.
@@ -135,7 +120,7 @@ impl StoreMove {
         if ctx.records.store_exists() {
             stored = read_destination_records(kv, &self.moving_records)?;
         }
-        for pair in self.leftovers() {
+        for pair in &self.leftovers.outdated {
             stored.remove(&pair.key);
         }
         plan_merge(&ctx.host, &self.moving_records, &stored, NEW_STORE_LABEL).map(drop)
@@ -194,35 +179,18 @@ impl StoreMove {
         Ok(())
     }
 
-    /// Warns about networks and reservations that the new store still has from before this host
-    /// left it. They belong to all users of a shared store, so they reappear even if the host has
-    /// deleted them since.
-    fn warn_of_reappearing_records(&self, ctx: &Context, kv: &dyn Kv) -> Result<()> {
-        if !ctx.records.is_shared() {
-            return Ok(());
-        }
-        let Some(departure) = &self.earlier_departure else {
-            return Ok(());
-        };
-
-        let mut pairs = kv.get_prefix(&keys::networks_prefix())?;
-        pairs.extend(kv.get_prefix(&keys::all_addresses_prefix())?);
-        // Keep the entries that were created before the departure marker was written, and that the
-        // host does not bring along anyway.
-        pairs.retain(|pair| {
-            pair.create_revision < departure.marker.mod_revision
-                && !self.moving_records.contains_key(&pair.key)
-        });
-
-        let reappearing = Vec::from_iter(pairs.iter().filter_map(describe_network_or_reservation));
-        if !reappearing.is_empty() {
+    /// Warns about the networks and reservations that stay for the new store's other hosts, although
+    /// this host no longer has them.
+    fn warn_of_kept_records(&self, ctx: &Context) {
+        let kept = self.leftovers.kept.iter();
+        let kept = Vec::from_iter(kept.filter_map(describe_network_or_reservation));
+        if !kept.is_empty() {
             ctx.warn(format!(
                 "the new store still has these from before this host left it: {}; remove unwanted \
                  ones with `netpipe network del` and `netpipe ip release`",
-                join_with_commas(&reappearing)
+                join_with_commas(&kept)
             ));
         }
-        Ok(())
     }
 
     /// Counts the records to move, leaving out the entries of indexes.
@@ -238,8 +206,8 @@ impl StoreMove {
     pub fn adjust_network_name_list(&self, networks: &mut Vec<NetworkName>) {
         // The stale networks will be deleted, and those that the host brings along will be added.
         networks.retain(|name| {
-            self.leftovers()
-                .all(|pair| pair.key != keys::network_key(name))
+            let mut outdated = self.leftovers.outdated.iter();
+            outdated.all(|pair| pair.key != keys::network_key(name))
         });
         networks.extend(
             self.moving_records
@@ -254,12 +222,15 @@ impl StoreMove {
     /// records again.
     pub fn run<T>(&self, ctx: &Context, switch_settings: impl FnOnce() -> Result<T>) -> Result<T> {
         let kv = &*open_store_bypassing_journal(ctx)?;
+        let earlier_departures = DeparturesFile::read(&ctx.state_dir)?;
         let mut undo_log = ImportUndoLog::default();
         let result = self
-            .write_records(ctx, kv, &mut undo_log)
+            .remember_both_stores(ctx, kv, earlier_departures.clone())
+            .and_then(|()| self.write_records(ctx, kv, &mut undo_log))
             .map_err(|error| error.with_hint("the host keeps its former store"))
             .and_then(|()| switch_settings());
-        let switch_outcome = result.map_err(|error| self.undo_after_error(kv, &undo_log, error))?;
+        let switch_outcome = result
+            .map_err(|error| self.undo_after_error(kv, &undo_log, &earlier_departures, error))?;
 
         // The host uses the new store by now, so a failure to tidy up the former one is just a
         // warning.
@@ -272,12 +243,44 @@ impl StoreMove {
         Ok(switch_outcome)
     }
 
+    /// Saves that the host's records in either store may be outdated. After a kill, the host may be
+    /// on either one, and go on deleting records there.
+    fn remember_both_stores(
+        &self,
+        ctx: &Context,
+        kv: &dyn Kv,
+        mut departures: DeparturesFile,
+    ) -> Result<()> {
+        if !self.has_valid_records {
+            let stored = read_destination_records(kv, &self.moving_records)?;
+            let mut new_records = self.moving_records.clone();
+            new_records.retain(|key, _| !stored.contains_key(key));
+            departures.add_unfinished_arrival(&name_store(ctx), &new_records);
+        }
+        departures.insert(self.build_departure()?);
+        departures.write()
+    }
+
+    fn build_departure(&self) -> Result<Departure> {
+        let mut departure = Departure::new(name_store(&self.former), &self.moving_records);
+        let records = &self.former.records;
+        departure.add_records(&records.read_pre_outage_values(&keys::root_prefix())?);
+        Ok(departure)
+    }
+
     /// Reverts the writes in `log`. Returns `error`, with a hint if that fails too.
-    fn undo_after_error(&self, kv: &dyn Kv, log: &ImportUndoLog, error: Error) -> Error {
+    fn undo_after_error(
+        &self,
+        kv: &dyn Kv,
+        log: &ImportUndoLog,
+        earlier_departures: &DeparturesFile,
+        error: Error,
+    ) -> Error {
         // Discard the local copy too: an agent that started meanwhile may have made a copy of the
         // new store.
         let undo_result = log
             .undo(kv)
+            .and_then(|()| earlier_departures.write())
             .and_then(|()| discard_journal_and_local_copy(&self.former));
         match undo_result {
             Ok(()) => error,
@@ -290,7 +293,7 @@ impl StoreMove {
     /// Deletes the host's stale records from the new store `kv`, and imports the current ones.
     /// Every write is noted in `log`, so that it can be undone.
     fn write_records(&self, ctx: &Context, kv: &dyn Kv, log: &mut ImportUndoLog) -> Result<()> {
-        for pair in self.leftovers() {
+        for pair in &self.leftovers.outdated {
             log.delete_key(kv, pair)?;
         }
         import_records(kv, &ctx.host, &self.moving_records, NEW_STORE_LABEL, log)?;
@@ -307,6 +310,13 @@ impl StoreMove {
         // Skip the former embedded store if a `kv serve` server has just started and taken it over.
         let is_taken_over =
             !self.former.records.is_shared() && is_taken_over_by_member(&ctx.state_dir);
+        let mut departures = DeparturesFile::read(&ctx.state_dir)?;
+        departures.remove(&name_store(ctx));
+        if is_taken_over {
+            departures.remove(&name_store(&self.former));
+        }
+        departures.write()?;
+
         if !is_taken_over && !self.former.records.is_offline() {
             // Import the records of containers that started during the move. Include the networks
             // again, so that these records get the right number if their tenant was renumbered.
@@ -325,14 +335,12 @@ impl StoreMove {
                 )?;
             }
 
-            // The marker holds this host's store ID, by which `find_earlier_departure` recognises
-            // it if the host returns.
-            let put_moved_marker = Op::put(
-                keys::host_moved_to_other_store_key(&self.former.host),
-                ctx.store_id()?.to_string(),
-            );
-            open_store_bypassing_journal(&self.former)?
-                .txn(&Txn::unconditional([put_moved_marker]))?;
+            put_departure_marker(&self.former, &*open_store_bypassing_journal(&self.former)?)?;
+            let mut departure = Departure::new(name_store(&self.former), &self.moving_records);
+            departure.add_records(&late_records);
+            departure.is_marked = true;
+            departures.insert(departure);
+            departures.write()?;
         }
         discard_journal_and_local_copy(ctx)
     }
@@ -371,6 +379,10 @@ pub(super) fn open_former_store(
     };
 
     Ok((!uses_same_store(&former, ctx) && former.records.store_exists()).then_some(former))
+}
+
+fn name_store(ctx: &Context) -> HostInStore {
+    HostInStore::new(&ctx.host, ctx.records.shared_store_config())
 }
 
 /// Returns whether the old and the new settings refer to the same store.
@@ -547,41 +559,4 @@ fn read_records_to_move(former: &Context) -> Result<KeyValueMap> {
     }
     retain_records_of_leaving_host(&mut records, &former.host, is_last, &BTreeSet::new())?;
     Ok(records)
-}
-
-/// Finds what the host left behind when it moved out of the store `kv`. Returns `None` if no key marks
-/// such a move: the host's records there are then still valid, for example after the host lost its
-/// settings.
-fn find_earlier_departure(ctx: &Context, kv: &dyn Kv) -> Result<Option<EarlierDeparture>> {
-    let local_store_id = ctx.store_id()?.to_string();
-    // A marker counts only if it holds this host's own store ID.
-    let Some(moved_marker) = kv
-        .get(&keys::host_moved_to_other_store_key(&ctx.host))?
-        .filter(|pair| pair.value == local_store_id.as_bytes())
-    else {
-        return Ok(None);
-    };
-
-    // In a shared store, only the host's own addresses and records are stale. An embedded store had
-    // no other user, so all of its addresses and networks are.
-    let mut stale_records = kv.get_prefix(&keys::all_addresses_prefix())?;
-    if ctx.records.is_shared() {
-        // Leave an address that has a second owner (`rival`), who may still use it.
-        let is_owned_by_host = |address_record: AddressRecord| {
-            address_record.owner_host() == Some(&ctx.host) && address_record.rival.is_none()
-        };
-        stale_records.retain(|pair| decode(&pair.key, &pair.value).is_ok_and(is_owned_by_host));
-    } else {
-        stale_records.extend(kv.get_prefix(&keys::networks_prefix())?);
-    }
-    for prefix in keys::host_record_prefixes(&ctx.host) {
-        stale_records.extend(kv.get_prefix(&prefix)?);
-    }
-
-    // Whatever was written after the host left is not a leftover.
-    stale_records.retain(|pair| pair.mod_revision < moved_marker.mod_revision);
-    Ok(Some(EarlierDeparture {
-        stale_records,
-        marker: moved_marker,
-    }))
 }

@@ -1,0 +1,186 @@
+//! No history of moves between stores brings back what was deleted, or loses what was not.
+//!
+//! NETPIPE_TEST_SEED gives the first seed, and NETPIPE_TEST_ROUNDS the number of seeds.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use fastrand::Rng;
+
+use super::store_move::setup_line;
+use crate::support::{Host, TestEtcd, env_number};
+
+const MOVES_PER_SEED: usize = 10;
+const CONTAINERS: [&str; 2] = ["web", "db"];
+const NETWORK_COUNT: u8 = 3;
+
+/// An index into the etcds, or `None` for the embedded store.
+type Store = Option<usize>;
+
+struct History {
+    random: Rng,
+    etcds: [TestEtcd; 2],
+    host: Host,
+    store: Store,
+    attached: BTreeSet<&'static str>,
+    /// The numbers of the networks beside `lan`, which always exists.
+    networks: BTreeSet<u8>,
+    /// Whether the host has each reservation that was ever made, by its last byte. `None` if it has
+    /// stayed behind in a store that was down.
+    reservations: BTreeMap<u8, Option<bool>>,
+}
+
+impl History {
+    fn new(seed: u64) -> Self {
+        let host = Host::new();
+        for name in CONTAINERS {
+            host.add_container(name);
+        }
+        host.netpipe("network add lan --bridge br0 --subnet 10.0.0.0/24")
+            .status(0);
+        Self {
+            random: Rng::with_seed(seed),
+            etcds: [(); 2].map(|()| TestEtcd::start(host.namespaces())),
+            host,
+            store: None,
+            attached: BTreeSet::new(),
+            networks: BTreeSet::new(),
+            reservations: BTreeMap::new(),
+        }
+    }
+
+    fn run(&self, line: &str) -> String {
+        eprintln!("netpipe {line}");
+        self.host.netpipe(line).status(0).out
+    }
+
+    fn toggle_container(&mut self, name: &'static str) {
+        if self.attached.remove(name) {
+            self.run(&format!("detach netns:{name}"));
+        } else {
+            self.attached.insert(name);
+            self.run(&format!("attach netns:{name} net:lan --no-announce"));
+        }
+    }
+
+    fn toggle_network(&mut self) {
+        let number = self.random.u8(..NETWORK_COUNT);
+        if self.networks.remove(&number) {
+            self.run(&format!("network del extra{number}"));
+        } else {
+            self.networks.insert(number);
+            // A former store may have this name with another subnet.
+            let subnet = format!("10.{}.{}.0/24", number + 1, self.random.u8(..2));
+            self.run(&format!(
+                "network add extra{number} --bridge brx{number} --subnet {subnet}"
+            ));
+        }
+    }
+
+    fn reserve_or_release(&mut self) {
+        let held = self
+            .reservations
+            .iter()
+            .find(|(_, has)| **has == Some(true));
+        let (verb, last) = match held {
+            Some((last, _)) if self.random.bool() => ("release", *last),
+            _ => (
+                "reserve",
+                100 + u8::try_from(self.reservations.len()).unwrap(),
+            ),
+        };
+        self.run(&format!("ip {verb} lan 10.0.0.{last}"));
+        self.reservations.insert(last, Some(verb == "reserve"));
+    }
+
+    fn change_records(&mut self) {
+        for _ in 0..self.random.usize(..4) {
+            match self.random.usize(..4) {
+                index @ 0..2 => self.toggle_container(CONTAINERS[index]),
+                2 => self.toggle_network(),
+                _ => self.reserve_or_release(),
+            }
+        }
+    }
+
+    fn choose_other_store(&mut self) -> (Store, String) {
+        let mut others = vec![None, Some(0), Some(1)];
+        others.retain(|store| *store != self.store);
+        let store = self.random.choice(others).unwrap();
+        let url = store.map_or("embedded", |index| &self.etcds[index].url);
+        (store, setup_line(&self.host, url))
+    }
+
+    fn kill_move(&mut self) {
+        let (_, line) = self.choose_other_store();
+        eprintln!("killed: netpipe {line}");
+        let command = self.host.command(line).inject_fault("kill:1");
+        command.run().assert_killed();
+    }
+
+    fn move_on(&mut self) {
+        let dead = self.store.filter(|_| self.random.bool());
+        if let Some(index) = dead {
+            eprintln!("etcd {index} stops");
+            self.etcds[index].stop();
+            let held = self.reservations.values_mut();
+            held.filter(|has| **has == Some(true))
+                .for_each(|has| *has = None);
+            if let Some(name) = self.attached.first().copied()
+                && self.random.bool()
+            {
+                self.toggle_container(name);
+            }
+        }
+
+        let (store, line) = self.choose_other_store();
+        self.run(&line);
+        self.store = store;
+        if let Some(index) = dead {
+            self.etcds[index].start_again();
+        }
+    }
+
+    fn assert_records(&mut self) {
+        self.run("check --repair");
+        let lists = ["list", "ip list", "network list"].map(|line| self.run(line));
+        let text = lists.concat();
+        for name in CONTAINERS {
+            let is_listed = text.contains(&format!("netns:{name}"));
+            assert_eq!(is_listed, self.attached.contains(name), "{name}: {text}");
+        }
+        for number in 0..NETWORK_COUNT {
+            let is_listed = text.contains(&format!("extra{number}"));
+            assert_eq!(
+                is_listed,
+                self.networks.contains(&number),
+                "{number}: {text}"
+            );
+        }
+        for (last, has) in &mut self.reservations {
+            let is_listed = text.contains(&format!("10.0.0.{last}"));
+            assert_eq!(is_listed, has.unwrap_or(is_listed), "{last}: {text}");
+            if is_listed {
+                *has = Some(true);
+            }
+        }
+    }
+}
+
+#[test]
+fn no_history_of_moves_brings_back_what_was_deleted() {
+    let first_seed = env_number("NETPIPE_TEST_SEED").unwrap_or(1);
+    let rounds = env_number("NETPIPE_TEST_ROUNDS").unwrap_or(1);
+    for seed in first_seed..first_seed + rounds {
+        eprintln!("NETPIPE_TEST_SEED={seed}");
+        let mut history = History::new(seed);
+        for _ in 0..MOVES_PER_SEED {
+            history.change_records();
+            if history.random.u8(..4) == 0 {
+                history.kill_move();
+                history.change_records();
+            }
+            history.move_on();
+            history.assert_records();
+        }
+    }
+}
