@@ -1,23 +1,19 @@
-//! `netpipe fabric init --recover`: revives a fabric's store after most of its servers have been
-//! lost for good.
+//! `netpipe fabric init --recover`: revives a fabric's store after most of its voters are lost.
 //!
-//! A *fabric* is a group of hosts with a shared store. Some hosts, the *managers*, each run a
-//! server (*member*) of that store, and a majority of the voting members is needed for it to work.
-//! Suppose that `h1` and `h2` are destroyed and only `h3` is left. The user runs this command on
-//! `h3`, whose member then continues with its own copy of the data, as the only voter.
-//!
-//! Doing that to a healthy store would split it in two, so the command first makes sure that no
-//! member responds. The member belongs to the host's *controller*, the process that keeps the host
-//! in its fabric. The command therefore just leaves a request file for the controller, and waits
-//! until that file is gone.
+//! This host's member continues with its own data, as the only voter. That would split a healthy
+//! store in two, so the command first makes sure that no member responds. The member belongs to the
+//! controller, so the command leaves a request file for it, and then checks the outcome.
 
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::enrolment::LockedLocalHost;
 use crate::{controller_process, member_process};
 use netpipe_base::{Error, Result};
-use netpipe_context::records::membership::{FabricFileName, FabricMembership, format_restore_hint};
+use netpipe_context::records::membership::{
+    FabricFileName, FabricMembership, backup_dir_path, format_restore_hint,
+};
 use netpipe_spec::join_with_commas;
 use netpipe_sys::signal::Interrupt;
 
@@ -27,6 +23,9 @@ const STORE_DOWN_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How long the store member may take to restart as the only voter.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long the controller may take to move the member's data, once it has dropped the request.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -87,6 +86,9 @@ pub(super) fn recover_as_sole_voter(
                 .with_hint("to remove a host that no longer exists: netpipe host del HOST"),
         );
     }
+    // The controller may have learnt of a newer store during the probe.
+    let membership = &FabricMembership::read(state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
+    let earlier_archives = list_member_archives(state_dir);
     if !membership.votes || !member_process::has_raft_member_data(state_dir) {
         let error = Error::failed(if membership.votes {
             "this host has lost its copy of the store"
@@ -100,9 +102,12 @@ pub(super) fn recover_as_sole_voter(
     // Ignore signals from here on: the member may already be the only voter, so the request cannot
     // be withdrawn.
     let retry_timer = Interrupt::default().retry_timer(RECOVERY_TIMEOUT, POLL_INTERVAL);
-    // The controller deletes the request file once the member runs as the only voter. It also
-    // deletes the file when it archives the member, which this loop mistakes for success.
     while FabricFileName::Recover.path(state_dir).exists() {
+        // A request without data would make the host's next member split off from its store.
+        if !member_process::has_raft_member_data(state_dir) {
+            FabricFileName::Recover.remove(state_dir)?;
+            break;
+        }
         if !retry_timer.sleep_before_retry()? {
             // Time out, but leave the recovery request file in place. If the store member is merely
             // slow to start, it must still tell the former voters to stop.
@@ -113,7 +118,47 @@ pub(super) fn recover_as_sole_voter(
             return Err(add_recovery_hints(error, state_dir, membership));
         }
     }
-    Ok(())
+
+    // The controller also deletes the request when it gives up the member. It begins an epoch only
+    // after the member has listed itself as the only voter.
+    let after = FabricMembership::read(state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
+    let has_own_epoch = after.fabric.epoch() > membership.fabric.epoch() && after.votes;
+    if has_own_epoch && !after.is_member_superseded {
+        return Ok(());
+    }
+    Err(build_dropped_request_error(state_dir, &earlier_archives))
+}
+
+/// Builds the error for a recovery that the controller has not carried out, with the place of the
+/// member's data if that has moved.
+fn build_dropped_request_error(state_dir: &Path, earlier_archives: &BTreeSet<PathBuf>) -> Error {
+    let retry_timer = Interrupt::default().retry_timer(ARCHIVE_TIMEOUT, POLL_INTERVAL);
+    while member_process::has_raft_member_data(state_dir)
+        && retry_timer.sleep_before_retry().unwrap_or(false)
+    {}
+
+    let archives = list_member_archives(state_dir);
+    let error = match archives.difference(earlier_archives).last() {
+        Some(path) => Error::failed(format!(
+            "the store is not recovered: this host's member has stopped, and its data is now in `{}`",
+            path.display()
+        ))
+        .with_hint("another host may have recovered the store: see `netpipe fabric status`"),
+        None => Error::failed("the store is not recovered: this host's member is not its only voter")
+            .with_hint("run the same command again"),
+    };
+    error.with_hint(format_restore_hint(state_dir, "if the store stays down"))
+}
+
+/// Lists the directories to which the data of this host's former members was moved.
+fn list_member_archives(state_dir: &Path) -> BTreeSet<PathBuf> {
+    let entries = std::fs::read_dir(backup_dir_path(state_dir));
+    let paths = entries
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
+    paths.filter(|path| path.is_dir()).collect()
 }
 
 fn add_recovery_hints(error: Error, state_dir: &Path, membership: &FabricMembership) -> Error {
