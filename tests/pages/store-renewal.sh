@@ -27,6 +27,8 @@ openssl req -new -key tls/client.key -subj /CN=root -out request
 echo extendedKeyUsage=clientAuth >extensions
 openssl ca -batch -notext -config ca.conf -name ca -md sha256 -outdir . -cert tls/ca.crt -keyfile tls/ca.key -in request \
   -extfile extensions -startdate 200101000000Z -enddate 200102000000Z -out tls/client.crt
+# Otherwise h2 would at once fetch the certificate that h1 still has.
+on h2 ip rule add ipproto tcp dport 7471 prohibit
 cp tls/client.crt $copy
 status | tee report
 shows "^problem.*$copy has expired" cat report

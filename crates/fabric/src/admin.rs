@@ -78,7 +78,7 @@ pub(super) fn store_client_config_as_manager(
     etcd: Option<&SharedStoreConfig>,
 ) -> Result<SharedStoreConfig> {
     match etcd.filter(|_| membership.etcd.is_some()) {
-        Some(remote) => Ok(remote.clone()),
+        Some(remote) => membership.complete_etcd_credentials(state_dir, remote.clone()),
         None => membership.shared_store_config(state_dir, FabricFileName::ManagerCertificate),
     }
 }

@@ -20,6 +20,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use crate::former_stores::ReturnToEtcd;
 use crate::{controller_process, listener, pki, underlay};
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _, command};
 use netpipe_context::records::membership::{
@@ -346,7 +347,9 @@ impl<'o> LockedLocalHost<'o> {
         let state_dir = self.state_dir();
         self.standalone_ctx.interrupt.fail_if_interrupted()?;
         // A repeated `init` or `join` already has a membership file.
+        let mut return_to_etcd = None;
         if self.membership.is_none() {
+            return_to_etcd = ReturnToEtcd::delete_leftovers(self, membership)?;
             membership.write(state_dir)?;
         }
         // Tests can make the command fail here.
@@ -367,6 +370,9 @@ impl<'o> LockedLocalHost<'o> {
             install_and_start_agent(&ctx, state_dir, &plan, has_units)?;
         }
 
+        if let Some(return_to_etcd) = return_to_etcd {
+            return_to_etcd.finish(&ctx);
+        }
         converge_host_or_warn(&ctx);
         underlay::warn_if_old_hosts_ignore_custom_port(&ctx, membership);
         warn_of_blocking_firewall_rules(&ctx);

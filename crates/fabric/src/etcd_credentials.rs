@@ -1,22 +1,27 @@
 //! The credentials for an external etcd, in a form that can be sent to another host.
 //!
-//! A fabric, a group of hosts with a shared store, can keep its records in an etcd that the user
-//! runs. The user gives its URLs, TLS files and password on the fabric's first host. A path means
-//! nothing on another host, so each joining host gets the contents of the files, and saves its own
-//! copies in its state directory.
+//! A path means nothing on another host, so each host gets the contents of the TLS files and the
+//! password, and keeps copies in its state directory. It gets them from a manager when it joins,
+//! and again whenever the etcd no longer lets it in.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use crate::pki::PublicKey;
+use crate::protocol::{self, ControlRequest};
+use crate::{ca, membership_check};
 use netpipe_base::{Error, Result, ResultExt as _};
-use netpipe_context::SharedStoreConfig;
 use netpipe_context::records::membership::{
-    ExternalEtcdConfig, FabricFileName, FabricMembership, OriginalTlsFilePaths,
+    self, ExternalEtcdConfig, FabricFileName, FabricMembership, OriginalTlsFilePaths,
 };
+use netpipe_context::records::{ELECTION_TIMEOUT, removed_hosts};
+use netpipe_context::{HostGlobalOptions, SharedStoreConfig};
+use netpipe_registry::fabric::{self, FabricRecord};
 
 /// An external etcd's settings, with the contents of its TLS files and its password.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub struct EtcdCredentials {
     pub etcd: ExternalEtcdConfig,
     ca: Option<String>,
@@ -82,19 +87,180 @@ impl EtcdCredentials {
     /// Writes the TLS files and the password to the fabric's directory, deletes those that are
     /// unset, and returns the settings.
     pub fn save(self, state_dir: &Path) -> Result<ExternalEtcdConfig> {
-        for (file, text) in [
-            (FabricFileName::EtcdCa, self.ca),
-            (FabricFileName::EtcdCertificate, self.certificate),
-            (FabricFileName::EtcdKey, self.key),
-            (FabricFileName::EtcdPassword, self.password),
-        ] {
-            match text {
-                Some(text) => file.write(state_dir, text)?,
-                None => file.remove(state_dir)?,
-            }
-        }
+        self.write_files(state_dir)?;
+        self.remove_unset_files(state_dir)?;
         Ok(self.etcd)
     }
+
+    /// Replaces the credentials of a host that is in the fabric. The membership never names a user
+    /// whose password is missing, so the controller still starts after a crash in between.
+    pub fn install(&self, state_dir: &Path, options: &HostGlobalOptions) -> Result<()> {
+        self.write_files(state_dir)?;
+        FabricMembership::update_file(state_dir, |stored| {
+            self.record_in_membership(stored, options);
+        })?;
+        self.remove_unset_files(state_dir)
+    }
+
+    /// Names these credentials in `membership`, and lets them overrule any others that the host's
+    /// settings have now, alone or together with `options`.
+    pub fn record_in_membership(
+        &self,
+        membership: &mut FabricMembership,
+        options: &HostGlobalOptions,
+    ) {
+        membership.etcd = Some(self.etcd.clone());
+        membership.replaced_credentials.clear();
+
+        let saved_options = options.read_settings_file().map(|file| file.options);
+        for options in [saved_options, options.with_settings_file_defaults()] {
+            if let Ok(Some(configured)) =
+                options.and_then(|options| options.remote.shared_store_config())
+                && !Self::from_store_config(&configured)
+                    .is_ok_and(|other| other.has_same_secrets(self))
+            {
+                let digest = configured.hash_credentials();
+                membership.replaced_credentials.push(digest);
+            }
+        }
+        membership.replaced_credentials.dedup();
+    }
+
+    /// Saves the credentials in `staging_dir`, and reads the fabric's record with them.
+    pub fn stage_and_read_fabric(&self, staging_dir: &Path) -> Result<Option<FabricRecord>> {
+        let etcd = self.clone().save(staging_dir)?;
+        let kv = etcd.store_config(staging_dir)?.connect("", None)?;
+        fabric::read_fabric_record(&*kv)
+    }
+
+    fn has_same_secrets(&self, other: &Self) -> bool {
+        self.list_files() == other.list_files()
+            && self.etcd.user == other.etcd.user
+            && self.etcd.server_name == other.etcd.server_name
+    }
+
+    fn list_files(&self) -> [(FabricFileName, Option<&str>); 4] {
+        [
+            (FabricFileName::EtcdCa, self.ca.as_deref()),
+            (FabricFileName::EtcdCertificate, self.certificate.as_deref()),
+            (FabricFileName::EtcdKey, self.key.as_deref()),
+            (FabricFileName::EtcdPassword, self.password.as_deref()),
+        ]
+    }
+
+    fn write_files(&self, state_dir: &Path) -> Result<()> {
+        for (file, text) in self.list_files() {
+            if let Some(text) = text {
+                file.write(state_dir, text)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn remove_unset_files(&self, state_dir: &Path) -> Result<()> {
+        for (file, text) in self.list_files() {
+            if text.is_none() {
+                file.remove(state_dir)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the etcd accepts these credentials, and has the fabric of `membership`.
+    fn try_out(&self, state_dir: &Path, membership: &FabricMembership) -> Result<bool> {
+        // The controller ignores hidden files, and a command may try credentials at the same time.
+        let name = format!(".trial-{}", std::process::id());
+        let directory = membership::fabric_dir_path(state_dir).join(name);
+        membership::remove_dir_with_retries(&directory)?;
+        std::fs::create_dir(&directory).or_file_error("create", &directory)?;
+
+        let stored = self.stage_and_read_fabric(&directory);
+        membership::remove_dir_with_retries(&directory)?;
+        Ok(stored?.is_some_and(|fabric| fabric.id == membership.fabric.id))
+    }
+}
+
+/// Makes the credentials in the host's options and settings the fabric's, if they are new and the
+/// etcd accepts them.
+pub fn adopt_configured_credentials(options: &HostGlobalOptions) -> Result<()> {
+    let settings = options.load_settings()?;
+    let (Some(membership), Some(remote)) = (&settings.membership, &settings.remote) else {
+        return Ok(());
+    };
+    let Some(etcd) = &membership.etcd else {
+        return Ok(());
+    };
+
+    let state_dir = &settings.state_dir;
+    if remote.hash_credentials() != etcd.store_config(state_dir)?.hash_credentials()
+        && let Ok(credentials) = EtcdCredentials::from_store_config(remote)
+        && credentials.try_out(state_dir, membership).unwrap_or(false)
+    {
+        credentials.install(state_dir, options)?;
+    }
+    Ok(())
+}
+
+/// Logs in to the fabric's etcd, if it has one. If that fails, asks each manager for its
+/// credentials, and installs the first that work. Otherwise returns the login's error.
+pub fn log_in_or_fetch_credentials(options: &HostGlobalOptions) -> Result<()> {
+    let settings = options.load_settings()?;
+    let state_dir = &settings.state_dir;
+    let (Some(membership), Some(remote)) = (&settings.membership, &settings.remote) else {
+        return Ok(());
+    };
+    if membership.etcd.is_none() || removed_hosts::is_this_host_removed(state_dir) {
+        return Ok(());
+    }
+
+    let login = remote.connect(&membership.name, Some(ELECTION_TIMEOUT));
+    let Err(login_error) = login.and_then(|kv| fabric::read_fabric_record(&*kv)) else {
+        return Ok(());
+    };
+
+    let fetch_and_install = |manager| {
+        let credentials = fetch_credentials(state_dir, manager)?;
+        // A manager hands out credentials, but cannot lead the host to another store. The same
+        // credentials mean that the login has failed for another reason.
+        let is_usable = credentials.etcd.to_location()?.is_same_store(remote)
+            && !EtcdCredentials::from_store_config(remote)
+                .is_ok_and(|current| current.has_same_secrets(&credentials))
+            && credentials.try_out(state_dir, membership)?;
+        if is_usable {
+            credentials.install(state_dir, options)?;
+        }
+        Ok::<_, Error>(is_usable)
+    };
+    for manager in membership_check::other_manager_addresses(membership, std::iter::empty()) {
+        match fetch_and_install(manager) {
+            Ok(true) => {
+                tracing::warn!("this host has taken the etcd's new credentials from {manager}");
+                return Ok(());
+            }
+            Ok(false) => {}
+            Err(error) => tracing::debug!(%error, "{manager} has no credentials for the etcd"),
+        }
+    }
+    Err(login_error)
+}
+
+/// Asks one manager for its credentials. Fails if it was removed, because its certificate stays
+/// valid until the CA is replaced.
+fn fetch_credentials(state_dir: &Path, manager: SocketAddr) -> Result<EtcdCredentials> {
+    let (channel, credentials) = protocol::call_first_reachable_manager(
+        &[manager],
+        &protocol::read_tls_identity(state_dir)?,
+        ca::read_trusted_digest(state_dir)?,
+        &ControlRequest::EtcdCredentials,
+    )?;
+
+    let removed = removed_hosts::read_removed_hosts_file(state_dir)?;
+    let chain = channel.peer_certificate_chain();
+    let key = chain.first().and_then(PublicKey::from_certificate);
+    if key.is_none_or(|key| removed.0.contains_key(&key.digest())) {
+        return Err(Error::failed("it was removed from the fabric"));
+    }
+    Ok(credentials)
 }
 
 /// Returns the administrator's original TLS file for `path`, which may be the fabric's `copy` of

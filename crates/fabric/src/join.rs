@@ -27,7 +27,7 @@ use crate::protocol::{
 };
 use crate::tls::HostTlsIdentity;
 use crate::token::JoinToken;
-use crate::{membership_check, pki, underlay};
+use crate::{etcd_credentials, membership_check, pki, underlay};
 use netpipe_base::{Error, Result, unix_now_secs};
 use netpipe_context::records::membership::{FabricFileName, FabricMembership};
 use netpipe_context::{HostGlobalOptions, StoreAccessMode};
@@ -49,6 +49,11 @@ pub fn join(
     let state_dir = host.state_dir();
     if let Some(membership) = &host.membership {
         update_managers_from_token(state_dir, membership, token)?;
+        // The last step reports a login that still fails.
+        let _ = etcd_credentials::log_in_or_fetch_credentials(&HostGlobalOptions {
+            remote: Default::default(),
+            ..options.clone()
+        });
         // The managers' record may have brought another transport, and with it another port.
         let updated = FabricMembership::read(state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
         return apply_options_and_finish_enrolment(&host, &updated, underlay_options);
@@ -320,8 +325,10 @@ pub(super) fn require_same_store(
     host: &LockedLocalHost<'_>,
     membership: &FabricMembership,
 ) -> Result<()> {
-    let fabric_store =
-        membership.shared_store_config(host.state_dir(), FabricFileName::Certificate)?;
+    let fabric_store = match &membership.etcd {
+        Some(etcd) => etcd.to_location()?,
+        None => membership.shared_store_config(host.state_dir(), FabricFileName::Certificate)?,
+    };
     match host.standalone_ctx.records.shared_store_config() {
         Some(configured) if !configured.is_same_store(&fabric_store) => {
             Err(other_store_configured_error())
@@ -399,6 +406,7 @@ pub(super) fn apply_options_and_finish_enrolment(
         )?);
     }
     underlay_options.save_to_membership(host.state_dir(), membership)?;
+    etcd_credentials::adopt_configured_credentials(host.options)?;
     if let Some(port) = new_port {
         FabricMembership::update_file(host.state_dir(), |stored| stored.fixed.port = port)?;
     }

@@ -29,7 +29,7 @@ use crate::admin::{self, FabricAdminClient, update_record_with_cas};
 use crate::backup::daily;
 use crate::enrolment::{LockedLocalHost, wait_for_store};
 use crate::protocol::{self, ControlRequest};
-use crate::{controller_process, member_process};
+use crate::{controller_process, former_stores, member_process};
 use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_context::records::membership::{FabricFileName, FabricMembership, STORE_SWITCH_LOCK};
 use netpipe_context::{Context, EMBEDDED_STORE_KEYWORD, HostGlobalOptions, StoreAccessMode, agent};
@@ -533,7 +533,7 @@ fn replace_embedded_store_records(
 ) -> Result<()> {
     // If the host's settings name the external etcd, its records stay there.
     if host.standalone_ctx.records.is_shared() {
-        return Ok(());
+        return former_stores::mark_embedded_store_as_left(host);
     }
 
     let kv = LocalKv::open(host.state_dir())?;
@@ -541,6 +541,7 @@ fn replace_embedded_store_records(
     let old_keys = kv.get_prefix(&keys::root_prefix())?;
     let old_keys = BTreeSet::from_iter(old_keys.into_iter().map(|pair| pair.key));
     retain_records_of_leaving_host(&mut pairs, name, all_networks, &old_keys)?;
+    former_stores::remember_departure_from_etcd(host, &pairs)?;
 
     // Make the local store equal to `pairs`: delete the other keys, and write the rest in batches
     // that fit a transaction.

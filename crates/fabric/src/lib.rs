@@ -21,6 +21,7 @@ pub mod controller;
 pub mod controller_process;
 mod enrolment;
 mod etcd_credentials;
+mod former_stores;
 mod host_removal;
 mod init;
 mod join;

@@ -96,6 +96,8 @@ pub enum ControlRequest {
     /// Starts a trial of the record's transport. Sent by a manager; `transport_switch::trial` has
     /// the messages that follow.
     TryTransport(FabricRecord),
+    /// Requests a manager's [`EtcdCredentials`]. Sent by a host that cannot log in to the etcd.
+    EtcdCredentials,
 }
 
 /// The response to `ControlRequest::CheckRemovalAndCa`.

@@ -4,13 +4,15 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
+use nix::sys::signal::{Signal, kill};
+
 use super::give_back::{ETCD_URL, STORE_HOST, start_etcd};
 use super::scene::{FAILOVER_TIMEOUT, FabricFixture, assert_reachability_matrix};
 use super::traffic::{BackgroundTraffic, NumberedUdpStream};
 use super::voters::count_member_backups;
 use crate::support::poll::until_within;
 
-fn back_up(scene: &FabricFixture, number: usize) -> String {
+pub(super) fn back_up(scene: &FabricFixture, number: usize) -> String {
     let file = scene.host(number).directory().join("fabric.backup");
     let file = file.display().to_string();
     scene.run_until_ok(number, &format!("fabric backup {file}"));
@@ -29,14 +31,14 @@ pub(super) fn list_daily_backups(scene: &FabricFixture, number: usize) -> Vec<Pa
 }
 
 /// Waits until a host would tell a restoring host of this text.
-fn knows(scene: &FabricFixture, number: usize, (file, text): (&str, &str)) {
+pub(super) fn knows(scene: &FabricFixture, number: usize, (file, text): (&str, &str)) {
     until_within(FAILOVER_TIMEOUT, "the host has not saved it", || {
         let saved = fs::read_to_string(scene.fabric_file_path(number, file)).unwrap_or_default();
         saved.contains(text).then_some(()).ok_or(saved)
     });
 }
 
-fn destroy_store(scene: &FabricFixture, voters: &[usize]) {
+pub(super) fn destroy_store(scene: &FabricFixture, voters: &[usize]) {
     for number in voters {
         scene.kill_host_processes(*number);
     }
@@ -379,4 +381,63 @@ fn a_replaced_host_and_one_that_nobody_knows_of_come_back() {
     scene.run_until_ok(3, &format!("fabric join {}", token.trim()));
     assert_reachability_matrix(&[again, unknown, scene.start_container(4, "acme", 8)]);
     scene.run_until_ok(4, "ip list").stdout_lacks("acme-5");
+}
+
+#[test]
+fn a_failing_daily_backup_is_a_problem_on_each_host_until_it_works() {
+    let scene = FabricFixture::new(2);
+    let obstacle = scene.host(1).state_dir().join("backups");
+    fs::create_dir_all(scene.host(1).state_dir()).unwrap();
+    fs::write(&obstacle, "").unwrap();
+    let token = scene.init_fabric("");
+    scene.start_agent(1);
+    scene.join_fabric(2, &token);
+
+    for number in [1, 2] {
+        let problem = until_within(FAILOVER_TIMEOUT, "status does not tell", || {
+            let run = scene.netpipe(number, "status --json");
+            let status: serde_json::Value = serde_json::from_str(&run.out).unwrap_or_default();
+            let mut problems = status["problems"].as_array().into_iter().flatten();
+            let found = problems.find(|it| it["code"] == "backup-failed" && run.code() == Some(1));
+            found.cloned().ok_or(run)
+        });
+        assert_eq!(problem["host"], "h1");
+        assert!(problem.to_string().contains("backups"), "{problem}");
+    }
+
+    fs::remove_file(obstacle).unwrap();
+    scene.run_until_ok(1, "status");
+    assert_eq!(list_daily_backups(&scene, 1).len(), 1);
+}
+
+#[test]
+fn a_recovery_fails_if_the_member_is_set_aside_meanwhile() {
+    let scene = FabricFixture::new(1);
+    scene.init_fabric("");
+    let frozen = scene.host_pids(1);
+    for pid in &frozen {
+        kill(*pid, Signal::SIGSTOP).unwrap();
+    }
+
+    let recovery = scene.call(1, "fabric init --recover").spawn_piped();
+    until_within(FAILOVER_TIMEOUT, "there is no request", || {
+        scene.fabric_file_path(1, "recover").exists()
+    });
+    // This is what a host notes when a manager tells it of a newer store.
+    let path = scene.fabric_file_path(1, "membership.json");
+    let mut membership: serde_json::Value =
+        serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    membership["votes"] = false.into();
+    membership["is_member_superseded"] = true.into();
+    fs::write(path, membership.to_string()).unwrap();
+    for pid in frozen {
+        _ = kill(pid, Signal::SIGKILL);
+    }
+    scene.start_agent(1);
+
+    crate::support::RunOutput::wait(recovery, "fabric init --recover", FAILOVER_TIMEOUT)
+        .status(1)
+        .stderr_has("the store is not recovered")
+        .stderr_has("backups/member-")
+        .stderr_has("netpipe fabric restore");
 }

@@ -16,6 +16,7 @@ pub mod outage;
 mod paths;
 mod reach;
 mod recovery;
+mod restores;
 mod revocation;
 pub mod scene;
 mod store_faults;

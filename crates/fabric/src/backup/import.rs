@@ -37,6 +37,8 @@ pub struct RestoredStoreContents<'b> {
     pub ca: HexBytes32,
     /// The restoring host's own records, if it was in no fabric before.
     pub newcomer: Option<JoinRequest>,
+    /// Whether to leave out the keys outside netpipe's prefix, to which the etcd's user has no right.
+    pub is_limited_to_prefix: bool,
 }
 
 impl FabricAdminClient {
@@ -202,6 +204,9 @@ impl FabricAdminClient {
             .backup
             .key_values()
             .filter(|(key, _)| !is_settings_or_host_key(key))
+            .filter(|(key, _)| {
+                !contents.is_limited_to_prefix || key.starts_with(&keys::root_prefix())
+            })
             .collect();
 
         // A new machine that restores under a host's name has nothing to republish. It gets that

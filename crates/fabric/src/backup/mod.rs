@@ -6,6 +6,7 @@
 //! administer the store also take one each day.
 
 pub(super) mod daily;
+mod etcd_login;
 mod file;
 pub(super) mod host_survey;
 mod import;
@@ -27,6 +28,7 @@ use netpipe_context::{Context, SharedStoreConfig};
 use netpipe_registry::fabric::LastBackupRecord;
 use netpipe_registry::record::{RECORD_VERSION, encode};
 use netpipe_registry::{keys, service_announcement};
+use netpipe_store::etcd::is_permission_denied;
 use netpipe_store::{Kv as _, RangeRequest};
 
 /// The number of keys that one store request reads.
@@ -85,6 +87,16 @@ fn should_back_up_key(key: &[u8]) -> bool {
         && !key.starts_with(&keys::all_hosts_marks_and_queries_prefix())
 }
 
+/// Returns whether the store's user may read the announcements of `netpipe service`, which lie
+/// outside netpipe's prefix.
+fn may_read_announcements(admin: &FabricAdminClient) -> Result<bool> {
+    let request = RangeRequest::for_prefix(service_announcement::SERVICES_KEY_PREFIX).with_limit(1);
+    match admin.kv.range(&request).map_err(Error::from) {
+        Err(error) if is_permission_denied(&error) => Ok(false),
+        result => result.map(|_| true),
+    }
+}
+
 /// Reads the store at a single revision: all of the fabric's own store, or only netpipe's prefixes
 /// of an external etcd, which others may share. Skips keys with a lease, and those that
 /// `should_back_up_key` rejects.
@@ -102,11 +114,13 @@ fn read_store_into_backup(
 
     let prefixes = if admin.runs_own_store {
         vec![Vec::new()]
-    } else {
+    } else if may_read_announcements(admin)? {
         vec![
             keys::root_prefix(),
             service_announcement::SERVICES_KEY_PREFIX.into(),
         ]
+    } else {
+        vec![keys::root_prefix()]
     };
 
     // Read page by page. The first page fixes the revision for all later pages.

@@ -36,12 +36,14 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use super::etcd_login;
 use super::file::FabricBackup;
 use super::host_survey::{self, HostListSnapshot, HostListsByRespondingHost};
 use super::import::RestoredStoreContents;
-use crate::admin::{self, FabricAdminClient};
+use crate::admin::FabricAdminClient;
 use crate::ca::{self, FabricCa, LockedCaFiles};
 use crate::enrolment::{self, EnrolmentOutcome, LockedLocalHost, UnderlayOptions};
+use crate::etcd_credentials::EtcdCredentials;
 use crate::pki::PublicKey;
 use crate::protocol::JoinRequest;
 use crate::{
@@ -52,9 +54,9 @@ use netpipe_context::HostGlobalOptions;
 use netpipe_context::records::membership::{self, FabricFileName, FabricMembership};
 use netpipe_context::records::removed_hosts;
 use netpipe_registry::fabric::{self, FabricHosts, FabricRecord, NodeRecord, VtepRecord};
-use netpipe_registry::host;
 use netpipe_registry::record::RECORD_VERSION;
 use netpipe_registry::trust::{HostRemovalRecord, RemovedHosts};
+use netpipe_registry::{host, keys};
 use netpipe_spec::{HexBytes32, escape_and_truncate};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::wait_notice::print;
@@ -104,6 +106,14 @@ pub fn restore(
         None => stage.enrol_new_host(&prepared)?,
     };
 
+    if prepared.has_skipped_keys {
+        enrolment.ctx.warn(
+            "the backup's keys under `services/` are left out, because the etcd's user has no \
+             right to them"
+                .into(),
+        );
+    }
+
     print("waiting for the other hosts to reconnect");
     Ok(FabricRestoreOutcome {
         missing: wait_for_hosts_to_reconnect(&enrolment, &prepared.responding_hosts)?,
@@ -140,6 +150,8 @@ struct RestoreStagingDir<'a> {
     directory: PathBuf,
     ca: FabricCa,
     key: rcgen::KeyPair,
+    /// The credentials that the external etcd has accepted, if the fabric uses one.
+    etcd: Option<EtcdCredentials>,
 }
 
 /// The fabric's hosts as they are now. Some may have joined or left since the backup.
@@ -158,6 +170,8 @@ struct StagedStore {
     wireguard: Option<HexBytes32>,
     /// The number of attachments and networks that a host new to the fabric brought along.
     imported_count: usize,
+    /// Whether the backup has keys that the etcd's user may not write.
+    has_skipped_keys: bool,
     /// The names of the hosts that answered the query for their host lists.
     responding_hosts: BTreeSet<String>,
 }
@@ -177,12 +191,13 @@ impl<'a> RestoreStagingDir<'a> {
         membership::remove_dir_with_retries(&directory)?;
         let created = std::fs::DirBuilder::new().mode(0o700).create(&directory);
         created.or_file_error("create", &directory)?;
-        let stage = Self {
+        let mut stage = Self {
             host,
             backup,
             directory,
             ca,
             key: host.load_or_generate_key()?,
+            etcd: None,
         };
 
         let no_key_error = || Error::failed("the backup is damaged: it does not have the CA's key");
@@ -197,8 +212,9 @@ impl<'a> RestoreStagingDir<'a> {
             directory,
             authority.issue_manager_certificate(&public_key, [127, 0, 0, 1].into())?,
         )?;
-        if let Some(credentials) = backup.etcd.clone() {
-            credentials.save(directory)?;
+        if let Some(backed_up) = &backup.etcd {
+            let credentials = etcd_login::choose_and_stage_credentials(host, backed_up, directory)?;
+            stage.etcd = Some(credentials);
         }
         Ok(stage)
     }
@@ -219,6 +235,9 @@ impl<'a> RestoreStagingDir<'a> {
             Some(membership) => self.stage_updated_membership(membership, underlay_options)?,
             None => self.build_new_host_membership(&survey.hosts, underlay_options)?,
         };
+        if let Some(credentials) = &self.etcd {
+            credentials.record_in_membership(&mut membership, self.host.options);
+        }
 
         // Refuse to replace a store that still works, and give the new store a higher generation
         // than any responding host has seen. Unless the store is an external etcd, this host
@@ -238,6 +257,7 @@ impl<'a> RestoreStagingDir<'a> {
             removed: survey.removed,
             ca: self.ca.digest()?,
             newcomer: None,
+            is_limited_to_prefix: false,
         };
         let node = self.build_manager_node(&membership, &contents.removed)?;
         let wireguard = if self.is_host_in_fabric() {
@@ -258,7 +278,7 @@ impl<'a> RestoreStagingDir<'a> {
         if uses_own_store {
             self.import_into_staged_member(&membership, &contents)?;
         } else {
-            self.import_into_external_etcd(&membership, &contents, &survey.responses)?;
+            self.import_into_external_etcd(&membership, &mut contents, &survey.responses)?;
         }
 
         let imported_count = contents.newcomer.map_or(0, |request| {
@@ -268,6 +288,7 @@ impl<'a> RestoreStagingDir<'a> {
             membership,
             wireguard,
             imported_count,
+            has_skipped_keys: contents.is_limited_to_prefix,
             responding_hosts: survey.responding_hosts,
         })
     }
@@ -380,11 +401,6 @@ impl<'a> RestoreStagingDir<'a> {
         let number = namesake_number.or(free_number);
 
         Ok(FabricMembership {
-            etcd: self
-                .backup
-                .etcd
-                .as_ref()
-                .map(|credentials| credentials.etcd.clone()),
             number: number
                 .ok_or_else(|| Error::conflict("the fabric has no room for another host"))?,
             address,
@@ -490,10 +506,13 @@ impl<'a> RestoreStagingDir<'a> {
     fn import_into_external_etcd(
         &self,
         membership: &FabricMembership,
-        contents: &RestoredStoreContents<'_>,
+        contents: &mut RestoredStoreContents<'_>,
         responses: &HostListsByRespondingHost,
     ) -> Result<()> {
-        let admin = self.open_external_etcd(membership)?;
+        let remote =
+            membership.shared_store_config(&self.directory, FabricFileName::Certificate)?;
+        let runs_own_store = false;
+        let admin = FabricAdminClient::open(&remote, runs_own_store)?;
         let is_in_use = self.is_etcd_in_use(&admin, &membership.name, responses)?;
 
         // An etcd without a fabric needs no checks. If it has a fabric, that must be the backup's
@@ -516,25 +535,13 @@ impl<'a> RestoreStagingDir<'a> {
             }
         }
 
+        let root_prefix = keys::root_prefix();
+        let mut backed_up = self.backup.key_values();
+        contents.is_limited_to_prefix = backed_up.any(|(key, _)| !key.starts_with(&root_prefix))
+            && !super::may_read_announcements(&admin)?;
         admin
             .import_backup(contents, membership)
             .map_err(|error| error.with_hint(PARTIAL_ETCD_RESTORE_HINT))
-    }
-
-    /// Connects to the external etcd. A host that is already in the fabric uses its own
-    /// credentials, which may be newer than the backup's.
-    fn open_external_etcd(&self, membership: &FabricMembership) -> Result<FabricAdminClient> {
-        let credentials_dir = match self.host.membership {
-            Some(_) => self.host.state_dir(),
-            None => self.directory.as_path(),
-        };
-        let remote = admin::store_client_config_as_manager(
-            credentials_dir,
-            membership,
-            self.host.standalone_ctx.records.shared_store_config(),
-        )?;
-        let runs_own_store = false;
-        FabricAdminClient::open(&remote, runs_own_store)
     }
 
     /// Returns whether the etcd lists a running manager, or another running host that is also
@@ -583,6 +590,9 @@ impl<'a> RestoreStagingDir<'a> {
             self.move_member_data_dir(FabricFileName::RestoredMember)?;
         }
 
+        if let Some(credentials) = &self.etcd {
+            credentials.install(state_dir, self.host.options)?;
+        }
         self.ca.install(state_dir)?;
         // Setting `is_member_superseded` makes the controller replace the data of this host's store
         // member with the restored data. The controller then clears the flag.
@@ -652,7 +662,7 @@ impl<'a> RestoreStagingDir<'a> {
 
         // With an external etcd, the host needs its credentials. Otherwise it gets the staged
         // member's data, after any older data has been archived.
-        if let Some(credentials) = self.backup.etcd.clone() {
+        if let Some(credentials) = self.etcd.clone() {
             credentials.save(state_dir)?;
         } else {
             member_process::archive_data_dir(state_dir)?;

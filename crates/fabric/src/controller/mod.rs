@@ -23,6 +23,7 @@
 mod acting_manager;
 mod address;
 mod certificates;
+mod etcd_login;
 mod etcd_tls_files;
 mod manager_candidates;
 mod member_startup;
@@ -96,9 +97,11 @@ struct OwnRecords {
 
 /// The state that the controller keeps from one reconcile round to the next.
 struct Controller {
+    options: HostGlobalOptions,
     state_dir: PathBuf,
-    /// The external etcd from the host's settings, if the fabric uses one.
+    /// The external etcd as of this round's settings, if the fabric uses one.
     etcd: Option<SharedStoreConfig>,
+    etcd_login: Option<etcd_login::EtcdLoginChecker>,
     /// The renewed TLS files that the external etcd rejected last.
     rejected_tls_files: Option<etcd_tls_files::RejectedTlsFiles>,
     /// Starts the next round early.
@@ -133,13 +136,6 @@ pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
         return Ok(());
     };
 
-    let uses_external_etcd = membership.etcd.is_some() && settings.membership.is_some();
-    let etcd = if uses_external_etcd {
-        settings.remote
-    } else {
-        None
-    };
-
     // Start the threads that serve other hosts and that wake the controller.
     let (wake, wake_rx) = mpsc::sync_channel(1);
     let listener = listener::bind_control_port(membership.local, membership.fabric.control_port)?;
@@ -147,7 +143,6 @@ pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
     let handler = ControlRequestHandler {
         options: options.clone(),
         state_dir: state_dir.clone(),
-        etcd: etcd.clone(),
         wake: Box::new(move || _ = waker.try_send(())),
     };
     listener::spawn_rate_limited_accept_loop(listener, move |tcp| handler.serve_connection(tcp));
@@ -159,8 +154,10 @@ pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
         .unwrap_or_default();
     let mut controller = Controller {
         removal_poller: RemovalAndCaPoller::start(state_dir.clone()),
+        options: options.clone(),
         state_dir,
-        etcd,
+        etcd: None,
+        etcd_login: None,
         wake,
         rejected_tls_files: None,
         caches: None,
@@ -221,6 +218,7 @@ impl Controller {
         // First do the parts that work without the store's records. All of them run, and their
         // errors are collected.
         let results = [
+            self.refresh_etcd_login(&membership),
             self.update_address_and_mtu(&mut membership),
             etcd_tls_files::copy_renewed_client_certs_if_accepted(
                 &self.state_dir,
@@ -253,6 +251,21 @@ impl Controller {
             pause = pause.min(FAILURE_RETRY_INTERVAL);
         }
         RoundOutcome { pause, errors }
+    }
+
+    /// Rereads the settings for an external etcd, and has the login tested if it may fail.
+    fn refresh_etcd_login(&mut self, membership: &FabricMembership) -> Result<()> {
+        if membership.etcd.is_none() {
+            return Ok(());
+        }
+
+        let is_watch_current = self.is_watch_current();
+        let start_checker = || etcd_login::EtcdLoginChecker::start(self.options.clone());
+        let checker = self.etcd_login.get_or_insert_with(start_checker);
+        checker.request_check_if_due(membership.fabric.epoch(), is_watch_current);
+
+        self.etcd = self.options.load_settings()?.remote;
+        Ok(())
     }
 
     /// Runs the round of a host that was removed from the fabric. It always reports an error.

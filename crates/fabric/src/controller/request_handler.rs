@@ -42,6 +42,7 @@ use netpipe_registry::fabric::{FabricHosts, FabricRecord, NodeRecord};
 use netpipe_registry::trust::{HostRemovalRecord, RemovedHosts};
 use netpipe_registry::{Registry, keys};
 use netpipe_spec::HexBytes32;
+use netpipe_store::Kv as _;
 
 /// The maximum number of hosts to which a joining host measures the path MTU.
 const MAX_PROBED_PEERS: usize = 32;
@@ -50,8 +51,6 @@ const MAX_PROBED_PEERS: usize = 32;
 pub struct ControlRequestHandler {
     pub options: HostGlobalOptions,
     pub state_dir: PathBuf,
-    /// The external etcd from the host's settings, if the fabric uses one.
-    pub etcd: Option<SharedStoreConfig>,
     /// Called when the host's membership has changed.
     pub wake: Box<dyn Fn() + Send + Sync>,
 }
@@ -138,6 +137,10 @@ impl ControlRequestHandler {
             ControlRequest::AuthorityKey => {
                 let manager = self.serve_as_manager(channel, membership)?;
                 respond(channel, manager.ca_key_for_manager())
+            }
+            ControlRequest::EtcdCredentials => {
+                let manager = self.serve_as_manager(channel, membership)?;
+                respond(channel, manager.read_etcd_credentials_for_caller())
             }
             ControlRequest::Leave { keeps_records } => {
                 let manager = self.serve_as_manager(channel, membership)?;
@@ -287,8 +290,12 @@ impl ControlRequestHandler {
             _ => return Err(Error::unreachable("it is not a manager of the fabric")),
         };
 
+        let etcd = match membership.etcd {
+            Some(_) => self.options.load_settings()?.remote,
+            None => None,
+        };
         let remote =
-            admin::store_client_config_as_manager(&self.state_dir, membership, self.etcd.as_ref())?;
+            admin::store_client_config_as_manager(&self.state_dir, membership, etcd.as_ref())?;
         let runs_own_store = membership.etcd.is_none();
         let admin = FabricAdminClient::open(&remote, runs_own_store)?;
         Ok(ManagerSession {
@@ -344,6 +351,22 @@ impl ManagerSession {
         } else {
             Err(Error::failed("only a manager gets the CA's key"))
         }
+    }
+
+    /// Returns the credentials that a join would bring. Fails unless the store lists the caller's
+    /// key as a host's, and not as removed.
+    fn read_etcd_credentials_for_caller(&self) -> Result<EtcdCredentials> {
+        // For the fabric's own store, `remote` names this manager's private key.
+        if self.admin.runs_own_store {
+            return Err(Error::usage("this fabric is not in an etcd"));
+        }
+
+        self.find_calling_host()?;
+        let removal_key = keys::removed_host_key(self.caller.digest());
+        if self.admin.kv.get(&removal_key)?.is_some() {
+            return Err(removed_hosts::host_removed_error());
+        }
+        EtcdCredentials::from_store_config(&self.remote)
     }
 
     /// Removes the calling host from the fabric, with its records. `keeps_records` keeps them, but

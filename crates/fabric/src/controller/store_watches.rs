@@ -9,14 +9,15 @@ use netpipe_base::Result;
 use netpipe_context::SharedStoreConfig;
 use netpipe_context::records::membership::{FabricFileName, FabricMembership};
 use netpipe_registry::keys;
+use netpipe_spec::HexBytes32;
 use netpipe_store::{KeyRange, KvCache};
 
 /// Caches of the fabric's records and, on a manager, of the running agents. They are separate,
 /// because a single watch would also receive all keys between the two prefixes.
 pub(super) struct StoreWatchCaches {
     remote: SharedStoreConfig,
-    /// The certificate that the watches connected with. They must reconnect when it is renewed.
-    certificate: String,
+    /// The digest of the credentials that the watches connected with.
+    credentials: HexBytes32,
     started: Instant,
     /// The cache of the fabric's records, including those of its hosts.
     hosts: KvCache,
@@ -45,8 +46,13 @@ impl Controller {
         caches.is_some_and(|caches| caches.started.elapsed() >= time)
     }
 
+    pub(super) fn is_watch_current(&self) -> bool {
+        let caches = self.caches.as_ref();
+        caches.is_some_and(|caches| caches.hosts.is_current())
+    }
+
     /// Returns the cache of the fabric's records. Restarts the watches if the store's endpoints or
-    /// the host's certificate have changed.
+    /// the host's credentials have changed.
     pub(super) fn watch_fabric_records(
         &mut self,
         membership: &FabricMembership,
@@ -55,11 +61,11 @@ impl Controller {
             Some(etcd) => etcd.clone(),
             None => membership.shared_store_config(&self.state_dir, FabricFileName::Certificate)?,
         };
-        let certificate = FabricFileName::Certificate.read(&self.state_dir)?;
+        let credentials = remote.hash_credentials();
 
         if let Some(caches) = &self.caches
             && caches.remote.access.endpoints == remote.access.endpoints
-            && caches.certificate == certificate
+            && caches.credentials == credentials
         {
             return Ok(caches.hosts.clone());
         }
@@ -71,7 +77,7 @@ impl Controller {
         let hosts = self.start_prefix_watch(&remote, &membership.name, keys::fabric_prefix())?;
         let caches = StoreWatchCaches {
             remote,
-            certificate,
+            credentials,
             started: Instant::now(),
             hosts,
             agents: None,

@@ -54,6 +54,11 @@ pub(super) fn is_out_of_space(status: &Status) -> bool {
     status.message() == NO_SPACE_MESSAGE
 }
 
+/// Returns whether `error` says that the store's user has no right to the requested keys.
+pub fn is_permission_denied(error: &Error) -> bool {
+    error.to_string().contains(PERMISSION_DENIED_MESSAGE)
+}
+
 pub(super) fn is_auth_disabled(status: &Status) -> bool {
     status.message() == AUTH_DISABLED_MESSAGE
 }

@@ -1,0 +1,93 @@
+//! Keeps deleted records from returning when a host enters or leaves a fabric in an external etcd.
+//! The fabric's own store needs none of this, because a host never returns to it with the same key.
+
+use crate::admin;
+use crate::enrolment::LockedLocalHost;
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_context::records::membership::FabricMembership;
+use netpipe_host::record_transfer::departure::{Departure, DeparturesFile, HostInStore};
+use netpipe_host::record_transfer::leftovers::{EarlierDeparture, put_departure_marker};
+use netpipe_registry::host_records::KeyValueMap;
+use netpipe_registry::keys;
+use netpipe_store::local::STORE_FILE_NAME;
+use netpipe_store::local::takeover::is_taken_over_by_member;
+use netpipe_store::{Kv, LocalKv};
+
+/// A new host's return to an etcd that it has left earlier.
+pub struct ReturnToEtcd {
+    departure: EarlierDeparture,
+    kv: Box<dyn Kv>,
+}
+
+impl ReturnToEtcd {
+    /// Deletes the host's outdated records, after its admission has imported the current ones.
+    /// Returns `None` if the host has not left that etcd.
+    pub fn delete_leftovers(
+        host: &LockedLocalHost<'_>,
+        membership: &FabricMembership,
+    ) -> Result<Option<Self>> {
+        let ctx = &host.standalone_ctx;
+        if membership.etcd.is_none() {
+            return Ok(None);
+        }
+        // Such a host keeps its records in the etcd already, and has imported none.
+        if is_taken_over_by_member(&ctx.state_dir) || ctx.records.open_local_copy().is_some() {
+            return Ok(None);
+        }
+
+        let configured = ctx.records.shared_store_config();
+        let remote = admin::store_client_config_as_manager(&ctx.state_dir, membership, configured)?;
+        // Writes under the host's own name would make it look as if it had republished its records.
+        let kv = remote.connect("@managers", None)?;
+        let store = HostInStore::new(&membership.name, Some(&remote));
+        let may_have_other_urls = false;
+        let departure = EarlierDeparture::find(ctx, &store, &*kv, may_have_other_urls)?;
+        let node = kv.get(&keys::node_enrolment_key(&membership.name))?;
+        let (Some(departure), Some(node)) = (departure, node) else {
+            return Ok(None);
+        };
+
+        let imported = host.read_local_records()?.into_iter();
+        let imported = imported.map(|(key, value)| (key.into(), value.into()));
+        departure.delete_leftovers_after_import(&*kv, &imported.collect(), node.mod_revision)?;
+        Ok(Some(Self { departure, kv }))
+    }
+
+    /// Ends the return, once nothing can roll the admission back.
+    pub fn finish(self, ctx: &Context) {
+        if let Err(error) = self.departure.forget(ctx, &*self.kv) {
+            ctx.warn(format!(
+                "this host still counts as gone from the etcd: {error}"
+            ));
+        }
+    }
+}
+
+/// Notes that the host takes `records` from its fabric's etcd, if any, to the embedded store.
+pub fn remember_departure_from_etcd(
+    host: &LockedLocalHost<'_>,
+    records: &KeyValueMap,
+) -> Result<()> {
+    let name = &host.standalone_ctx.host;
+    let mut departures = DeparturesFile::read(host.state_dir())?;
+    departures.remove(&HostInStore::new(name, None));
+    if let Some(etcd) = host
+        .membership
+        .as_ref()
+        .and_then(|membership| membership.etcd.as_ref())
+    {
+        let store = HostInStore::new(name, Some(&etcd.to_location()?));
+        departures.insert(Departure::new(store, records));
+    }
+    departures.write()
+}
+
+/// Marks the embedded store's records, which date from before the join, as outdated.
+pub fn mark_embedded_store_as_left(host: &LockedLocalHost<'_>) -> Result<()> {
+    let state_dir = host.state_dir();
+    if !state_dir.join(STORE_FILE_NAME).exists() || is_taken_over_by_member(state_dir) {
+        return Ok(());
+    }
+    put_departure_marker(&host.standalone_ctx, &LocalKv::open(state_dir)?)
+}

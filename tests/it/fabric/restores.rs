@@ -1,0 +1,320 @@
+//! A backup restores into each kind of store, with the same credentials or new ones, on a surviving
+//! host or a new machine. The other hosts reconnect, and a further host joins.
+
+use std::fs;
+use std::path::PathBuf;
+
+use super::backups::{back_up, destroy_store, knows, list_daily_backups};
+use super::give_back::STORE_HOST;
+use super::scene::{FAILOVER_TIMEOUT, FabricFixture, assert_reachability_matrix};
+use crate::support::poll::until_within;
+use crate::support::server::{Etcd35, TestKvServer};
+use Login::{Certificates, Open, Password, PrefixUser};
+use Place::{NewMachine, Survivor};
+
+const FURTHER_HOST: usize = 5;
+
+/// What an etcd asks of its clients. The text is the password, or names the certificates' CA.
+#[derive(Clone, Copy, PartialEq)]
+enum Login {
+    Open,
+    Password(&'static str),
+    /// A user who may use only `/netpipe/`.
+    PrefixUser(&'static str),
+    Certificates(&'static str),
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Place {
+    Survivor,
+    NewMachine,
+}
+
+impl Login {
+    fn url(self) -> &'static str {
+        match self {
+            Certificates(_) => "https://192.0.4.2:2379",
+            _ => "http://192.0.4.2:2379",
+        }
+    }
+
+    /// The directory with the files that an administrator has for this login.
+    fn directory(self, scene: &FabricFixture) -> PathBuf {
+        let name = match self {
+            Open => "open",
+            Password(name) | PrefixUser(name) | Certificates(name) => name,
+        };
+        scene.host(STORE_HOST).directory().join(name)
+    }
+
+    /// Creates the files unless they exist, and returns netpipe's options.
+    fn prepare_options(self, scene: &FabricFixture) -> String {
+        let (url, directory) = (self.url(), self.directory(scene));
+        let path = directory.display();
+        match self {
+            Open => format!("--kv {url}"),
+            Password(password) | PrefixUser(password) => {
+                fs::create_dir_all(&directory).unwrap();
+                fs::write(directory.join("password"), password).unwrap();
+                format!("--kv {url} --kv-user site --kv-password-file {path}/password")
+            }
+            Certificates(_) => {
+                if !directory.exists() {
+                    scene.run_until_ok(STORE_HOST, &format!("kv certs {path} --host 192.0.4.2"));
+                }
+                format!(
+                    "--kv {url} --kv-cacert {path}/ca.crt --kv-cert {path}/client.crt \
+                     --kv-key {path}/client.key"
+                )
+            }
+        }
+    }
+
+    /// Starts an empty etcd, which no host reaches before it asks for this login.
+    fn start_etcd(self, scene: &FabricFixture) -> TestKvServer {
+        let options = self.prepare_options(scene);
+        let private_url = "http://127.0.0.1:2379";
+        let mut etcd = TestKvServer::new(Etcd35, private_url)
+            .in_namespaces(scene.host(STORE_HOST).namespaces())
+            .with_options("--log-level error --bcrypt-cost 4");
+
+        if let Password(password) | PrefixUser(password) = self {
+            let prefix = if self == Password(password) {
+                "--from-key readwrite /"
+            } else {
+                "--prefix readwrite /netpipe/"
+            };
+            etcd.spawn();
+            for line in [
+                "user add root:other",
+                "user grant-role root root",
+                &format!("user add site:{password}"),
+                "role add site",
+                &format!("role grant-permission site {prefix}"),
+                "user grant-role site site",
+                "auth enable",
+            ] {
+                scene.run_until_ok(STORE_HOST, &format!("kv {line} --endpoints {private_url}"));
+            }
+            etcd.kill();
+        }
+        if let Certificates(_) = self {
+            let path = self.directory(scene).display().to_string();
+            etcd = etcd.with_options(format!(
+                "--cert-file {path}/server.crt --key-file {path}/server.key \
+                 --trusted-ca-file {path}/ca.crt --client-cert-auth"
+            ));
+        }
+
+        etcd.client = self.url().into();
+        etcd.spawn();
+        scene.run_until_ok(STORE_HOST, &format!("network list {options}"));
+        etcd
+    }
+}
+
+/// Creates a fabric of `h1` to `hLAST`, with the tenant `acme` and a reservation.
+fn create_fabric(scene: &FabricFixture, options: &str, last: usize) {
+    let token = scene.init_fabric(options);
+    scene.start_agent(1);
+    (2..=last).for_each(|number| scene.join_fabric(number, &token));
+    scene.add_tenant_network(1, "acme", "");
+    scene.run_until_ok(1, "ip reserve acme 10.1.0.200 --note printer");
+}
+
+/// Loses `h1` and the store, and restores it. Without `logins`, the store is the fabric's own.
+fn restore_after_disaster(logins: Option<(Login, Login)>, place: Place) {
+    let scene = FabricFixture::new(FURTHER_HOST);
+    let (restorer, other) = (3, 2);
+    let last = if place == Survivor { 3 } else { 2 };
+    let mut etcd = logins.map(|(old, _)| old.start_etcd(&scene));
+    let options = logins.map(|(old, _)| old.prepare_options(&scene));
+    create_fabric(&scene, &options.unwrap_or_default(), last);
+    if logins.is_none() && place == Survivor {
+        scene.await_healthy_with_voters(1, "h1 h2 h3");
+    }
+    until_within(FAILOVER_TIMEOUT, "there is no daily backup", || {
+        !list_daily_backups(&scene, 1).is_empty()
+    });
+    let file = back_up(&scene, 1);
+    let mut containers = vec![scene.start_container(other, "acme", 6)];
+
+    scene.cut_power(1);
+    let mut restore = format!("fabric restore {file}");
+    if let Some((old, new)) = logins {
+        drop(etcd.take());
+        etcd = Some(new.start_etcd(&scene));
+        if new != old {
+            _ = fs::remove_dir_all(old.directory(&scene));
+            restore = format!("{restore} {}", new.prepare_options(&scene));
+        }
+    } else if place == Survivor {
+        destroy_store(&scene, &[2, 3]);
+        (2..=3).for_each(|number| scene.start_agent(number));
+    }
+    scene.netpipe(restorer, &restore).status(0);
+    // The hosts use their own copies from here on.
+    for name in ["password", "client.key"] {
+        if let Some((_, new)) = logins {
+            _ = fs::remove_file(new.directory(&scene).join(name));
+        }
+    }
+
+    scene.start_agent(restorer);
+    scene.run_until_ok(restorer, "host del h1");
+    let token = scene.run_until_ok(restorer, "fabric token").out;
+    scene.join_fabric(FURTHER_HOST, token.trim());
+    for (number, last) in [(other, 7), (restorer, 8), (FURTHER_HOST, 9)] {
+        containers.push(scene.start_container(number, "acme", last));
+    }
+    assert_reachability_matrix(&containers);
+    scene
+        .run_until_ok(FURTHER_HOST, "ip list")
+        .stdout_has("printer")
+        .stdout_has("h2/netns:acme-6");
+    scene.run_until_ok(other, "status");
+    drop(etcd);
+}
+
+/// Defines the two rows for each pair of logins before and after the disaster.
+macro_rules! rows {
+    ($($name:ident: $logins:expr;)*) => {$(
+        mod $name {
+            use super::*;
+
+            #[test]
+            fn on_a_surviving_host() {
+                restore_after_disaster($logins, Survivor);
+            }
+
+            #[test]
+            fn on_a_new_machine() {
+                restore_after_disaster($logins, NewMachine);
+            }
+        }
+    )*};
+}
+
+rows! {
+    own_store: None;
+    no_credentials: Some((Open, Open));
+    first_password: Some((Open, Password("new")));
+    no_more_password: Some((Password("old"), Open));
+    same_password: Some((Password("old"), Password("old")));
+    new_password: Some((Password("old"), Password("new")));
+    same_prefix_user: Some((PrefixUser("old"), PrefixUser("old")));
+    new_prefix_user: Some((PrefixUser("old"), PrefixUser("new")));
+    same_certificates: Some((Certificates("old"), Certificates("old")));
+    new_certificates: Some((Certificates("old"), Certificates("new")));
+}
+
+#[test]
+fn new_credentials_overrule_the_settings_and_reach_a_host_that_was_off() {
+    let scene = FabricFixture::new(STORE_HOST);
+    let (old, new) = (Password("old"), PrefixUser("new"));
+    let etcd = old.start_etcd(&scene);
+    let old_options = old.prepare_options(&scene);
+    for number in 1..=2 {
+        let root = scene.host(number).directory().display();
+        scene.run_until_ok(number, &format!("setup --root {root} {old_options}"));
+    }
+    create_fabric(&scene, "", 2);
+    let put = "kv put services/by-hand 1 --user site:old --endpoints";
+    scene.run_until_ok(STORE_HOST, &format!("{put} {}", old.url()));
+    let restore = format!("fabric restore {}", back_up(&scene, 1));
+    let container = scene.start_container(2, "acme", 6);
+
+    scene.cut_power(2);
+    drop(etcd);
+    let _etcd = new.start_etcd(&scene);
+    let wrong_options = Password("wrong").prepare_options(&scene);
+    for options in ["", &wrong_options] {
+        scene
+            .netpipe(1, format!("{restore} {options}"))
+            .status(1)
+            .stderr_has("if the etcd has new credentials")
+            .stderr_has("nothing has changed");
+    }
+    scene
+        .netpipe(1, format!("{restore} {}", new.prepare_options(&scene)))
+        .status(0)
+        .stderr_has("`services/` are left out");
+
+    scene.start_agent(2);
+    scene
+        .start_container(1, "acme", 5)
+        .assert_reaches(&container);
+    scene.run_until_ok(2, "network add later");
+    scene.run_until_ok(2, "fabric init");
+    scene.run_until_ok(2, "status");
+}
+
+#[test]
+fn a_removed_host_gets_no_new_credentials() {
+    let scene = FabricFixture::new(STORE_HOST);
+    let (old, new) = (Password("old"), Password("new"));
+    let etcd = old.start_etcd(&scene);
+    create_fabric(&scene, &old.prepare_options(&scene), 3);
+    let file = back_up(&scene, 1);
+    scene.kill_host_processes(3);
+    scene.run_until_ok(1, "host del h3");
+    knows(&scene, 2, ("removed.json", "h3"));
+
+    drop(etcd);
+    let _etcd = new.start_etcd(&scene);
+    let options = new.prepare_options(&scene);
+    scene
+        .netpipe(1, format!("fabric restore {file} {options}"))
+        .status(0);
+    scene.start_agent(3);
+    knows(&scene, 3, ("removed.json", "h3"));
+    knows(&scene, 2, ("etcd.password", "new"));
+
+    let password = fs::read_to_string(scene.fabric_file_path(3, "etcd.password"));
+    assert_eq!(password.unwrap(), "old");
+}
+
+#[test]
+fn a_repeated_init_gives_the_fabric_new_credentials() {
+    let scene = FabricFixture::new(STORE_HOST);
+    let (old, new) = (Password("old"), Password("new"));
+    let mut etcd = old.start_etcd(&scene);
+    create_fabric(&scene, &old.prepare_options(&scene), 2);
+
+    let passwd = "kv user passwd site --interactive=false --user root:other --endpoints";
+    let passwd = scene.call(STORE_HOST, format!("{passwd} {}", old.url()));
+    passwd.stdin_text("new\n").run().status(0);
+    etcd.kill();
+    etcd.spawn();
+    scene.run_until_ok(1, &format!("fabric init {}", new.prepare_options(&scene)));
+
+    scene.netpipe(1, "network add first").status(0);
+    scene.run_until_ok(2, "network add second");
+    scene.run_until_ok(2, "status");
+}
+
+#[test]
+fn a_host_that_returns_to_an_etcd_by_a_fabric_gets_nothing_deleted_back() {
+    let scene = FabricFixture::new(STORE_HOST);
+    let mut etcd = Open.start_etcd(&scene);
+    let root = scene.host(1).directory().display();
+    scene.run_until_ok(1, &format!("setup --root {root} --kv {}", Open.url()));
+    scene.add_tenant_network(1, "acme", "");
+    scene.run_until_ok(1, "network add idle");
+    let _containers = [5, 6].map(|last| scene.start_container(1, "acme", last));
+
+    etcd.kill();
+    scene.run_until_ok(1, &format!("setup --root {root} --kv embedded"));
+    scene.run_until_ok(1, "detach netns:acme-6");
+    scene.run_until_ok(1, "network del idle");
+    etcd.spawn();
+    scene.run_until_ok(STORE_HOST, &format!("network list --kv {}", Open.url()));
+    scene.init_fabric(&format!("--kv {}", Open.url()));
+
+    scene
+        .run_until_ok(1, "ip list")
+        .stdout_has("acme-5")
+        .stdout_lacks("acme-6");
+    scene.run_until_ok(1, "network list").stdout_lacks("idle");
+    scene.run_until_ok(1, "check");
+}
