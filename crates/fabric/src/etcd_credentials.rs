@@ -209,7 +209,10 @@ pub fn log_in_or_fetch_credentials(options: &HostGlobalOptions) -> Result<()> {
     let (Some(membership), Some(remote)) = (&settings.membership, &settings.remote) else {
         return Ok(());
     };
-    if membership.etcd.is_none() || removed_hosts::is_this_host_removed(state_dir) {
+    let Some(etcd) = &membership.etcd else {
+        return Ok(());
+    };
+    if removed_hosts::is_this_host_removed(state_dir) {
         return Ok(());
     }
 
@@ -219,13 +222,14 @@ pub fn log_in_or_fetch_credentials(options: &HostGlobalOptions) -> Result<()> {
     };
 
     let fetch_and_install = |manager| {
-        let credentials = fetch_credentials(state_dir, manager)?;
-        // A manager hands out credentials, but cannot lead the host to another store. The same
-        // credentials mean that the login has failed for another reason.
-        let is_usable = credentials.etcd.to_location()?.is_same_store(remote)
-            && !EtcdCredentials::from_store_config(remote)
-                .is_ok_and(|current| current.has_same_secrets(&credentials))
-            && credentials.try_out(state_dir, membership)?;
+        let mut credentials = fetch_credentials(state_dir, manager)?;
+        // A manager hands out credentials, but cannot lead the host to another store.
+        credentials.etcd.urls.clone_from(&etcd.urls);
+        credentials.etcd.prefix.clone_from(&etcd.prefix);
+
+        let current = EtcdCredentials::from_store_config(remote);
+        let is_new = !current.is_ok_and(|current| current.has_same_secrets(&credentials));
+        let is_usable = is_new && credentials.try_out(state_dir, membership)?;
         if is_usable {
             credentials.install(state_dir, options)?;
         }

@@ -79,10 +79,10 @@ impl Login {
             .with_options("--log-level error --bcrypt-cost 4");
 
         if let Password(password) | PrefixUser(password) = self {
-            let prefix = if self == Password(password) {
-                "--from-key readwrite /"
+            let role = if self == Password(password) {
+                "root"
             } else {
-                "--prefix readwrite /netpipe/"
+                "site"
             };
             etcd.spawn();
             for line in [
@@ -90,8 +90,8 @@ impl Login {
                 "user grant-role root root",
                 &format!("user add site:{password}"),
                 "role add site",
-                &format!("role grant-permission site {prefix}"),
-                "user grant-role site site",
+                "role grant-permission site readwrite /netpipe/ --prefix",
+                &format!("user grant-role site {role}"),
                 "auth enable",
             ] {
                 scene.run_until_ok(STORE_HOST, &format!("kv {line} --endpoints {private_url}"));
