@@ -15,10 +15,10 @@ use crate::Executor;
 use crate::kernel_error::add_link_vanished_hint;
 use netpipe_base::{Result, ResultExt};
 use netpipe_plan::NetnsSide;
-use netpipe_spec::{IfName, Mac};
+use netpipe_spec::{IfName, Mac, OvsdbRemote};
 use netpipe_sys::link::Link;
 use netpipe_sys::link_monitor::LinkMonitor;
-use netpipe_sys::{announce, link};
+use netpipe_sys::{announce, link, ovsdb};
 
 /// How long to wait for a bridge port to forward: twice the maximum forward delay
 /// (`BR_MAX_FORWARD_DELAY` in net/bridge/br_private_stp.h), plus a margin.
@@ -33,18 +33,29 @@ impl Executor<'_> {
     /// nothing.
     ///
     /// A timeout is not an error: the announcement may be lost, but the attachment still works.
-    pub(super) fn wait_for_port_forwarding(&mut self, port: &IfName) -> Result<bool> {
-        self.wait_for_forwarding_until(port, Instant::now() + STP_FORWARDING_TIMEOUT)?;
+    pub(super) fn wait_for_port_forwarding(
+        &mut self,
+        port: &IfName,
+        ovs_db: Option<&OvsdbRemote>,
+    ) -> Result<bool> {
+        self.wait_for_forwarding_until(port, ovs_db, Instant::now() + STP_FORWARDING_TIMEOUT)?;
         Ok(false)
     }
 
-    /// Waits for link events until a bridge port is forwarding, and returns whether that happened
+    /// Waits for events until a bridge port is forwarding, and returns whether that happened
     /// before `deadline`. Returns true at once for a link that is missing or not a bridge port.
     pub(super) fn wait_for_forwarding_until(
         &mut self,
         port: &IfName,
+        ovs_db: Option<&OvsdbRemote>,
         deadline: Instant,
     ) -> Result<bool> {
+        if let Some(db) = ovs_db {
+            return self.with_ovsdb_client(self.interrupt, db, |client| {
+                ovsdb::wait_for_port_forwarding(client, port.as_str(), deadline)
+            });
+        }
+
         let error_message = || format!("cannot wait for `{port}` to forward");
         let events = LinkMonitor::subscribe().or_fail_with(error_message)?;
 

@@ -32,7 +32,7 @@ use netpipe_plan::step::dhcp_step::{
     AcceptRaConfig, DhcpClientIdentity, DhcpOrSlaacRequest, DhcpStep, parse_colon_hex,
 };
 use netpipe_registry::lease::{AddressLease, LeaseKind};
-use netpipe_spec::{IfName, Mac};
+use netpipe_spec::{IfName, Mac, OvsdbRemote};
 use netpipe_sys::dhcp::{self, Dhcp4Binding, Dhcp4ClientConfig, Dhcp4Lease, DhcpOrSlaacResult};
 use netpipe_sys::dhcp6::{self, Dhcp6Binding, Dhcp6ClientConfig};
 use netpipe_sys::netlink::NetlinkSocket;
@@ -213,10 +213,10 @@ impl Executor<'_> {
         // A timeout that the user chose includes the wait for the bridge port to forward. The
         // default timeout starts after that wait.
         if request.is_user_timeout {
-            self.require_port_forwarding(port, start, timeout)?;
+            self.require_port_forwarding(port, request.ovs_db.as_ref(), start, timeout)?;
             return Ok(start + timeout);
         }
-        self.require_port_forwarding(port, start, STP_FORWARDING_TIMEOUT)?;
+        self.require_port_forwarding(port, request.ovs_db.as_ref(), start, STP_FORWARDING_TIMEOUT)?;
         Ok(Instant::now() + timeout)
     }
 
@@ -224,17 +224,24 @@ impl Executor<'_> {
     fn require_port_forwarding(
         &mut self,
         port: &IfName,
+        ovs_db: Option<&OvsdbRemote>,
         start: Instant,
         timeout: Duration,
     ) -> Result<()> {
-        if self.wait_for_forwarding_until(port, start + timeout)? {
+        if self.wait_for_forwarding_until(port, ovs_db, start + timeout)? {
             return Ok(());
         }
 
         let seconds = timeout.as_secs();
         let message = format!("the bridge port `{port}` is not forwarding after {seconds} s");
+        let command = match ovs_db {
+            Some(_) => netpipe_base::command!("ovs-vsctl list Port", port),
+            None => netpipe_base::command!("bridge -d link"),
+        };
         Err(Error::failed(message)
-            .with_hint("see `bridge -d link`: the spanning tree takes twice the forward delay")
+            .with_hint(format!(
+                "see `{command}`: the spanning tree takes twice the forward delay"
+            ))
             .with_hint("pass a longer --dhcp-timeout, or none"))
     }
 

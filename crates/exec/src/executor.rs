@@ -261,7 +261,9 @@ impl<'a> Executor<'a> {
                 .delete_if_port_gone(self.host)
                 .map(|()| true)
                 .or_fail_with(|| format!("cannot remove the port security of `{port}`")),
-            Step::AwaitForwarding { port } => self.wait_for_port_forwarding(port),
+            Step::AwaitForwarding { port, ovs_db } => {
+                self.wait_for_port_forwarding(port, ovs_db.as_ref())
+            }
             Step::AddNetns { name } => named_netns::add(name).map(|()| true),
             Step::DelNetns { name } => named_netns::delete(name),
             Step::Announce {

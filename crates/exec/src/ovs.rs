@@ -94,7 +94,7 @@ impl Executor<'_> {
     ///
     /// `interrupt` ends waits for Open vSwitch. After a failure the connection may be out of sync,
     /// so it is not reused.
-    fn with_ovsdb_client<T>(
+    pub(super) fn with_ovsdb_client<T>(
         &mut self,
         interrupt: &Interrupt,
         db: &OvsdbRemote,

@@ -192,6 +192,7 @@ pub fn build_dhcp_or_slaac_request(
         timeout_secs: timeout.unwrap_or_default().0,
         is_user_timeout: timeout.is_some(),
         port: bridge_port,
+        ovs_db: None,
     }
 }
 

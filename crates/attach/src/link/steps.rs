@@ -16,6 +16,8 @@ use netpipe_base::{Error, Result};
 use netpipe_host::bridge::linux_bridge;
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
+use netpipe_lookup::ovs::OvsBridge;
+use netpipe_plan::DhcpStep;
 use netpipe_plan::addressing::{self, DefaultRouteNextHop, IpFamilySet};
 use netpipe_plan::link_kind::bridge::is_half_created;
 use netpipe_plan::step::policy_routing_step;
@@ -73,6 +75,9 @@ pub fn plan_attachment(
     insert_before_announcement(&mut steps, lease_steps);
     if let (AttachPoint::Bridge(bridge), Some(port)) = (attach_point, &record.host_ifname) {
         delay_announcement_until_forwarding(port, bridge, &mut steps);
+    }
+    if let (AttachPoint::Ovs(bridge), Some(port)) = (attach_point, &record.host_ifname) {
+        await_ovs_spanning_tree(port, bridge, &mut steps);
     }
     if *attach_point == AttachPoint::Veth {
         steps.extend(link_kind::veth::peer_announce_steps(&input)?);
@@ -139,7 +144,26 @@ fn delay_announcement_until_forwarding(
     }
     if let ExistingOrMissingBridge::Existing(Link { stp: true, .. }) = bridge {
         let port = name.clone();
-        steps.insert(announce_index, Step::AwaitForwarding { port });
+        steps.insert(announce_index, Step::AwaitForwarding { port, ovs_db: None });
+    }
+}
+
+/// Makes lease requests and the address announcement wait until `port` forwards, if its bridge runs STP or RSTP.
+fn await_ovs_spanning_tree(port: &IfName, bridge: &OvsBridge, steps: &mut Vec<Step>) {
+    if !bridge.row.as_ref().is_some_and(|row| row.stp || row.rstp) {
+        return;
+    }
+
+    for step in steps.iter_mut() {
+        if let Step::Dhcp(DhcpStep::Ask(request)) = step {
+            request.port = Some(port.clone());
+            request.ovs_db = Some(bridge.db.clone());
+        }
+    }
+    if let Some(announce_index) = find_announce_step_index(steps) {
+        let port = port.clone();
+        let ovs_db = Some(bridge.db.clone());
+        steps.insert(announce_index, Step::AwaitForwarding { port, ovs_db });
     }
 }
 

@@ -62,6 +62,8 @@ pub struct DhcpOrSlaacRequest {
     pub is_user_timeout: bool,
     /// The bridge port that must be forwarding first, because until then every request is lost.
     pub port: Option<IfName>,
+    /// The database that has the state of `port`, if the bridge is one of Open vSwitch.
+    pub ovs_db: Option<netpipe_spec::OvsdbRemote>,
 }
 
 /// The settings with which a link accepts IPv6 router advertisements.

@@ -43,7 +43,7 @@ use dhcp_step::DhcpStep;
 use host_ip_config_step::HostIpConfigStep;
 use ipoib_step::IpoibStep;
 use netpipe_registry::record::NetnsSide;
-use netpipe_spec::{BridgeOrPortFlag, IfName, Mac, Sysctl};
+use netpipe_spec::{BridgeOrPortFlag, IfName, Mac, OvsdbRemote, Sysctl};
 use netpipe_sys::firewall::BridgeAcceptRule;
 use netpipe_sys::route::RouteWithIfName;
 use new_link::NewTargetLink;
@@ -211,6 +211,8 @@ pub enum Step {
     /// and learns, and announcements sent meanwhile are lost.
     AwaitForwarding {
         port: IfName,
+        /// The database that has the port's state, if the bridge is one of Open vSwitch.
+        ovs_db: Option<OvsdbRemote>,
     },
     /// Creates a named network namespace on the host, with several system calls.
     AddNetns {

@@ -118,7 +118,14 @@ impl Step {
             Self::DelUnusedPortTable(port) => {
                 format_port_filter_shell_comment("delete any leftover of", port)
             }
-            Self::AwaitForwarding { port } => {
+            Self::AwaitForwarding {
+                port,
+                ovs_db: Some(_),
+            } => format!(
+                "# wait for state forwarding: {}",
+                command!("ovs-vsctl list Port", port)
+            ),
+            Self::AwaitForwarding { port, .. } => {
                 command!("# wait for state forwarding: bridge link show dev", port).to_string()
             }
             Self::AddNetns { name } => command!("ip netns add", name).to_string(),

@@ -128,7 +128,16 @@ impl OvsdbClient {
     /// Fails if the database gives no valid response or refuses the request itself, or if a signal
     /// arrives.
     pub(super) fn transact(&mut self, operations: &[Value]) -> Result<TransactionOutcome> {
-        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        self.transact_with_wait(operations, Duration::ZERO)
+    }
+
+    /// Works like `transact`, for operations that the server may hold back for up to `wait`.
+    pub(super) fn transact_with_wait(
+        &mut self,
+        operations: &[Value],
+        wait: Duration,
+    ) -> Result<TransactionOutcome> {
+        let deadline = Instant::now() + wait + REQUEST_TIMEOUT;
         let mut params = vec![json!(DATABASE_NAME)];
         params.extend_from_slice(operations);
         self.next_id += 1;

@@ -5,6 +5,7 @@
 mod change;
 mod client;
 mod read;
+mod spanning_tree;
 mod transport;
 mod value;
 mod vlan;
@@ -19,6 +20,7 @@ pub use read::{
     OWNER_MARK_EXTERNAL_ID, OvsBridgeAndDatapathTypes, OvsBridgeRow, OvsInterfaceRow, OvsPortRow,
     find_port_and_bridge, list_bridges, query_bridge_and_datapaths,
 };
+pub use spanning_tree::wait_for_port_forwarding;
 pub use vlan::{OvsPortVlans, vsctl_vlan_column_values};
 
 #[cfg(test)]

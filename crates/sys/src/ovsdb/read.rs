@@ -30,6 +30,7 @@ pub struct OvsBridgeRow {
     pub datapath_type: String,
     pub external_ids: BTreeMap<String, String>,
     pub stp: bool,
+    pub rstp: bool,
     /// The bridge's ports, sorted by name. Only `list_bridges` fills this in.
     pub ports: Vec<OvsPortRow>,
 }
@@ -151,8 +152,9 @@ pub struct OvsBridgeAndDatapathTypes {
     pub tunnels: bool,
 }
 
-const BRIDGE_COLUMNS: &str = "_uuid name datapath_type external_ids stp_enable";
-const BRIDGE_COLUMNS_WITH_PORTS: &str = "_uuid name datapath_type external_ids stp_enable ports";
+const BRIDGE_COLUMNS: &str = "_uuid name datapath_type external_ids stp_enable rstp_enable";
+const BRIDGE_COLUMNS_WITH_PORTS: &str =
+    "_uuid name datapath_type external_ids stp_enable rstp_enable ports";
 const INTERFACE_COLUMNS: &str = "_uuid name type options external_ids error ofport";
 
 /// The interface types that are tunnels to another host (ovs-vswitchd.conf.db(5)).
@@ -368,6 +370,7 @@ fn parse_bridge_row(row: &Value, ports: Vec<OvsPortRow>) -> OvsBridgeRow {
         datapath_type: string_or_empty(&row["datapath_type"]),
         external_ids: value::parse_string_map(&row["external_ids"]),
         stp: row["stp_enable"] == true,
+        rstp: row["rstp_enable"] == true,
         ports,
     }
 }
