@@ -22,9 +22,10 @@ use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::hints::not_found;
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_context::{Context, links};
-use netpipe_host::bridge::port;
+use netpipe_host::bridge::{host_paths, port};
 use netpipe_lookup::attach_point::{self, AttachPoint};
 use netpipe_lookup::nic::{HostShimKernelState, ParentNic};
+use netpipe_plan::link_kind::macvlan_ipvlan;
 use netpipe_registry::nic_link::{MacvlanOrIpvlanRecord, auto_vlan_owner_mark};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{
@@ -261,6 +262,7 @@ pub fn validate_parent_and_load_shim(
         check_usable_as_parent(ctx, netlink, &parent)?;
         check_macvlan_ipvlan_coexistence(ctx, netlink, &parent, record)?;
     }
+    host_paths::check_steps(ctx, &macvlan_ipvlan::plan_link_creation(record, nic)?)?;
     if let Some(shim) = record.host_shim()? {
         nic.shim = Some(HostShimKernelState::read(netlink, shim)?);
     }

@@ -75,6 +75,7 @@ fn plan_change(
     // Plan the steps, and check the new settings and addresses before anything is changed.
     let steps = change_steps::plan_bridge_reconfiguration(ctx, name, &after)?;
     validate_new_settings(ctx, name, &current, &after)?;
+    let steps = super::host_paths::guard_steps(ctx, steps)?;
     addresses::check_planned_addresses(ctx, desired, &steps)?;
 
     let commands = list_shell_commands(ctx, name, &after, &steps)?;

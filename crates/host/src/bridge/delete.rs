@@ -89,6 +89,7 @@ fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
         });
     }
 
+    super::host_paths::check_steps(ctx, &steps)?;
     let had_record = bridge_record::delete_record_then_bridge(ctx, name, || {
         run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)
     })?;

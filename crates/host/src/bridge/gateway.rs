@@ -50,6 +50,9 @@ pub fn configure_host_as_gateway(
         )));
     }
 
+    let remove = |ip: &IpNetwork| Step::new_delete_address(NetnsSide::Host, name, *ip);
+    super::host_paths::check_steps(ctx, &Vec::from_iter(conflicting.iter().map(remove)))?;
+
     enable_forwarding_then(ctx, gateways, || {
         add_bridge_addresses(ctx, name, missing)?;
         addresses::remove_from_record_and_bridge(ctx, name, &conflicting)

@@ -30,6 +30,7 @@ mod change_plan;
 mod change_steps;
 mod delete;
 pub mod gateway;
+pub mod host_paths;
 pub mod linux_bridge;
 pub mod mtu;
 mod option_differences;
@@ -276,6 +277,7 @@ fn plan_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<PlannedAdd> 
     if desired.ovs {
         let existing = ovs_bridge::find(ctx, &desired.name)?;
         let steps = ovs_bridge::plan_add(ctx, existing.as_ref(), desired)?;
+        let steps = host_paths::guard_steps(ctx, steps)?;
         let state = match &existing {
             Some(ovs_state) => BridgeState::from_owner_mark(ovs_state.bridge.owner_mark()),
             None => BridgeState::Missing,
@@ -285,6 +287,7 @@ fn plan_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<PlannedAdd> 
 
     let existing = find_existing_linux_bridge(ctx, desired)?;
     let steps = plan_linux_bridge_add(ctx, existing.as_ref(), desired)?;
+    let steps = host_paths::guard_steps(ctx, steps)?;
     let state = match &existing {
         Some(bridge) => BridgeState::from_owner_mark(bridge.link.alias.as_deref()),
         None => BridgeState::Missing,

@@ -330,7 +330,8 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
         // The remaining ports are system ports, which do not keep the bridge from being deleted.
         only_unused: false,
     });
-    let remove = || run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &[step]);
+    let steps = super::host_paths::guard_steps(ctx, vec![step])?;
+    let remove = || run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps);
     bridge_record::delete_record_then_bridge(ctx, name, remove)?;
     Ok(true)
 }

@@ -9,7 +9,7 @@
 //! `plan_port_vlans` compares the recorded edits with the kernel. Callers that change anything hold
 //! the bridge's lock.
 
-use super::{bridge_record, linux_bridge, vlan_filtering};
+use super::{bridge_record, host_paths, linux_bridge, vlan_filtering};
 use crate::loop_detection::{self, LoopCheck};
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -99,13 +99,15 @@ pub(crate) fn plan_port_vlans(
     }
 
     if needs_filtering && bridge.is_owned_by_netpipe() {
-        steps.extend(plan_filtering_or_warn(
+        let filtering_steps = plan_filtering_or_warn(
             ctx,
             netlink,
             &record.name,
             &bridge.link,
             &ports_without_record,
-        ));
+            &steps,
+        );
+        steps.extend(filtering_steps);
     }
     Ok(steps)
 }
@@ -126,17 +128,25 @@ fn replace_edits(
     vlans
 }
 
-/// Plans turning VLAN filtering on. If that would cut off one of `ports_without_record`, only warns:
-/// failing would keep users from fixing those ports one by one with `vlan add`.
+/// Plans turning VLAN filtering on after `vlan_steps`. If that would cut off the host or one of
+/// `ports_without_record`, only warns: failing would keep users from fixing the ports one by one with `vlan add`.
 fn plan_filtering_or_warn(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     name: &IfName,
     bridge: &Link,
     ports_without_record: &[Link],
+    vlan_steps: &[Step],
 ) -> Vec<Step> {
+    if bridge.vlan_filtering {
+        return Vec::new();
+    }
+
     let protocol = None;
-    match vlan_filtering::plan_enable(netlink, name, Some(bridge), ports_without_record, protocol) {
+    let planned = host_paths::check_vlan_filtering(netlink, name, vlan_steps).and_then(|()| {
+        vlan_filtering::plan_enable(netlink, name, Some(bridge), ports_without_record, protocol)
+    });
+    match planned {
         Ok(steps) => steps,
         Err(error) => {
             ctx.warn_once(format!("VLAN filtering stays off: {error}"));

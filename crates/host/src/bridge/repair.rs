@@ -37,6 +37,7 @@ use netpipe_registry::host_address::{HostLinkId, HostLinkKind};
 use netpipe_registry::record::{PERMANENT_BRIDGE_OWNER_MARK, is_auto_bridge_mark};
 use netpipe_spec::{IfName, VlanId};
 use netpipe_sys::link::Link;
+use netpipe_sys::ovsdb;
 
 /// The steps that restore the missing parts of a bridge, and the problems that cannot be repaired.
 #[derive(Default)]
@@ -435,10 +436,34 @@ fn find_restorable_ports(
             Some(link) if has_other_master(&link) => {
                 problems.push(format!("`{port}` is a port of another device"));
             }
+            Some(link) if link.master.is_none() => {
+                match check_port_can_join(ctx, name, port, config) {
+                    Ok(()) => ports.push(port.clone()),
+                    Err(error) => problems.push(format!("`{port}` stays outside: {error}")),
+                }
+            }
             Some(_) => ports.push(port.clone()),
         }
     }
     Ok(RestorablePorts { ports, problems })
+}
+
+/// Fails if the host has come to use a link that has left its bridge.
+fn check_port_can_join(
+    ctx: &Context,
+    bridge: &IfName,
+    port: &IfName,
+    config: &RecordedBridgeConfig,
+) -> Result<()> {
+    // A port of the userspace datapath has no master in the kernel.
+    if config.ovs
+        && ovsdb::find_port_and_bridge(&mut ctx.connect_ovsdb()?, port.as_str())?.is_some()
+    {
+        return Ok(());
+    }
+    let old_master = None;
+    let step = Step::new_set_master(port, Some(bridge), old_master);
+    super::host_paths::check_steps(ctx, &[step])
 }
 
 /// Plans recreating an Open vSwitch bridge, or giving an existing one its missing addresses and

@@ -13,7 +13,7 @@
 //!   netpipe's doing. `plan_disable_after_detach` turns it off when the last container that needs
 //!   it is detached.
 
-use super::{bridge_record, linux_bridge};
+use super::{bridge_record, host_paths, linux_bridge};
 use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::{Context, links};
 use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
@@ -107,11 +107,14 @@ fn check_no_port_cut_off(
 
 /// Fails for a bridge that is not netpipe's and has VLAN filtering off, because VLANs have no
 /// effect there.
-pub(crate) fn require_enabled_if_foreign(bridge: &Link) -> Result<()> {
+pub(crate) fn require_enabled_if_foreign(netlink: &mut NetlinkSocket, bridge: &Link) -> Result<()> {
     if bridge.vlan_filtering || linux_bridge::is_created_by_netpipe(bridge) {
         return Ok(());
     }
+
+    // The hint must not advise what would cut the host off.
     let name = &bridge.name;
+    host_paths::check_vlan_filtering(netlink, &name.parse()?, &[])?;
     Err(Error::conflict(format!(
         "`{name}` has VLAN filtering off, and it is not managed by netpipe"
     ))
@@ -154,6 +157,7 @@ pub fn check_can_enable(
     if bridge.vlan_filtering {
         return Ok(());
     }
+    host_paths::check_vlan_filtering(netlink, &bridge.name.parse()?, &[])?;
     if !has_filtering_option && !linux_bridge::is_created_by_netpipe(bridge) {
         let name = &bridge.name;
         return Err(Error::conflict(format!(

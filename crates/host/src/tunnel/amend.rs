@@ -166,8 +166,10 @@ impl PeerAndVlanChange {
             &self.outdated,
             &self.after,
         )?;
+        let peer_removals = self.plan_peer_removals(ctx);
+        crate::bridge::host_paths::check_steps(ctx, &[&peer_removals[..], &remaining].concat())?;
         Ok(PhasedSteps {
-            peer_removals: self.plan_peer_removals(ctx),
+            peer_removals,
             remaining,
         })
     }

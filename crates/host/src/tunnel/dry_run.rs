@@ -128,6 +128,8 @@ pub fn dry_run_delete(ctx: &Context, name: &IfName) -> Result<Vec<String>> {
             reject_foreign_tunnel(ctx, name)?;
             return Ok(Vec::new());
         };
-        lifecycle_plan::plan_removal(ctx, &mut ctx.open_host_netlink()?, &record)
+        let steps = lifecycle_plan::plan_removal(ctx, &mut ctx.open_host_netlink()?, &record)?;
+        super::check_removal_keeps_host_online(ctx, &record)?;
+        Ok(steps)
     })
 }

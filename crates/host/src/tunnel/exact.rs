@@ -214,8 +214,11 @@ pub fn build_new_record_if_options_differ(
         after.topology = Some(topology.clone());
     }
 
+    let after = reconcile::record_with_current_boot_and_local_ip(ctx, netlink, &after)?;
+    let steps = link_changes::plan_links_from_old_to_new_record(ctx, before, &after)?;
+    bridge::host_paths::check_steps(ctx, &steps)?;
     Ok(Some(CheckedTunnelUpdate {
-        after: reconcile::record_with_current_boot_and_local_ip(ctx, netlink, &after)?,
+        after,
         warnings: tunnel_draft.warnings,
         reasons,
     }))

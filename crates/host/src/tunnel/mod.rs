@@ -349,9 +349,20 @@ fn mark_for_removal(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>
     lifecycle::reject_record_of_other_netns(ctx, &record)?;
 
     let _bridge_lock = lock_bridge_if_any(ctx, record.bridge.as_ref())?;
+    check_removal_keeps_host_online(ctx, &record)?;
     let marked_record = record.with_lifecycle(record.lifecycle().to_leaving());
     ctx.registry()?.update_record(&record, &marked_record)?;
     Ok(Some(marked_record))
+}
+
+/// Fails if the host depends on the tunnel, unless its removal has begun and has to be finished.
+fn check_removal_keeps_host_online(ctx: &Context, record: &TunnelRecord) -> Result<()> {
+    let ctx = &context_with_tunnel_ovs_db(ctx, record);
+    if record.removing || (record.ovs && !ctx.has_ovs()) {
+        return Ok(());
+    }
+    let steps = reconcile::plan_teardown_of_old_and_new_links(ctx, record)?;
+    bridge::host_paths::check_steps(ctx, &steps)
 }
 
 /// Removes the links and the record of a tunnel that is marked for removal, unless a repair has

@@ -215,7 +215,10 @@ fn check_can_filter_vlans(
     bridge: &Link,
     ports: &[Link],
 ) -> Result<()> {
-    vlan_filtering::require_enabled_if_foreign(bridge)?;
+    vlan_filtering::require_enabled_if_foreign(netlink, bridge)?;
+    if !bridge.vlan_filtering {
+        crate::bridge::host_paths::check_vlan_filtering(netlink, bridge_name, &[])?;
+    }
     // Plan enabling VLAN filtering only as a check: planning fails if a port would be cut off.
     let protocol = None;
     vlan_filtering::plan_enable(netlink, bridge_name, Some(bridge), ports, protocol)?;

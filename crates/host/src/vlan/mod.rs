@@ -179,6 +179,7 @@ fn plan_port_change(
     let (record_before, record_after) =
         recorded_vlans::bridge_record_with_port_vlan_edits(ctx, bridge, port, new.clone())?;
     let steps = recorded_vlans::plan_port_vlans(ctx, &record_after, Some((port, &to_undo)))?;
+    bridge::host_paths::check_steps(ctx, &steps)?;
     Ok(PortChange {
         record_before,
         record_after,
@@ -458,7 +459,7 @@ pub fn require_editable_port(
     name: &IfName,
 ) -> Result<(LinuxBridge, Link)> {
     let linux_bridge = linux_bridge::require_bridge(ctx, bridge)?;
-    vlan_filtering::require_enabled_if_foreign(&linux_bridge.link)?;
+    vlan_filtering::require_enabled_if_foreign(&mut ctx.open_host_netlink()?, &linux_bridge.link)?;
     // The bridge's own name stands for the host's membership in the VLANs.
     let link = if name == bridge {
         linux_bridge.link.clone()

@@ -32,6 +32,16 @@ use netpipe_sys::link::Link;
 /// Fails if the record names no NIC, or if the NIC's name is not a valid `IfName`.
 pub fn attach_steps(input: &LinkPlanInput<'_>, nic: &ParentNic) -> Result<Vec<Step>> {
     let record = input.record;
+    let mut steps = plan_link_creation(record, nic)?;
+    if let Some(shim_state) = &nic.shim {
+        steps.extend(plan_host_shim_link_setup(shim_state));
+        steps.extend(add_host_route_steps(record, shim_state, &record.addresses));
+    }
+    Ok(steps)
+}
+
+/// Plans the part of [`attach_steps`] that comes before the shim.
+pub fn plan_link_creation(record: &AttachmentRecord, nic: &ParentNic) -> Result<Vec<Step>> {
     let Some(nic_record) = &record.nic else {
         return Err(Error::failed(format!(
             "the record of `{}` has no network interface",
@@ -53,11 +63,6 @@ pub fn attach_steps(input: &LinkPlanInput<'_>, nic: &ParentNic) -> Result<Vec<St
         },
     }));
     steps.push(set_owner_mark_step(record));
-
-    if let Some(shim_state) = &nic.shim {
-        steps.extend(plan_host_shim_link_setup(shim_state));
-        steps.extend(add_host_route_steps(record, shim_state, &record.addresses));
-    }
     Ok(steps)
 }
 

@@ -207,6 +207,8 @@ fn prepare_linux_bridge_steps(
     // create, the check asks for the option `--vlan-filtering`. No such option is passed here, so
     // the hint shows how to turn filtering on by hand.
     if !existing.is_some_and(|link| link.vlan_filtering) {
+        // The hint below must not advise what would cut the host off.
+        netpipe_host::bridge::host_paths::check_vlan_filtering(host, name, &[])?;
         let has_filtering_option = false;
         vlan_filtering::check_can_enable(host, attach_point, has_filtering_option).map_err(
             |error| {

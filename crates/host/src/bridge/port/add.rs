@@ -9,7 +9,7 @@ use super::{
     plan_address_announcement, preconditions,
 };
 use crate::address::host_link::{self, HostLinkIpAssignmentStage};
-use crate::bridge::NO_NETNS_PREFIX;
+use crate::bridge::{NO_NETNS_PREFIX, host_paths};
 use crate::lifecycle::{self, install_port_route_or_tunnel};
 use crate::lifecycle_plan::{self, PlannedRecovery};
 use netpipe_base::{Error, Result, command};
@@ -140,7 +140,7 @@ pub(super) fn enslave_nic_and_write_record(
         None => Vec::new(),
     };
 
-    let steps = plan_enslave_nic(&record, &snapshot, gateway_check);
+    let steps = host_paths::guard_steps(ctx, plan_enslave_nic(&record, &snapshot, gateway_check))?;
     // Write the record and run the steps, and roll both back on failure.
     install_port_route_or_tunnel(ctx, netlink, previous, &record, &steps)?;
     Ok(PortAddOutcome {
@@ -373,6 +373,7 @@ pub fn dry_run_add(ctx: &Context, request: &NicPortAddRequest) -> Result<Vec<Str
             gateway_check = GatewayCheck::new(queries, seconds);
         }
         let steps = plan_enslave_nic(&record, &snapshot, gateway_check);
+        let steps = host_paths::guard_steps(ctx, steps)?;
         Ok(steps_to_shell_commands(&steps, NO_NETNS_PREFIX))
     })
 }

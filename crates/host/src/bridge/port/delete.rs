@@ -2,7 +2,7 @@
 //! addresses that have moved.
 
 use super::{find_record, network_managers, plan_address_announcement, preconditions};
-use crate::bridge::{bridge_record, ovs_bridge};
+use crate::bridge::{bridge_record, host_paths, ovs_bridge};
 use crate::ovs_port_owner::PORT_OWNER_MARK;
 use crate::{lifecycle, lifecycle_plan};
 use netpipe_base::{Error, Result};
@@ -31,6 +31,7 @@ pub fn delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
             return delete_unrecorded_port(ctx, &mut netlink, bridge, nic);
         };
         check_addresses_can_move_back(ctx, &record)?;
+        plan_recorded_port_removal(ctx, &mut netlink, &record)?;
         ctx.interrupt.fail_if_interrupted()?;
 
         lifecycle::remove_port_route_or_tunnel(ctx, &mut netlink, &record)?;
@@ -38,6 +39,19 @@ pub fn delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
         Ok(true)
     })
     .inspect(|_| crate::tunnel_firewall::follow_moved_addresses_or_warn(ctx))
+}
+
+/// Fails if the removal would cut the host off, unless it has begun and has to be finished.
+fn plan_recorded_port_removal(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    record: &NicPortRecord,
+) -> Result<Vec<Step>> {
+    let steps = lifecycle_plan::plan_removal(ctx, netlink, record)?;
+    if !record.lifecycle.leaving {
+        host_paths::check_port_release(ctx, record, &steps)?;
+    }
+    Ok(steps)
 }
 
 /// Removes a port that has no record of its own. Returns whether it was a port.
@@ -59,6 +73,7 @@ fn delete_unrecorded_port(
 
     let was_port = match plan_unrecorded_port_removal(&snapshot, bridge, nic, &listed_ports) {
         Ok(steps) => {
+            let steps = host_paths::guard_steps(ctx, steps)?;
             run_steps_or_roll_back(ctx, netlink, &steps)?;
             !steps.is_empty()
         }
@@ -92,7 +107,7 @@ pub fn dry_run_delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Ve
         let mut netlink = ctx.open_host_netlink()?;
         if let Some(record) = find_record(ctx, bridge, nic)? {
             check_addresses_can_move_back(ctx, &record)?;
-            return lifecycle_plan::plan_removal(ctx, &mut netlink, &record);
+            return plan_recorded_port_removal(ctx, &mut netlink, &record);
         }
 
         let snapshot = preconditions::read_bridge_and_nic(ctx, &mut netlink, bridge, nic)?;
@@ -104,7 +119,7 @@ pub fn dry_run_delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Ve
         match plan_unrecorded_port_removal(&snapshot, bridge, nic, &listed_ports) {
             // `delete` changes only the bridge's record in this case, which needs no command.
             Err(_) if listed_ports.contains(nic) => Ok(Vec::new()),
-            result => result,
+            result => host_paths::guard_steps(ctx, result?),
         }
     })
 }
@@ -179,11 +194,12 @@ fn plan_listed_ovs_port_removal(
     if !ports.any(|port| port.name == nic.as_str()) {
         return Ok(None);
     }
-    Ok(Some(vec![Step::Ovs(OvsStep::DelPort {
+    let step = Step::Ovs(OvsStep::DelPort {
         db: ctx.ovsdb_address(),
         name: nic.clone(),
         mark: PORT_OWNER_MARK.into(),
-    })]))
+    });
+    host_paths::guard_steps(ctx, vec![step]).map(Some)
 }
 
 /// Plans taking a port without its own record out of a Linux bridge. The plan is empty if the link

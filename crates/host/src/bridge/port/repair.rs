@@ -185,11 +185,12 @@ fn reenslave_nic_and_move_addresses(
         return Ok(());
     }
     let gateway_check = None;
-    run_steps_or_roll_back(
-        ctx,
-        netlink,
-        &plan_enslave_nic(record, snapshot, gateway_check),
-    )
+    let mut steps = plan_enslave_nic(record, snapshot, gateway_check);
+    // Someone may have taken the NIC out to give it an address. With `--take-address`, that moves too.
+    if record.moved.is_none() {
+        steps = crate::bridge::host_paths::guard_steps(ctx, steps)?;
+    }
+    run_steps_or_roll_back(ctx, netlink, &steps)
 }
 
 /// Plans taking the NIC out of the bridge, so that its DHCP client can get a new lease. Fails if the

@@ -1,0 +1,70 @@
+//! Keeps commands from cutting the host off. `read` builds a model of the host's network, `decide` judges
+//! planned steps on it without I/O, and `refusal` words the error.
+
+mod decide;
+mod interfaces;
+mod read;
+mod refusal;
+mod simulate;
+#[cfg(test)]
+mod tests;
+
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_plan::{Step, VlanStep};
+use netpipe_registry::port::NicPortRecord;
+use netpipe_spec::IfName;
+use netpipe_sys::netlink::NetlinkSocket;
+use simulate::{HostNetwork, may_cut_host_off};
+
+/// Returns `steps`, with any further steps that keep the host reachable. Fails with a conflict if they would cut off
+/// one of the host's addresses or routes.
+pub fn guard_steps(ctx: &Context, steps: Vec<Step>) -> Result<Vec<Step>> {
+    if !may_cut_host_off(&steps) {
+        return Ok(steps);
+    }
+    guard_or_refuse(&read::read_with_records(ctx, &steps)?, steps)
+}
+
+/// Works like [`guard_steps`], for steps that change neither a bridge's MAC nor its NICs.
+pub fn check_steps(ctx: &Context, steps: &[Step]) -> Result<()> {
+    guard_steps(ctx, steps.to_vec()).map(drop)
+}
+
+/// Works like [`check_steps`], for the steps that undo `bridge port add`. What the bridge had without this port
+/// needs no protection, and neither does what goes back to the NIC.
+pub(crate) fn check_port_release(
+    ctx: &Context,
+    port: &NicPortRecord,
+    steps: &[Step],
+) -> Result<()> {
+    if !may_cut_host_off(steps) {
+        return Ok(());
+    }
+
+    let mut network = read::read_with_records(ctx, steps)?;
+    for address in network.addresses.iter_mut().flatten() {
+        if address.link == port.bridge.as_str() {
+            address.is_requested = true;
+            address.is_vital &= port.moved.is_none();
+        }
+    }
+    guard_or_refuse(&network, steps.to_vec()).map(drop)
+}
+
+/// Fails if turning on a bridge's VLAN filtering, after the steps `earlier`, would cut the host off.
+pub fn check_vlan_filtering(
+    netlink: &mut NetlinkSocket,
+    bridge: &IfName,
+    earlier: &[Step],
+) -> Result<()> {
+    let mut steps = earlier.to_vec();
+    steps.push(Step::Vlan(VlanStep::new_enable_filtering(bridge)));
+    guard_or_refuse(&read::read_without_records(netlink)?, steps).map(drop)
+}
+
+fn guard_or_refuse(network: &HostNetwork, steps: Vec<Step>) -> Result<Vec<Step>> {
+    network
+        .guard_steps(steps)
+        .map_err(|cut_off| refusal::cut_off_error(network, &cut_off))
+}

@@ -1,0 +1,360 @@
+//! Reads the host's interfaces, addresses and routes into a `HostNetwork`.
+
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use super::interfaces::{BridgeForwarding, HostInterface, HostInterfaces, InterfaceRole};
+use super::simulate::{HostAddressOrRoute, HostNetwork};
+use crate::ovs_port_owner::{OvsPortOwner, is_netpipe_bridge};
+use netpipe_base::{Result, ResultExt as _};
+use netpipe_context::{Context, links};
+use netpipe_lookup::ovs::may_be_internal_port;
+use netpipe_plan::step::nic_subinterface_step::NicSubinterfaceStep;
+use netpipe_plan::{OvsStep, Step};
+use netpipe_registry::bridge::BridgeRecord;
+use netpipe_registry::keys;
+use netpipe_registry::port::DirectRouteRecord;
+use netpipe_spec::{Mac, OvsdbRemote, VlanProtocol};
+use netpipe_sys::addr::InterfaceAddress;
+use netpipe_sys::link::Link;
+use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::ovsdb::{self, OvsBridgeRow, OvsdbClient};
+use netpipe_sys::raw_ip_config::{self, RawRoute};
+use netpipe_sys::{bridge_vlan, fdb, neigh};
+
+const TUNNEL_KINDS: [&str; 6] = ["gre", "gretap", "ip6gre", "ip6gretap", "vxlan", "geneve"];
+
+type LinksByIndex<'a> = HashMap<u32, &'a Link>;
+
+/// The addresses and routes that netpipe was asked to give the host.
+#[derive(Default)]
+struct RequestedIps {
+    addresses: BTreeSet<IpAddr>,
+    routes: BTreeSet<IpNetwork>,
+}
+
+impl RequestedIps {
+    fn read(ctx: &Context) -> Result<Self> {
+        let registry = ctx.registry()?;
+        let mut requested = Self::default();
+
+        let prefix = keys::one_host_bridges_prefix(&ctx.host);
+        let bridges = registry.list_records::<BridgeRecord>(&prefix)?;
+        for config in bridges.into_iter().filter_map(|record| record.ok()?.config) {
+            let addresses = config.addresses.iter().map(IpNetwork::ip);
+            requested.addresses.extend(addresses);
+        }
+        for tunnel in registry.tunnel_record_results()?.into_iter().flatten() {
+            let addresses = tunnel.addresses.iter().map(IpNetwork::ip);
+            requested.addresses.extend(addresses);
+            requested.routes.extend(&tunnel.routes);
+        }
+        for (_, network) in registry.readable_networks()? {
+            requested.addresses.extend(&network.gateways);
+        }
+        let prefix = keys::direct_routes_prefix(&ctx.host);
+        for route in registry.list_records::<DirectRouteRecord>(&prefix)? {
+            requested.routes.extend(route.map(|route| route.subnet));
+        }
+        Ok(requested)
+    }
+}
+
+/// Reads what decides the effect of `steps`.
+pub(super) fn read_with_records(ctx: &Context, steps: &[Step]) -> Result<HostNetwork> {
+    let netlink = &mut ctx.open_host_netlink()?;
+    let host_links = links::list(netlink)?;
+    let mut interfaces = read_interfaces(netlink, &host_links)?;
+    if let Some(db) = find_relevant_ovsdb(ctx, steps, &host_links) {
+        for bridge in ovsdb::list_bridges(&mut OvsdbClient::connect(&db, &ctx.interrupt)?)? {
+            add_ovs_bridge(&mut interfaces, &bridge);
+        }
+    }
+
+    let requested = RequestedIps::read(ctx)?;
+    read_addresses(netlink, &host_links, interfaces, Some(&requested))
+}
+
+/// Reads only the kernel. Every static address on a link of netpipe's then counts as requested.
+pub(super) fn read_without_records(netlink: &mut NetlinkSocket) -> Result<HostNetwork> {
+    let host_links = links::list(netlink)?;
+    let interfaces = read_interfaces(netlink, &host_links)?;
+    read_addresses(netlink, &host_links, interfaces, None)
+}
+
+/// Returns the database of Open vSwitch if the steps may concern its bridges. A query may hang, so others do without.
+fn find_relevant_ovsdb(ctx: &Context, steps: &[Step], host_links: &[Link]) -> Option<OvsdbRemote> {
+    let find_link = |name: &str| host_links.iter().find(|link| link.name == name);
+    let is_ovs_link = |link: &Link| {
+        let is_master = |other: &Link| Some(other.index) == link.master;
+        let master = host_links.iter().find(|other| is_master(other));
+        may_be_internal_port(master.unwrap_or(link))
+    };
+
+    steps.iter().find_map(|step| match step {
+        Step::Ovs(
+            OvsStep::DelBridge { db, .. }
+            | OvsStep::SetBridge { db, .. }
+            | OvsStep::AddPort { db, .. }
+            | OvsStep::SetPort { db, .. }
+            | OvsStep::DelPort { db, .. },
+        ) => Some(db.clone()),
+        Step::DelAddress { dev, .. } => {
+            let is_ovs = find_link(dev.as_str()).is_some_and(is_ovs_link);
+            (is_ovs && ctx.has_ovs()).then(|| ctx.ovsdb_address())
+        }
+        Step::Nic(NicSubinterfaceStep::AddVlan(vlan)) => {
+            let is_ovs = find_link(vlan.parent.as_str()).is_some_and(is_ovs_link);
+            (is_ovs && ctx.has_ovs()).then(|| ctx.ovsdb_address())
+        }
+        _ => None,
+    })
+}
+
+fn read_interfaces(netlink: &mut NetlinkSocket, host_links: &[Link]) -> Result<HostInterfaces> {
+    let by_index = LinksByIndex::from_iter(host_links.iter().map(|link| (link.index, link)));
+    let memberships = bridge_vlan::list(netlink)
+        .or_fail_with(|| "cannot read the VLANs of bridges".into())?
+        .into_iter();
+    let mut vlans: HashMap<_, _> = memberships.map(|port| (port.index, port.vlans)).collect();
+
+    let mut interfaces = HostInterfaces::default();
+    for link in host_links {
+        let interface = HostInterface {
+            role: classify_link(link, &by_index),
+            master: find_master(link, &by_index).map(|master| master.name.clone()),
+            vlans: vlans.remove(&link.index),
+            mac: link.mac,
+            is_up: link.up,
+            has_carrier: link.carrier,
+            is_created_by_netpipe: links::has_owner_mark(link),
+            is_passed_through: false,
+        };
+        interfaces.0.insert(link.name.clone(), interface);
+    }
+    Ok(interfaces)
+}
+
+/// Returns the link that takes the frames of `link`. A VRF does not: its members keep their addresses.
+fn find_master<'a>(link: &Link, by_index: &LinksByIndex<'a>) -> Option<&'a Link> {
+    let master = *by_index.get(&link.master?)?;
+    (master.kind.as_deref() != Some("vrf")).then_some(master)
+}
+
+fn classify_link(link: &Link, by_index: &LinksByIndex<'_>) -> InterfaceRole {
+    let local_peer = link.peer.filter(|_| !link.peer_in_other_netns);
+    let peer = local_peer.and_then(|index| by_index.get(&index));
+    let is_port = find_master(link, by_index).is_some();
+
+    match (link.kind.as_deref().unwrap_or_default(), peer, link.vlan) {
+        ("bridge" | "bond" | "team", ..) => InterfaceRole::Bridge(BridgeForwarding {
+            filters_vlans: link.vlan_filtering,
+            protocol: link.vlan_protocol,
+            is_paused: false,
+        }),
+        (_, Some(lower), Some(tag)) => InterfaceRole::Vlan {
+            lower: lower.name.clone(),
+            tag,
+        },
+        ("macvlan" | "ipvlan", Some(lower), _) => InterfaceRole::Subinterface {
+            lower: lower.name.clone(),
+        },
+        ("veth", Some(peer), _) if find_master(peer, by_index).is_some() => {
+            InterfaceRole::EntersBridge {
+                port: peer.name.clone(),
+            }
+        }
+        // If the host is itself a container, its NIC is a veth too.
+        ("veth", ..) if links::has_owner_mark(link) => InterfaceRole::Guest,
+        ("veth", None, _) if is_port && link.name.starts_with("veth") => InterfaceRole::Guest,
+        ("tun", ..) if is_port => InterfaceRole::Guest,
+        (kind, ..) if TUNNEL_KINDS.contains(&kind) => InterfaceRole::Tunnel,
+        _ if link.is_loopback() => InterfaceRole::Guest,
+        _ => InterfaceRole::Nic,
+    }
+}
+
+fn add_ovs_bridge(interfaces: &mut HostInterfaces, bridge: &OvsBridgeRow) {
+    for port in &bridge.ports {
+        for row in &port.interfaces {
+            let entry = interfaces.0.entry(row.name.clone());
+            let interface = entry.or_insert_with(|| HostInterface {
+                is_up: !port.is_system_port(),
+                ..HostInterface::default()
+            });
+            interface.vlans = port.to_linux_bridge_vlans();
+
+            if row.name == bridge.name {
+                interface.is_created_by_netpipe = is_netpipe_bridge(bridge);
+                interface.role = InterfaceRole::Bridge(BridgeForwarding {
+                    filters_vlans: true,
+                    protocol: VlanProtocol::Dot1q,
+                    is_paused: false,
+                });
+                continue;
+            }
+
+            interface.master = Some(bridge.name.clone());
+            let owner = OvsPortOwner::from_port(port);
+            if row.is_tunnel() {
+                interface.role = InterfaceRole::Tunnel;
+                interface.is_created_by_netpipe = owner == OvsPortOwner::Netpipe;
+            } else if !port.is_system_port() {
+                // A patch port leads to its `peer`.
+                let port = row.options.get("peer").unwrap_or(&row.name).clone();
+                interface.role = InterfaceRole::EntersBridge { port };
+            } else if !matches!(owner, OvsPortOwner::Netpipe | OvsPortOwner::Unknown) {
+                interface.role = InterfaceRole::Guest;
+            }
+        }
+    }
+}
+
+fn read_addresses(
+    netlink: &mut NetlinkSocket,
+    host_links: &[Link],
+    interfaces: HostInterfaces,
+    requested: Option<&RequestedIps>,
+) -> Result<HostNetwork> {
+    let mut addresses_by_link = BTreeMap::<u32, Vec<InterfaceAddress>>::new();
+    for address in links::list_addresses(netlink)? {
+        if !address.is_ipv6_link_local() {
+            let addresses = addresses_by_link.entry(address.link).or_default();
+            addresses.push(address);
+        }
+    }
+    let mut routes_by_link = read_routes(netlink, requested)?;
+
+    let mut reader = GatewayPortReader {
+        netlink,
+        host_links,
+        interfaces: &interfaces,
+        ports_by_bridge: HashMap::new(),
+    };
+    let mut all = Vec::new();
+    for link in host_links {
+        let addresses = addresses_by_link.remove(&link.index).unwrap_or_default();
+        let routes = routes_by_link.remove(&link.index).unwrap_or_default();
+        let is_own_link = interfaces
+            .get(&link.name)
+            .is_some_and(|interface| interface.is_created_by_netpipe);
+
+        for address in &addresses {
+            let is_served = |route: &&RawRoute| is_source_of_route(address, &addresses, route);
+            let served_routes = Vec::from_iter(routes.iter().filter(is_served));
+            let ip = address.ip;
+            all.push(Some(HostAddressOrRoute {
+                link: link.name.clone(),
+                ip,
+                is_route: false,
+                is_requested: requested.map_or(is_own_link, |it| it.addresses.contains(&ip.ip())),
+                is_vital: address.temporary || !served_routes.is_empty(),
+                gateway_ports: reader.find_ports(link, &served_routes)?,
+            }));
+        }
+
+        for route in &routes {
+            let is_source = |address| is_source_of_route(address, &addresses, route);
+            if !addresses.iter().any(is_source) {
+                all.push(Some(HostAddressOrRoute {
+                    link: link.name.clone(),
+                    ip: route.destination,
+                    is_route: true,
+                    is_requested: false,
+                    is_vital: true,
+                    gateway_ports: reader.find_ports(link, &[route])?,
+                }));
+            }
+        }
+    }
+
+    Ok(HostNetwork {
+        interfaces,
+        addresses: all,
+    })
+}
+
+/// Reads each link's routes that lead beyond its own subnets and are not netpipe's. Keeps one for each gateway.
+fn read_routes(
+    netlink: &mut NetlinkSocket,
+    requested: Option<&RequestedIps>,
+) -> Result<BTreeMap<u32, Vec<RawRoute>>> {
+    let all_routes = raw_ip_config::list_routes_of_all_links(netlink)
+        .or_fail_with(|| "cannot read the host's routes".into())?;
+
+    let mut routes_by_link = BTreeMap::<u32, Vec<RawRoute>>::new();
+    let mut next_hops = BTreeSet::new();
+    for (link, route) in all_routes {
+        let leads_on = route.is_unicast() && (route.gateway.is_some() || route.is_default());
+        let is_requested = requested.is_some_and(|it| it.routes.contains(&route.destination));
+        // netpipe's routes to a tenant's exit are in other tables.
+        if leads_on
+            && !is_requested
+            && route.table == u32::from(libc::RT_TABLE_MAIN)
+            && next_hops.insert((link, route.gateway, route.destination.is_ipv4()))
+        {
+            routes_by_link.entry(link).or_default().push(route);
+        }
+    }
+    Ok(routes_by_link)
+}
+
+/// Returns whether the route's packets may leave from `address`, which is one of its link's `addresses`.
+fn is_source_of_route(
+    address: &InterfaceAddress,
+    addresses: &[InterfaceAddress],
+    route: &RawRoute,
+) -> bool {
+    let reaches_gateway =
+        |address: &InterfaceAddress| route.gateway.is_some_and(|ip| address.ip.contains(ip));
+    address.ip.is_ipv4() == route.destination.is_ipv4()
+        && (reaches_gateway(address) || !addresses.iter().any(reaches_gateway))
+}
+
+/// Finds gateways in the neighbour table, and their MACs in the forwarding tables of Linux bridges.
+struct GatewayPortReader<'a> {
+    netlink: &'a mut NetlinkSocket,
+    host_links: &'a [Link],
+    interfaces: &'a HostInterfaces,
+    ports_by_bridge: HashMap<u32, Vec<(Mac, u32)>>,
+}
+
+impl GatewayPortReader<'_> {
+    fn find_ports(&mut self, link: &Link, routes: &[&RawRoute]) -> Result<Vec<String>> {
+        let gateways = routes.iter().filter_map(|route| route.gateway);
+        let macs =
+            Vec::from_iter(gateways.filter_map(|ip| neigh::find_mac(self.netlink, link.index, ip)));
+        if macs.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let paths = self.interfaces.list_paths(&link.name);
+        let is_bridge_below =
+            |link: &&Link| link.is_bridge() && paths.iter().any(|path| path.passes(&link.name));
+        let host_links = self.host_links;
+        let mut port_indices = BTreeSet::new();
+        for bridge in host_links.iter().filter(is_bridge_below) {
+            let learned = self.read_learned_ports(bridge)?.iter();
+            port_indices.extend(learned.filter(|it| macs.contains(&it.0)).map(|it| it.1));
+        }
+
+        let is_found = |link: &&Link| port_indices.contains(&link.index);
+        let ports = host_links.iter().filter(is_found);
+        Ok(ports.map(|port| port.name.clone()).collect())
+    }
+
+    fn read_learned_ports(&mut self, bridge: &Link) -> Result<&[(Mac, u32)]> {
+        Ok(match self.ports_by_bridge.entry(bridge.index) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(unknown) => {
+                let entries = fdb::list_bridge_entries(self.netlink, bridge.index)
+                    .or_fail_with(|| format!("cannot read the MACs of `{}`", bridge.name))?;
+                let learned = entries.iter().filter(|entry| entry.age_secs.is_some());
+                unknown.insert(learned.map(|entry| (entry.mac, entry.port)).collect())
+            }
+        })
+    }
+}

@@ -1,0 +1,141 @@
+//! Words the refusal of steps that would cut the host off, and the way to the user's goal.
+
+use super::decide::HostCutOff;
+use super::interfaces::InterfaceRole;
+use super::simulate::HostNetwork;
+use netpipe_base::{Error, ShellCommand, command, escape_and_truncate};
+use netpipe_plan::step::nic_subinterface_step::NicSubinterfaceStep;
+use netpipe_plan::{OvsStep, Step, VlanStep};
+use netpipe_spec::{IfName, VlanId};
+
+pub(super) fn cut_off_error(network: &HostNetwork, cut_off: &HostCutOff) -> Error {
+    let address = &cut_off.address;
+    let link = escape_and_truncate(&address.link);
+    let (what, removal) = if address.is_route {
+        ("route to", command!("ip route del"))
+    } else {
+        ("address", command!("ip address del"))
+    };
+    let removal = command!(..removal, address.ip, "dev", address.link);
+
+    let (cause, hint) = explain_step(network, cut_off);
+    let error = Error::conflict(format!(
+        "the host's {what} {} on `{link}` would be cut off: {cause}",
+        address.ip
+    ));
+    hint.into_iter()
+        .fold(error, Error::with_hint)
+        .with_hint(format!("if the host does not need it: {removal}"))
+}
+
+/// Returns what the step does to the host, and a hint on how to do without that.
+fn explain_step(network: &HostNetwork, cut_off: &HostCutOff) -> (String, Option<String>) {
+    let is_own_address = |port: &IfName| cut_off.address.link == port.as_str();
+    match &cut_off.step {
+        Step::Vlan(VlanStep::SetFiltering { bridge, .. }) => {
+            explain_filtering(network, cut_off, bridge)
+        }
+        Step::Vlan(VlanStep::SetProtocol { bridge, .. }) => {
+            (format!("`{bridge}` would filter by other tags"), None)
+        }
+        Step::Vlan(VlanStep::SetPortVlans { port, .. }) => (
+            format!("`{port}` would no longer pass its frames as it does now"),
+            Some("leave that VLAN as it is; see `netpipe vlan list`".into()),
+        ),
+        Step::SetMaster {
+            name,
+            master: Some(bridge),
+            ..
+        } if is_own_address(name) => (
+            format!("the frames of a port go to its bridge, `{bridge}`"),
+            Some(format!(
+                "move it to the bridge instead: {}",
+                command!("netpipe bridge port add", bridge, name, "--take-address")
+            )),
+        ),
+        Step::Ovs(OvsStep::AddPort { port, .. }) if is_own_address(&port.name) => (
+            format!("the frames of a port go to its bridge, `{}`", port.bridge),
+            None,
+        ),
+        Step::SetMaster { name, .. } | Step::Ovs(OvsStep::DelPort { name, .. }) => {
+            (format!("its frames pass `{name}`"), None)
+        }
+        Step::Ovs(OvsStep::SetBridge { name, .. }) => (
+            format!("a new spanning tree blocks the ports of `{name}` for 30 seconds"),
+            Some(format!(
+                "if the host can bear that, first run: {}",
+                command!("ovs-vsctl set bridge", name, "stp_enable=true")
+            )),
+        ),
+        Step::Nic(NicSubinterfaceStep::AddVlan(vlan)) => {
+            let parent = network.interfaces.get(vlan.parent.as_str());
+            let bridge = parent.and_then(|parent| parent.master.as_ref());
+            (
+                format!("`{}` would take VLAN {} from it", vlan.name, vlan.id),
+                bridge.map(|bridge| {
+                    let bridge = escape_and_truncate(bridge);
+                    format!("attach to `{bridge}` instead of its port `{}`", vlan.parent)
+                }),
+            )
+        }
+        Step::AddLink(_) => (
+            "a macvlan in mode `passthru` takes all frames".into(),
+            Some("omit --mode".into()),
+        ),
+        Step::DelAddress { .. } => ("it would be removed".into(), None),
+        _ => (
+            "it needs a link that would be removed or changed".into(),
+            None,
+        ),
+    }
+}
+
+/// Names the VLAN that filtering would stop, with the commands that let it pass.
+fn explain_filtering(
+    network: &HostNetwork,
+    cut_off: &HostCutOff,
+    bridge: &IfName,
+) -> (String, Option<String>) {
+    let interface = network.interfaces.get(bridge.as_str());
+    let is_own_bridge = interface.is_some_and(|bridge| bridge.is_created_by_netpipe);
+    let protocol = match interface.map(|bridge| &bridge.role) {
+        Some(InterfaceRole::Bridge(forwarding)) => Some(forwarding.protocol),
+        _ => None,
+    };
+
+    // Without filtering, the frame has the same tags at the bridge and at the next hop, its port.
+    let mut members = Vec::new();
+    let mut tag = None;
+    for path in &cut_off.paths {
+        let mut hops = path.hops().skip_while(|hop| hop.link != bridge.as_str());
+        if let Some(port) = hops.nth(1) {
+            tag = port.tags.first().filter(|tag| Some(tag.1) == protocol);
+            members.push(port.link.as_str());
+        }
+    }
+    members.dedup();
+    members.push(bridge.as_str());
+
+    let vlan = tag.map_or(VlanId::DEFAULT, |tag| tag.0);
+    let mut commands = ShellCommand::default();
+    for member in members {
+        let add_vlan = if is_own_bridge {
+            command!("netpipe vlan add", bridge, member, vlan)
+                .literal_if(tag.is_none(), "--pvid --untagged")
+        } else {
+            command!("bridge vlan add dev", member, "vid", vlan)
+                .literal_if(tag.is_none(), "pvid untagged")
+                .literal_if(member == bridge.as_str(), "self")
+        };
+        commands = commands.and_then(&add_vlan);
+    }
+
+    let frames = match tag {
+        Some(_) => format!("VLAN {vlan}"),
+        None => "its untagged frames".into(),
+    };
+    (
+        format!("with VLAN filtering, `{bridge}` would drop {frames}"),
+        Some(format!("let that pass first: {commands}")),
+    )
+}

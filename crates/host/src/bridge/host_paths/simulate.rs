@@ -1,0 +1,272 @@
+//! A model of the host's network, to which steps are applied as far as they decide where frames pass.
+
+use ipnetwork::IpNetwork;
+
+use super::interfaces::{BridgeForwarding, HostInterface, HostInterfaces, InterfaceRole};
+use netpipe_plan::step::new_link::{DummyOrSubinterfaceSpec, NewTargetLink};
+use netpipe_plan::step::nic_subinterface_step::NicSubinterfaceStep;
+use netpipe_plan::{HostIpConfigStep, NetnsSide, OvsStep, Step, TunnelStep, VlanStep};
+use netpipe_spec::{IfName, NicSubinterfaceMode, PortVlans, VlanId};
+use netpipe_sys::ovsdb::{OvsBridgeSetting, OvsPortConfig, OvsPortVlans};
+
+/// One of the host's addresses, or a route on a link that has no address for it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HostAddressOrRoute {
+    pub link: String,
+    /// The address, or the route's destination.
+    pub ip: IpNetwork,
+    pub is_route: bool,
+    /// Whether netpipe was asked to add it, as with `bridge add --address`.
+    pub is_requested: bool,
+    /// Whether it is leased, or serves a route that is not netpipe's.
+    pub is_vital: bool,
+    /// The ports on which bridges have seen the gateways of those routes.
+    pub gateway_ports: Vec<String>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct HostNetwork {
+    pub interfaces: HostInterfaces,
+    /// A simulated step keeps each entry's position, and leaves `None` for one that it removes.
+    pub addresses: Vec<Option<HostAddressOrRoute>>,
+}
+
+/// Returns whether any of the steps can take a path or a MAC from the host. If not, its network need not be read.
+pub fn may_cut_host_off(steps: &[Step]) -> bool {
+    // A link that the steps create has carried nothing so far.
+    let is_new = |name: &IfName| {
+        let creates =
+            |step: &Step| matches!(step, Step::Tunnel(TunnelStep::Add(new)) if new.name == *name);
+        steps.iter().any(creates)
+    };
+    steps.iter().any(|step| match step {
+        Step::SetMaster { name, .. } | Step::Vlan(VlanStep::SetPortVlans { port: name, .. }) => {
+            !is_new(name)
+        }
+        Step::DelLink { side, .. } | Step::DelAddress { side, .. } => *side == NetnsSide::Host,
+        Step::AddLink(link) => find_passthru_parent(link).is_some(),
+        Step::Ovs(OvsStep::AddPort { port, .. }) => port.kind.is_none(),
+        Step::Vlan(_)
+        | Step::Lan(HostIpConfigStep::SetMac { .. })
+        | Step::Nic(NicSubinterfaceStep::AddVlan(_))
+        | Step::Tunnel(TunnelStep::Del { .. })
+        | Step::Ovs(
+            OvsStep::DelBridge { .. }
+            | OvsStep::SetBridge { .. }
+            | OvsStep::SetPort { .. }
+            | OvsStep::DelPort { .. },
+        ) => true,
+        _ => false,
+    })
+}
+
+fn find_passthru_parent(link: &NewTargetLink) -> Option<&IfName> {
+    match &link.spec {
+        DummyOrSubinterfaceSpec::OnNic {
+            parent,
+            mode: NicSubinterfaceMode::Passthru,
+            ..
+        } => Some(parent),
+        _ => None,
+    }
+}
+
+impl HostNetwork {
+    pub(super) fn simulate_steps(&self, steps: &[Step]) -> Self {
+        let mut after = self.clone();
+        for step in steps {
+            after.simulate_step(step);
+        }
+        after
+    }
+
+    fn simulate_step(&mut self, step: &Step) {
+        match step {
+            Step::AddBridge { name, .. } => {
+                let role = InterfaceRole::Bridge(BridgeForwarding::default());
+                self.add_interface(name, role);
+                self.change(name, |bridge| bridge.vlans = Some(default_vlans()));
+            }
+            Step::SetUp {
+                side: NetnsSide::Host,
+                name,
+            } => self.change(name, |link| link.is_up = true),
+            Step::SetMaster { name, master, .. } => self.change(name, |port| {
+                port.master = master.as_ref().map(IfName::to_string);
+                port.vlans = Some(default_vlans());
+            }),
+            Step::DelLink {
+                side: NetnsSide::Host,
+                name,
+                ..
+            } => self.delete_interface(name),
+            Step::AddAddress {
+                side: NetnsSide::Host,
+                dev,
+                ip,
+            } => self.add_address(dev, *ip),
+            Step::DelAddress {
+                side: NetnsSide::Host,
+                dev,
+                ip,
+            } => self.delete_address(dev, *ip),
+            Step::Lan(HostIpConfigStep::SetAdmin { name, up }) => {
+                self.change(name, |link| link.is_up = *up);
+            }
+            Step::Lan(HostIpConfigStep::AddAddress { dev, address }) => {
+                self.add_address(dev, address.ip);
+            }
+            Step::Lan(HostIpConfigStep::DelAddress { dev, address }) => {
+                self.hand_over_address(dev, address.ip);
+            }
+            Step::AddLink(link) => {
+                if let Some(parent) = find_passthru_parent(link) {
+                    self.change(parent, |parent| parent.is_passed_through = true);
+                }
+            }
+            Step::Nic(NicSubinterfaceStep::AddVlan(vlan)) => {
+                let lower = vlan.parent.to_string();
+                let tag = (vlan.id, vlan.protocol);
+                self.add_interface(&vlan.name, InterfaceRole::Vlan { lower, tag });
+            }
+            Step::Vlan(step) => self.simulate_vlan_step(step),
+            Step::Tunnel(step) => self.simulate_tunnel_step(step),
+            Step::Ovs(step) => self.simulate_ovs_step(step),
+            _ => {}
+        }
+    }
+
+    fn simulate_vlan_step(&mut self, step: &VlanStep) {
+        match step {
+            VlanStep::SetFiltering { bridge, on, .. } => {
+                self.change_forwarding(bridge, |forwarding| forwarding.filters_vlans = *on);
+            }
+            VlanStep::SetProtocol {
+                bridge, protocol, ..
+            } => self.change_forwarding(bridge, |forwarding| forwarding.protocol = *protocol),
+            VlanStep::SetPortVlans { port, desired, .. } => {
+                self.change(port, |port| port.vlans = Some(desired.clone()));
+            }
+        }
+    }
+
+    fn simulate_tunnel_step(&mut self, step: &TunnelStep) {
+        match step {
+            TunnelStep::Add(tunnel) => self.add_interface(&tunnel.name, InterfaceRole::Tunnel),
+            TunnelStep::Del { name, .. } => self.delete_interface(name),
+            TunnelStep::Rename { desired, before } => {
+                if let Some(link) = self.interfaces.0.remove(before.name.as_str()) {
+                    self.interfaces.0.insert(desired.name.to_string(), link);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn simulate_ovs_step(&mut self, step: &OvsStep) {
+        match step {
+            OvsStep::DelBridge {
+                name,
+                only_unused: false,
+                ..
+            } => self.delete_interface(name),
+            // Unlike those of a Linux bridge, ports that already forward start over as listening.
+            OvsStep::SetBridge {
+                name,
+                setting: OvsBridgeSetting::Stp(true),
+                ..
+            } => self.change_forwarding(name, |forwarding| forwarding.is_paused = true),
+            OvsStep::AddPort { port, .. } => self.set_ovs_port(port),
+            OvsStep::SetPort { port, .. } => self.set_ovs_port(port),
+            OvsStep::DelPort { name, .. } => self.change(name, |port| port.master = None),
+            _ => {}
+        }
+    }
+
+    fn set_ovs_port(&mut self, config: &OvsPortConfig) {
+        if config.kind.is_some() {
+            self.add_interface(&config.name, InterfaceRole::Tunnel);
+        }
+        self.change(&config.name, |port| {
+            port.master = Some(config.bridge.to_string());
+            port.vlans = match &config.vlan {
+                OvsPortVlans::Only(mode) => Some(mode.into()),
+                _ => None,
+            };
+        });
+    }
+
+    fn change(&mut self, name: &IfName, change: impl FnOnce(&mut HostInterface)) {
+        if let Some(interface) = self.interfaces.0.get_mut(name.as_str()) {
+            change(interface);
+        }
+    }
+
+    fn change_forwarding(&mut self, bridge: &IfName, change: impl FnOnce(&mut BridgeForwarding)) {
+        self.change(bridge, |bridge| {
+            if let InterfaceRole::Bridge(forwarding) = &mut bridge.role {
+                change(forwarding);
+            }
+        });
+    }
+
+    fn add_interface(&mut self, name: &IfName, role: InterfaceRole) {
+        let interface = HostInterface {
+            role,
+            is_up: true,
+            is_created_by_netpipe: true,
+            ..HostInterface::default()
+        };
+        self.interfaces.0.insert(name.to_string(), interface);
+    }
+
+    fn delete_interface(&mut self, name: &IfName) {
+        self.interfaces.0.remove(name.as_str());
+        for address in &mut self.addresses {
+            address.take_if(|address| address.link == name.as_str());
+        }
+    }
+
+    fn add_address(&mut self, dev: &IfName, ip: IpNetwork) {
+        self.addresses.push(Some(HostAddressOrRoute {
+            link: dev.to_string(),
+            ip,
+            is_route: false,
+            is_requested: true,
+            is_vital: false,
+            gateway_ports: Vec::new(),
+        }));
+    }
+
+    /// Removes an address, unless another one of its subnet takes over its routes.
+    fn delete_address(&mut self, dev: &IfName, ip: IpNetwork) {
+        let is_on_link = |other: &HostAddressOrRoute| other.link == dev.as_str() && !other.is_route;
+        let mut all = self.addresses.iter().flatten();
+        if all.any(|other| is_on_link(other) && other.ip != ip && other.ip.contains(ip.ip())) {
+            return;
+        }
+        for address in &mut self.addresses {
+            address.take_if(|address| is_on_link(address) && address.ip == ip);
+        }
+    }
+
+    /// Moves an address, with the link's routes, to the link that has got a copy of it.
+    fn hand_over_address(&mut self, dev: &IfName, ip: IpNetwork) {
+        let mut all = self.addresses.iter().flatten();
+        let Some(copy) = all.find(|other| other.ip == ip && other.link != dev.as_str()) else {
+            return self.delete_address(dev, ip);
+        };
+
+        let heir = copy.link.clone();
+        for address in self.addresses.iter_mut().flatten() {
+            if address.link == dev.as_str() && (address.is_route || address.ip == ip) {
+                address.link.clone_from(&heir);
+            }
+        }
+    }
+}
+
+/// Returns the VLANs with which a port joins a bridge that has the kernel's default PVID.
+fn default_vlans() -> PortVlans {
+    PortVlans::for_access_port(VlanId::DEFAULT)
+}
