@@ -28,6 +28,7 @@ use crate::dhcp::renewer_process;
 use crate::inspect::drift::Drift;
 use crate::inspect::host_view::HostLinkSnapshot;
 use crate::inspect::{HostSideState, awaited_link, list_sysctl_keys_of_records, self_managed};
+use crate::link::mtu::MtuFitCache;
 use crate::{inherited_settings, network_change};
 use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_context::Context;
@@ -105,6 +106,7 @@ pub struct DriftChecker<'a> {
     /// The engines that have failed to answer. Their other containers get the same error without
     /// another attempt.
     unreachable_engines: Vec<UnreachableEngine>,
+    mtu_fits: MtuFitCache,
 }
 
 impl<'a> DriftChecker<'a> {
@@ -118,6 +120,7 @@ impl<'a> DriftChecker<'a> {
             target: None,
             networks: BTreeMap::new(),
             unreachable_engines: Vec::new(),
+            mtu_fits: MtuFitCache::default(),
         }
     }
 
@@ -135,6 +138,7 @@ impl<'a> DriftChecker<'a> {
     pub fn clear_cache(&mut self) {
         (self.host, self.target, self.records) = (None, None, None);
         self.networks.clear();
+        self.mtu_fits = MtuFitCache::default();
     }
 
     /// Reads a target that the caller has already resolved, so that neither the engine nor the
@@ -237,6 +241,16 @@ impl<'a> DriftChecker<'a> {
             return Ok(vec![Drift::Waits(awaited)]);
         }
 
+        if drift.is_empty()
+            && let Some(fitted) = self.mtu_fits.find_refitted(ctx, record)
+        {
+            drift.push(match record.host_ifname.clone() {
+                Some(port) if fitted.mtu == record.mtu => {
+                    Drift::UnfitMtu(port, record.port_mtu(), fitted.port_mtu())
+                }
+                _ => Drift::UnfitMtu(record.owner.ifname.clone(), record.mtu, fitted.mtu),
+            });
+        }
         let network = self.read_network(record);
         // Check the container's nftables tables only if the link is intact.
         if drift.is_empty() {

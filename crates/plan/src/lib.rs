@@ -12,6 +12,7 @@ pub mod lease;
 pub mod lease_dependent_routes;
 pub mod link_kind;
 pub mod link_local;
+pub mod mtu;
 pub mod placeholder_address;
 pub mod port_security;
 pub mod router;

@@ -172,11 +172,11 @@ fn update_link_steps(record: &TunnelRecord, link: &Link) -> Vec<Step> {
     if link.alias != Some(record.owner_mark()) {
         steps.push(mark_link_step(record));
     }
-    if link.mtu != record.mtu {
+    if link.mtu != record.port_mtu() {
         steps.push(Step::new_set_mtu(
             NetnsSide::Host,
             &record.name,
-            record.mtu,
+            record.port_mtu(),
             link.mtu,
         ));
     }
@@ -223,7 +223,7 @@ fn add_link_step(record: &TunnelRecord) -> Step {
         encap: record.encap.clone(),
         dev: record.dev.clone(),
         mac: record.mac,
-        mtu: record.mtu,
+        mtu: record.port_mtu(),
         fragments: record.fragments,
         group: record.creation_group(),
     }))
@@ -273,12 +273,12 @@ fn join_bridge_steps(
     // its ports automatically, and should keep doing so (`br_mtu_auto_adjust` in
     // net/bridge/br_if.c).
     if port.is_first
-        && let Some(before) = bridge_mtu_if_too_large(bridge, record.mtu)
+        && let Some(before) = bridge_mtu_if_too_large(bridge, record.port_mtu())
     {
         steps.push(Step::Tunnel(TunnelStep::BridgeMtu {
             name: record.name.clone(),
             bridge: bridge_name.clone(),
-            mtu: record.mtu,
+            mtu: record.port_mtu(),
             before,
         }));
     }
@@ -442,7 +442,7 @@ pub fn delete_links_and_bridge_steps(record: &TunnelRecord, bridge_is_used: bool
             name: record.name.clone(),
             bridge: bridge_name.clone(),
             mtu: original_mtu,
-            before: record.mtu,
+            before: record.port_mtu(),
         }));
     }
     if !bridge_is_used {

@@ -157,7 +157,7 @@ pub struct AttachmentRecord {
     /// The MAC of the interface in the target.
     pub mac: Mac,
     pub mtu: u32,
-    /// The link's original MTU, if `mtu` has since been lowered to fit a tunnel on the same bridge.
+    /// The link's original MTU, if `mtu` has since been lowered to fit a tunnel or a card.
     /// Otherwise `None`.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub asked_mtu: Option<u32>,
@@ -165,8 +165,7 @@ pub struct AttachmentRecord {
     /// of earlier releases.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub own_mtu: Option<bool>,
-    /// A lower bound for the MTU of the host's veth end. Set only if `mtu` is so small that a
-    /// bridge port with that MTU would make the bridge lose its IPv6 addresses.
+    /// The MTU of the host's veth end, if `mtu` would lower the bridge.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub least_port_mtu: Option<u32>,
 

@@ -46,12 +46,6 @@ const CREATION_GROUP_BASE: u32 = 0x6e74_0000;
 const PEER_LINK_PREFIX_BYTES: usize = 8;
 
 /// The stored state of one tunnel on one host: everything needed to recreate or remove it.
-///
-/// Three fields hold an MTU:
-///
-/// - `mtu` is the tunnel's current MTU.
-/// - `asked_mtu` is the tunnel's earlier MTU, if `mtu` had to be lowered.
-/// - `bridge_mtu` is the bridge's earlier MTU, if the tunnel has lowered that.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelRecord {
     pub version: u32,
@@ -77,7 +71,15 @@ pub struct TunnelRecord {
     pub dev: Option<IfName>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub mac: Option<Mac>,
+    /// The largest packet that the tunnel is meant to carry.
     pub mtu: u32,
+    /// Whether the user chose the MTU. Releases up to 0.6.0 did not record this, so their tunnels
+    /// keep their MTU.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub own_mtu: Option<bool>,
+    /// The MTU of the tunnel's link, if `mtu` would lower a bridge that must keep its own.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub least_port_mtu: Option<u32>,
     /// The tunnel's original MTU, if a VLAN tag or an additional peer has since lowered `mtu`.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub asked_mtu: Option<u32>,
@@ -148,6 +150,11 @@ impl PeerPath {
 }
 
 impl TunnelRecord {
+    /// Returns the MTU of the tunnel's link.
+    pub fn port_mtu(&self) -> u32 {
+        self.mtu.max(self.least_port_mtu.unwrap_or(0))
+    }
+
     /// Returns false for a multicast group, whose members are unknown.
     pub fn has_listed_peers(&self) -> bool {
         !self.encap.remote.is_some_and(|ip| ip.is_multicast())

@@ -16,13 +16,6 @@
 //! - A macvlan or ipvlan may need a *shim*, the host's own link of that kind, through which it
 //!   reaches the containers on the NIC.
 //! - In *pipework mode*, the defaults imitate the `pipework` script.
-//!
-//! A record has four MTU fields:
-//!
-//! - `mtu` is the link's MTU.
-//! - `own_mtu` says whether the user chose it.
-//! - `asked_mtu` keeps the requested MTU after a tunnel on the bridge has lowered `mtu`.
-//! - `least_port_mtu` is a lower limit for the host end.
 
 use std::rc::Rc;
 
@@ -44,12 +37,13 @@ use crate::services::{health, service_labels};
 use netpipe_base::{Error, Result};
 use netpipe_context::targets::open_target::{OpenTarget, OpenVethPeerTarget};
 use netpipe_context::{Context, RequestOrigin, links};
-use netpipe_host::bridge::{linux_bridge, vlan_filtering};
+use netpipe_host::bridge::{mtu_limits, vlan_filtering};
 use netpipe_host::network_manager;
 use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
 use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
+use netpipe_plan::mtu::{DEFAULT_MTU, MtuLimits, fit_new_link};
 use netpipe_plan::step::policy_routing_step;
-use netpipe_plan::{Step, default_routes, link_kind};
+use netpipe_plan::{Step, default_routes};
 use netpipe_registry::inherited_settings::InheritedAndOwnSettings;
 use netpipe_registry::lease::{DhcpConfigAndLeases, LeaseKind};
 use netpipe_registry::link_ends::{OriginalNicState, VethPeerRecord};
@@ -58,7 +52,7 @@ use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::segment::NamedNetworkSpecs;
 use netpipe_spec::{
-    AttachRequest, DhcpHostname, IPV6_MIN_MTU, IfName, LinkKind, Mac, NetworkName, NetworkSpec,
+    AttachRequest, DhcpHostname, IfName, LinkKind, Mac, NetworkName, NetworkSpec,
     NicSubinterfaceMode,
 };
 use netpipe_sys::firewall::BridgeAcceptRule;
@@ -103,7 +97,7 @@ impl AttachmentDraft {
         let AttachPointAndMissingRules {
             mut attach_point,
             rules,
-            ..
+            mtu_limits,
         } = attach_point_and_rules;
         // Choose the interface's name, and reject options that do not suit the attach point.
         // `owner` is the attachment's ID: its host, target and interface name.
@@ -137,7 +131,7 @@ impl AttachmentDraft {
         )?;
 
         // Complete the record with what must be looked up.
-        inherit_lowest_neighbour_mtu(ctx, request, &mut record)?;
+        fill_mtus(&mtu_limits, request, &mut record)?;
         fill_target_and_origin(ctx, open_target.resolved_target, request, &mut record);
         fill_host_state(ctx, open_target, request, &attach_point, &mut record)?;
         record.original_nic_state = original_nic.map(Box::new);
@@ -190,9 +184,19 @@ impl AttachmentDraft {
         if request.mtu.is_none() {
             record.mtu = omitted_options::find_default_mtu(ctx, previous)?;
         }
-        // A new MTU ends any lowering by a tunnel, and must suit the parent NIC if there is one.
-        if record.mtu != previous.mtu {
+        // A new MTU ends any lowering by a tunnel, and must suit the bridge or the parent NIC.
+        let has_new_request = request
+            .mtu
+            .is_some_and(|mtu| previous.asked_mtu != Some(mtu.0));
+        if has_new_request || record.mtu != previous.mtu {
             record.asked_mtu = None;
+        }
+        if record.mtu != previous.mtu {
+            if record.kind.has_host_end() {
+                let host = &mut open_target.host_netlink;
+                let limits = mtu_limits::read_for_new_link(ctx, host, &attach_point)?;
+                fill_mtus(&limits, request, &mut record)?;
+            }
             if let AttachPoint::OnNic(nic) = &attach_point {
                 nic::check_nic_type_state_and_mtu(nic, record.mtu)?;
             }
@@ -365,7 +369,15 @@ impl AttachmentDraft {
                 .map(|advice| advice.to_string()),
         );
 
-        if let AttachPoint::Bridge(ExistingOrMissingBridge::Existing(bridge)) = &self.attach_point
+        let is_requested = self.record.own_mtu == Some(true);
+        if let Some(requested) = self.record.asked_mtu.filter(|_| is_requested) {
+            warnings.push(format!(
+                "the MTU of `{}` is {} instead of {requested}, because a tunnel of `{}` carries no more",
+                self.record.owner.ifname, self.record.mtu, self.record.link
+            ));
+        } else if let AttachPoint::Bridge(ExistingOrMissingBridge::Existing(bridge)) =
+            &self.attach_point
+            && is_requested
             && bridge.mtu != self.record.mtu
         {
             warnings.push(format!(
@@ -519,59 +531,14 @@ fn choose_free_container_ifname_as_id(
     Ok(owner)
 }
 
-/// Returns 1280 as the minimum MTU for the host end if `mtu` is lower and the bridge has IPv6
-/// addresses. `None` means that no minimum is needed.
-///
-/// A bridge takes the lowest MTU of its ports, and below 1280 the kernel deletes its IPv6 addresses
-/// (`addrconf_notify` in `net/ipv6/addrconf.c`).
-fn find_mtu_floor_for_bridge_ipv6(
-    open_target: &mut OpenTarget<'_>,
-    attach_point: &AttachPoint,
-    mtu: u32,
-) -> Result<Option<u32>> {
-    if mtu < IPV6_MIN_MTU
-        && let AttachPoint::Bridge(ExistingOrMissingBridge::Existing(bridge)) = attach_point
-    {
-        let addresses = linux_bridge::global_addresses_of_link(
-            &links::list_addresses(&mut open_target.host_netlink)?,
-            bridge.index,
-        );
-        return Ok(addresses
-            .iter()
-            .any(|address| address.ip.is_ipv6())
-            .then_some(IPV6_MIN_MTU));
-    }
-    Ok(None)
-}
-
-/// Lowers a new IPv4 attachment's MTU from 1280 to the lowest MTU of the containers on its bridge.
-///
-/// A new link normally takes its bridge's MTU. But `find_mtu_floor_for_bridge_ipv6` keeps the
-/// bridge at 1280 even if a container on it has, say, 1000. Such a container would drop the new
-/// attachment's larger frames.
-fn inherit_lowest_neighbour_mtu(
-    ctx: &Context,
+/// Chooses the MTUs of the link and its host end.
+fn fill_mtus(
+    limits: &MtuLimits,
     request: &AttachRequest,
     record: &mut AttachmentRecord,
 ) -> Result<()> {
-    // Only lower the MTU of a link that has no `--mtu` and no static IPv6 address, and whose MTU is
-    // exactly 1280.
-    if request.mtu.is_none()
-        && record.mtu == IPV6_MIN_MTU
-        && request
-            .static_addresses()
-            .all(|address| address.ip.is_ipv4())
-    {
-        let neighbours = ctx.registry()?.attachments_on_link(&record.link)?;
-        // A neighbour with `least_port_mtu` is one whose own MTU is lower than that of its host
-        // end.
-        let low_mtu_neighbours = neighbours.iter().filter(|neighbour| {
-            neighbour.owner != record.owner && neighbour.least_port_mtu.is_some()
-        });
-        record.mtu = low_mtu_neighbours
-            .map(|neighbour| neighbour.mtu)
-            .fold(record.mtu, u32::min);
-    }
+    mtu_limits::reject_wide_port(limits, &record.link, request.mtu.map(|mtu| mtu.0))?;
+    fit_new_link(limits, record);
     Ok(())
 }
 
@@ -612,7 +579,6 @@ fn fill_host_state(
     record.store = Some(ctx.store_id()?);
 
     record.host_ifname = choose_host_ifname(open_target, request, record)?;
-    record.least_port_mtu = find_mtu_floor_for_bridge_ipv6(open_target, attach_point, record.mtu)?;
     record.enabled_vlan_filtering =
         vlan_filtering::is_enabled_only_for_attachments(ctx, request, attach_point)?;
     Ok(())
@@ -798,7 +764,7 @@ pub(super) fn build_initial_attachment_record(
     peer: Option<VethPeerRecord>,
     networks: &NamedNetworkSpecs,
 ) -> Result<AttachmentRecord> {
-    // Derive the names, the MAC and the MTU.
+    // Derive the names and the MAC.
     let kind = attach_point.kind();
     let link = match &peer {
         Some(peer) => veth::derive_network_name_for_pair(&owner, peer)?,
@@ -815,7 +781,7 @@ pub(super) fn build_initial_attachment_record(
     };
     let mac = nic::choose_requested_or_parent_mac(request, attach_point, subinterface.as_ref())?;
     let mac = mac.unwrap_or_else(|| names::derive_target_mac(&owner));
-    let mtu = link_kind::choose_link_mtu(attach_point, request.mtu.map(|mtu| mtu.0));
+    let mtu = request.mtu.map_or(DEFAULT_MTU, |mtu| mtu.0);
 
     let mut record = AttachmentRecord {
         netns_cookie,

@@ -27,7 +27,6 @@ use std::time::Duration;
 
 use super::compare::{diff_request_against_record, find_matching_attachment};
 use super::draft::{AttachmentDraft, HostLinksAndNetworks, PlannedAttachment};
-use super::neighbour_mtu::NeighbourMtuUpdate;
 use super::omitted_options::{can_change_in_place, describe_unrequested_settings};
 use super::open::open_target_for_requests;
 use super::{
@@ -70,60 +69,11 @@ pub fn attach_dropping_omitted_settings(
     request: &AttachRequest,
     wait: Option<Duration>,
 ) -> Result<AttachOutcome> {
-    let result = attach_with_neighbour_mtu_update(ctx, request, wait);
-    update_dns_and_restart_renewer(ctx, request, result)
-}
-
-/// The result of the first attempt at an exact attach.
-enum FirstAttempt {
-    Done(Box<AttachOutcome>),
-    /// The bridge's other attachments need a new MTU first.
-    NeedsMtuUpdate(Box<NeighbourMtuUpdate>),
-}
-
-/// Creates or updates the attachment, after changing the MTU of its neighbours if that is needed.
-fn attach_with_neighbour_mtu_update(
-    ctx: &Context,
-    request: &AttachRequest,
-    wait: Option<Duration>,
-) -> Result<AttachOutcome> {
-    // Lock the target and attach. But if the other attachments on the bridge, the *neighbours*,
-    // need a new MTU first, just plan that and release the lock.
-    let first_attempt =
-        with_locked_recovered_target(ctx, request, wait, |open_target, request, records| {
-            if let Some(mtu_update) = plan_neighbour_mtu_update(ctx, request, records)? {
-                return Ok(FirstAttempt::NeedsMtuUpdate(Box::new(mtu_update)));
-            }
-            let outcome = create_or_update_attachment(ctx, open_target, request, records)?;
-            Ok(FirstAttempt::Done(Box::new(outcome)))
-        })?;
-    let mtu_update = match first_attempt {
-        FirstAttempt::Done(outcome) => return Ok(*outcome),
-        FirstAttempt::NeedsMtuUpdate(mtu_update) => mtu_update,
-    };
-
-    // Change the MTU of the bridge's other attachments only after this target's lock is released,
-    // so that two concurrent MTU changes cannot deadlock.
-    mtu_update.apply_then_run(ctx, || {
+    let result =
         with_locked_recovered_target(ctx, request, wait, |open_target, request, records| {
             create_or_update_attachment(ctx, open_target, request, records)
-        })
-    })
-}
-
-/// Plans the MTU change that the request causes for the other attachments on the bridge. Returns
-/// `None` if there is none, or if the request matches no attachment that this caller may change.
-fn plan_neighbour_mtu_update(
-    ctx: &Context,
-    request: &AttachRequest,
-    records: &[AttachmentRecord],
-) -> Result<Option<NeighbourMtuUpdate>> {
-    match find_matching_attachment(request, records) {
-        Some((record, _)) if ctx.origin.reject_engine_managed_link(record).is_ok() => {
-            NeighbourMtuUpdate::plan(ctx, request, record)
-        }
-        _ => Ok(None),
-    }
+        });
+    update_dns_and_restart_renewer(ctx, request, result)
 }
 
 /// Creates the attachment, changes it in place, or recreates its link, whichever the request needs.
@@ -469,25 +419,12 @@ pub fn dry_run_exact_attach(
     let mut open_target =
         open_target_for_requests(ctx, &resolved_target, peer, &[request], &records)?;
 
-    // The commands for the neighbours' MTU come first, as in a real run.
-    let mtu_update = plan_neighbour_mtu_update(ctx, request, &records)?;
-    let mut lines = mtu_update
-        .map(|update| update.to_dry_run_commands())
-        .unwrap_or_default();
-
     let in_place_plan =
         plan_for_matching_link(ctx, &mut open_target, &mut host_snapshot, request, &records)?;
     // There is no link to keep, so show the commands that create or recreate it.
     let Some(planned) = in_place_plan else {
         let policy = ExistingAttachmentPolicy::Recreate;
-        lines.extend(dry_run_with_given_networks(
-            ctx,
-            request,
-            None,
-            policy,
-            host_snapshot,
-        )?);
-        return Ok(lines);
+        return dry_run_with_given_networks(ctx, request, None, policy, host_snapshot);
     };
 
     // Check that the in-place change's addresses and services are available.
@@ -500,11 +437,10 @@ pub fn dry_run_exact_attach(
     )?;
     services::allocate::check_record_services_allocatable(ctx, &planned.record, networks)?;
 
-    lines.extend(steps_to_shell_commands(
+    Ok(steps_to_shell_commands(
         &planned.steps,
         &resolved_target.nsenter_command(),
-    ));
-    Ok(lines)
+    ))
 }
 
 /// Plans the request as a change to an existing link. Returns `None` if it needs a new link.

@@ -14,8 +14,9 @@ use crate::link::nic;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::locks::HostLinksByName;
-use netpipe_host::bridge::vlan_filtering;
+use netpipe_host::bridge::{mtu_limits, vlan_filtering};
 use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
+use netpipe_plan::mtu::MtuLimits;
 use netpipe_registry::segment::NamedNetworkSpecs;
 use netpipe_spec::{AttachRequest, LinkSpec, NetworkName, NetworkSpec};
 use netpipe_sys::firewall::{self, BridgeAcceptRule};
@@ -195,6 +196,7 @@ fn is_blocking_likely(
 pub struct AttachPointAndMissingRules {
     pub attach_point: AttachPoint,
     pub rules: Vec<BridgeAcceptRule>,
+    pub mtu_limits: MtuLimits,
 }
 
 impl AttachPointAndMissingRules {
@@ -222,6 +224,7 @@ impl AttachPointAndMissingRules {
             _ => Vec::new(),
         };
         Ok(Self {
+            mtu_limits: mtu_limits::read_for_new_link(ctx, host, &attach_point)?,
             attach_point,
             rules,
         })
@@ -230,6 +233,7 @@ impl AttachPointAndMissingRules {
     /// Wraps an attach point that needs no firewall rules.
     pub fn without_firewall_rules(attach_point: AttachPoint) -> Self {
         Self {
+            mtu_limits: MtuLimits::from_attach_point(&attach_point),
             attach_point,
             rules: Vec::new(),
         }

@@ -35,7 +35,6 @@ mod host_snapshot;
 pub mod host_target;
 mod link_checks;
 pub mod managed_network;
-pub mod neighbour_mtu;
 pub mod omitted_options;
 pub mod open;
 pub mod pipework;

@@ -33,7 +33,7 @@ use crate::link::{names, nic};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::bridge::mtu::find_default_attachment_mtu;
-use netpipe_plan::link_kind::{self, DEFAULT_MTU};
+use netpipe_plan::mtu::{DEFAULT_MTU, MtuLimits};
 use netpipe_registry::inherited_settings::InheritedAndOwnSettings;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
@@ -495,8 +495,9 @@ pub(super) fn find_default_mtu(ctx: &Context, record: &AttachmentRecord) -> Resu
     // Any other link gets what a new one would get from its attach point, such as the parent NIC.
     let attach_point =
         nic::resolve_recorded_attach_point(ctx, &mut ctx.open_host_netlink()?, record)?;
-    let requested_mtu = None;
-    Ok(link_kind::choose_link_mtu(&attach_point, requested_mtu))
+    Ok(MtuLimits::from_attach_point(&attach_point)
+        .default_mtus()
+        .link)
 }
 
 /// Returns whether the record's MTU may have come from `--mtu`.
@@ -513,7 +514,6 @@ fn may_have_user_chosen_mtu(record: &AttachmentRecord) -> bool {
 
 /// Returns the MTU that a new attachment on the record's bridge would get.
 fn find_default_mtu_on_bridge(ctx: &Context, record: &AttachmentRecord) -> Result<u32> {
-    // Do not use the bridge's current MTU, because this port may have lowered it.
     let default_mtu = find_default_attachment_mtu(ctx, &record.link)?.unwrap_or(record.mtu);
     if record.own_mtu.is_none() && default_mtu != record.mtu {
         // A record from an earlier release does not say whether its MTU was explicit. If a

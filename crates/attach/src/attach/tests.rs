@@ -18,6 +18,7 @@ use crate::link::names;
 use netpipe_base::Result;
 use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
 use netpipe_lookup::nic::ParentNic;
+use netpipe_plan::mtu::{MtuLimits, fit_new_link};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{
     AttachRequest, IfName, LinkArg, LinkKind, Mac, NetworkSpec, NicSubinterfaceMode, VethPeerSpec,
@@ -99,6 +100,7 @@ fn draft_record(line: &str) -> Result<AttachmentRecord> {
         peer,
         &[],
     )?;
+    fit_new_link(&MtuLimits::from_attach_point(&attach_point), &mut record);
     record.addresses = request
         .static_addresses()
         .map(|address| address.ip)

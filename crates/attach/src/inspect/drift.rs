@@ -65,6 +65,8 @@ pub enum Drift {
     Down(IfName),
     /// The MTU differs: interface, actual, expected.
     Mtu(IfName, u32, u32),
+    /// The recorded MTU no longer suits the bridge's cards and tunnels: interface, recorded, needed.
+    UnfitMtu(IfName, u32, u32),
     /// The interface does not have the recorded MAC.
     Mac(IfName),
     /// The macvlan or ipvlan mode or the source MACs differ: interface, actual, expected.
@@ -158,6 +160,10 @@ impl fmt::Display for Drift {
                 write!(f, "the VLANs of `{name}` are {actual}, not {expected}")
             }
             Self::Down(name) => write!(f, "`{name}` is down"),
+            Self::UnfitMtu(name, recorded, needed) => write!(
+                f,
+                "the MTU of `{name}` is {recorded}, but the cards and tunnels of its bridge call for {needed}"
+            ),
             Self::Mtu(name, actual, expected) => {
                 write!(f, "the MTU of `{name}` is {actual}, not {expected}")
             }

@@ -2,6 +2,7 @@
 //! kind of link.
 
 pub mod displaced_config;
+pub(crate) mod mtu;
 pub mod names;
 pub mod nic;
 pub mod nic_side;

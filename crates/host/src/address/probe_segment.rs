@@ -54,6 +54,12 @@ pub fn has_ports_to_unrecorded_hosts(
 
     let error_message = || format!("cannot look up the ports of `{}`", bridge.name);
     let ports = link::list_bridge_ports(netlink, bridge.index).or_fail_with(error_message)?;
+    note_bridge_ports(ctx, bridge, &ports)
+}
+
+/// Answers [`has_ports_to_unrecorded_hosts`] from ports that have been listed anyway, and caches the
+/// answer.
+pub(crate) fn note_bridge_ports(ctx: &Context, bridge: &Link, ports: &[Link]) -> Result<bool> {
     let local_store_id = ctx.store_id()?;
     let has_unrecorded_hosts = ports
         .iter()

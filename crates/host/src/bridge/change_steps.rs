@@ -229,7 +229,7 @@ fn plan_linux_bridge_change(ctx: &Context, change: &BridgeChange<'_>) -> Result<
         bridge_mtus.configured_mtu = config.mtu;
         steps.extend(mtu::plan_bridge_mtu(
             name,
-            bridge_mtus.default_attachment_mtu(),
+            bridge_mtus.to_limits().default_mtus().bridge,
             simulated_bridge.link.mtu,
         ));
     }

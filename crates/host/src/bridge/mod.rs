@@ -33,6 +33,8 @@ pub mod gateway;
 pub mod host_paths;
 pub mod linux_bridge;
 pub mod mtu;
+pub mod mtu_limits;
+pub mod mtu_refit;
 mod option_differences;
 pub mod ovs_bridge;
 pub mod port;
@@ -135,7 +137,9 @@ pub struct BridgeAddOutcome {
 /// makes an automatically created bridge permanent.
 pub fn add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<BridgeAddOutcome> {
     with_error_context(&format!("cannot add bridge `{}`", desired.name), || {
-        lock_and_add(ctx, desired)
+        mtu::change_cards(ctx, &desired.name, &desired.ports, || {
+            lock_and_add(ctx, desired)
+        })
     })
 }
 

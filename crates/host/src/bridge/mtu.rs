@@ -1,20 +1,4 @@
-//! Keeps the MTU of a bridge and of its containers in line with what the bridge can carry.
-//!
-//! Suppose the containers on `br0` have an MTU of 1500, and the user adds a VXLAN tunnel to the
-//! bridge. The tunnel carries only 1450 bytes, so full-sized packets to other hosts would be lost.
-//! netpipe therefore lowers the MTU of the bridge and of each container's interface (an
-//! *attachment*) to 1450, and raises it again when the tunnel goes.
-//!
-//! Several MTUs are involved:
-//! - The *configured* MTU is the one that the user has set on the bridge, if any.
-//! - The *limit* is what an attachment gets by default (`default_attachment_mtu`). It follows from
-//!   the configured MTU, the bridge's NICs and its tunnels, and is 1450 in the example.
-//! - `old_limit` is the limit before a change, 1500 in the example.
-//! - An attachment's *original* MTU (`asked_mtu` in its record) is what it had before netpipe
-//!   lowered it. An attachment with its own `--mtu` rises no further than that.
-//!
-//! The router of a *tenant* (an isolated group of networks) is a namespace with a veth pair into
-//! the bridge, and follows the limit too.
+//! Resizes a bridge and its ports after a command has changed its tunnels, its cards or its own MTU.
 //!
 //! Start at `update_bridge_and_port_mtus`. To change an attachment's MTU, the caller must hold no
 //! bridge or tunnel lock, because the attachment's container or namespace must be locked first.
@@ -22,20 +6,25 @@
 use ipnetwork::IpNetwork;
 
 use super::linux_bridge::{self, is_created_by_netpipe};
-use super::{bridge_record, ovs_bridge, port};
+pub(crate) use super::mtu_limits::BridgeAndPortMtus;
+use super::mtu_limits::tunnel_to_limit;
+use super::mtu_refit::fit_tunnel_port;
+use super::{bridge_record, port};
 use netpipe_base::{Error, Result, command};
 use netpipe_context::messages::steps_to_shell_commands;
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_context::undo::{keep_or_roll_back_steps, run_steps_or_roll_back};
 use netpipe_context::{Context, links};
-use netpipe_plan::link_kind::DEFAULT_MTU;
+use netpipe_lookup::underlay;
 use netpipe_plan::link_kind::bridge::disable_accept_ra_step;
+use netpipe_plan::mtu::{MtuLimits, MtuSubject, choose_mtus, requested_mtu, resize_record};
 use netpipe_plan::router::{NetnsConfigObject, names};
+use netpipe_plan::tunnel::converge_all_links_steps;
 use netpipe_plan::{HostOrRouterNetns, NetnsSide, RouterStep, Step};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::{IPV6_MIN_MTU, IfName, LinkKind};
+use netpipe_spec::{IPV6_MIN_MTU, IfName};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::sysctl;
@@ -54,128 +43,168 @@ pub(crate) fn update_bridge_and_port_mtus(
     // Resize the ports first, because the bridge's own MTU may be taken from its smallest port.
     let select_all_ports = |_mtu| true;
     bridge_mtus.update_port_mtus(ctx, old_limit, select_all_ports)?;
+    for tunnel in &bridge_mtus.tunnels {
+        update_tunnel_port_mtu(ctx, &bridge_mtus.to_limits(), &tunnel.name)?;
+    }
     recompute_and_set_kernel_bridge_mtu(ctx, bridge)?;
     disable_accept_ra_again(ctx, bridge, old_limit)
 }
 
-/// The inputs that determine the MTUs on a bridge. A dry run edits the public fields to simulate a
-/// change.
-pub(crate) struct BridgeAndPortMtus {
-    name: IfName,
-    link: Link,
-    /// The MTU that the user has set on the bridge. `None` if the MTU follows the ports.
-    pub configured_mtu: Option<u32>,
-    pub ports: Vec<Link>,
-    /// The bridge's tunnels, except those that are being removed.
-    pub tunnels: Vec<TunnelRecord>,
+/// Runs `add`, which makes `nics` ports of the bridge, unless an MTU would then harm the host.
+pub(super) fn change_cards<T>(
+    ctx: &Context,
+    bridge: &IfName,
+    nics: &[IfName],
+    add: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    if nics.is_empty() {
+        return add();
+    }
+    check_new_cards(ctx, bridge, nics)?;
+    refit_ports_after(ctx, bridge, add)
+}
+
+/// Fails if one of `nics` would lower the MTU of a bridge that must keep it, or if the host's
+/// addresses are on a NIC that the bridge cannot match.
+fn check_new_cards(ctx: &Context, name: &IfName, nics: &[IfName]) -> Result<()> {
+    let Some(bridge) = BridgeAndPortMtus::read(ctx, name)? else {
+        return Ok(());
+    };
+    let netlink = &mut ctx.open_host_netlink()?;
+    for nic in nics {
+        let is_new = |link: &Link| !bridge.ports.iter().any(|port| port.index == link.index);
+        let Some(link) = links::find(netlink, nic)?.filter(is_new) else {
+            continue;
+        };
+        // A bridge of netpipe's with its own MTU does not follow its ports.
+        if bridge.is_foreign() || bridge.configured_mtu.is_none() {
+            bridge.reject_narrow_port(ctx, &format!("`{nic}`"), link.mtu)?;
+        }
+
+        let lowers_nic =
+            |tunnel: &&TunnelRecord| tunnel_to_limit(tunnel).is_rigid && tunnel.mtu < link.mtu;
+        if let Some(tunnel) = bridge.tunnels.iter().find(lowers_nic)
+            && !linux_bridge::global_addresses_of_link(&links::list_addresses(netlink)?, link.index)
+                .is_empty()
+        {
+            return Err(Error::conflict(format!(
+                "the tunnel `{}` would lower the host's MTU from {} to {}",
+                tunnel.name, link.mtu, tunnel.mtu
+            ))
+            .with_hint("add that tunnel again with --exact, and without --dev"));
+        }
+    }
+    Ok(())
+}
+
+/// Runs `change`, which adds or removes cards, and then resizes netpipe's ports if the bridge's limits
+/// have changed. A failure to do so is only a warning, because a repair catches up on it.
+pub(super) fn refit_ports_after<T>(
+    ctx: &Context,
+    bridge: &IfName,
+    change: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    let read_mtus = || {
+        let bridge_mtus = BridgeAndPortMtus::read(ctx, bridge).ok()??;
+        let has_own_ports = bridge_mtus.ports.iter().any(links::has_owner_mark);
+        has_own_ports.then(|| bridge_mtus.to_limits().default_mtus())
+    };
+    let before = read_mtus();
+    let outcome = change()?;
+
+    if let Some(before) = before
+        && read_mtus() != Some(before)
+        && let Err(error) = update_bridge_and_port_mtus(ctx, bridge, before.link)
+    {
+        ctx.warn(format!(
+            "the ports of `{bridge}` may keep their MTU until `netpipe check --repair`: {error}"
+        ));
+    }
+    Ok(outcome)
+}
+
+/// Gives the links of a tunnel the MTU that suits their bridge now. Leaves a tunnel that is being
+/// changed to its command, and one with missing links to its repair.
+fn update_tunnel_port_mtu(ctx: &Context, limits: &MtuLimits, name: &IfName) -> Result<()> {
+    let _tunnel_lock = ctx.lock_tunnel(name)?;
+    let registry = ctx.registry()?;
+    let is_settled = |record: &TunnelRecord| !record.is_unfinished() && record.replaces.is_none();
+    let Some(record) = registry.tunnel(name)?.filter(is_settled) else {
+        return Ok(());
+    };
+    let mut fitted = record.clone();
+    fit_tunnel_port(limits, &mut fitted);
+    if fitted == record {
+        return Ok(());
+    }
+
+    let netlink = &mut ctx.open_host_netlink()?;
+    let link_states = underlay::read_kernel_state_per_tunnel_link(netlink, &fitted)?;
+    if link_states.iter().any(|state| state.tunnel.is_none()) {
+        return Ok(());
+    }
+    registry.update_record(&record, &fitted)?;
+    let steps = converge_all_links_steps(&record, &fitted, &link_states);
+    run_steps_or_roll_back(ctx, netlink, &steps)
 }
 
 impl BridgeAndPortMtus {
-    /// Reads the bridge, its ports and its tunnels. Returns `None` if there is no such bridge.
-    pub fn read(ctx: &Context, name: &IfName) -> Result<Option<Self>> {
-        let Some((link, ports)) = read_bridge_and_port_links(ctx, name)? else {
-            return Ok(None);
-        };
-        let mut tunnels = ctx.registry()?.tunnels()?;
-        tunnels.retain(|tunnel| tunnel.bridge.as_ref() == Some(name) && !tunnel.removing);
-
-        let configured_mtu = find_configured_mtu(ctx, name, &link, &ports)?;
-
-        Ok(Some(Self {
-            name: name.clone(),
-            link,
-            configured_mtu,
-            ports,
-            tunnels,
-        }))
-    }
-
     /// Returns whether this is a Linux bridge, not an Open vSwitch one, and netpipe created it.
     fn is_own_linux_bridge(&self) -> bool {
         self.link.is_bridge() && is_created_by_netpipe(&self.link)
     }
 
-    /// Returns the MTU of an attachment for which no MTU was requested: the bridge's configured
-    /// MTU, or else its smallest NIC's, limited by its tunnels' MTUs.
-    pub fn default_attachment_mtu(&self) -> u32 {
-        // The ports that netpipe has not created are taken to be NICs. netpipe's own ports follow
-        // the limit, so they must not determine it.
-        let nics = self
-            .ports
-            .iter()
-            .filter(|port| !links::has_owner_mark(port));
-        let mut bridge_limit = self
-            .configured_mtu
-            .or_else(|| nics.map(|nic| nic.mtu).min());
-        // If the bridge has no configured MTU and no NIC, a Linux bridge may rise to the MTU of its
-        // tunnels. An Open vSwitch bridge is limited to the default MTU.
-        if bridge_limit.is_none() && !self.link.is_bridge() {
-            bridge_limit = Some(DEFAULT_MTU);
-        }
-
-        let tunnel_mtus = self.tunnels.iter().map(|tunnel| tunnel.mtu);
-        tunnel_mtus.chain(bridge_limit).min().unwrap_or(DEFAULT_MTU)
-    }
-
-    /// Lists the attachments whose MTU has to change, each with its new MTU. `old_limit` is the
-    /// default MTU of attachments before the change.
-    pub fn list_attachments_to_resize(
+    /// Lists the attachments whose link or port needs another MTU, each with its link's new MTU.
+    /// `old_limit` is the default MTU of attachments before the change.
+    pub(crate) fn list_attachments_to_resize(
         &self,
         ctx: &Context,
         old_limit: u32,
     ) -> Result<Vec<(AttachmentRecord, u32)>> {
-        let limit = self.default_attachment_mtu();
-        let is_foreign_linux_bridge = self.link.is_bridge() && !is_created_by_netpipe(&self.link);
-
+        let limits = self.to_limits();
         let mut to_resize = Vec::new();
         for record in ctx.registry()?.attachments_on_link(&self.name)? {
-            let is_explicit = record.own_mtu;
-            let original_mtu = record.asked_mtu;
-            let mtu = attachment_mtu_after_bridge_change(
-                is_explicit,
-                record.mtu,
-                original_mtu,
-                old_limit,
-                limit,
+            // Records before 0.6.0 do not say whether their MTU was requested.
+            let looks_inherited =
+                record.own_mtu.is_none() && record.asked_mtu.is_none() && record.mtu == old_limit;
+            let requested = requested_mtu(&record).filter(|_| !looks_inherited);
+            let chosen = choose_mtus(
+                &limits,
+                MtuSubject::Interface(record.access_vlan()),
+                requested,
             );
-            // On a Linux bridge that is not netpipe's, raise a port's MTU only if it equals the old
-            // default MTU. An administrator may have fixed the bridge's MTU, which the kernel does
-            // not report, and a raised port could then exceed the bridge.
-            let may_exceed_bridge =
-                is_foreign_linux_bridge && mtu > record.mtu && record.mtu != old_limit;
-            // Resize just the attachments that are ports of the bridge, not a macvlan on it, for
-            // example.
-            if mtu != record.mtu
-                && !may_exceed_bridge
-                && matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs)
+            // A macvlan on the bridge, for example, is no port of it.
+            if record.kind.has_host_end()
+                && (chosen.link, chosen.port) != (record.mtu, record.port_mtu())
             {
-                to_resize.push((record, mtu));
+                to_resize.push((record, chosen.link));
             }
         }
         Ok(to_resize)
     }
 
-    /// Updates the MTU of the attachments and router links for whose current MTU `selects_mtu`
-    /// returns true.
-    pub fn update_port_mtus(
+    /// Updates the MTU of the attachments and router links for whose current MTU, or whose port's,
+    /// `selects_mtu` returns true.
+    pub(crate) fn update_port_mtus(
         &self,
         ctx: &Context,
         old_limit: u32,
         selects_mtu: impl Fn(u32) -> bool,
     ) -> Result<()> {
+        let limits = self.to_limits();
         let mut to_resize = self.list_attachments_to_resize(ctx, old_limit)?;
-        to_resize.retain(|(record, _)| selects_mtu(record.mtu));
+        to_resize.retain(|(record, _)| selects_mtu(record.mtu) || selects_mtu(record.port_mtu()));
         for (record, mtu) in to_resize {
             if accepts_mtu_or_warn(ctx, &record, mtu) {
-                set_attachment_mtu(ctx, &record, mtu)?;
+                set_attachment_mtu(ctx, &limits, &record, mtu)?;
             }
         }
+        self.update_router_link_mtus(ctx)
+    }
 
-        run_steps_or_roll_back(
-            ctx,
-            &mut ctx.open_host_netlink()?,
-            &self.plan_router_link_mtus(ctx, selects_mtu)?,
-        )
+    pub(crate) fn update_router_link_mtus(&self, ctx: &Context) -> Result<()> {
+        let steps = self.plan_router_link_mtus(ctx, |_| true)?;
+        run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)
     }
 
     /// Plans the MTU of both ends of each router's link into the bridge. Both ends have the same
@@ -185,8 +214,7 @@ impl BridgeAndPortMtus {
         ctx: &Context,
         selects_mtu: impl Fn(u32) -> bool,
     ) -> Result<Vec<Step>> {
-        // Never go below the IPv6 minimum, or the gateway would lose its IPv6 address.
-        let mtu = self.default_attachment_mtu().max(IPV6_MIN_MTU);
+        let mtus = self.to_limits().router_link_mtus(None);
         let mut steps = Vec::new();
         for port in self.ports.iter().filter(|port| selects_mtu(port.mtu)) {
             // A router's port is recognised by its alias. The routers of a netpipe with another
@@ -204,46 +232,53 @@ impl BridgeAndPortMtus {
 
             // Set the bridge's end on the host, and then the other end inside the router's
             // namespace.
-            steps.push(Step::new_set_mtu(NetnsSide::Host, &name, mtu, port.mtu));
+            steps.push(Step::new_set_mtu(
+                NetnsSide::Host,
+                &name,
+                mtus.port,
+                port.mtu,
+            ));
             let router = HostOrRouterNetns::Router(names::router_netns_name(&tenant, store));
-            let router_end_mtu = NetnsConfigObject::Mtu(name, mtu);
+            let router_end_mtu = NetnsConfigObject::Mtu(name, mtus.link);
             steps.push(router.wrap_step(RouterStep::Add(router_end_mtu)));
         }
         Ok(steps)
     }
 
     /// Returns the shell commands that [`update_bridge_and_port_mtus`] would run.
-    pub fn dry_run_commands(&self, ctx: &Context, old_limit: u32) -> Result<Vec<String>> {
+    pub(crate) fn dry_run_commands(&self, ctx: &Context, old_limit: u32) -> Result<Vec<String>> {
+        let limits = self.to_limits();
         let mut commands = Vec::new();
-        // Each attachment takes one command inside the container, and one for the host's end of its
-        // veth pair.
         for (record, mtu) in self.list_attachments_to_resize(ctx, old_limit)? {
             if !accepts_mtu_or_warn(ctx, &record, mtu) {
                 continue;
             }
             let owner = &record.owner;
-            commands.push(
-                command!(
+            if mtu != record.mtu {
+                let resize = command!(
                     "netpipe exec",
                     owner.target,
                     "ip link set",
                     owner.ifname,
                     "mtu",
                     mtu
-                )
-                .to_string(),
-            );
-            if let Some(name) = record.host_ifname {
-                commands.push(command!("ip link set", name, "mtu", mtu).to_string());
+                );
+                commands.push(resize.to_string());
+            }
+            let port_mtu = resize_record(&limits, &record, mtu).port_mtu();
+            if let Some(name) = &record.host_ifname
+                && port_mtu != record.port_mtu()
+            {
+                commands.push(command!("ip link set", name, "mtu", port_mtu).to_string());
             }
         }
 
         // Then come the routers' links, and the bridge itself.
-        let limit = self.default_attachment_mtu();
-        let differs_from_limit = |mtu| mtu != limit;
-        let mut steps = self.plan_router_link_mtus(ctx, differs_from_limit)?;
+        let defaults = limits.default_mtus();
+        let needs_change = |mtu| mtu != defaults.port || defaults.link != old_limit;
+        let mut steps = self.plan_router_link_mtus(ctx, needs_change)?;
         if self.is_own_linux_bridge() {
-            steps.extend(plan_bridge_mtu(&self.name, limit, self.link.mtu));
+            steps.extend(plan_bridge_mtu(&self.name, defaults.bridge, self.link.mtu));
         }
         commands.extend(steps_to_shell_commands(&steps, super::NO_NETNS_PREFIX));
         Ok(commands)
@@ -254,7 +289,7 @@ impl BridgeAndPortMtus {
 /// bridge does not exist.
 pub fn find_default_attachment_mtu(ctx: &Context, bridge: &IfName) -> Result<Option<u32>> {
     Ok(BridgeAndPortMtus::read(ctx, bridge)?
-        .map(|bridge_mtus| bridge_mtus.default_attachment_mtu()))
+        .map(|bridge_mtus| bridge_mtus.to_limits().default_mtus().link))
 }
 
 /// Sets `accept_ra` to 0 again on a netpipe bridge whose previous MTU, `old_limit`, was too small
@@ -322,7 +357,7 @@ pub fn recompute_and_set_kernel_bridge_mtu(ctx: &Context, bridge: &IfName) -> Re
     // port's.
     let mtu = match min_port_mtu {
         Some(mtu) if bridge_mtus.configured_mtu.is_none() => mtu,
-        _ => bridge_mtus.default_attachment_mtu(),
+        _ => bridge_mtus.to_limits().default_mtus().bridge,
     };
     run_steps_or_roll_back(
         ctx,
@@ -374,89 +409,6 @@ pub(crate) fn clear_bridge_mtu_in_tunnel_records(ctx: &Context, bridge: &IfName)
     Ok(())
 }
 
-/// Returns the MTU that the user has set on a bridge, or `None` if the MTU follows the ports.
-fn find_configured_mtu(
-    ctx: &Context,
-    name: &IfName,
-    link: &Link,
-    ports: &[Link],
-) -> Result<Option<u32>> {
-    if let Some(config) = bridge_record::find(ctx, name)?.and_then(|record| record.config) {
-        // A bridge that has taken over a NIC's addresses stands in for that NIC, and has its MTU.
-        let follows_nic = port::bridge_has_nic_addresses(ctx, name)?;
-        return Ok(if follows_nic { None } else { config.mtu });
-    }
-    // A bridge that netpipe created without recording options, such as an automatic one, has no
-    // configured MTU.
-    if is_created_by_netpipe(link) {
-        return Ok(None);
-    }
-
-    // The bridge is not netpipe's. If its MTU differs from that of its smallest port, assume that
-    // an administrator has set it.
-    let min_port_mtu = ports.iter().map(|port| port.mtu).min();
-    Ok((min_port_mtu != Some(link.mtu)).then_some(link.mtu))
-}
-
-/// Returns the link of a Linux or Open vSwitch bridge and the links of its ports, or `None` if
-/// there is no such bridge.
-fn read_bridge_and_port_links(ctx: &Context, name: &IfName) -> Result<Option<(Link, Vec<Link>)>> {
-    let netlink = &mut ctx.open_host_netlink()?;
-    let Some(link) = links::find(netlink, name)? else {
-        return Ok(None);
-    };
-    if link.is_bridge() {
-        return Ok(linux_bridge::find(ctx, name)?.map(|bridge| (bridge.link, bridge.ports)));
-    }
-    if !ovs_bridge::exists(ctx, name)? {
-        return Ok(None);
-    }
-
-    // Open vSwitch lists the ports by name, so pick the host's links that have those names.
-    let mut ports = links::list(netlink)?;
-    let Some(ovs_state) = ovs_bridge::find(ctx, name)? else {
-        return Ok(None);
-    };
-    ports.retain(|port_link| {
-        ovs_state
-            .bridge
-            .ports_except_local()
-            .any(|row| row.is_system_port() && row.name == port_link.name)
-    });
-    Ok(Some((link, ports)))
-}
-
-/// Returns an attachment's MTU after the bridge's limit has changed from `old_limit` to `limit`.
-///
-/// `is_explicit` says whether the user requested the attachment's MTU, and is `None` in the records
-/// of earlier releases. `original_mtu` is the MTU before netpipe lowered it. The cases are:
-/// - Attached without `--mtu`: it gets the new limit.
-/// - Attached with `--mtu`, and lowered since: it recovers as far as the limit allows.
-/// - Attached with `--mtu`, and never lowered: it keeps its MTU.
-fn attachment_mtu_after_bridge_change(
-    is_explicit: Option<bool>,
-    current_mtu: u32,
-    original_mtu: Option<u32>,
-    old_limit: u32,
-    limit: u32,
-) -> u32 {
-    // If `is_explicit` is unknown, an MTU that was never lowered and equals the old limit is taken
-    // to be the default.
-    let looks_like_default = original_mtu.is_none() && current_mtu == old_limit;
-    let follows_bridge = match is_explicit {
-        Some(is_explicit) => !is_explicit,
-        None => looks_like_default,
-    };
-    if follows_bridge {
-        return limit;
-    }
-
-    match original_mtu {
-        Some(original_mtu) => original_mtu.min(limit),
-        None => current_mtu,
-    }
-}
-
 /// Returns whether the attachment can have `mtu`. An attachment that cannot, because it uses IPv6,
 /// gets a warning and does not stop the others.
 fn accepts_mtu_or_warn(ctx: &Context, record: &AttachmentRecord, mtu: u32) -> bool {
@@ -471,7 +423,7 @@ fn accepts_mtu_or_warn(ctx: &Context, record: &AttachmentRecord, mtu: u32) -> bo
 }
 
 /// Fails if `mtu` is too small for the attachment's IPv6 addresses or sysctls.
-pub(super) fn check_attachment_accepts_mtu(record: &AttachmentRecord, mtu: u32) -> Result<()> {
+pub fn check_attachment_accepts_mtu(record: &AttachmentRecord, mtu: u32) -> Result<()> {
     if mtu >= IPV6_MIN_MTU {
         return Ok(());
     }
@@ -501,6 +453,7 @@ pub(super) fn check_attachment_accepts_mtu(record: &AttachmentRecord, mtu: u32) 
 /// repeated after a crash still finds the attachment to resize.
 pub(crate) fn set_attachment_mtu(
     ctx: &Context,
+    limits: &MtuLimits,
     listed_record: &AttachmentRecord,
     mtu: u32,
 ) -> Result<()> {
@@ -520,13 +473,7 @@ pub(crate) fn set_attachment_mtu(
     check_attachment_accepts_mtu(record, mtu)?;
 
     let registry = ctx.registry()?;
-    // Remember the original MTU for as long as the attachment is below it.
-    let original_mtu = record.asked_mtu.unwrap_or(record.mtu);
-    let resized = AttachmentRecord {
-        mtu,
-        asked_mtu: (original_mtu > mtu).then_some(original_mtu),
-        ..record.clone()
-    };
+    let resized = resize_record(limits, record, mtu);
 
     // A target that is not running here gets the MTU from its record when the link is recreated.
     let TargetState::Here(resolved_target) = &locked.target_state else {
@@ -534,7 +481,7 @@ pub(crate) fn set_attachment_mtu(
     };
 
     let mut open_target = OpenTarget::open(ctx, resolved_target, |_| Vec::new())?;
-    let is_increase = mtu > record.mtu;
+    let is_increase = mtu > record.mtu || resized.port_mtu() > record.port_mtu();
     let steps = plan_veth_pair_mtu(&mut open_target, &resized, is_increase)?;
     let mut executor = open_target.executor(ctx);
     let outcome = executor
@@ -585,21 +532,4 @@ fn plan_veth_pair_mtu(
         steps.reverse();
     }
     Ok(steps)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::attachment_mtu_after_bridge_change;
-
-    #[test]
-    fn only_an_mtu_that_came_from_the_bridge_follows_it() {
-        let raise = |is_explicit, current_mtu, original_mtu| {
-            attachment_mtu_after_bridge_change(is_explicit, current_mtu, original_mtu, 1400, 9000)
-        };
-        assert_eq!(raise(Some(false), 1400, Some(1500)), 9000);
-        assert_eq!(raise(Some(true), 1400, None), 1400);
-        assert_eq!(raise(Some(true), 1400, Some(1450)), 1450);
-        assert_eq!(raise(None, 1400, None), 9000);
-        assert_eq!(raise(None, 1300, None), 1300);
-    }
 }

@@ -35,6 +35,7 @@ use netpipe_plan::{HostIpConfigStep, NetnsSide, OvsStep, Step};
 use netpipe_registry::bridge::{BridgeRecord, RecordedBridgeConfig};
 use netpipe_registry::host_address::{HostLinkId, HostLinkKind};
 use netpipe_registry::record::{PERMANENT_BRIDGE_OWNER_MARK, is_auto_bridge_mark};
+use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, VlanId};
 use netpipe_sys::link::Link;
 use netpipe_sys::ovsdb;
@@ -609,7 +610,7 @@ fn without_repaired_settings(desired: DesiredBridgeConfig, link: &Link) -> Desir
     }
 }
 
-/// Returns the MTU that a bridge should have now: the recorded MTU, lowered to that of its tunnels.
+/// Returns the MTU that a bridge should have now: the recorded MTU, or its tunnels' lower one.
 /// Returns `None` if no MTU is recorded, or if the bridge took over a NIC's addresses and so
 /// follows that NIC's MTU.
 fn compute_expected_mtu(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<Option<u32>> {
@@ -625,7 +626,7 @@ fn compute_expected_mtu(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<
     Ok(tunnels
         .iter()
         .filter(|tunnel| tunnel.bridge.as_ref() == Some(name))
-        .map(|tunnel| tunnel.mtu)
+        .map(TunnelRecord::port_mtu)
         .chain([mtu])
         .min())
 }

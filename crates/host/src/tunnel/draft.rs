@@ -91,7 +91,7 @@ pub fn reclaim_ips_and_plan_tunnel(
     warnings.extend(forwarding_disabled_warning(spec));
     warnings.extend(routed_traffic_firewall_warnings(spec));
     // If the bridge's MTU has to be lowered to fit the tunnel, save the original value.
-    record.bridge_mtu = plan::bridge_mtu_if_too_large(bridge.as_ref(), record.mtu);
+    record.bridge_mtu = plan::bridge_mtu_if_too_large(bridge.as_ref(), record.port_mtu());
 
     // Check that nobody else has the addresses that the host is to get on the tunnel.
     host_link::free_stale_claims_and_check_link_ips(

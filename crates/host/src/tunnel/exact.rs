@@ -206,7 +206,6 @@ pub fn build_new_record_if_options_differ(
     if reasons.is_empty() {
         return Ok(None);
     }
-    check_bridge_mtu_allows_ipv6(ctx, before, &after)?;
 
     // If a file of `netpipe apply` redefines the tunnel with contradicting options, the tunnel
     // belongs to that file from now on.
@@ -235,23 +234,6 @@ fn keep_separately_added_vlans(before: &TunnelRecord, spec: &mut TunnelSpec) {
     }
 }
 
-/// Fails if the change gives the tunnel's Linux bridge an MTU that is too small for its IPv6
-/// addresses.
-fn check_bridge_mtu_allows_ipv6(
-    ctx: &Context,
-    before: &TunnelRecord,
-    after: &TunnelRecord,
-) -> Result<()> {
-    if let Some(name) = &after.bridge
-        && !after.ovs
-        && transition::list_bridges_with_mtu_change(before, after).contains(name)
-    {
-        let addresses = bridge::addresses::list_current(ctx, name)?;
-        bridge::mtu::check_mtu_allows_ipv6(name, &addresses, after.mtu)?;
-    }
-    Ok(())
-}
-
 /// Returns whether the request lists exactly the recorded peers and VLANs, and does not omit a
 /// recorded local address or device.
 fn adds_and_omits_nothing(record: &TunnelRecord, spec: &TunnelSpec) -> bool {
@@ -273,7 +255,7 @@ fn merge_old_record_into_requested(before: &TunnelRecord, requested: TunnelRecor
     // `bridge_mtu` is the bridge's MTU from before the tunnel lowered it. It is worth remembering
     // only while it exceeds the tunnel's.
     if after.bridge == before.bridge {
-        after.bridge_mtu = before.bridge_mtu.filter(|mtu| *mtu > after.mtu);
+        after.bridge_mtu = before.bridge_mtu.filter(|mtu| *mtu > after.port_mtu());
     }
 
     // The order matters: the MAC depends on the local address, and the MTU on the local address and
@@ -410,6 +392,10 @@ fn describe_changes(before: &TunnelRecord, after: &TunnelRecord) -> Vec<String> 
         reasons.push(format!("its VLANs are {}", before.vlans.added));
     }
 
+    if before.mtu == after.mtu && (before.own_mtu, after.own_mtu) == (Some(false), Some(true)) {
+        reasons.push("it has no MTU of its own".into());
+    }
+
     // The local address is the same, but the user has added or dropped `--local`.
     if before.encap.local == after.encap.local
         && before.chosen_local.is_some() != after.chosen_local.is_some()
@@ -439,7 +425,7 @@ pub fn warn_of_kept_options(ctx: &Context, record: &TunnelRecord, spec: &TunnelS
 /// Returns whether the tunnel's MTU is lower than the path to its peers allows, although netpipe has
 /// not lowered it. Such an MTU presumably comes from an earlier `--mtu`.
 fn has_low_mtu_by_choice(ctx: &Context, record: &TunnelRecord) -> Result<bool> {
-    if record.asked_mtu.is_some() {
+    if record.asked_mtu.is_some() || record.own_mtu == Some(false) {
         return Ok(false);
     }
     let Some(path) = mtu::find_lowest_mtu_path(&mut ctx.open_host_netlink()?, record) else {

@@ -386,14 +386,14 @@ fn restore_bridge_after_removal(
     removed: &TunnelRecord,
 ) -> Result<()> {
     // If the bridge has exactly the tunnel's MTU, the tunnel was probably what held it down.
-    let has_tunnel_mtu =
-        !removed.ovs && links::find(netlink, bridge)?.is_some_and(|link| link.mtu == removed.mtu);
+    let has_tunnel_mtu = !removed.ovs
+        && links::find(netlink, bridge)?.is_some_and(|link| link.mtu == removed.port_mtu());
     if has_tunnel_mtu {
         bridge::mtu::recompute_and_set_kernel_bridge_mtu(ctx, bridge)?;
     }
 
     // A tunnel with an MTU too small for IPv6 has reset the bridge's IPv6 sysctls.
-    bridge::mtu::disable_accept_ra_again(ctx, bridge, removed.mtu)?;
+    bridge::mtu::disable_accept_ra_again(ctx, bridge, removed.port_mtu())?;
     bridge::bridge_record::delete_if_auto_bridge_gone(ctx, bridge)?;
     Ok(())
 }
@@ -601,6 +601,8 @@ fn build_minimal_record(
         dev: None,
         mac: None,
         mtu: 0,
+        own_mtu: None,
+        least_port_mtu: None,
         asked_mtu: None,
         fragments: false,
         ovs: false,

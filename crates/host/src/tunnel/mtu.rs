@@ -1,23 +1,18 @@
-//! Chooses a tunnel's MTU, so that full-sized frames reach every remote host.
-//!
-//! A tunnel wraps each frame in further headers, and the result must fit through the host's
-//! interface towards the other end, called the *underlay interface* or *path* here. VXLAN over IPv4
-//! adds 50 bytes, so over an `eth0` with 1500 the tunnel gets 1450, or 1446 if it carries VLAN
-//! tags. With several remote hosts, the narrowest path counts.
-//!
-//! The user can ask for more with `--mtu`, and is then usually just warned about fragmentation.
-//! Where that cannot work, the MTU is lowered or refused. Whenever netpipe lowers an MTU, it keeps
-//! the original in the record's `asked_mtu`.
+//! Finds out what a tunnel's paths carry, and gives the tunnel the MTU that `netpipe_plan::mtu`
+//! chooses. With several remote hosts, the narrowest path counts. A lowered MTU keeps its original in
+//! the record's `asked_mtu`.
 
 use ipnetwork::IpNetwork;
 
-use super::port_mtu;
-use crate::bridge::linux_bridge::is_created_by_netpipe;
+use crate::bridge::mtu::{BridgeAndPortMtus, check_mtu_allows_ipv6};
+use crate::bridge::{addresses, mtu_limits, mtu_refit};
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_lookup::ovs::VLAN_TAG_BYTES;
+use netpipe_lookup::peer_paths::find_current_paths;
 use netpipe_lookup::underlay::{self, UnderlayInterface};
-use netpipe_registry::tunnel::{TunnelRecord, is_tunnel_mark};
+use netpipe_plan::mtu::{MtuLimits, MtuSubject, TunnelMtuLimit, choose_mtus};
+use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IPV6_MIN_MTU, Mtu, TunnelKind, escape_and_truncate};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
@@ -75,13 +70,20 @@ pub(super) fn choose_for_new_tunnel(
         .filter(|path| path.mtu < first_path.mtu)
         .unwrap_or(first_path);
     let max_mtu = max_unfragmented_mtu(record, &underlay_interface);
-    let mtu = requested_mtu.map_or(max_mtu, |mtu| mtu.0);
-    record.mtu = mtu;
+    let requested_mtu = requested_mtu.map(|mtu| mtu.0);
+    let bridge = mtu_refit::read_bridge_of_tunnel(ctx, record)?;
+    let limits = bridge
+        .as_ref()
+        .map(BridgeAndPortMtus::to_limits)
+        .unwrap_or_default();
+    if let Some(name) = &record.bridge {
+        mtu_limits::reject_wide_port(&limits, name, requested_mtu)?;
+    }
+    record.own_mtu = Some(requested_mtu.is_some());
+    record.mtu = choose_tunnel_mtu(&limits, record, max_mtu, requested_mtu);
 
-    // An ip6gretap link cannot fragment, so lower a requested MTU that is too large.
     let mut warnings = Vec::new();
-    if mtu > max_mtu && is_unfragmentable_ip6gretap(record) {
-        record.mtu = max_mtu;
+    if let Some(mtu) = requested_mtu.filter(|mtu| *mtu > record.mtu) {
         record.asked_mtu = Some(mtu);
         warnings.push(format!(
             "the MTU is {max_mtu} instead of {mtu}, because GRE over IPv6 drops larger packets"
@@ -104,6 +106,20 @@ pub(super) fn choose_for_new_tunnel(
         warnings.push(fragmentation_warning(record, &underlay_interface));
     }
 
+    mtu_refit::fit_tunnel_port(&limits, record);
+    if let Some((name, bridge)) = record.bridge.as_ref().zip(bridge) {
+        bridge
+            .reject_narrow_port(ctx, "a VXLAN tunnel with --dev", rigid_port_mtu(record))
+            .map_err(|error| error.with_hint("or pass --local instead of --dev"))?;
+        if record.port_mtu() < IPV6_MIN_MTU {
+            check_mtu_allows_ipv6(
+                name,
+                &addresses::list_current(ctx, name)?,
+                record.port_mtu(),
+            )?;
+        }
+    }
+
     warnings.extend(larger_port_mtu_warning(
         ctx,
         netlink,
@@ -111,6 +127,82 @@ pub(super) fn choose_for_new_tunnel(
         &underlay_interface,
     )?);
     Ok(warnings)
+}
+
+/// Returns the largest MTU that the tunnel's link can have.
+fn rigid_port_mtu(record: &TunnelRecord) -> u32 {
+    if mtu_limits::tunnel_to_limit(record).is_rigid {
+        record.mtu
+    } else {
+        ETH_MAX_MTU
+    }
+}
+
+fn choose_tunnel_mtu(
+    limits: &MtuLimits,
+    record: &TunnelRecord,
+    path_mtu: u32,
+    requested: Option<u32>,
+) -> u32 {
+    let subject = MtuSubject::Tunnel {
+        limit: TunnelMtuLimit {
+            mtu: path_mtu,
+            ..mtu_limits::tunnel_to_limit(record)
+        },
+        can_fragment: !is_unfragmentable_ip6gretap(record),
+    };
+    choose_mtus(limits, subject, requested).link
+}
+
+/// Returns the record with a link MTU that suits its bridge now.
+pub(super) fn with_port_fitted_to_bridge(
+    ctx: &Context,
+    record: &TunnelRecord,
+) -> Result<TunnelRecord> {
+    let mut fitted = record.clone();
+    if let Some(bridge) = mtu_refit::read_bridge_of_tunnel(ctx, record)? {
+        mtu_refit::fit_tunnel_port(&bridge.to_limits(), &mut fitted);
+    }
+    Ok(fitted)
+}
+
+/// Returns the record with an MTU that fits today's paths, if nobody has requested one and all links
+/// are to be created anew. Keeps the MTU while a path is missing or leaves through another interface.
+pub(super) fn choose_again_if_links_missing(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    record: &TunnelRecord,
+) -> Result<TunnelRecord> {
+    // A tunnel that was added to a bridge like a NIC does not know that it needs room for tags.
+    let has_unrecorded_tags = record.bridge.is_none() && record.asked_mtu.is_some();
+    if record.own_mtu != Some(false) || record.ovs || has_unrecorded_tags {
+        return Ok(record.clone());
+    }
+    let link_states = underlay::read_kernel_state_per_tunnel_link(netlink, record)?;
+    if link_states.iter().any(|state| state.tunnel.is_some())
+        || record
+            .remotes()
+            .any(|host| underlay::resolve_for_tunnel_peer(netlink, record, host).is_err())
+        || !find_current_paths(netlink, record)?.detours.is_empty()
+    {
+        return Ok(record.clone());
+    }
+    let Some(path) = find_lowest_mtu_path(netlink, record) else {
+        return Ok(record.clone());
+    };
+
+    let bridge = mtu_refit::read_bridge_of_tunnel(ctx, record)?;
+    let limits = bridge
+        .as_ref()
+        .map(BridgeAndPortMtus::to_limits)
+        .unwrap_or_default();
+    let resized = TunnelRecord {
+        mtu: choose_tunnel_mtu(&limits, record, max_unfragmented_mtu(record, &path), None),
+        asked_mtu: None,
+        ..record.clone()
+    };
+    let is_usable = resized.mtu != record.mtu && require_minimum_mtu(&resized, &path).is_ok();
+    Ok(if is_usable { resized } else { record.clone() })
 }
 
 /// Lowers an Ethernet tunnel's MTU if it no longer fits the underlay path, as after adding a VLAN
@@ -142,6 +234,7 @@ pub(super) fn fit_record_to_path_mtu(
     record.asked_mtu.get_or_insert(before.mtu);
     record.mtu = max_mtu;
     require_minimum_mtu(record, &underlay_interface)?;
+    *record = with_port_fitted_to_bridge(ctx, record)?;
     larger_port_mtu_warning(ctx, netlink, record, &underlay_interface)
 }
 
@@ -182,9 +275,7 @@ fn require_minimum_mtu(
     .with_hint(format!("the tunnel needs at least {min_mtu}")))
 }
 
-/// Returns a warning if a port of the tunnel's bridge, or a Linux bridge that netpipe did not
-/// create, has a larger MTU than the tunnel. The ports of netpipe's attachments and tunnels are not
-/// reported.
+/// Returns a warning if the tunnel silently drops the large packets of a port that is not netpipe's.
 fn larger_port_mtu_warning(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -194,23 +285,22 @@ fn larger_port_mtu_warning(
     let Some(name) = &record.bridge else {
         return Ok(None);
     };
+    // Lowering the card that carries the tunnel would only lower the tunnel further.
+    let takes_large_frames =
+        record.least_port_mtu.is_some() && !is_unfragmentable_ip6gretap(record);
+    if takes_large_frames || underlay_interface.link == name.as_str() {
+        return Ok(None);
+    }
     let mtu = record.mtu;
     let host_links = links::list(netlink)?;
     let Some(bridge) = host_links.iter().find(|link| link.name == name.as_str()) else {
         return Ok(None);
     };
 
-    // Report the ports first, and the bridge only if no port is too large.
     let ports = list_bridge_ports(ctx, record, bridge, &host_links, underlay_interface)?;
-    let attachment_ends = port_mtu::list_attachment_host_ends(ctx, name)?;
-    let is_attachment_end = |port: &str| attachment_ends.iter().any(|end| end.as_str() == port);
     let larger_ports: Vec<_> = ports
         .into_iter()
-        .filter(|port| {
-            port.mtu > mtu
-                && !is_attachment_end(&port.name)
-                && !port.alias.as_deref().is_some_and(is_tunnel_mark)
-        })
+        .filter(|port| port.mtu > mtu && !links::has_owner_mark(port))
         .map(|port| format!("`{}`", escape_and_truncate(&port.name)))
         .collect();
 
@@ -219,13 +309,6 @@ fn larger_port_mtu_warning(
         return Ok(Some(format!(
             "these ports of `{name}` have a larger MTU than the tunnel's {mtu}: {}; {advice}",
             larger_ports.join(", ")
-        )));
-    }
-    if bridge.mtu > mtu && !record.ovs && !is_created_by_netpipe(bridge) {
-        return Ok(Some(format!(
-            "bridge `{name}` is not managed by netpipe and may keep its MTU of {}, larger than \
-             the tunnel's {mtu}: attach with --mtu {mtu}",
-            bridge.mtu
         )));
     }
     Ok(None)

@@ -1,27 +1,13 @@
 //! Adjusts the MTU of the containers on a bridge when a tunnel joins or leaves it.
-//!
-//! Suppose `web` is on `br0` with an MTU of 1500, and the user adds a VXLAN tunnel that carries
-//! only 1450. The tunnel would silently drop the larger packets, so pings would work while
-//! downloads hang. netpipe therefore lowers the MTU of each interface that it has given to a
-//! container on the bridge (an *attachment*), at both ends of its veth pair. When the tunnel is
-//! removed, the MTU is raised again.
+//! Otherwise the tunnel would drop their larger packets, so pings would work while downloads hang.
 
 use crate::bridge::mtu::{BridgeAndPortMtus, set_attachment_mtu};
 use netpipe_base::{ErrorKind, Result};
 use netpipe_context::Context;
+use netpipe_plan::mtu::resize_record;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::IfName;
-
-/// Lists the host-side veth ends of the bridge's attachments, which [`lower_attachment_mtus`]
-/// adjusts.
-pub fn list_attachment_host_ends(ctx: &Context, bridge: &IfName) -> Result<Vec<IfName>> {
-    let attachments = ctx.registry()?.attachments_on_link(bridge)?;
-    Ok(attachments
-        .into_iter()
-        .filter_map(|record| record.host_ifname)
-        .collect())
-}
 
 /// Lowers and records the MTU of the attachments whose traffic may cross the tunnel. The caller
 /// must hold no bridge or tunnel lock, because this takes the containers' locks, which come first
@@ -32,25 +18,20 @@ pub fn lower_attachment_mtus(ctx: &Context, tunnel: &TunnelRecord) {
     };
     let mtu = tunnel.mtu;
 
-    let attachments = ctx
-        .registry()
-        .and_then(|registry| registry.attachments_on_link(bridge));
-    let attachments = attachments.unwrap_or_else(|error| {
-        ctx.warn(format!(
-            "attachments to `{bridge}` may send packets longer than {mtu}, which the tunnel drops: \
-             {error}"
-        ));
-        Vec::new()
-    });
-
-    // A container in one VLAN sends nothing through a tunnel that belongs to another VLAN.
-    let may_use_tunnel = |record: &AttachmentRecord| match (record.access_vlan(), tunnel.vlan) {
-        (Some(attachment_vlan), Some(tunnel_vlan)) => attachment_vlan == tunnel_vlan,
-        _ => true,
+    let (bridge_mtus, to_lower) = match list_attachments_to_lower(ctx, tunnel, bridge) {
+        Ok(Some(found)) => found,
+        Ok(None) => return,
+        Err(error) => {
+            return ctx.warn(format!(
+                "attachments to `{bridge}` may send packets longer than {mtu}, which the tunnel drops: \
+                 {error}"
+            ));
+        }
     };
-    let needs_lower_mtu = |record: &&AttachmentRecord| record.mtu > mtu && may_use_tunnel(record);
-    for record in attachments.iter().filter(needs_lower_mtu) {
-        let Err(error) = set_attachment_mtu(ctx, record, mtu) else {
+
+    let limits = bridge_mtus.to_limits();
+    for (record, new_mtu) in &to_lower {
+        let Err(error) = set_attachment_mtu(ctx, &limits, record, *new_mtu) else {
             continue;
         };
 
@@ -65,6 +46,41 @@ pub fn lower_attachment_mtus(ctx: &Context, tunnel: &TunnelRecord) {
             return;
         }
     }
+    if limits.default_mtus().link == mtu
+        && let Err(error) = bridge_mtus.update_router_link_mtus(ctx)
+    {
+        ctx.warn(format!(
+            "the gateways on `{bridge}` may keep their MTU: {error}"
+        ));
+    }
+}
+
+/// Attachments, each with its new MTU.
+type ResizedAttachments = Vec<(AttachmentRecord, u32)>;
+
+/// Reads the bridge, and lists the attachments whose link or port the tunnel lowers.
+fn list_attachments_to_lower(
+    ctx: &Context,
+    tunnel: &TunnelRecord,
+    bridge: &IfName,
+) -> Result<Option<(BridgeAndPortMtus, ResizedAttachments)>> {
+    let Some(bridge_mtus) = BridgeAndPortMtus::read_in_db(ctx, bridge, tunnel.ovs_db.as_ref())?
+    else {
+        return Ok(None);
+    };
+    let limits = bridge_mtus.to_limits();
+
+    let mut to_lower = Vec::new();
+    for record in ctx.registry()?.attachments_on_link(bridge)? {
+        let mtu = record
+            .mtu
+            .min(limits.narrowest_tunnel(record.access_vlan()));
+        let port_mtu = resize_record(&limits, &record, mtu).port_mtu();
+        if mtu < record.mtu || port_mtu < record.port_mtu() {
+            to_lower.push((record, mtu));
+        }
+    }
+    Ok(Some((bridge_mtus, to_lower)))
 }
 
 /// Raises the MTU of the attachments that were limited by a tunnel that is being removed. As for
@@ -87,8 +103,8 @@ pub fn raise_attachment_mtus(ctx: &Context, tunnel: &TunnelRecord) {
 
 /// Recomputes the MTU of the ports of `bridge` that have the MTU of `tunnel`.
 fn raise_mtus_on_bridge(ctx: &Context, tunnel: &TunnelRecord, bridge: &IfName) -> Result<()> {
-    let tunnel_ctx = super::context_with_tunnel_ovs_db(ctx, tunnel);
-    let Some(bridge_mtus) = BridgeAndPortMtus::read(&tunnel_ctx, bridge)? else {
+    let Some(bridge_mtus) = BridgeAndPortMtus::read_in_db(ctx, bridge, tunnel.ovs_db.as_ref())?
+    else {
         return Ok(());
     };
     bridge_mtus.update_port_mtus(ctx, tunnel.mtu, |mtu| mtu == tunnel.mtu)

@@ -153,6 +153,9 @@ fn describe_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
     // it lacks.
     if problems.is_empty() {
         problems = describe_missing_settings(ctx, &mut netlink, record)?;
+        problems.extend(crate::bridge::mtu_refit::describe_narrow_tunnel_port(
+            ctx, record,
+        )?);
     }
 
     // Report the IPv6 addresses for which duplicate address detection (DAD) has failed.
@@ -334,7 +337,8 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
     fn repair(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<()> {
         let _bridge_lock = lock_bridge_if_any(ctx, self.bridge.as_ref())?;
         // Update the record first, so that the links are recreated with the host's present address.
-        let updated_record = record_with_current_boot_and_local_ip(ctx, netlink, self)?;
+        let resized = super::mtu::choose_again_if_links_missing(ctx, netlink, self)?;
+        let updated_record = record_with_current_boot_and_local_ip(ctx, netlink, &resized)?;
         if updated_record != *self {
             ctx.registry()?.update_record(self, &updated_record)?;
         }
@@ -415,7 +419,7 @@ pub fn load_and_recover(ctx: &Context, name: &IfName) -> Result<Option<TunnelRec
 /// Returns a copy of the record in which the facts about the host are up to date:
 ///
 /// - The boot ID, and the cookie that identifies the host's network namespace.
-/// - The paths to the peers.
+/// - The paths to the peers, and the MTU of the tunnel's link.
 /// - The local address, if the host's source address has changed.
 /// - `bridge_mtu`, the bridge's MTU from before the tunnel lowered it. A value from this boot is
 ///   kept. Otherwise it is the bridge's present MTU, if that is larger than the tunnel's.
@@ -428,7 +432,8 @@ pub(super) fn record_with_current_boot_and_local_ip(
         Some(name) => links::find(netlink, name)?,
         None => None,
     };
-    let current_bridge_mtu = plan::bridge_mtu_if_too_large(bridge.as_ref(), record.mtu);
+    let record = &super::mtu::with_port_fitted_to_bridge(ctx, record)?;
+    let current_bridge_mtu = plan::bridge_mtu_if_too_large(bridge.as_ref(), record.port_mtu());
 
     let is_same_boot = record.boot_id == ctx.boot_id()?;
     let recorded_bridge_mtu = if is_same_boot {

@@ -146,7 +146,7 @@ pub fn attach_steps(
     let mut steps = Vec::new();
     let (name, master) = match bridge {
         ExistingOrMissingBridge::Missing(name) => {
-            let mtu = Some(record.mtu);
+            let mtu = None;
             steps.extend(create_bridge_steps(
                 name,
                 record.store,

@@ -14,6 +14,8 @@ pub mod physical_nic;
 pub mod routed;
 pub mod veth;
 
+pub use crate::mtu::DEFAULT_MTU;
+
 use crate::step::HostToTargetVeth;
 use crate::step::ipoib_step::{IpoibChild, IpoibStep};
 use crate::step::new_link::{DummyOrSubinterfaceSpec, NewTargetLink};
@@ -23,9 +25,6 @@ use netpipe_lookup::attach_point::AttachPoint;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::IfName;
 use netpipe_sys::firewall::BridgeAcceptRule;
-
-/// The default MTU of a link, in bytes.
-pub const DEFAULT_MTU: u32 = 1500;
 
 /// The inputs for planning an attachment's link.
 #[derive(Debug)]
@@ -57,13 +56,6 @@ pub fn create_link_steps(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
             "`{kind}` is not a kind of link on a network interface"
         ))),
     }
-}
-
-/// Returns the MTU for a new link: the requested MTU, or else the MTU of the bridge or NIC that it
-/// attaches to. That default keeps a port from lowering its bridge's MTU, and a link from exceeding
-/// its parent NIC's.
-pub fn choose_link_mtu(attach_point: &AttachPoint, requested: Option<u32>) -> u32 {
-    requested.or(attach_point.mtu()).unwrap_or(DEFAULT_MTU)
 }
 
 /// Plans creating a veth pair between the target and the host. If `bridge` is given, the host's end

@@ -79,7 +79,7 @@ pub fn create_attachment_bridge_steps(
     accept_ra: Option<&str>,
 ) -> Vec<Step> {
     let mac = derive_bridge_mac(&record.owner.to_string(), &bridge.name);
-    create_bridge_steps(bridge, record.store, mac, Some(record.mtu), accept_ra)
+    create_bridge_steps(bridge, record.store, mac, None, accept_ra)
 }
 
 /// Plans adding the attachment's host-side link to its Open vSwitch bridge. Returns `None` for

@@ -19,12 +19,15 @@ use crate::managed_network::NamedNetworkSpec;
 use netpipe_base::{Result, ResultExt as _, command};
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
+use netpipe_host::bridge::mtu_limits;
 use netpipe_host::bridge::{linux_bridge, ovs_bridge, vlan_filtering};
 use netpipe_host::ownership;
 use netpipe_lookup::attach_point::{self, AttachPoint, ExistingOrMissingBridge};
 use netpipe_lookup::ovs::OvsBridge;
 use netpipe_lookup::router::RouterNetlinkDump;
-use netpipe_plan::link_kind::{self, bridge, ovs};
+use netpipe_plan::link_kind::{bridge, ovs};
+use netpipe_plan::mtu::DEFAULT_MTU;
+use netpipe_plan::router::NetnsConfigObject;
 use netpipe_plan::router::names;
 use netpipe_plan::{
     HostIpConfigStep, HostOrRouterNetns, NetnsSide, OvsStep, RouterStep, Step, VlanStep,
@@ -155,9 +158,21 @@ fn plan_vlan_link_steps(
 ) -> Result<Vec<Step>> {
     let (attach_point, mut steps) =
         plan_bridge_setup(ctx, host, &vlan_link.bridge, planned_bridges)?;
-    let requested_mtu = None;
-    let mtu = link_kind::choose_link_mtu(&attach_point, requested_mtu);
-    let host_end = veth_pair::plan_veth_pair(host, router, router_state, &vlan_link.pair, mtu)?;
+    let mut host_end =
+        veth_pair::plan_veth_pair(host, router, router_state, &vlan_link.pair, DEFAULT_MTU)?;
+    if host_end.link.is_none() {
+        let limits = mtu_limits::read_for_new_link(ctx, host, &attach_point)?;
+        let mtus = limits.router_link_mtus(None);
+        host_end =
+            veth_pair::plan_veth_pair(host, router, router_state, &vlan_link.pair, mtus.port)?;
+        if mtus.link != mtus.port {
+            let inside_mtu = NetnsConfigObject::Mtu(vlan_link.pair.inside.clone(), mtus.link);
+            let netns = HostOrRouterNetns::Router(router.netns.clone());
+            host_end
+                .steps
+                .push(netns.wrap_step(RouterStep::Add(inside_mtu)));
+        }
+    }
     *is_new_pair = host_end.link.is_none();
 
     // `host_end.steps` create the veth pair, if necessary. For Open vSwitch, the port is added

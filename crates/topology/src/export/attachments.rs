@@ -184,7 +184,10 @@ fn clear_default_link_options(
     }
 
     let default_mtu = default_attachment_mtu(record, mtus);
-    config.mtu.take_if(|Mtu(mtu)| *mtu == default_mtu);
+    let is_fitted_to_tunnel = record.own_mtu == Some(false) && record.least_port_mtu.is_some();
+    config
+        .mtu
+        .take_if(|Mtu(mtu)| *mtu == default_mtu || is_fitted_to_tunnel);
     Ok(())
 }
 

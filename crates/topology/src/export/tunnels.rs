@@ -45,7 +45,7 @@ pub(super) fn tunnel_to_yaml(record: &TunnelRecord) -> MappingBuilder {
         ttl: TunnelTtl(encap.ttl),
         tos: TunnelTos(encap.tos),
         port: port.map(UdpPort),
-        mtu: (!record.ovs).then_some(Mtu(record.mtu)),
+        mtu: (!record.ovs && record.own_mtu != Some(false)).then_some(Mtu(record.mtu)),
     });
     out.sort_keys("kind local remote group key vni ttl tos port");
 

@@ -23,7 +23,6 @@ use super::project::{LockedProjectHooks, group_container_names_by_service};
 use super::runs::does_run_supersede;
 use crate::apply::{ExactObjectRequest, repairs};
 use netpipe_attach::attach::compare::find_matching_attachment;
-use netpipe_attach::attach::neighbour_mtu::NeighbourMtuUpdate;
 use netpipe_attach::attach::{self, AttachChangeKind, AttachOutcome};
 use netpipe_attach::detach::{self, InterfaceSelector};
 use netpipe_attach::{publish, record_update};
@@ -431,7 +430,7 @@ impl LockedProjectHooks {
     /// Detaches an outdated link that conflicts with the hook at `position`. The link is restored
     /// if that hook fails.
     pub fn detach_conflicting_link(&mut self, position: usize, owner: AttachmentId) -> Result<()> {
-        detach_and_update_neighbour_mtus(&self.ctx, &owner)?;
+        detach_if_recorded(&self.ctx, &owner)?;
         self.expire_overwritten_hooks(position, &owner, &[]);
         self.touched.push(owner);
         Ok(())
@@ -475,26 +474,13 @@ pub(super) fn parse_hook_args(hook: &AttachHook) -> Result<AttachLinkArgs> {
         .map_err(|error| Error::usage(format_clap_error(&error)))
 }
 
-/// Detaches an attachment, and updates the MTU of the other attachments on its link that inherited
-/// its MTU.
-pub(super) fn detach_and_update_neighbour_mtus(ctx: &Context, owner: &AttachmentId) -> Result<()> {
-    let Some(record) = ctx.registry()?.attachment(owner)? else {
+/// Detaches an attachment, unless it is gone already.
+pub(super) fn detach_if_recorded(ctx: &Context, owner: &AttachmentId) -> Result<()> {
+    if ctx.registry()?.attachment(owner)?.is_none() {
         return Ok(());
-    };
-
-    let run_detach = || {
-        detach::detach_interfaces(
-            ctx,
-            &owner.target,
-            &InterfaceSelector::Named(owner.ifname.clone()),
-        )
-        .map(drop)
-    };
-
-    match NeighbourMtuUpdate::plan_for_detach(ctx, &record)? {
-        Some(mtu_update) => mtu_update.apply_then_run(ctx, run_detach),
-        None => run_detach(),
     }
+    let selector = InterfaceSelector::Named(owner.ifname.clone());
+    detach::detach_interfaces(ctx, &owner.target, &selector).map(drop)
 }
 
 /// Returns whether the user chose the interface's name with `-i`, and the name is not of the

@@ -11,7 +11,7 @@
 //! *outdated* if no current hook requests it, and `position` is the hook's index in the project's
 //! record. Start reading at `run_new_or_edited_hook`.
 
-use super::attach_hook::detach_and_update_neighbour_mtus;
+use super::attach_hook::detach_if_recorded;
 use super::displaced::restore_host_object_after_hook_error;
 use super::object_set::{HostObjectRequest, intersect_objects, subtract_objects};
 use super::objects::{filter_existing_on_host, list_objects_of_hooks, list_parts};
@@ -177,7 +177,7 @@ impl LockedProjectHooks {
         };
 
         for member in members {
-            detach_and_update_neighbour_mtus(ctx, &member)?;
+            detach_if_recorded(ctx, &member)?;
             self.mark_link_stale(&member);
             self.touched.push(member);
         }

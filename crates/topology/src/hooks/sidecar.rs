@@ -25,7 +25,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::attach_hook::detach_and_update_neighbour_mtus;
+use super::attach_hook::detach_if_recorded;
 use super::containers::AttachOrShapeOutcome;
 use super::displaced::restore_host_object_after_hook_error;
 use super::object_set::HostObjectRequest;
@@ -520,7 +520,7 @@ impl LockedProjectHooks {
         // Detach the links that the hook created. Mark all touched links as stale, which makes the
         // earlier hooks apply to them again.
         for owner in std::mem::take(&mut self.created) {
-            detach_and_update_neighbour_mtus(&self.ctx, &owner)?;
+            detach_if_recorded(&self.ctx, &owner)?;
         }
         for owner in std::mem::take(&mut self.touched) {
             self.mark_link_stale(&owner);

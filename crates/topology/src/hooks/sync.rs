@@ -20,7 +20,7 @@
 
 use std::slice::from_ref;
 
-use super::attach_hook::detach_and_update_neighbour_mtus;
+use super::attach_hook::detach_if_recorded;
 use super::containers::AttachOrShapeOutcome;
 use super::object_set::{describe_object, removal_order_rank, subtract_objects};
 use super::objects::{acquire_hook_objects_file_lock, list_objects_of_hooks};
@@ -190,7 +190,7 @@ impl LockedProjectHooks {
 
     fn detach(&self, attachment: &AttachmentRecord, report: &mut SyncReport) -> Result<()> {
         let owner = &attachment.owner;
-        detach_and_update_neighbour_mtus(&self.ctx, owner)?;
+        detach_if_recorded(&self.ctx, owner)?;
         report.changes.push(format!(
             "detached: {} {} from {}",
             owner.target,

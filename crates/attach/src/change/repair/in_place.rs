@@ -53,7 +53,11 @@ pub(crate) fn plan_repair_steps(
         Some(record)
     };
     let mut steps = update::host_side_update_steps(known_old_record, record)?;
-    for item in drift {
+    // A port gets its MTU before it joins the bridge, which would otherwise follow it.
+    let (mtu_drift, other_drift): (Vec<_>, Vec<_>) = drift
+        .iter()
+        .partition(|item| matches!(item, Drift::Mtu(..)));
+    for item in mtu_drift.into_iter().chain(other_drift) {
         steps.extend(drift_to_repair_steps(record, host_side, netns_state, item));
     }
 

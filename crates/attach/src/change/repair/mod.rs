@@ -34,7 +34,7 @@ use crate::inspect::drift::{Drift, needs_new_link};
 use crate::inspect::{
     HostSideState, awaited_link, find_attachment_drift, read_host_side, self_managed,
 };
-use crate::link::{displaced_config, nic};
+use crate::link::{displaced_config, mtu, nic};
 use crate::services::backend;
 use in_place::{plan_peer_repair_steps, plan_repair_steps};
 use netpipe_base::Result;
@@ -165,7 +165,12 @@ pub fn repair_attachment(
     net_admin_mode: NetAdminRepairMode,
 ) -> Result<Option<AttachmentRecord>> {
     // First bring the record and the shared objects up to date, because the link depends on them.
-    let record = &refresh_lists_and_services(ctx, open_target, record)?;
+    let mut record = refresh_lists_and_services(ctx, open_target, record)?;
+    if record.is_in_netns(ctx.boot_id()?, open_target.netns_state.cookie) {
+        let fitted = mtu::save_refitted_mtus(ctx, &mut open_target.host_netlink, &record)?;
+        record = fitted.unwrap_or(record);
+    }
+    let record = &record;
     netpipe_tenants::converge(ctx, ConvergeScope::ForRecord(record))?;
     repair_docker_dns_block(ctx, open_target, record)?;
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use crate::change::transaction::{self, PendingRecordAndNewIps};
 use crate::inspect::{HostSideState, find_link_ignoring_name, find_missing_bridge_accept_rules};
-use crate::link::{displaced_config, names, nic, physical_nic, steps, veth};
+use crate::link::{displaced_config, mtu, names, nic, physical_nic, steps, veth};
 use crate::services::health;
 use crate::{dhcp, inherited_settings};
 use netpipe_base::Result;
@@ -65,6 +65,7 @@ fn resolve_and_check_attach_point(
         nic::resolve_recorded_attach_point(ctx, &mut open_target.host_netlink, record)?;
     netpipe_host::ownership::admit_attach_point(ctx, &attach_point)?;
     nic::refresh_record_parent_and_mac(pending, &attach_point)?;
+    mtu::choose_for_recreated_link(ctx, &mut open_target.host_netlink, &attach_point, pending)?;
     nic::validate_parent_and_load_shim(
         ctx,
         &mut open_target.host_netlink,

@@ -67,9 +67,11 @@ pub struct PortAddOutcome {
 /// requested.
 pub fn add(ctx: &Context, request: &NicPortAddRequest) -> Result<PortAddOutcome> {
     let NicPortAddRequest { bridge, nic, .. } = request;
-    lock_and_add(ctx, request)
-        .inspect(|_| crate::tunnel_firewall::follow_moved_addresses_or_warn(ctx))
-        .map_err(|error| error.with_prefix(&format!("cannot add `{nic}` to `{bridge}`")))
+    crate::bridge::mtu::change_cards(ctx, bridge, std::slice::from_ref(nic), || {
+        lock_and_add(ctx, request)
+    })
+    .inspect(|_| crate::tunnel_firewall::follow_moved_addresses_or_warn(ctx))
+    .map_err(|error| error.with_prefix(&format!("cannot add `{nic}` to `{bridge}`")))
 }
 
 /// Does the work of `add`, under the locks for the bridge, the port and the routes.

@@ -23,7 +23,7 @@ use netpipe_sys::netlink::NetlinkSocket;
 /// that is not in the bridge's recorded options, may also return "not found", or a conflict if the
 /// link is netpipe's own or another device's port.
 pub fn delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
-    with_error_context(&format!("cannot remove `{nic}` from `{bridge}`"), || {
+    let release = || {
         let _lock = ctx.lock_bridge_port_and_routes(bridge, nic)?;
         let mut netlink = ctx.open_host_netlink()?;
 
@@ -37,6 +37,9 @@ pub fn delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
         lifecycle::remove_port_route_or_tunnel(ctx, &mut netlink, &record)?;
         remove_from_bridge_record(ctx, bridge, nic)?;
         Ok(true)
+    };
+    with_error_context(&format!("cannot remove `{nic}` from `{bridge}`"), || {
+        crate::bridge::mtu::refit_ports_after(ctx, bridge, release)
     })
     .inspect(|_| crate::tunnel_firewall::follow_moved_addresses_or_warn(ctx))
 }

@@ -1,0 +1,103 @@
+//! Chooses the MTU of a recorded attachment again, because its bridge or NIC may have changed.
+
+use std::collections::HashMap;
+
+use super::nic;
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_host::bridge::mtu::check_attachment_accepts_mtu;
+use netpipe_host::bridge::mtu_limits;
+use netpipe_host::bridge::mtu_refit::BridgeMtuFit;
+use netpipe_lookup::attach_point::AttachPoint;
+use netpipe_plan::mtu::{MtuLimits, fit_new_link, resize_record};
+use netpipe_plan::shaping::shape_to_qdiscs;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::{IfName, LinkKind};
+use netpipe_sys::netlink::NetlinkSocket;
+
+/// Chooses the MTUs of a link that is about to be recreated. The link keeps its MTU if its IPv6
+/// settings or its traffic shaping rule out the new one.
+pub(crate) fn choose_for_recreated_link(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    attach_point: &AttachPoint,
+    pending: &mut AttachmentRecord,
+) -> Result<()> {
+    // A moved NIC brings its own MTU.
+    if pending.kind == LinkKind::Phys {
+        return Ok(());
+    }
+
+    let limits = mtu_limits::read_for_new_link(ctx, host, attach_point)?;
+    let mut fitted = pending.clone();
+    fit_new_link(&limits, &mut fitted);
+    let is_usable = check_attachment_accepts_mtu(pending, fitted.mtu).is_ok()
+        && pending
+            .shape
+            .as_ref()
+            .is_none_or(|shape| shape_to_qdiscs(shape, fitted.mtu).is_ok());
+    *pending = if is_usable {
+        fitted
+    } else {
+        resize_record(&limits, pending, pending.mtu)
+    };
+    Ok(())
+}
+
+/// Stores the MTUs that a running link needs now, and returns the record if they differ. A bridge or
+/// NIC that cannot be read is left to the comparison of the link, which reports it.
+pub(crate) fn save_refitted_mtus(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    record: &AttachmentRecord,
+) -> Result<Option<AttachmentRecord>> {
+    let fitted = if record.nic.is_some() {
+        refit_to_parent_nic(ctx, host, record)
+    } else {
+        MtuFitCache::default().find_refitted(ctx, record)
+    };
+    if let Some(fitted) = &fitted {
+        ctx.registry()?.update_attachment(record, fitted)?;
+    }
+    Ok(fitted)
+}
+
+/// Follows a parent NIC that has shrunk, to which the kernel has already lowered the link.
+fn refit_to_parent_nic(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    record: &AttachmentRecord,
+) -> Option<AttachmentRecord> {
+    let attach_point = nic::resolve_recorded_attach_point(ctx, host, record).ok()?;
+    let limits = MtuLimits::from_attach_point(&attach_point);
+    let mtu = limits.running_link_mtu(record);
+    let needs_change = mtu != record.mtu && check_attachment_accepts_mtu(record, mtu).is_ok();
+    needs_change.then(|| resize_record(&limits, record, mtu))
+}
+
+/// The bridges that have been read to compare their attachments' MTUs.
+#[derive(Default)]
+pub(crate) struct MtuFitCache {
+    quick: HashMap<IfName, Option<BridgeMtuFit>>,
+    confirmed: HashMap<IfName, Option<BridgeMtuFit>>,
+}
+
+impl MtuFitCache {
+    /// Returns the record with the MTUs that its link on a bridge needs, or `None` if they fit.
+    pub(crate) fn find_refitted(
+        &mut self,
+        ctx: &Context,
+        record: &AttachmentRecord,
+    ) -> Option<AttachmentRecord> {
+        if !record.kind.has_host_end() || record.is_unfinished() {
+            return None;
+        }
+        let quick = self.quick.entry(record.link.clone());
+        let quick = quick.or_insert_with(|| BridgeMtuFit::read_quickly(ctx, record).ok()?);
+        quick.as_ref()?.refit(record)?;
+
+        let confirmed = self.confirmed.entry(record.link.clone());
+        let confirmed = confirmed.or_insert_with(|| BridgeMtuFit::read(ctx, record).ok()?);
+        confirmed.as_ref()?.refit(record)
+    }
+}

@@ -1,0 +1,364 @@
+//! Reads what limits the MTUs on a bridge: its own MTU, its cards and its tunnels. The decisions are
+//! in `netpipe_plan::mtu`.
+
+use std::collections::HashSet;
+
+use super::{addresses, bridge_record, port};
+use crate::address::probe_segment;
+use crate::ovs_port_owner::is_netpipe_bridge;
+use crate::ownership;
+use netpipe_base::{Error, Result, ResultExt as _, command};
+use netpipe_context::{Context, links};
+use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
+use netpipe_lookup::ovs::{compute_tunnel_mtu, may_be_internal_port};
+use netpipe_plan::mtu::{BridgeMtuControl, DEFAULT_MTU, MtuLimits, TunnelMtuLimit};
+use netpipe_registry::tunnel::{TunnelRecord, is_tunnel_mark};
+use netpipe_spec::{IfName, OvsdbRemote, TunnelKind};
+use netpipe_sys::link::{self, Link};
+use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::ovsdb;
+
+/// The inputs that determine the MTUs on a bridge. A dry run edits the public fields to simulate a
+/// change.
+pub struct BridgeAndPortMtus {
+    pub(super) name: IfName,
+    pub(super) link: Link,
+    /// The MTU that the user has set on the bridge. `None` if the MTU follows the ports.
+    pub(crate) configured_mtu: Option<u32>,
+    pub(crate) ports: Vec<Link>,
+    /// The bridge's tunnels, except those that are being removed.
+    pub(crate) tunnels: Vec<TunnelRecord>,
+    /// The tunnels that no record puts in this bridge, such as one that was added like a NIC.
+    other_tunnels: Vec<TunnelMtuLimit>,
+    control: BridgeMtuControl,
+}
+
+impl BridgeAndPortMtus {
+    /// Reads the bridge, its ports and its tunnels. Returns `None` if there is no such bridge.
+    pub fn read(ctx: &Context, name: &IfName) -> Result<Option<Self>> {
+        let netlink = &mut ctx.open_host_netlink()?;
+        let Some(link) = links::find(netlink, name)? else {
+            return Ok(None);
+        };
+        let tunnels = ctx.registry()?.tunnels()?;
+        let found = if link.is_bridge() {
+            let ports = list_ports(netlink, &link)?;
+            Some(Self::from_linux_bridge(ctx, link, ports, tunnels)?)
+        } else {
+            Self::read_ovs_bridge(ctx, netlink, link, tunnels)?
+        };
+        let Some(mut bridge) = found else {
+            return Ok(None);
+        };
+        bridge.load_configured_mtu(ctx)?;
+        Ok(Some(bridge))
+    }
+
+    /// Reads like [`Self::read`], from the Open vSwitch database `db` if one is given.
+    pub fn read_in_db(
+        ctx: &Context,
+        name: &IfName,
+        db: Option<&OvsdbRemote>,
+    ) -> Result<Option<Self>> {
+        let Some(db) = db else {
+            return Self::read(ctx, name);
+        };
+        let mut ovs_ctx = ctx.clone();
+        ovs_ctx.ovs_db = Some(db.clone());
+        Self::read(&ovs_ctx, name)
+    }
+
+    /// Takes a Linux bridge and its ports, and reads only those records that the links do not make
+    /// needless. A tunnel whose link is missing may be overlooked.
+    pub fn from_links(ctx: &Context, link: &Link, ports: Vec<Link>) -> Result<Self> {
+        let tunnels = if ports.iter().any(is_tunnel_link) {
+            ctx.registry()?.tunnels()?
+        } else {
+            Vec::new()
+        };
+        let mut bridge = Self::from_linux_bridge(ctx, link.clone(), ports, tunnels)?;
+
+        let has_usual_mtu =
+            link.mtu == DEFAULT_MTU || bridge.tunnels.iter().any(|tunnel| tunnel.mtu == link.mtu);
+        if bridge.is_foreign() {
+            return Ok(bridge);
+        }
+        if has_usual_mtu && bridge.cards().all(|card| card.mtu == link.mtu) {
+            bridge.configured_mtu = Some(link.mtu);
+        } else {
+            bridge.load_configured_mtu(ctx)?;
+        }
+        Ok(bridge)
+    }
+
+    fn from_linux_bridge(
+        ctx: &Context,
+        link: Link,
+        ports: Vec<Link>,
+        tunnels: Vec<TunnelRecord>,
+    ) -> Result<Self> {
+        let is_own = !ownership::is_foreign(ctx, &link)?;
+        let tunnel_links = ports.iter().filter(|port| is_tunnel_link(port));
+        let tunnel_mtus = tunnel_links
+            .map(|port| (port.name.clone(), port.mtu))
+            .collect();
+        Self::new(link, ports, tunnels, tunnel_mtus, is_own)
+    }
+
+    fn read_ovs_bridge(
+        ctx: &Context,
+        netlink: &mut NetlinkSocket,
+        link: Link,
+        mut tunnels: Vec<TunnelRecord>,
+    ) -> Result<Option<Self>> {
+        if !ctx.has_ovs() || !may_be_internal_port(&link) {
+            return Ok(None);
+        }
+        let rows = ovsdb::list_bridges(&mut ctx.connect_ovsdb()?)?;
+        let Some(row) = rows.iter().find(|row| row.name == link.name) else {
+            return Ok(None);
+        };
+
+        let system_ports = row
+            .ports_except_local()
+            .filter(|port| port.is_system_port());
+        let names: HashSet<_> = system_ports.map(|port| &port.name).collect();
+        let mut ports = links::list(netlink)?;
+        ports.retain(|port| names.contains(&port.name));
+
+        // Such a tunnel has no MTU of its own, and carries what its path allows now.
+        let mut tunnel_mtus = Vec::new();
+        for port in row.ports_except_local() {
+            let interfaces = port.interfaces.iter();
+            let mtu = interfaces
+                .filter_map(|interface| compute_tunnel_mtu(netlink, interface))
+                .min();
+            tunnel_mtus.extend(mtu.map(|mtu| (port.name.clone(), mtu)));
+        }
+        for tunnel in tunnels.iter_mut().filter(|tunnel| tunnel.ovs) {
+            let own_ports = tunnel_mtus.iter().filter(|(name, _)| tunnel.has_link(name));
+            tunnel.mtu = own_ports.map(|(_, mtu)| *mtu).min().unwrap_or(tunnel.mtu);
+        }
+        Self::new(link, ports, tunnels, tunnel_mtus, is_netpipe_bridge(row)).map(Some)
+    }
+
+    /// `tunnel_mtus` has the name and MTU of each port that is a tunnel.
+    fn new(
+        link: Link,
+        ports: Vec<Link>,
+        mut tunnels: Vec<TunnelRecord>,
+        mut tunnel_mtus: Vec<(String, u32)>,
+        is_own: bool,
+    ) -> Result<Self> {
+        let name: IfName = link.name.parse()?;
+        let is_here = |tunnel: &TunnelRecord| {
+            let bridge = tunnel.bridge.as_ref();
+            bridge.is_some_and(|bridge| {
+                *bridge == name
+                    || link
+                        .altnames
+                        .iter()
+                        .any(|altname| altname == bridge.as_str())
+            })
+        };
+        tunnels.retain(is_here);
+        let recorded_links: HashSet<_> = tunnels
+            .iter()
+            .flat_map(TunnelRecord::per_link_records)
+            .map(|tunnel_link| tunnel_link.name.to_string())
+            .collect();
+        tunnel_mtus.retain(|(port, _)| !recorded_links.contains(port));
+        tunnels.retain(|tunnel| !tunnel.removing);
+        let to_limit = |(_, mtu)| TunnelMtuLimit {
+            mtu,
+            vlan: None,
+            is_rigid: link.is_bridge(),
+        };
+        let other_tunnels = tunnel_mtus.into_iter().map(to_limit).collect();
+
+        let narrowest_port = ports.iter().map(|port| port.mtu).min();
+        let control = match narrowest_port {
+            _ if is_own => BridgeMtuControl::Netpipe,
+            Some(mtu) if mtu != link.mtu => BridgeMtuControl::ForeignFixed,
+            _ => BridgeMtuControl::ForeignPorts,
+        };
+        let mut bridge = Self {
+            name,
+            link,
+            configured_mtu: None,
+            ports,
+            tunnels,
+            other_tunnels,
+            control,
+        };
+        let follows_card = control == BridgeMtuControl::ForeignPorts && bridge.has_card();
+        if !is_own && !follows_card {
+            bridge.configured_mtu = Some(bridge.link.mtu);
+        }
+        Ok(bridge)
+    }
+
+    fn load_configured_mtu(&mut self, ctx: &Context) -> Result<()> {
+        if !self.is_foreign()
+            && let Some(config) = bridge_record::find(ctx, &self.name)?.and_then(|record| record.config)
+            && config.mtu.is_some()
+            // A bridge that has taken over a NIC's addresses stands in for that NIC, and has its MTU.
+            && !port::bridge_has_nic_addresses(ctx, &self.name)?
+        {
+            self.configured_mtu = config.mtu;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn is_foreign(&self) -> bool {
+        self.control != BridgeMtuControl::Netpipe
+    }
+
+    /// Returns the ports that netpipe has not created, which are taken to be NICs.
+    fn cards(&self) -> impl Iterator<Item = &Link> {
+        self.ports
+            .iter()
+            .filter(|port| !links::has_owner_mark(port))
+    }
+
+    pub(crate) fn has_card(&self) -> bool {
+        self.cards().next().is_some()
+    }
+
+    /// Returns the limits for a change of the whole bridge.
+    pub(crate) fn to_limits(&self) -> MtuLimits {
+        // Without a configured MTU or a card, only a Linux bridge rises to the MTU of its tunnels.
+        let is_bare_switch = !self.link.is_bridge() && !self.has_card();
+        let tunnels = self.tunnels.iter().map(tunnel_to_limit);
+        MtuLimits {
+            uplink: self
+                .configured_mtu
+                .or(is_bare_switch.then_some(DEFAULT_MTU)),
+            cards: self.cards().map(|card| card.mtu).collect(),
+            tunnels: tunnels.chain(self.other_tunnels.iter().copied()).collect(),
+            bridge: self.control,
+        }
+    }
+
+    /// Returns the limits for one link, which must not outgrow the bridge's other containers just
+    /// because a tunnel is wide.
+    pub fn to_limits_for_one_link(&self) -> MtuLimits {
+        let mut limits = self.to_limits();
+        if limits.cards.is_empty() && !limits.tunnels.is_empty() {
+            limits.uplink.get_or_insert(self.link.mtu.max(DEFAULT_MTU));
+        }
+        limits
+    }
+
+    /// Returns whether netpipe's ports keep the bridge below the MTU that its owner or the host's
+    /// own traffic should have.
+    pub(crate) fn is_held_down(&self, ctx: &Context) -> Result<bool> {
+        let mut own_ports = self.ports.iter().filter(|port| links::has_owner_mark(port));
+        Ok(self.has_card()
+            && self.link.mtu < self.to_limits().default_mtus().bridge
+            && own_ports.any(|port| port.mtu == self.link.mtu)
+            && (self.is_foreign() || self.carries_host(ctx)?))
+    }
+
+    /// Returns whether the host reaches a card through this bridge.
+    pub(crate) fn carries_host(&self, ctx: &Context) -> Result<bool> {
+        Ok(self.has_card() && !addresses::list_current(ctx, &self.name)?.is_empty())
+    }
+
+    /// Fails if a port with the MTU `port_mtu`, which `subject` describes, would lower a bridge that
+    /// is somebody else's or carries the host's traffic.
+    pub(crate) fn reject_narrow_port(
+        &self,
+        ctx: &Context,
+        subject: &str,
+        port_mtu: u32,
+    ) -> Result<()> {
+        let Self { name, link, .. } = self;
+        let is_protected = match self.control {
+            _ if port_mtu >= link.mtu => false,
+            BridgeMtuControl::Netpipe => self.carries_host(ctx)?,
+            BridgeMtuControl::ForeignPorts => true,
+            BridgeMtuControl::ForeignFixed => false,
+        };
+        if !is_protected {
+            return Ok(());
+        }
+
+        let lower = if self.is_foreign() {
+            command!("ip link set", name, "mtu", port_mtu)
+        } else {
+            command!(
+                "ip link set",
+                self.cards().next().map_or(&link.name, |card| &card.name),
+                "mtu",
+                port_mtu
+            )
+        };
+        Err(Error::conflict(format!(
+            "{subject} has the MTU {port_mtu}, which would lower that of `{name}` from {}",
+            link.mtu
+        ))
+        .with_hint(format!("if that is meant, first run: {lower}")))
+    }
+}
+
+/// Returns the limits for a new link on `attach_point`.
+pub fn read_for_new_link(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    attach_point: &AttachPoint,
+) -> Result<MtuLimits> {
+    let bridge = match attach_point {
+        AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)) => {
+            let ports = list_ports(netlink, link)?;
+            probe_segment::note_bridge_ports(ctx, link, &ports)?;
+            Some(BridgeAndPortMtus::from_links(ctx, link, ports)?)
+        }
+        AttachPoint::Ovs(switch) if switch.row.is_some() => {
+            let is_own = switch.row.as_ref().is_some_and(is_netpipe_bridge);
+            if is_own && switch.mtu == Some(DEFAULT_MTU) {
+                None
+            } else {
+                BridgeAndPortMtus::read_in_db(ctx, &switch.name, Some(&switch.db))?
+            }
+        }
+        _ => None,
+    };
+    Ok(match bridge {
+        Some(bridge) => bridge.to_limits_for_one_link(),
+        None => MtuLimits::from_attach_point(attach_point),
+    })
+}
+
+/// Fails if the port for a requested MTU would raise that of somebody else's bridge.
+pub fn reject_wide_port(limits: &MtuLimits, bridge: &IfName, requested: Option<u32>) -> Result<()> {
+    match requested.zip(limits.max_port_mtu()) {
+        Some((mtu, bridge_mtu)) if mtu > bridge_mtu => Err(Error::conflict(format!(
+            "an MTU of {mtu} would raise that of `{bridge}` from {bridge_mtu}, and netpipe has not \
+             created that bridge"
+        ))
+        .with_hint(format!(
+            "if that is meant, first run: {}",
+            command!("ip link set", bridge, "mtu", mtu)
+        ))),
+        _ => Ok(()),
+    }
+}
+
+pub(crate) fn tunnel_to_limit(tunnel: &TunnelRecord) -> TunnelMtuLimit {
+    TunnelMtuLimit {
+        mtu: tunnel.mtu,
+        vlan: tunnel.vlan,
+        // See `vxlan_change_mtu` in drivers/net/vxlan/vxlan_core.c.
+        is_rigid: tunnel.encap.kind == TunnelKind::Vxlan && tunnel.dev.is_some(),
+    }
+}
+
+fn is_tunnel_link(port: &Link) -> bool {
+    port.alias.as_deref().is_some_and(is_tunnel_mark)
+}
+
+pub(super) fn list_ports(netlink: &mut NetlinkSocket, bridge: &Link) -> Result<Vec<Link>> {
+    link::list_bridge_ports(netlink, bridge.index)
+        .or_fail_with(|| format!("cannot look up the ports of `{}`", bridge.name))
+}

@@ -1,0 +1,132 @@
+//! Finds the links whose recorded MTUs no longer suit their bridge or NIC, as after its card has
+//! changed. A repair stores the fitted record first, and then makes the kernel match it as usual.
+
+use std::collections::HashSet;
+
+use super::mtu::check_attachment_accepts_mtu;
+use super::mtu_limits::{self, BridgeAndPortMtus};
+use netpipe_base::Result;
+use netpipe_context::{Context, links};
+use netpipe_plan::mtu::{BridgeMtuControl, MtuLimits, MtuSubject, choose_mtus, resize_record};
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_registry::tunnel::TunnelRecord;
+use netpipe_spec::LinkKind;
+use netpipe_sys::link::Link;
+
+/// One reading of a bridge, with which all of its attachments can be compared.
+pub struct BridgeMtuFit {
+    limits: MtuLimits,
+    is_held_down: bool,
+    ports: HashSet<String>,
+}
+
+impl BridgeMtuFit {
+    /// Reads the attachment's bridge. Returns `None` if it has none, or the bridge is missing.
+    pub fn read(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Self>> {
+        if !record.kind.has_host_end() {
+            return Ok(None);
+        }
+        let bridge = BridgeAndPortMtus::read_in_db(ctx, &record.link, record.ovs_db.as_ref())?;
+        bridge.map(|bridge| Self::new(ctx, &bridge)).transpose()
+    }
+
+    /// Reads like [`Self::read`], but spares the store. What it finds must be confirmed with `read`.
+    pub fn read_quickly(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Self>> {
+        if record.kind != LinkKind::Bridge {
+            return Self::read(ctx, record);
+        }
+        let netlink = &mut ctx.open_host_netlink()?;
+        let Some(link) = links::find(netlink, &record.link)?.filter(Link::is_bridge) else {
+            return Ok(None);
+        };
+        let ports = mtu_limits::list_ports(netlink, &link)?;
+        Self::new(ctx, &BridgeAndPortMtus::from_links(ctx, &link, ports)?).map(Some)
+    }
+
+    fn new(ctx: &Context, bridge: &BridgeAndPortMtus) -> Result<Self> {
+        Ok(Self {
+            limits: bridge.to_limits_for_one_link(),
+            is_held_down: bridge.is_held_down(ctx)?,
+            ports: bridge.ports.iter().map(|port| port.name.clone()).collect(),
+        })
+    }
+
+    /// Returns the record with the MTUs that its link should have now, or `None` if they fit.
+    pub fn refit(&self, record: &AttachmentRecord) -> Option<AttachmentRecord> {
+        let mut mtu = self.limits.running_link_mtu(record);
+        if check_attachment_accepts_mtu(record, mtu).is_err() {
+            mtu = record.mtu;
+        }
+        let fitted = resize_record(&self.limits, record, mtu);
+
+        // A port that is to be plugged in again must not resize somebody else's bridge.
+        let is_plugged = self.ports.contains(record.host_ifname.as_ref()?.as_str());
+        let joins_foreign_bridge = !is_plugged && self.limits.bridge != BridgeMtuControl::Netpipe;
+        let needs_change = mtu != record.mtu
+            || (self.is_held_down && fitted.port_mtu() > record.port_mtu())
+            || (joins_foreign_bridge && fitted.port_mtu() != record.port_mtu());
+        needs_change.then_some(fitted)
+    }
+}
+
+/// Gives the tunnel's link an MTU that does not resize its Linux bridge.
+pub(crate) fn fit_tunnel_port(limits: &MtuLimits, record: &mut TunnelRecord) {
+    if record.ovs {
+        return;
+    }
+    let subject = MtuSubject::Tunnel {
+        limit: mtu_limits::tunnel_to_limit(record),
+        can_fragment: true,
+    };
+    let port_mtu = choose_mtus(limits, subject, Some(record.mtu)).port;
+    record.least_port_mtu = (port_mtu > record.mtu).then_some(port_mtu);
+    // The host and the machines behind the bridge's cards send frames of the port's size. VXLAN and
+    // Geneve answer those with ICMP (`skb_tunnel_check_pmtu`), but GRE would drop them silently.
+    if record.least_port_mtu.is_some() && record.encap.kind.is_gre() && !record.encap.is_over_ipv6()
+    {
+        record.fragments = true;
+    }
+}
+
+/// Reads the tunnel's bridge, without the tunnel's stored record. Returns `None` if there is none.
+pub(crate) fn read_bridge_of_tunnel(
+    ctx: &Context,
+    record: &TunnelRecord,
+) -> Result<Option<BridgeAndPortMtus>> {
+    let Some(name) = record.bridge.as_ref().filter(|_| !record.ovs) else {
+        return Ok(None);
+    };
+    let mut bridge = BridgeAndPortMtus::read(ctx, name)?;
+    if let Some(bridge) = &mut bridge {
+        bridge.tunnels.retain(|tunnel| tunnel.name != record.name);
+    }
+    Ok(bridge)
+}
+
+/// Describes a tunnel whose link keeps its bridge below the MTU of the bridge's cards.
+pub(crate) fn describe_narrow_tunnel_port(
+    ctx: &Context,
+    record: &TunnelRecord,
+) -> Result<Option<String>> {
+    let Some(name) = record.bridge.as_ref().filter(|_| !record.ovs) else {
+        return Ok(None);
+    };
+    let netlink = &mut ctx.open_host_netlink()?;
+    let Some(link) = links::find(netlink, name)?.filter(|link| link.mtu == record.port_mtu())
+    else {
+        return Ok(None);
+    };
+    let ports = mtu_limits::list_ports(netlink, &link)?;
+    if !ports
+        .iter()
+        .any(|port| !links::has_owner_mark(port) && port.mtu > link.mtu)
+    {
+        return Ok(None);
+    }
+
+    let bridge = BridgeAndPortMtus::from_links(ctx, &link, ports)?;
+    let mut fitted = record.clone();
+    fit_tunnel_port(&bridge.to_limits(), &mut fitted);
+    let is_cause = fitted.port_mtu() > link.mtu && bridge.is_held_down(ctx)?;
+    Ok(is_cause.then(|| format!("its link keeps the MTU of `{name}` at {}", link.mtu)))
+}
