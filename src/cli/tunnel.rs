@@ -36,8 +36,8 @@ use netpipe_topology::hooks::HostObjectRequest;
 ///
 /// A tunnel for Ethernet frames becomes a bridge port, so containers on several hosts share a
 /// subnet. A gre tunnel carries IP packets and routes between the hosts' subnets. The MTU fits the
-/// path to the other host. A bridge that netpipe created adopts this MTU, and so do the containers
-/// on that bridge.
+/// path to the other host. The bridge's containers adopt this MTU. So does the bridge, if netpipe
+/// created it and it has no NIC.
 #[derive(Debug, Subcommand)]
 pub enum TunnelCommand {
     #[command(visible_alias = "create")]

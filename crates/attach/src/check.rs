@@ -241,15 +241,8 @@ impl<'a> DriftChecker<'a> {
             return Ok(vec![Drift::Waits(awaited)]);
         }
 
-        if drift.is_empty()
-            && let Some(fitted) = self.mtu_fits.find_refitted(ctx, record)
-        {
-            drift.push(match record.host_ifname.clone() {
-                Some(port) if fitted.mtu == record.mtu => {
-                    Drift::UnfitMtu(port, record.port_mtu(), fitted.port_mtu())
-                }
-                _ => Drift::UnfitMtu(record.owner.ifname.clone(), record.mtu, fitted.mtu),
-            });
+        if drift.is_empty() {
+            drift.extend(self.find_unfit_mtu(record));
         }
         let network = self.read_network(record);
         // Check the container's nftables tables only if the link is intact.
@@ -266,6 +259,20 @@ impl<'a> DriftChecker<'a> {
             drift.extend(compare_with_network(ctx, record, network)?);
         }
         Ok(drift)
+    }
+
+    fn find_unfit_mtu(&mut self, record: &AttachmentRecord) -> Option<Drift> {
+        let fitted = if self.dumps_all_links {
+            self.mtu_fits.find_refitted(self.ctx, record)?
+        } else {
+            self.mtu_fits.find_refitted_if_suspect(self.ctx, record)?
+        };
+        Some(match record.host_ifname.clone() {
+            Some(port) if fitted.mtu == record.mtu => {
+                Drift::UnfitMtu(port, record.port_mtu(), fitted.port_mtu())
+            }
+            _ => Drift::UnfitMtu(record.owner.ifname.clone(), record.mtu, fitted.mtu),
+        })
     }
 
     /// Reads the host's side of the link, from the dump of all links if this checker uses one.

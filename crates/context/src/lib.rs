@@ -39,6 +39,7 @@ pub use records::shared_config::{KV_PASSWORD_ENV_VAR, SharedStoreConfig};
 pub use settings::ResolvedHostOptions;
 
 use std::cell::{OnceCell, RefCell};
+use std::collections::BTreeMap;
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -50,6 +51,7 @@ use locks::HeldTargetLocks;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
 use netpipe_containers::Container;
 use netpipe_lookup::ovs;
+use netpipe_plan::mtu::MtuLimits;
 use netpipe_plan::router::LocalOverlayConfig;
 use netpipe_registry::Registry;
 use netpipe_spec::{OvsdbRemote, StoreId};
@@ -108,6 +110,9 @@ pub struct Context {
     first_netns_scan: Rc<OnceCell<Instant>>,
     /// The results and the queue of this command's duplicate address probes.
     pub probes: Rc<ProbeResultsAndQueue>,
+    /// The MTU limits of the bridges in which this command has recreated links, by interface index
+    /// and MTU.
+    pub bridge_mtu_limits: Rc<RefCell<BTreeMap<(u32, u32), MtuLimits>>>,
     /// The container engines' most recent answers. An engine must not be asked while a container's
     /// lock is held, so code under that lock uses these.
     pub engine_answers: Rc<RefCell<ContainerLookupCache>>,
@@ -131,6 +136,7 @@ impl Context {
             services: Rc::default(),
             first_netns_scan: Rc::default(),
             probes: Rc::default(),
+            bridge_mtu_limits: Rc::default(),
             engine_answers: Rc::default(),
         }
     }

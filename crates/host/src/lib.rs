@@ -17,9 +17,10 @@ pub mod nat_undo;
 pub mod netns;
 pub mod network_manager;
 pub mod ovs_port_owner;
-pub mod ownership;
 pub mod record_transfer;
 pub mod setup;
 pub mod tunnel;
 pub mod tunnel_firewall;
 pub mod vlan;
+
+pub use bridge::ownership;

@@ -205,8 +205,8 @@ pub fn fit_new_link(limits: &MtuLimits, record: &mut AttachmentRecord) {
     );
     if chosen.link != record.mtu {
         record.own_mtu = Some(requested.is_some());
-        record.asked_mtu = requested.filter(|mtu| *mtu > chosen.link);
     }
+    record.asked_mtu = requested.filter(|mtu| *mtu > chosen.link);
     record.mtu = chosen.link;
     record.least_port_mtu = chosen
         .least_port_mtu()

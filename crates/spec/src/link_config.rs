@@ -130,7 +130,7 @@ define_options! {
         /// The MAC address in the container; U:STRING derives a stable address from STRING
         #[arg(long, value_name = "MAC")]
         mac: Option<LiteralOrHashedMac>,
-        /// The MTU of both ends in bytes [default: the bridge's]
+        /// The interface's MTU in bytes [default: fits the bridge and its tunnels]
         #[arg(long)]
         mtu: Option<Mtu>,
         /// The default gateway, one per address family; replaces an existing default route

@@ -5,9 +5,8 @@ use std::collections::HashMap;
 use super::nic;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_host::bridge::mtu::check_attachment_accepts_mtu;
 use netpipe_host::bridge::mtu_limits;
-use netpipe_host::bridge::mtu_refit::BridgeMtuFit;
+use netpipe_host::bridge::mtu_refit::{self, BridgeMtuFit, check_attachment_accepts_mtu};
 use netpipe_lookup::attach_point::AttachPoint;
 use netpipe_plan::mtu::{MtuLimits, fit_new_link, resize_record};
 use netpipe_plan::shaping::shape_to_qdiscs;
@@ -28,7 +27,7 @@ pub(crate) fn choose_for_recreated_link(
         return Ok(());
     }
 
-    let limits = mtu_limits::read_for_new_link(ctx, host, attach_point)?;
+    let limits = mtu_limits::read_for_recreated_link(ctx, host, attach_point)?;
     let mut fitted = pending.clone();
     fit_new_link(&limits, &mut fitted);
     let is_usable = check_attachment_accepts_mtu(pending, fitted.mtu).is_ok()
@@ -83,6 +82,18 @@ pub(crate) struct MtuFitCache {
 }
 
 impl MtuFitCache {
+    /// Like [`Self::find_refitted`], for callers that compare each attachment by itself, and must not
+    /// list the bridge's ports each time.
+    pub(crate) fn find_refitted_if_suspect(
+        &mut self,
+        ctx: &Context,
+        record: &AttachmentRecord,
+    ) -> Option<AttachmentRecord> {
+        let is_suspect =
+            record.kind.has_host_end() && mtu_refit::may_need_refit(ctx, record).ok()?;
+        is_suspect.then(|| self.find_refitted(ctx, record))?
+    }
+
     /// Returns the record with the MTUs that its link on a bridge needs, or `None` if they fit.
     pub(crate) fn find_refitted(
         &mut self,

@@ -20,6 +20,7 @@ use netpipe_context::{Context, links};
 use netpipe_exec::fault_injection;
 use netpipe_registry::bridge::{BridgeRecord, RecordedBridgeConfig};
 use netpipe_registry::keys;
+use netpipe_registry::port::NicPortRecord;
 use netpipe_spec::IfName;
 
 /// Returns this host's record of the bridge `name`, or `None` if nothing is recorded about it.
@@ -234,4 +235,22 @@ pub fn point_compose_claims_at_new_link(ctx: &Context, name: &IfName) -> Result<
         }
     }
     Ok(())
+}
+
+pub fn list_nic_port_records_of_bridge(
+    ctx: &Context,
+    bridge: &IfName,
+) -> Result<Vec<NicPortRecord>> {
+    let results = ctx
+        .registry()?
+        .list_records(&keys::bridge_ports_prefix(&ctx.host, bridge))?;
+    results.into_iter().collect()
+}
+
+/// Returns whether a NIC has moved its addresses to the bridge, which then also has the NIC's MAC
+/// and MTU.
+pub(crate) fn bridge_has_nic_addresses(ctx: &Context, bridge: &IfName) -> Result<bool> {
+    Ok(list_nic_port_records_of_bridge(ctx, bridge)?
+        .iter()
+        .any(|port| port.moved.is_some()))
 }

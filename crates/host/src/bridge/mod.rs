@@ -37,6 +37,7 @@ pub mod mtu_limits;
 pub mod mtu_refit;
 mod option_differences;
 pub mod ovs_bridge;
+pub mod ownership;
 pub mod port;
 pub(crate) mod recorded_vlans;
 pub mod repair;

@@ -5,11 +5,12 @@
 
 use ipnetwork::IpNetwork;
 
+use super::bridge_record;
 use super::linux_bridge::{self, is_created_by_netpipe};
 pub(crate) use super::mtu_limits::BridgeAndPortMtus;
 use super::mtu_limits::tunnel_to_limit;
+pub(super) use super::mtu_refit::check_attachment_accepts_mtu;
 use super::mtu_refit::fit_tunnel_port;
-use super::{bridge_record, port};
 use netpipe_base::{Error, Result, command};
 use netpipe_context::messages::steps_to_shell_commands;
 use netpipe_context::targets::open_target::OpenTarget;
@@ -301,7 +302,9 @@ pub fn disable_accept_ra_again(ctx: &Context, bridge: &IfName, old_limit: u32) -
     }
 
     let netlink = &mut ctx.open_host_netlink()?;
-    if !is_own_bridge(ctx, netlink, bridge)? || port::bridge_has_nic_addresses(ctx, bridge)? {
+    if !is_own_bridge(ctx, netlink, bridge)?
+        || bridge_record::bridge_has_nic_addresses(ctx, bridge)?
+    {
         return Ok(());
     }
 
@@ -422,33 +425,6 @@ fn accepts_mtu_or_warn(ctx: &Context, record: &AttachmentRecord, mtu: u32) -> bo
     result.is_ok()
 }
 
-/// Fails if `mtu` is too small for the attachment's IPv6 addresses or sysctls.
-pub fn check_attachment_accepts_mtu(record: &AttachmentRecord, mtu: u32) -> Result<()> {
-    if mtu >= IPV6_MIN_MTU {
-        return Ok(());
-    }
-
-    // Look for an IPv6 sysctl of this interface, such as `net/ipv6/conf/eth0/accept_ra`.
-    let link_infix = format!("/{}/", record.owner.ifname);
-    let mut keys = record.sysctls.iter().map(|setting| &setting.key);
-    if keys.any(|key| key.starts_with("net/ipv6/") && key.contains(&link_infix)) {
-        return Err(Error::failed(format!(
-            "it has IPv6 settings, which need an MTU of {IPV6_MIN_MTU}"
-        )));
-    }
-
-    if record
-        .static_and_leased_addresses()
-        .iter()
-        .any(IpNetwork::is_ipv6)
-    {
-        return Err(Error::failed(format!(
-            "it has IPv6 addresses, which need an MTU of {IPV6_MIN_MTU}"
-        )));
-    }
-    Ok(())
-}
-
 /// Sets the MTU of both ends of an attachment. The record is updated last, so that a command
 /// repeated after a crash still finds the attachment to resize.
 pub(crate) fn set_attachment_mtu(
@@ -482,7 +458,18 @@ pub(crate) fn set_attachment_mtu(
 
     let mut open_target = OpenTarget::open(ctx, resolved_target, |_| Vec::new())?;
     let is_increase = mtu > record.mtu || resized.port_mtu() > record.port_mtu();
-    let steps = plan_veth_pair_mtu(&mut open_target, &resized, is_increase)?;
+    let mut steps = plan_veth_pair_mtu(&mut open_target, &resized, is_increase)?;
+    if mtu == record.mtu {
+        steps.retain(|step| {
+            matches!(
+                step,
+                Step::SetMtu {
+                    side: NetnsSide::Host,
+                    ..
+                }
+            )
+        });
+    }
     let mut executor = open_target.executor(ctx);
     let outcome = executor
         .run_steps(&steps)

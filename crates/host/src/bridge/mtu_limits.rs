@@ -3,10 +3,9 @@
 
 use std::collections::HashSet;
 
-use super::{addresses, bridge_record, port};
+use super::{addresses, bridge_record, ownership};
 use crate::address::probe_segment;
 use crate::ovs_port_owner::is_netpipe_bridge;
-use crate::ownership;
 use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::{Context, links};
 use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
@@ -36,11 +35,13 @@ pub struct BridgeAndPortMtus {
 impl BridgeAndPortMtus {
     /// Reads the bridge, its ports and its tunnels. Returns `None` if there is no such bridge.
     pub fn read(ctx: &Context, name: &IfName) -> Result<Option<Self>> {
+        // Each change of a bridge's tunnels or cards reads it here.
+        ctx.bridge_mtu_limits.borrow_mut().clear();
         let netlink = &mut ctx.open_host_netlink()?;
         let Some(link) = links::find(netlink, name)? else {
             return Ok(None);
         };
-        let tunnels = ctx.registry()?.tunnels()?;
+        let tunnels = list_readable_tunnels(ctx)?;
         let found = if link.is_bridge() {
             let ports = list_ports(netlink, &link)?;
             Some(Self::from_linux_bridge(ctx, link, ports, tunnels)?)
@@ -72,7 +73,7 @@ impl BridgeAndPortMtus {
     /// needless. A tunnel whose link is missing may be overlooked.
     pub fn from_links(ctx: &Context, link: &Link, ports: Vec<Link>) -> Result<Self> {
         let tunnels = if ports.iter().any(is_tunnel_link) {
-            ctx.registry()?.tunnels()?
+            list_readable_tunnels(ctx)?
         } else {
             Vec::new()
         };
@@ -203,7 +204,7 @@ impl BridgeAndPortMtus {
             && let Some(config) = bridge_record::find(ctx, &self.name)?.and_then(|record| record.config)
             && config.mtu.is_some()
             // A bridge that has taken over a NIC's addresses stands in for that NIC, and has its MTU.
-            && !port::bridge_has_nic_addresses(ctx, &self.name)?
+            && !bridge_record::bridge_has_nic_addresses(ctx, &self.name)?
         {
             self.configured_mtu = config.mtu;
         }
@@ -330,6 +331,27 @@ pub fn read_for_new_link(
     })
 }
 
+/// Like [`read_for_new_link`], but lists a Linux bridge's ports only once for all links that a repair
+/// recreates.
+pub fn read_for_recreated_link(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    attach_point: &AttachPoint,
+) -> Result<MtuLimits> {
+    let AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)) = attach_point else {
+        return read_for_new_link(ctx, netlink, attach_point);
+    };
+    let key = (link.index, link.mtu);
+    if let Some(limits) = ctx.bridge_mtu_limits.borrow().get(&key) {
+        return Ok(limits.clone());
+    }
+    let limits = read_for_new_link(ctx, netlink, attach_point)?;
+    ctx.bridge_mtu_limits
+        .borrow_mut()
+        .insert(key, limits.clone());
+    Ok(limits)
+}
+
 /// Fails if the port for a requested MTU would raise that of somebody else's bridge.
 pub fn reject_wide_port(limits: &MtuLimits, bridge: &IfName, requested: Option<u32>) -> Result<()> {
     match requested.zip(limits.max_port_mtu()) {
@@ -352,6 +374,16 @@ pub(crate) fn tunnel_to_limit(tunnel: &TunnelRecord) -> TunnelMtuLimit {
         // See `vxlan_change_mtu` in drivers/net/vxlan/vxlan_core.c.
         is_rigid: tunnel.encap.kind == TunnelKind::Vxlan && tunnel.dev.is_some(),
     }
+}
+
+/// A tunnel whose record cannot be read still counts with the MTU of its link.
+pub(super) fn list_readable_tunnels(ctx: &Context) -> Result<Vec<TunnelRecord>> {
+    Ok(ctx
+        .registry()?
+        .tunnel_record_results()?
+        .into_iter()
+        .flatten()
+        .collect())
 }
 
 fn is_tunnel_link(port: &Link) -> bool {

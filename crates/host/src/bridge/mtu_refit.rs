@@ -3,14 +3,15 @@
 
 use std::collections::HashSet;
 
-use super::mtu::check_attachment_accepts_mtu;
+use ipnetwork::IpNetwork;
+
 use super::mtu_limits::{self, BridgeAndPortMtus};
-use netpipe_base::Result;
+use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_plan::mtu::{BridgeMtuControl, MtuLimits, MtuSubject, choose_mtus, resize_record};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::LinkKind;
+use netpipe_spec::{IPV6_MIN_MTU, LinkKind};
 use netpipe_sys::link::Link;
 
 /// One reading of a bridge, with which all of its attachments can be compared.
@@ -57,16 +58,37 @@ impl BridgeMtuFit {
         if check_attachment_accepts_mtu(record, mtu).is_err() {
             mtu = record.mtu;
         }
-        let fitted = resize_record(&self.limits, record, mtu);
+        let mut fitted = resize_record(&self.limits, record, mtu);
 
         // A port that is to be plugged in again must not resize somebody else's bridge.
         let is_plugged = self.ports.contains(record.host_ifname.as_ref()?.as_str());
         let joins_foreign_bridge = !is_plugged && self.limits.bridge != BridgeMtuControl::Netpipe;
+        // A lowered port would hold the bridge down once its card has grown again.
+        if is_plugged && !self.limits.cards.is_empty() && fitted.port_mtu() < record.port_mtu() {
+            fitted.least_port_mtu = Some(record.port_mtu());
+        }
         let needs_change = mtu != record.mtu
             || (self.is_held_down && fitted.port_mtu() > record.port_mtu())
             || (joins_foreign_bridge && fitted.port_mtu() != record.port_mtu());
         needs_change.then_some(fitted)
     }
+}
+
+/// Returns whether the MTU of the attachment's bridge suggests a closer look. This needs no list of
+/// the bridge's ports, and so misses a bridge that they hold down.
+pub fn may_need_refit(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    let Some(bridge) = links::find(&mut ctx.open_host_netlink()?, &record.link)? else {
+        return Ok(false);
+    };
+    if bridge.mtu <= record.mtu || record.asked_mtu.is_none() {
+        return Ok(bridge.mtu < record.mtu);
+    }
+    let explains_mtu = |tunnel: &TunnelRecord| {
+        tunnel.bridge.as_ref() == Some(&record.link) && tunnel.mtu == record.mtu
+    };
+    Ok(!mtu_limits::list_readable_tunnels(ctx)?
+        .iter()
+        .any(explains_mtu))
 }
 
 /// Gives the tunnel's link an MTU that does not resize its Linux bridge.
@@ -129,4 +151,31 @@ pub(crate) fn describe_narrow_tunnel_port(
     fit_tunnel_port(&bridge.to_limits(), &mut fitted);
     let is_cause = fitted.port_mtu() > link.mtu && bridge.is_held_down(ctx)?;
     Ok(is_cause.then(|| format!("its link keeps the MTU of `{name}` at {}", link.mtu)))
+}
+
+/// Fails if `mtu` is too small for the attachment's IPv6 addresses or sysctls.
+pub fn check_attachment_accepts_mtu(record: &AttachmentRecord, mtu: u32) -> Result<()> {
+    if mtu >= IPV6_MIN_MTU {
+        return Ok(());
+    }
+
+    // Look for an IPv6 sysctl of this interface, such as `net/ipv6/conf/eth0/accept_ra`.
+    let link_infix = format!("/{}/", record.owner.ifname);
+    let mut keys = record.sysctls.iter().map(|setting| &setting.key);
+    if keys.any(|key| key.starts_with("net/ipv6/") && key.contains(&link_infix)) {
+        return Err(Error::failed(format!(
+            "it has IPv6 settings, which need an MTU of {IPV6_MIN_MTU}"
+        )));
+    }
+
+    if record
+        .static_and_leased_addresses()
+        .iter()
+        .any(IpNetwork::is_ipv6)
+    {
+        return Err(Error::failed(format!(
+            "it has IPv6 addresses, which need an MTU of {IPV6_MIN_MTU}"
+        )));
+    }
+    Ok(())
 }

@@ -110,7 +110,14 @@ pub(super) fn choose_for_new_tunnel(
     if let Some((name, bridge)) = record.bridge.as_ref().zip(bridge) {
         bridge
             .reject_narrow_port(ctx, "a VXLAN tunnel with --dev", rigid_port_mtu(record))
-            .map_err(|error| error.with_hint("or pass --local instead of --dev"))?;
+            .map_err(|error| {
+                // Lowering the bridge that carries the tunnel would only lower the tunnel further.
+                if record.dev.as_ref() == Some(name) {
+                    error.replace_hints("pass --local instead of --dev, or use another bridge")
+                } else {
+                    error.with_hint("or pass --local instead of --dev")
+                }
+            })?;
         if record.port_mtu() < IPV6_MIN_MTU {
             check_mtu_allows_ipv6(
                 name,

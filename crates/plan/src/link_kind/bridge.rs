@@ -146,12 +146,11 @@ pub fn attach_steps(
     let mut steps = Vec::new();
     let (name, master) = match bridge {
         ExistingOrMissingBridge::Missing(name) => {
-            let mtu = None;
             steps.extend(create_bridge_steps(
                 name,
                 record.store,
                 &owner,
-                mtu,
+                None,
                 input.accept_ra,
             ));
             (name.clone(), None)

@@ -27,6 +27,8 @@ mod network_managers;
 mod preconditions;
 mod repair;
 
+pub(crate) use super::bridge_record::bridge_has_nic_addresses;
+pub use super::bridge_record::list_nic_port_records_of_bridge;
 pub use add::{PortAddOutcome, add, dry_run_add};
 pub use delete::{delete, dry_run_delete};
 pub use preconditions::format_port_removal_command;
@@ -155,24 +157,6 @@ pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<PortLinkWithOptionalReco
 fn find_record(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Option<NicPortRecord>> {
     ctx.registry()?
         .get_record(&keys::bridge_port_key(&ctx.host, bridge, nic))
-}
-
-pub fn list_nic_port_records_of_bridge(
-    ctx: &Context,
-    bridge: &IfName,
-) -> Result<Vec<NicPortRecord>> {
-    let results = ctx
-        .registry()?
-        .list_records(&keys::bridge_ports_prefix(&ctx.host, bridge))?;
-    results.into_iter().collect()
-}
-
-/// Returns whether a NIC has moved its addresses to the bridge, which then also has the NIC's MAC
-/// and MTU.
-pub(crate) fn bridge_has_nic_addresses(ctx: &Context, bridge: &IfName) -> Result<bool> {
-    Ok(list_nic_port_records_of_bridge(ctx, bridge)?
-        .iter()
-        .any(|port| port.moved.is_some()))
 }
 
 /// Fails if the bridge holds a NIC's addresses, which would be lost if the bridge were removed.

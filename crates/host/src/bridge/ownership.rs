@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::{fmt, fs, io};
 
-use crate::bridge::{bridge_record, linux_bridge};
+use super::{bridge_record, linux_bridge};
 use crate::ovs_port_owner::is_netpipe_bridge;
 use netpipe_base::{Error, Result, ResultExt as _, command, file};
 use netpipe_context::undo::run_steps_or_roll_back;
