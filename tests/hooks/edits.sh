@@ -75,7 +75,7 @@ settings_move_between_links() {
   is_well
 }
 
-# The new link is created while the old one still lowers the bridge's MTU.
+# The new link is created while the old one is still in the bridge.
 a_removed_link_leaves_no_mtu_behind() {
   create_host
   up 'attach web br0 10.0.0.5/24 --mtu 1400'

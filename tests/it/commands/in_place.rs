@@ -197,22 +197,6 @@ fn a_route_of_another_link_outlasts_a_killed_change_of_its_source() {
 }
 
 #[test]
-fn a_neighbour_inherits_a_narrow_mtu_on_a_bridge_with_ipv6() {
-    let host = Host::new();
-    host.add_container("web");
-    let db = host.add_container("db");
-    host.netpipe("bridge add br0 --address fd00::1/64")
-        .status(0);
-    attach_web(&host, "br0 10.0.0.5/24 --mtu 1200").status(0);
-    host.netpipe("attach netns:db br0 10.0.0.6/24").status(0);
-    db.try_sh("ip link show eth1").stdout_has("mtu 1200");
-
-    attach_web(&host, "br0 10.0.0.5/24 --exact").status(0);
-    assert_eq!(list_mtus(&host), "1500 1500 1500");
-    host.try_sh("ip -6 address").stdout_has("fd00::1/64");
-}
-
-#[test]
 fn a_narrow_port_costs_its_bridge_no_ipv6_setting() {
     let host = Host::new();
     host.add_container("web");
@@ -253,7 +237,7 @@ fn a_narrow_port_costs_its_bridge_no_ipv6_address() {
 }
 
 #[test]
-fn a_neighbour_follows_the_mtu_that_it_has_inherited() {
+fn a_changed_mtu_leaves_the_neighbours_alone() {
     for (old, option, new) in [
         (1400, "", 1500),
         (9000, "", 1500),
@@ -266,17 +250,12 @@ fn a_neighbour_follows_the_mtu_that_it_has_inherited() {
         let db = host.add_container("db");
         attach_web(&host, &format!("br0 10.0.0.5/24 --mtu {old}")).status(0);
         host.netpipe("attach netns:db br0 10.0.0.6/24").status(0);
+        assert_eq!(list_mtus(&host), format!("1500 {old} 1500"), "{option}");
 
-        attach_web(&host, &format!("br0 10.0.0.6/24 {option} --exact")).status(3);
-        let change = format!("br0 10.0.0.5/24 {option} --exact");
-        attach_web(&host, &format!("{change} --dry-run"))
-            .stdout_has(&format!("netns:db ip link set eth1 mtu {new}"));
-        assert_eq!(list_mtus(&host), format!("{old} {old} {old}"), "{option}");
-
-        attach_web(&host, &change).status(0);
+        attach_web(&host, &format!("br0 10.0.0.5/24 {option} --exact")).status(0);
         assert_eq!(
             list_mtus(&host),
-            format!("{new} {new} {new}"),
+            format!("1500 {new} 1500"),
             "{old} {option}"
         );
         db.try_sh("cat /proc/sys/net/ipv6/conf/eth1/accept_ra")

@@ -84,7 +84,7 @@ fn without_one_the_mac_is_the_same_each_time() {
 }
 
 #[test]
-fn mtu_as_given_at_both_ends() {
+fn mtu_as_given_concerns_only_the_container() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 --mtu 1400")
@@ -92,8 +92,8 @@ fn mtu_as_given_at_both_ends() {
         .stderr("");
     assert!(link(&blue, "eth1").contains("mtu 1400"));
     let port = host.sh("ip -o link show master br0");
-    assert!(port.contains("mtu 1400"), "{port}");
-    assert!(host.sh("ip -o link show br0").contains("mtu 1400"));
+    assert!(port.contains("mtu 1500"), "{port}");
+    assert!(host.sh("ip -o link show br0").contains("mtu 1500"));
 }
 
 #[test]

@@ -197,7 +197,7 @@ impl RandomComposeFile {
         })
     }
 
-    /// netpipe warns about a bridge whose links ask for different MTUs. The default then depends on their order.
+    /// netpipe warns about a link whose MTU differs from its bridge's.
     fn has_one_mtu_for_each_bridge(&self) -> bool {
         let mut bridges = BTreeMap::new();
         self.links().all(|link| {

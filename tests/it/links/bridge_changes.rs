@@ -16,11 +16,10 @@ pub(super) fn attach_container(host: &Host, name: &str, options: &str) -> Contai
 
 #[track_caller]
 pub(super) fn assert_mtu(host: &Host, container: &str, mtu: u32) {
-    let inner = host.get_container(container).sh("ip link show eth1");
-    let outer = host.sh(&format!("ip link show {container}0"));
-    for end in [inner, outer] {
-        assert!(end.contains(&format!(" mtu {mtu} ")), "not {mtu}: {end}");
-    }
+    let ends = [format!("{container}/eth1"), format!("{container}0")];
+    let [inner, outer] = super::mtu::read_mtus(host, [&ends[0], &ends[1]]);
+    assert_eq!(inner, mtu, "{container}");
+    assert!(outer >= mtu, "{container}: {outer}");
 }
 
 #[test]

@@ -16,6 +16,8 @@ mod macvlan;
 mod mesh;
 mod mixed;
 mod modes;
+mod mtu;
+mod mtu_sizes;
 mod netem;
 mod nic_locks;
 mod nic_scene;

@@ -234,7 +234,7 @@ fn a_container_that_sends_too_large_packets_is_told_of() {
     host.netpipe("tunnel add vxlan vx1 --vni 7 --remote 192.0.2.2 --bridge ovs0")
         .status(0)
         .stderr_has("these ports of `ovs0` have a larger MTU than the tunnel's 1446: `wire0`");
-    let own = host.sh("ip -o link show blue0");
+    let own = host.get_container("blue").sh("ip -o link show eth1");
     assert!(own.contains(" mtu 1446 "), "{own}");
 }
 

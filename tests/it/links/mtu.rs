@@ -1,0 +1,293 @@
+//! An MTU concerns only its own link, and the host's bridge keeps the one that it has.
+
+use crate::support::wan::Wan;
+use crate::support::{Host, needs, poll, tcp_transfer};
+
+const VXLAN: &str = "tunnel add vxlan wan --vni 7 --remote 192.0.2.2 --bridge br0";
+
+/// Returns the MTUs of links, each written as `LINK` or `CONTAINER/LINK`.
+#[track_caller]
+pub(super) fn read_mtus<const N: usize>(host: &Host, links: [&str; N]) -> [u32; N] {
+    links.map(|link| {
+        let shown = match link.split_once('/') {
+            Some((name, link)) => host
+                .get_container(name)
+                .sh(&format!("ip -o link show {link}")),
+            None => host.sh(&format!("ip -o link show {link}")),
+        };
+        let rest = shown.split_once(" mtu ").unwrap().1;
+        rest.split(' ').next().unwrap().parse().unwrap()
+    })
+}
+
+/// Moves the card and address of host `number` into a bridge, as a network manager does.
+pub(super) fn bridge_hosts_card(host: &Host, number: usize, options: &str) {
+    host.sh(&format!(
+        "ip address flush dev up0 && ip link add br0 up type bridge mcast_snooping 0 {options} && \
+         ip link set up0 master br0 && ip address add 192.0.{number}.2/24 dev br0 && \
+         ip route add default via 192.0.{number}.1"
+    ));
+}
+
+pub(super) fn restart_container(host: &Host, name: &str) {
+    host.get_container(name).sh("ip link del eth1");
+    host.remove_container(host.get_container(name));
+    host.add_container(name);
+}
+
+fn create_server() -> Wan {
+    let wan = Wan::new(1, 1500);
+    bridge_hosts_card(&wan.hosts[0].host, 1, "");
+    wan
+}
+
+#[track_caller]
+fn attach(host: &Host, name: &str, arguments: &str) {
+    host.add_container(name);
+    host.netpipe(format!("attach netns:{name} {arguments} --no-probe"))
+        .status(0);
+}
+
+#[test]
+fn a_small_container_leaves_the_hosts_bridge_and_later_containers_alone() {
+    let wan = create_server();
+    let host = &wan.hosts[0].host;
+    attach(host, "small", "br0 192.0.1.20/24 --mtu 1300");
+    attach(host, "later", "br0 192.0.1.21/24");
+    let links = ["br0", "small/eth1", "later/eth1"];
+    assert_eq!(read_mtus(host, links), [1500, 1300, 1500]);
+    host.sh("ping -c 1 -w 10 -M do -s 1472 192.0.1.1");
+
+    host.netpipe("attach netns:small br0 192.0.1.20/24 --mtu 1000 --exact --no-probe")
+        .status(0);
+    restart_container(host, "small");
+    host.netpipe("check --repair").status(0);
+    assert_eq!(read_mtus(host, links), [1500, 1000, 1500]);
+}
+
+#[test]
+fn a_small_container_leaves_a_foreign_switch_alone() {
+    let host = Host::new();
+    host.start_ovs();
+    host.vsctl("add-br lan -- set Bridge lan datapath_type=netdev");
+    attach(
+        &host,
+        "small",
+        "ovs:lan 10.0.0.5/24 --mtu 1300 --host-ifname small0",
+    );
+    attach(&host, "later", "ovs:lan 10.0.0.6/24");
+    let links = ["lan", "small0", "small/eth1", "later/eth1"];
+    assert_eq!(read_mtus(&host, links), [1500, 1500, 1300, 1500]);
+    host.netpipe("check").status(0);
+}
+
+#[test]
+fn a_restarted_container_follows_its_card() {
+    let wan = create_server();
+    let host = &wan.hosts[0].host;
+    host.sh("ip link add nic0 up type veth peer name nic1");
+    attach(host, "web", "br0 192.0.1.20/24");
+    attach(host, "own", "br0 192.0.1.21/24 --mtu 1400");
+    attach(host, "lan", "macvlan:nic0 10.0.0.5/24");
+
+    for card in [9000, 1450] {
+        for name in ["web", "own", "lan"] {
+            restart_container(host, name);
+        }
+        host.sh(&format!(
+            "ip link set up0 mtu {card} && ip link set nic0 mtu {card}"
+        ));
+        host.netpipe("check --repair").status(0);
+        let links = ["br0", "web/eth1", "own/eth1", "lan/eth1"];
+        assert_eq!(read_mtus(host, links), [card, card, 1400, card]);
+    }
+}
+
+#[test]
+fn status_names_a_container_whose_card_has_shrunk() {
+    let wan = create_server();
+    let host = &wan.hosts[0].host;
+    attach(host, "web", "br0 192.0.1.20/24");
+
+    for (card, container, problem) in [
+        (1400, 1400, "the MTU of `eth1` is 1500"),
+        (1500, 1500, "the MTU of `eth1` is 1400"),
+        // The container keeps its MTU until it restarts, but no longer holds the bridge down.
+        (9000, 1500, "call for 9000"),
+    ] {
+        host.sh(&format!("ip link set up0 mtu {card}"));
+        let status = host.netpipe("status");
+        assert_ne!(status.code(), Some(0));
+        status.stdout_has(problem).stdout_has("--repair");
+        host.netpipe("check --repair").status(0);
+        assert_eq!(read_mtus(host, ["br0", "web/eth1"]), [card, container]);
+        host.netpipe("check").status(0);
+    }
+}
+
+#[test]
+fn a_repair_frees_a_bridge_that_the_last_release_has_lowered() {
+    if !needs("vxlan") {
+        return;
+    }
+    let wan = create_server();
+    let host = &wan.hosts[0].host;
+    attach(
+        host,
+        "small",
+        "br0 192.0.1.20/24 --mtu 1300 --host-ifname small0",
+    );
+    host.netpipe(VXLAN).status(0);
+    host.rewrite_store_values(|value| value.replace("\"least_port_mtu\":1500,", ""));
+    host.sh("ip link set small0 mtu 1300 && ip link set wan mtu 1450");
+
+    host.netpipe("check").status(1);
+    host.netpipe("check --repair").status(0);
+    assert_eq!(read_mtus(host, ["br0", "small/eth1"]), [1500, 1300]);
+    host.netpipe("check").status(0);
+}
+
+#[test]
+fn a_bridge_that_returns_with_another_mtu_keeps_it() {
+    let wan = create_server();
+    let host = &wan.hosts[0].host;
+    attach(host, "web", "br0 192.0.1.20/24");
+
+    for (card, container) in [(9000, 1500), (1400, 1400)] {
+        host.sh(&format!("ip link del br0 && ip link set up0 mtu {card}"));
+        bridge_hosts_card(host, 1, "");
+        host.netpipe("check --repair").status(0);
+        assert_eq!(read_mtus(host, ["br0", "web/eth1"]), [card, container]);
+    }
+}
+
+#[test]
+fn a_tunnel_lowers_the_containers_and_not_the_hosts_bridge() {
+    if !needs("vxlan") {
+        return;
+    }
+    let wan = create_server();
+    let host = &wan.hosts[0].host;
+    attach(host, "early", "br0 192.0.1.20/24");
+    host.netpipe(VXLAN).status(0).stderr("");
+    attach(host, "late", "br0 192.0.1.21/24");
+    attach(host, "wide", "br0 192.0.1.22/24 --mtu 1500");
+    let links = ["br0", "early/eth1", "late/eth1", "wide/eth1"];
+    assert_eq!(read_mtus(host, links), [1500, 1450, 1450, 1450]);
+    host.netpipe("check").status(0);
+
+    host.netpipe("tunnel del wan").status(0);
+    assert_eq!(read_mtus(host, links), [1500; 4]);
+    // The bridge still follows its card, so netpipe has not fixed its MTU.
+    host.sh("ip link set up0 mtu 1400");
+    assert_eq!(read_mtus(host, ["br0"]), [1400]);
+}
+
+#[test]
+fn the_hosts_address_keeps_its_mtu_in_a_bridge_with_a_tunnel() {
+    if !needs("vxlan") {
+        return;
+    }
+    let wan = Wan::new(1, 1500);
+    let host = &wan.hosts[0].host;
+    host.netpipe("bridge add br0").status(0);
+    host.netpipe(VXLAN).status(0);
+    attach(host, "web", "br0 10.0.0.5/24");
+
+    for (command, bridge) in [("add br0 up0 --take-address", 1500), ("del br0 up0", 1450)] {
+        host.netpipe(format!("bridge port {command}")).status(0);
+        assert_eq!(read_mtus(host, ["br0", "web/eth1"]), [bridge, 1450]);
+        host.sh("ping -c 1 -w 10 -M do -s 1472 192.0.1.1");
+        host.netpipe("check").status(0);
+    }
+}
+
+#[test]
+fn a_recreated_tunnel_follows_its_card_unless_its_mtu_was_requested() {
+    if !needs("vxlan") {
+        return;
+    }
+    let wan = Wan::new(1, 1500);
+    let host = &wan.hosts[0].host;
+    host.netpipe(VXLAN).status(0);
+    host.netpipe("tunnel add vxlan own --vni 8 --remote 192.0.2.2 --bridge br1 --mtu 1300")
+        .status(0);
+    attach(host, "web", "br0 10.0.0.5/24");
+
+    host.sh("ip link del wan && ip link del own && ip link set up0 mtu 1400");
+    host.netpipe("check --repair").status(0);
+    assert_eq!(
+        read_mtus(host, ["wan", "own", "web/eth1"]),
+        [1350, 1300, 1350]
+    );
+}
+
+#[test]
+fn a_port_that_must_resize_a_foreign_bridge_is_refused() {
+    if !needs("vxlan") {
+        return;
+    }
+    let wan = Wan::new(1, 1500);
+    let host = &wan.hosts[0].host;
+    host.add_container("web");
+    host.sh("ip link add br0 up type bridge && ip link add nic0 mtu 1400 type veth peer name nic1");
+
+    let before = host.snapshot();
+    for (command, mtu) in [
+        ("attach netns:web br0 10.0.0.5/24 --mtu 9000".into(), 9000),
+        (format!("{VXLAN} --mtu 9000"), 9000),
+        (format!("{VXLAN} --dev up0"), 1450),
+        ("bridge port add br0 nic0".into(), 1400),
+    ] {
+        host.netpipe(command)
+            .status(3)
+            .stderr_has(&format!("ip link set br0 mtu {mtu}"));
+        before.assert_same(&host.snapshot());
+    }
+}
+
+#[test]
+fn a_foreign_bridge_keeps_its_mtu_when_its_last_port_leaves() {
+    if !needs("vxlan") {
+        return;
+    }
+    let wan = Wan::new(1, 1500);
+    let host = &wan.hosts[0].host;
+    host.sh("ip link add name br0 mtu 9000 up type bridge");
+
+    attach(host, "web", "br0 10.0.0.5/24");
+    host.netpipe("detach netns:web").status(0);
+    assert_eq!(read_mtus(host, ["br0"]), [9000]);
+
+    host.sh("ip link del br0 && ip link add name br0 mtu 9000 up type bridge");
+    host.netpipe(VXLAN).status(0);
+    host.netpipe("tunnel del wan").status(0);
+    assert_eq!(read_mtus(host, ["br0"]), [9000]);
+}
+
+#[test]
+fn a_gre_trunk_in_the_hosts_own_bridge_carries_downloads() {
+    if !needs("gretap") || !needs("vlan_filtering") {
+        return;
+    }
+    let wan = Wan::new(2, 1500);
+    for (number, site) in (1..).zip(&wan.hosts) {
+        bridge_hosts_card(&site.host, number, "vlan_filtering 1");
+        let remote = format!("192.0.{}.2", 3 - number);
+        site.netpipe(format!(
+            "tunnel add gretap wan --remote {remote} --key 7 --bridge br0 --trunk 10"
+        ))
+        .status(0)
+        .stderr("");
+        site.host.add_container("web");
+        site.netpipe(format!(
+            "attach netns:web br0 10.0.0.{number}/24 --vlan 10 --no-probe"
+        ))
+        .status(0);
+        assert_eq!(read_mtus(&site.host, ["br0", "web/eth1"]), [1500, 1454]);
+    }
+
+    let [one, other] = [0, 1].map(|nth| wan.hosts[nth].host.get_container("web"));
+    poll::until("the trunk carries a ping", || one.reaches("10.0.0.2"));
+    tcp_transfer::measure_transfer_time(one.namespaces(), other.namespaces(), "10.0.0.2", 1 << 20);
+}
