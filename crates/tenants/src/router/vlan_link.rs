@@ -158,21 +158,8 @@ fn plan_vlan_link_steps(
 ) -> Result<Vec<Step>> {
     let (attach_point, mut steps) =
         plan_bridge_setup(ctx, host, &vlan_link.bridge, planned_bridges)?;
-    let mut host_end =
-        veth_pair::plan_veth_pair(host, router, router_state, &vlan_link.pair, DEFAULT_MTU)?;
-    if host_end.link.is_none() {
-        let limits = mtu_limits::read_for_new_link(ctx, host, &attach_point)?;
-        let mtus = limits.router_link_mtus(None);
-        host_end =
-            veth_pair::plan_veth_pair(host, router, router_state, &vlan_link.pair, mtus.port)?;
-        if mtus.link != mtus.port {
-            let inside_mtu = NetnsConfigObject::Mtu(vlan_link.pair.inside.clone(), mtus.link);
-            let netns = HostOrRouterNetns::Router(router.netns.clone());
-            host_end
-                .steps
-                .push(netns.wrap_step(RouterStep::Add(inside_mtu)));
-        }
-    }
+    let host_end =
+        plan_fitting_veth_pair(ctx, host, router, router_state, vlan_link, &attach_point)?;
     *is_new_pair = host_end.link.is_none();
 
     // `host_end.steps` create the veth pair, if necessary. For Open vSwitch, the port is added
@@ -208,6 +195,52 @@ fn plan_vlan_link_steps(
         steps.push(Step::new_link_up(NetnsSide::Host, &vlan_link.pair.outside));
     }
     Ok(steps)
+}
+
+/// Plans the veth pair with MTUs that suit the bridge, and do not resize it.
+fn plan_fitting_veth_pair(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    router: &DesiredRouter,
+    router_state: &RouterNetlinkDump,
+    vlan_link: &RouterVlanLink,
+    attach_point: &AttachPoint,
+) -> Result<veth_pair::HostVethEndPlan> {
+    let pair = &vlan_link.pair;
+    let mut plan = veth_pair::plan_veth_pair(host, router, router_state, pair, DEFAULT_MTU)?;
+    let port = plan.link.clone();
+    // An existing port matters only if it is about to join a foreign bridge, or may hold one down.
+    if let Some(port) = &port {
+        let may_resize = |bridge: &&Link| {
+            let may_hold_down = port.mtu == bridge.mtu && port.mtu < DEFAULT_MTU;
+            bridge.is_bridge() && (port.master != Some(bridge.index) || may_hold_down)
+        };
+        match attach_point.host_link().filter(may_resize) {
+            Some(bridge) if ownership::is_foreign(ctx, bridge)? => {}
+            _ => return Ok(plan),
+        }
+    }
+
+    let mtus = mtu_limits::read_for_new_link(ctx, host, attach_point)?.router_link_mtus(None);
+    match port {
+        Some(port) if port.mtu == mtus.port => return Ok(plan),
+        Some(port) => plan.steps.push(Step::new_set_mtu(
+            NetnsSide::Host,
+            &pair.outside,
+            mtus.port,
+            port.mtu,
+        )),
+        None => {
+            plan = veth_pair::plan_veth_pair(host, router, router_state, pair, mtus.port)?;
+            if mtus.link == mtus.port {
+                return Ok(plan);
+            }
+        }
+    }
+    let inside_mtu = RouterStep::Add(NetnsConfigObject::Mtu(pair.inside.clone(), mtus.link));
+    plan.steps
+        .push(HostOrRouterNetns::Router(router.netns.clone()).wrap_step(inside_mtu));
+    Ok(plan)
 }
 
 /// Returns the steps that give the Linux bridge `name` VLAN filtering and its firewall rules.
