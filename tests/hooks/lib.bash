@@ -36,6 +36,8 @@ import_server() {
 create_bare_host() {
   host "$machine" "192.0.2.${machine#h}/24"
   import_server nginx
+  # The scenes' tunnels lead to these addresses. `status` is content if they answer ARP.
+  printf 'address replace 192.0.2.%s/32 dev lo\n' 7 8 9 | ip -batch -
 }
 
 # set_up_netpipe [OPTION…]: the bridges br10 and br20 stand for two tenants with the same subnet.

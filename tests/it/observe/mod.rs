@@ -8,3 +8,4 @@ mod tenants;
 mod top;
 mod trace;
 mod tunnels;
+mod vlans;

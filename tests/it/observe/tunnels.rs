@@ -148,6 +148,34 @@ fn the_remedies_for_a_key_an_mtu_and_a_member_lead_to_a_healthy_mesh() {
 }
 
 #[test]
+fn a_tunnel_to_nobody_is_a_problem_and_a_peer_that_drops_pings_is_none() {
+    let site = Tunnelled::new(2, false);
+    site.guest(1, "a", "br0");
+    // Nobody has these addresses, in the host's LAN and behind its router.
+    for remote in ["192.0.1.29", "fd00:1::29", "192.0.2.29"] {
+        site.ok(
+            1,
+            &format!("tunnel add vxlan wan --vni 7 --bridge br0 --remote {remote}"),
+        );
+        site.tells(
+            "problems",
+            &format!("tunnel `wan`, {remote}, answers neither"),
+        );
+        site.ok(1, "tunnel del wan");
+    }
+
+    // The peer answers neither pings nor ARP inside the tunnel.
+    site.sh(
+        2,
+        "echo 1 > /proc/sys/net/ipv4/icmp_echo_ignore_all; echo 1 > /proc/sys/net/ipv4/conf/all/arp_ignore",
+    );
+    for (from, to) in PAIR {
+        site.tunnel(from, to, "vxlan wan --vni 7 --bridge br0");
+    }
+    site.is_well();
+}
+
+#[test]
 fn bridge_names_and_silent_containers_are_only_warnings() {
     let site = Tunnelled::new(2, true);
     for (from, to) in PAIR {

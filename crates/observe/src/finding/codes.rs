@@ -207,6 +207,8 @@ define_finding_codes! {
     MulticastSnooping: Warning after 0 s, check "bridges";
     /// The host tracks a VLAN's connections, so its trunks lose datagrams above the MTU.
     VlanTracked: Warning after 0 s, check "bridges";
+    /// An uplink lacks a VLAN whose gateway is outside the host, or a VLAN interface takes its frames.
+    VlanBlocked: Problem after 5 s, check "bridges";
     /// A tunnel loses traffic.
     TunnelBroken: Problem after 0 s, check "tunnels";
     /// Nothing comes back through a tunnel, although the containers at its other end run.

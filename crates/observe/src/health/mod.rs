@@ -21,6 +21,7 @@
 
 mod access_lists;
 mod agent;
+mod blocked_vlans;
 mod bridges;
 mod certificates;
 mod compose_hooks;

@@ -142,6 +142,7 @@ fn run_feature_checks(ctx: &Context, prerequisites: Prerequisites, findings: &mu
     run("bridges", bridges::check_vlan_snooping_and_fragment_loss);
     if compares_records {
         run("tunnels", tunnels::find_tunnel_faults_and_unrecorded_vlans);
+        run("bridges", super::blocked_vlans::find_blocked_vlans);
         run("exit", exits::check_tenant_exits_usable);
         run("ports", ports::check_published_ports);
     }

@@ -12,6 +12,7 @@
 
 pub mod compare;
 pub mod probe;
+mod remote_host;
 pub mod topology;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -14,6 +14,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use super::compare::{TunnelFault, mtu_change_hint};
+use super::remote_host::{self, RemoteHostPresence};
 use super::topology::{DEFAULT_VLAN, TunnelEnd, TunnelTopology};
 use netpipe_base::command;
 use netpipe_host::loop_detection::{LiveBridge, PortWithVlansAndIsolation};
@@ -186,7 +187,7 @@ impl TunnelProber<'_> {
     /// - An ICMP error comes back, for example because the remote has no such tunnel: that error is
     ///   the fault.
     /// - No ARP probe could be sent, or silence proves nothing, as without containers behind the
-    ///   tunnel: no fault.
+    ///   tunnel: a fault only if the remote answers nothing outside the tunnel either.
     /// - Nothing comes back: a ping outside the tunnel chooses the explanation.
     pub fn probe_delivery(&self) -> Option<TunnelFault> {
         // A multicast group is no single host to probe.
@@ -202,15 +203,45 @@ impl TunnelProber<'_> {
         if let Some(icmp_error) = self.probe_for_icmp_error(arp_outcome) {
             return Some(self.explain_icmp_error(&icmp_error));
         }
-        if arp_outcome == ArpOutcome::NotProbed || !self.is_silence_meaningful() {
-            return None;
-        }
+        let fault = if arp_outcome == ArpOutcome::Unanswered && self.is_silence_meaningful() {
+            self.explain_silence()
+        } else {
+            self.find_absent_remote(arp_outcome)?
+        };
         // Neither an ARP reply nor an ICMP error has come back, so name the remote host as silent.
         let lost_host = self.remote_end.map(|end| end.record.host.clone());
-        Some(TunnelFault {
-            lost_host,
-            ..self.explain_silence()
-        })
+        Some(TunnelFault { lost_host, ..fault })
+    }
+
+    /// Detects a remote that gives no sign of life at all.
+    fn find_absent_remote(&self, arp_outcome: ArpOutcome) -> Option<TunnelFault> {
+        let record = &self.local_end.record;
+        let presence = remote_host::probe_remote_host(record, self.remote, self.interrupt);
+        let link_name = self
+            .port
+            .map_or(record.name.as_str(), |(_, port)| &port.name);
+        match presence {
+            RemoteHostPresence::Answers => return None,
+            RemoteHostPresence::Silent if remote_host::has_received_traffic(link_name) => {
+                return None;
+            }
+            RemoteHostPresence::Silent | RemoteHostPresence::Absent => {}
+        }
+
+        let detail = format!(
+            "the other end of tunnel `{}`, {}, answers neither through the tunnel nor outside it",
+            record.name, self.remote
+        );
+        let hint = format!(
+            "check that it is running, and allows inbound {}; if the address is wrong, repeat `netpipe tunnel add` \
+             with another --remote and --exact",
+            describe_outer_protocol(&record.encap)
+        );
+        // A firewall that admits only the tunnel would explain the silence, unless the host was asked through it.
+        let was_asked_inside =
+            arp_outcome == ArpOutcome::Unanswered && self.remote_host_probe_address().is_some();
+        let is_proven = presence == RemoteHostPresence::Absent || was_asked_inside;
+        Some(TunnelFault::new(detail, hint).warning_only_if(!is_proven))
     }
 
     /// Sends tunnel packets to the remote, and returns the ICMP error that they cause, if any.

@@ -1,0 +1,382 @@
+//! The check of `netpipe status` for VLANs that do not pass a bridge's uplink: the uplink lacks the VLAN, or a VLAN
+//! interface on the uplink takes its frames.
+//!
+//! A VLAN that no uplink carries may be meant to stay on the host. So it is a problem only if one of its containers
+//! has a gateway that is not on the host.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::thread;
+
+use crate::finding::{Finding, FindingCode};
+use netpipe_base::{Result, ShellCommand, command, escape_and_truncate};
+use netpipe_context::{Context, links};
+use netpipe_host::loop_detection::{LiveBridge, PortWithVlansAndIsolation};
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::{IfName, LinkKind, VlanId, VlanSet};
+use netpipe_sys::link::Link;
+use netpipe_sys::netns::other_netns;
+use netpipe_sys::segment_probe::probe_for_arp_reply;
+
+/// A VLAN in which more ports than this could have the gateway is left unjudged. Each takes a thread and a socket.
+const MAX_PROBED_PORTS: usize = 64;
+
+pub fn find_blocked_vlans(ctx: &Context) -> Result<Vec<Finding>> {
+    let mut records_by_bridge = BTreeMap::<IfName, Vec<AttachmentRecord>>::new();
+    for record in ctx.registry()?.attachments()?.records {
+        if matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs) {
+            let records = records_by_bridge.entry(record.link.clone()).or_default();
+            records.push(record);
+        }
+    }
+    if records_by_bridge.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let netlink = &mut ctx.open_host_netlink()?;
+    let host_links = links::list(netlink)?;
+    let links_by_name = host_links.iter().map(|link| (link.name.as_str(), link));
+    let host = HostLinks {
+        by_name: links_by_name.collect(),
+        vlan_links: Vec::from_iter(host_links.iter().filter(|link| link.vlan.is_some())),
+        addresses: links::list_addresses(netlink)?
+            .iter()
+            .map(|it| it.ip.ip())
+            .collect(),
+    };
+
+    let mut findings = Vec::new();
+    for (name, records) in &records_by_bridge {
+        let link = host.by_name.get(name.as_str());
+        let has_vlans = link.is_some_and(|link| link.vlan_filtering)
+            || records.iter().any(|record| record.vlan.is_some());
+        // The comparison with the records reports a missing bridge.
+        if has_vlans && let Some(bridge) = LiveBridge::read(ctx, name.as_str()) {
+            let check = BridgeCheck::new(ctx, &host, &bridge, records);
+            findings.extend(check.find_taken_vlans()?);
+            findings.extend(check.find_lacking_vlans());
+        }
+    }
+    Ok(findings)
+}
+
+struct HostLinks<'a> {
+    by_name: BTreeMap<&'a str, &'a Link>,
+    vlan_links: Vec<&'a Link>,
+    addresses: BTreeSet<IpAddr>,
+}
+
+struct BridgeCheck<'a> {
+    ctx: &'a Context,
+    host: &'a HostLinks<'a>,
+    bridge: &'a LiveBridge,
+    /// The attachments that are plugged in, by the name of their port.
+    attachments: BTreeMap<&'a str, (&'a AttachmentRecord, &'a PortWithVlansAndIsolation)>,
+    /// The ports that lead to other machines.
+    uplinks: Vec<&'a PortWithVlansAndIsolation>,
+    /// The addresses of all the bridge's attachments, each with its access VLAN.
+    recorded_addresses: BTreeSet<(Option<VlanId>, IpAddr)>,
+}
+
+impl<'a> BridgeCheck<'a> {
+    fn new(
+        ctx: &'a Context,
+        host: &'a HostLinks<'a>,
+        bridge: &'a LiveBridge,
+        records: &'a [AttachmentRecord],
+    ) -> Self {
+        let mut recorded_addresses = BTreeSet::new();
+        for record in records {
+            let addresses = record.static_and_leased_addresses().into_iter();
+            recorded_addresses.extend(addresses.map(|ip| (record.access_vlan(), ip.ip())));
+        }
+
+        let by_port =
+            |record: &'a AttachmentRecord| Some((record.host_ifname.as_ref()?.as_str(), record));
+        let records = BTreeMap::from_iter(records.iter().filter_map(by_port));
+        let mut attachments = BTreeMap::new();
+        for port in &bridge.ports {
+            if let Some((name, record)) = records.get_key_value(port.name.as_str()) {
+                attachments.insert(*name, (*record, port));
+            }
+        }
+
+        // A tap leads to a virtual machine, or is an internal port of Open vSwitch.
+        let is_uplink = |port: &&PortWithVlansAndIsolation| {
+            let link = host.by_name.get(port.name.as_str());
+            let kind = link.and_then(|link| link.kind.as_deref());
+            !matches!(kind, Some("tun" | "openvswitch"))
+                && !records.contains_key(port.name.as_str())
+        };
+        let uplinks = bridge.uplinks().filter(is_uplink).collect();
+        Self {
+            ctx,
+            host,
+            bridge,
+            attachments,
+            uplinks,
+            recorded_addresses,
+        }
+    }
+
+    fn finding(&self, vlan: VlanId, detail: String, fix: String) -> Finding {
+        let subject = format!("{} VLAN {vlan}", self.bridge.link.name);
+        FindingCode::VlanBlocked
+            .finding(subject, detail)
+            .with_fix(fix)
+    }
+
+    /// Finds the containers' VLANs that a VLAN interface takes from an uplink. It gets their frames before the bridge
+    /// does (`__netif_receive_skb_core` in net/core/dev.c).
+    fn find_taken_vlans(&self) -> Result<Vec<Finding>> {
+        // The userspace datapath of Open vSwitch gets a copy of every frame first.
+        if self.bridge.link.kind.as_deref() == Some("tun") {
+            return Ok(Vec::new());
+        }
+
+        let mut used_vlans = VlanSet::default();
+        for vlans in self
+            .attachments
+            .values()
+            .filter_map(|(_, port)| port.vlans.as_ref())
+        {
+            used_vlans.insert_all(&vlans.all_vlans());
+        }
+
+        let mut findings = Vec::new();
+        for uplink in &self.uplinks {
+            for taker in self.list_vlan_interfaces(uplink)? {
+                let Some((vlan, protocol)) = taker.vlan else {
+                    continue;
+                };
+                let is_tagged = uplink
+                    .vlans
+                    .as_ref()
+                    .is_none_or(|it| it.tagged.contains(vlan));
+                // The frames then enter the bridge through that interface.
+                let is_port = !taker.peer_in_other_netns
+                    && self
+                        .uplinks
+                        .iter()
+                        .any(|port| port.name == taker.name && port.carries_vlan(Some(vlan)));
+                if is_tagged
+                    && !is_port
+                    && protocol == self.bridge.link.vlan_protocol
+                    && used_vlans.contains(vlan)
+                {
+                    findings.push(self.describe_taken_vlan(vlan, uplink, &taker));
+                }
+            }
+        }
+        Ok(findings)
+    }
+
+    /// Lists the VLAN interfaces on an uplink, also those that have moved into a container.
+    fn list_vlan_interfaces(&self, uplink: &PortWithVlansAndIsolation) -> Result<Vec<Link>> {
+        let Some(lower) = self.host.by_name.get(uplink.name.as_str()) else {
+            return Ok(Vec::new());
+        };
+        let on_host = self.host.vlan_links.iter().copied();
+        let mut uppers = Vec::from_iter(
+            on_host
+                .filter(|link| link.is_port_or_upper_of(lower.index))
+                .cloned(),
+        );
+        // The search enters every namespace, so it is not repeated for each of netpipe's tunnels.
+        if !links::has_owner_mark(lower) {
+            uppers.extend(other_netns::find_upper_links(lower.index)?);
+        }
+        Ok(uppers)
+    }
+
+    fn describe_taken_vlan(
+        &self,
+        vlan: VlanId,
+        uplink: &PortWithVlansAndIsolation,
+        taker: &Link,
+    ) -> Finding {
+        let bridge = &self.bridge.link.name;
+        let place = if taker.peer_in_other_netns {
+            " in a container"
+        } else {
+            ""
+        };
+        let detail = format!(
+            "`{}`{place} takes VLAN {vlan} from `{}`, so the containers of `{bridge}` get none of its frames",
+            escape_and_truncate(&taker.name),
+            escape_and_truncate(&uplink.name)
+        );
+        let fix = if taker.peer_in_other_netns || links::has_owner_mark(taker) {
+            format!(
+                "attach its containers to `{bridge}` with --vlan {vlan} instead; see `netpipe list`"
+            )
+        } else {
+            format!(
+                "move any addresses to a VLAN interface on `{bridge}`, and then delete it: {}",
+                command!("ip link del", taker.name)
+            )
+        };
+        self.finding(vlan, detail, fix)
+    }
+
+    /// Finds the VLANs that no uplink carries, although their containers have a gateway outside the host.
+    fn find_lacking_vlans(&self) -> Vec<Finding> {
+        let Some(uplink) = self.choose_trunk() else {
+            return Vec::new();
+        };
+
+        let mut clients_by_gateway = BTreeMap::<(VlanId, IpAddr), Vec<&AttachmentRecord>>::new();
+        for &(record, port) in self.attachments.values() {
+            let Some(vlan) = port.vlans.as_ref().and_then(|vlans| vlans.pvid) else {
+                continue;
+            };
+            if !self
+                .uplinks
+                .iter()
+                .any(|port| port.carries_vlan(Some(vlan)))
+            {
+                for gateway in list_gateways(record) {
+                    clients_by_gateway
+                        .entry((vlan, gateway))
+                        .or_default()
+                        .push(record);
+                }
+            }
+        }
+
+        let mut findings = BTreeMap::new();
+        for (&(vlan, gateway), clients) in &clients_by_gateway {
+            if findings.contains_key(&vlan) || self.may_be_on_host(gateway, vlan, clients) {
+                continue;
+            }
+            let detail = format!(
+                "`{}`, the uplink of `{}`, lacks VLAN {vlan}, so `{}` does not reach its gateway {gateway}",
+                escape_and_truncate(&uplink.name),
+                self.bridge.link.name,
+                clients[0].owner.target
+            );
+            // A container without a VLAN is meant for the uplink's untagged frames.
+            let fix = match (
+                &clients[0].vlan,
+                uplink.vlans.as_ref().and_then(|vlans| vlans.pvid),
+            ) {
+                (None, Some(native)) => {
+                    format!("repeat its `netpipe attach` command with --vlan {native} --exact")
+                }
+                (None, None) if uplink.link.is_some() => self
+                    .build_vlan_addition(uplink, vlan)
+                    .literal("--pvid --untagged")
+                    .to_string(),
+                _ => self.build_vlan_addition(uplink, vlan).to_string(),
+            };
+            findings.insert(vlan, self.finding(vlan, detail, fix));
+        }
+        findings.into_values().collect()
+    }
+
+    /// Returns the uplink to which a further VLAN most likely belongs. A tunnel for one VLAN takes no other.
+    fn choose_trunk(&self) -> Option<&'a PortWithVlansAndIsolation> {
+        let has_tags = |port: &PortWithVlansAndIsolation| {
+            port.vlans
+                .as_ref()
+                .is_some_and(|vlans| !vlans.tagged.is_empty())
+        };
+        let takes_more_vlans = |port: &&PortWithVlansAndIsolation| {
+            has_tags(port) || !self.is_tunnel(port) || port.carries_vlan(Some(VlanId::DEFAULT))
+        };
+        let candidates = self.uplinks.iter().copied().filter(takes_more_vlans);
+        candidates.min_by_key(|port| (!has_tags(port), self.is_tunnel(port)))
+    }
+
+    /// A tunnel of Open vSwitch has no link.
+    fn is_tunnel(&self, uplink: &PortWithVlansAndIsolation) -> bool {
+        let link = self.host.by_name.get(uplink.name.as_str());
+        link.is_none_or(|link| links::has_owner_mark(link))
+    }
+
+    fn build_vlan_addition(
+        &self,
+        uplink: &PortWithVlansAndIsolation,
+        vlan: VlanId,
+    ) -> ShellCommand {
+        let is_ovs = uplink.link.is_none();
+        if !is_ovs || self.is_tunnel(uplink) {
+            // Only the first link of a mesh has the tunnel's name.
+            let tunnels = self.ctx.registry().and_then(|registry| registry.tunnels());
+            let tunnel = tunnels
+                .into_iter()
+                .flatten()
+                .find(|it| it.has_link(&uplink.name));
+            let port = tunnel.map_or(uplink.name.clone(), |tunnel| tunnel.name.to_string());
+            return command!("netpipe vlan add", self.bridge.link.name, port, vlan);
+        }
+
+        let is_access_port = uplink
+            .vlans
+            .as_ref()
+            .is_some_and(|vlans| vlans.tagged.is_empty());
+        let addition = command!("ovs-vsctl add port", uplink.name, "trunks", vlan);
+        if is_access_port {
+            return command!(
+                ..addition,
+                "-- set port",
+                uplink.name,
+                "vlan_mode=native-untagged"
+            );
+        }
+        addition
+    }
+
+    /// Returns whether the host, or one of its guests in `vlan`, has the address `gateway` or may have it.
+    fn may_be_on_host(&self, gateway: IpAddr, vlan: VlanId, clients: &[&AttachmentRecord]) -> bool {
+        let client_ports = clients
+            .iter()
+            .filter_map(|record| record.host_ifname.as_ref());
+        let client_ports = BTreeSet::from_iter(client_ports.map(IfName::as_str));
+        let may_lead_to_gateway = |port: &&PortWithVlansAndIsolation| {
+            port.vlans.is_some()
+                && port.carries_vlan(Some(vlan))
+                && !client_ports.contains(port.name.as_str())
+        };
+        let ports = Vec::from_iter(self.bridge.ports.iter().filter(may_lead_to_gateway));
+
+        // A stopped router has no port, but is still meant to be here.
+        let is_recorded = self
+            .recorded_addresses
+            .contains(&(clients[0].access_vlan(), gateway));
+        if is_recorded || self.host.addresses.contains(&gateway) {
+            return true;
+        }
+
+        // Records do not show what a guest configures by itself.
+        let IpAddr::V4(gateway) = gateway else {
+            return !ports.is_empty();
+        };
+        if ports.len() > MAX_PROBED_PORTS {
+            return true;
+        }
+        let (bridge, interrupt) = (self.bridge, &self.ctx.interrupt);
+        thread::scope(|scope| {
+            let probes = Vec::from_iter(ports.iter().map(|port| {
+                let probe = (bridge.probe_egress(port, Some(vlan)), gateway);
+                scope.spawn(move || probe_for_arp_reply(&[probe], None, interrupt))
+            }));
+            probes
+                .into_iter()
+                .any(|probe| !matches!(probe.join(), Ok(Some(false))))
+        })
+    }
+}
+
+fn list_gateways(record: &AttachmentRecord) -> BTreeSet<IpAddr> {
+    let next_hops = record.routes.iter().filter_map(|route| route.via);
+    let leases = record.leasing.leases.iter();
+    let routers = leases.flat_map(|lease| lease.routers.iter().copied());
+    record
+        .gateways
+        .iter()
+        .copied()
+        .chain(next_hops)
+        .chain(routers)
+        .collect()
+}
