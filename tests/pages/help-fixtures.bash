@@ -54,7 +54,10 @@ add_router() {
 start_dhcp_server() {
   add_router
   ip -n router address add 2001:db8::1/64 dev lan0 nodad
-  [[ ! ${1-} ]] || netpipe bridge add "$1" --port eth0
+  if [[ ${1-} ]]; then
+    ip address flush dev eth0
+    netpipe bridge add "$1" --port eth0
+  fi
   start dnsmasq.log ip netns exec router dnsmasq --no-daemon --conf-file=/dev/null --port 0 --leasefile-ro --no-ping \
     --dhcp-range 192.0.2.100,192.0.2.199 --dhcp-range 2001:db8::,ra-only --enable-ra
   retry grep DHCP dnsmasq.log
@@ -87,6 +90,7 @@ prepare_attach() {
     *--hold* | *'dhcp hold web') effect='netpipe dhcp list --json | jq -e ".[0].holder"' ;;&
     *'dhcp U:web@10')
       start_dhcp_server
+      ip address flush dev eth0
       netpipe bridge add br1 --vlan-filtering --port eth0
       netpipe vlan add br1 eth0 10 --pvid --untagged
       ;;&

@@ -189,8 +189,9 @@ fn ports_and_tunnels_own_their_addresses() {
     create_lan(&host);
     host.add_container("web");
     // The LAN is asked through the port that is about to join.
+    host.sh("ip link add eth1 up type veth peer name second netns switch && ip -n switch link set second master sw0 up");
     let before = host.snapshot();
-    host.netpipe("bridge add br1 --port eth0 --address 192.168.7.9/24")
+    host.netpipe("bridge add br1 --port eth1 --address 192.168.7.9/24")
         .status(3)
         .stderr_has("192.168.7.9 is in use");
     before.assert_same(&host.snapshot());

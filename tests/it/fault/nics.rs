@@ -73,7 +73,7 @@ macro_rules! both {
 }
 
 both!(attach_in_mode_passthru, detach_in_mode_passthru:
-    "attach netns:blue nic0 10.0.0.5/24 --mode passthru", "macvlan", 6, 1);
+    "attach netns:blue nic1 10.0.0.5/24 --mode passthru", "macvlan", 6, 1);
 
 both!(attach_in_mode_source, detach_in_mode_source:
     "attach netns:blue nic0 10.0.0.5/24 --mode source --source-mac 02:00:00:00:00:01",

@@ -23,6 +23,7 @@ mod nic_locks;
 mod nic_scene;
 mod ovs;
 mod ovs_bridge;
+mod ovs_spanning_tree;
 mod ovs_tunnel;
 mod ovs_vlan;
 mod pages;

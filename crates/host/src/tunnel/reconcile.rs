@@ -346,6 +346,11 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
 
         // Recreate the links, and then the subnet routes of their addresses.
         let steps = plan_missing_parts(ctx, netlink, &updated_record)?;
+        for step in &steps {
+            if let Step::Vlan(netpipe_plan::VlanStep::SetFiltering { bridge, .. }) = step {
+                crate::bridge::host_paths::check_vlan_filtering(netlink, bridge, &[])?;
+            }
+        }
         run_steps_or_roll_back(ctx, netlink, &steps).map_err(|error| {
             key_conflict::add_key_used_in_other_netns_hint(ctx, &updated_record, error)
         })?;

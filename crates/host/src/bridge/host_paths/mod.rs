@@ -31,6 +31,21 @@ pub fn check_steps(ctx: &Context, steps: &[Step]) -> Result<()> {
     guard_steps(ctx, steps.to_vec()).map(drop)
 }
 
+/// Works like [`guard_steps`], for the steps of `bridge port add`.
+pub(crate) fn guard_port_addition(
+    ctx: &Context,
+    port: &NicPortRecord,
+    steps: Vec<Step>,
+) -> Result<Vec<Step>> {
+    if !may_cut_host_off(&steps) {
+        return Ok(steps);
+    }
+
+    let mut network = read::read_with_records(ctx, &steps)?;
+    network.nic_giving_addresses = port.moved.as_ref().map(|_| port.nic.clone());
+    guard_or_refuse(&network, steps)
+}
+
 /// Works like [`check_steps`], for the steps that undo `bridge port add`. What the bridge had without this port
 /// needs no protection, and neither does what goes back to the NIC.
 pub(crate) fn check_port_release(

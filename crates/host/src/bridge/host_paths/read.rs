@@ -17,7 +17,7 @@ use netpipe_plan::{OvsStep, Step};
 use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::keys;
 use netpipe_registry::port::DirectRouteRecord;
-use netpipe_spec::{Mac, OvsdbRemote, VlanProtocol};
+use netpipe_spec::{IfName, Mac, OvsdbRemote, PortVlans, VlanId, VlanProtocol};
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
@@ -75,7 +75,39 @@ pub(super) fn read_with_records(ctx: &Context, steps: &[Step]) -> Result<HostNet
     }
 
     let requested = RequestedIps::read(ctx)?;
-    read_addresses(netlink, &host_links, interfaces, Some(&requested))
+    Ok(HostNetwork {
+        joining_vlans: read_joining_vlans(ctx, steps, &host_links)?,
+        ..read_addresses(netlink, &host_links, interfaces, Some(&requested))?
+    })
+}
+
+fn read_joining_vlans(
+    ctx: &Context,
+    steps: &[Step],
+    host_links: &[Link],
+) -> Result<BTreeMap<IfName, PortVlans>> {
+    let mut vlans_by_port = BTreeMap::new();
+    for step in steps {
+        let Step::SetMaster {
+            name,
+            master: Some(bridge),
+            ..
+        } = step
+        else {
+            continue;
+        };
+        let link = host_links.iter().find(|link| link.name == bridge.as_str());
+        let default_pvid = link.map_or(Some(VlanId::DEFAULT), |link| link.default_pvid);
+        let mut vlans = PortVlans::from_default_pvid(default_pvid);
+
+        let key = keys::bridge_key(&ctx.host, bridge);
+        let record = ctx.registry()?.get_record::<BridgeRecord>(&key)?;
+        if let Some(recorded) = record.as_ref().and_then(|it| it.vlans_of_port(name)) {
+            vlans = recorded.edits.applied_to(vlans, default_pvid);
+        }
+        vlans_by_port.insert(name.clone(), vlans);
+    }
+    Ok(vlans_by_port)
 }
 
 /// Reads only the kernel. Every static address on a link of netpipe's then counts as requested.
@@ -274,6 +306,7 @@ fn read_addresses(
     Ok(HostNetwork {
         interfaces,
         addresses: all,
+        ..HostNetwork::default()
     })
 }
 

@@ -38,9 +38,12 @@ fn explain_step(network: &HostNetwork, cut_off: &HostCutOff) -> (String, Option<
         Step::Vlan(VlanStep::SetProtocol { bridge, .. }) => {
             (format!("`{bridge}` would filter by other tags"), None)
         }
-        Step::Vlan(VlanStep::SetPortVlans { port, .. }) => (
+        Step::Vlan(step @ VlanStep::SetPortVlans { port, .. }) => (
             format!("`{port}` would no longer pass its frames as it does now"),
-            Some("leave that VLAN as it is; see `netpipe vlan list`".into()),
+            Some(format!(
+                "if the host is meant to change its VLAN, do that first from its console: {}",
+                Vec::from_iter(step.to_shell_command().lines()).join(" && ")
+            )),
         ),
         Step::SetMaster {
             name,

@@ -1,5 +1,7 @@
 //! A model of the host's network, to which steps are applied as far as they decide where frames pass.
 
+use std::collections::BTreeMap;
+
 use ipnetwork::IpNetwork;
 
 use super::interfaces::{BridgeForwarding, HostInterface, HostInterfaces, InterfaceRole};
@@ -29,6 +31,10 @@ pub struct HostNetwork {
     pub interfaces: HostInterfaces,
     /// A simulated step keeps each entry's position, and leaves `None` for one that it removes.
     pub addresses: Vec<Option<HostAddressOrRoute>>,
+    /// The VLANs that links get once they are ports: their bridge's default, with their recorded edits.
+    pub joining_vlans: BTreeMap<IfName, PortVlans>,
+    /// The NIC whose addresses and routes move to the bridge that it joins.
+    pub nic_giving_addresses: Option<IfName>,
 }
 
 /// Returns whether any of the steps can take a path or a MAC from the host. If not, its network need not be read.
@@ -91,10 +97,7 @@ impl HostNetwork {
                 side: NetnsSide::Host,
                 name,
             } => self.change(name, |link| link.is_up = true),
-            Step::SetMaster { name, master, .. } => self.change(name, |port| {
-                port.master = master.as_ref().map(IfName::to_string);
-                port.vlans = Some(default_vlans());
-            }),
+            Step::SetMaster { name, master, .. } => self.set_master(name, master.as_ref()),
             Step::DelLink {
                 side: NetnsSide::Host,
                 name,
@@ -113,12 +116,6 @@ impl HostNetwork {
             Step::Lan(HostIpConfigStep::SetAdmin { name, up }) => {
                 self.change(name, |link| link.is_up = *up);
             }
-            Step::Lan(HostIpConfigStep::AddAddress { dev, address }) => {
-                self.add_address(dev, address.ip);
-            }
-            Step::Lan(HostIpConfigStep::DelAddress { dev, address }) => {
-                self.hand_over_address(dev, address.ip);
-            }
             Step::AddLink(link) => {
                 if let Some(parent) = find_passthru_parent(link) {
                     self.change(parent, |parent| parent.is_passed_through = true);
@@ -133,6 +130,23 @@ impl HostNetwork {
             Step::Tunnel(step) => self.simulate_tunnel_step(step),
             Step::Ovs(step) => self.simulate_ovs_step(step),
             _ => {}
+        }
+    }
+
+    fn set_master(&mut self, name: &IfName, master: Option<&IfName>) {
+        let vlans = self.joining_vlans.get(name).cloned();
+        self.change(name, |port| {
+            port.master = master.map(IfName::to_string);
+            port.vlans = Some(vlans.unwrap_or_else(default_vlans));
+        });
+
+        if let Some(bridge) = master
+            && self.nic_giving_addresses.as_ref() == Some(name)
+        {
+            let addresses = self.addresses.iter_mut().flatten();
+            for address in addresses.filter(|address| address.link == name.as_str()) {
+                address.link = bridge.to_string();
+            }
         }
     }
 
@@ -247,21 +261,6 @@ impl HostNetwork {
         }
         for address in &mut self.addresses {
             address.take_if(|address| is_on_link(address) && address.ip == ip);
-        }
-    }
-
-    /// Moves an address, with the link's routes, to the link that has got a copy of it.
-    fn hand_over_address(&mut self, dev: &IfName, ip: IpNetwork) {
-        let mut all = self.addresses.iter().flatten();
-        let Some(copy) = all.find(|other| other.ip == ip && other.link != dev.as_str()) else {
-            return self.delete_address(dev, ip);
-        };
-
-        let heir = copy.link.clone();
-        for address in self.addresses.iter_mut().flatten() {
-            if address.link == dev.as_str() && (address.is_route || address.ip == ip) {
-                address.link.clone_from(&heir);
-            }
         }
     }
 }

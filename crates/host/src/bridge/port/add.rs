@@ -142,7 +142,11 @@ pub(super) fn enslave_nic_and_write_record(
         None => Vec::new(),
     };
 
-    let steps = host_paths::guard_steps(ctx, plan_enslave_nic(&record, &snapshot, gateway_check))?;
+    let steps = host_paths::guard_port_addition(
+        ctx,
+        &record,
+        plan_enslave_nic(&record, &snapshot, gateway_check),
+    )?;
     // Write the record and run the steps, and roll both back on failure.
     install_port_route_or_tunnel(ctx, netlink, previous, &record, &steps)?;
     Ok(PortAddOutcome {
@@ -375,7 +379,7 @@ pub fn dry_run_add(ctx: &Context, request: &NicPortAddRequest) -> Result<Vec<Str
             gateway_check = GatewayCheck::new(queries, seconds);
         }
         let steps = plan_enslave_nic(&record, &snapshot, gateway_check);
-        let steps = host_paths::guard_steps(ctx, steps)?;
+        let steps = host_paths::guard_port_addition(ctx, &record, steps)?;
         Ok(steps_to_shell_commands(&steps, NO_NETNS_PREFIX))
     })
 }
