@@ -629,6 +629,10 @@ fn plan_gateway_setup(
         // A bridge that cannot be planned fails only its own network's change.
         let steps = match vlan_link::plan_bridge_setup(ctx, host, link, &mut planned_bridges) {
             Ok((bridge, mut steps)) => {
+                // The gateway needs the link of a foreign Open vSwitch bridge, which starts down.
+                if steps.is_empty() && bridge.host_link().is_some_and(|link| !link.up) {
+                    steps.push(Step::new_link_up(netpipe_plan::NetnsSide::Host, link));
+                }
                 if !read_link_addresses(host, link)?.contains(ip) {
                     // A bridge without a link on the host is missing, so netpipe is about to create
                     // it.

@@ -21,6 +21,7 @@ use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
 use netpipe_host::bridge::mtu_limits;
 use netpipe_host::bridge::{linux_bridge, ovs_bridge, vlan_filtering};
+use netpipe_host::ovs_port_owner::is_netpipe_bridge;
 use netpipe_host::ownership;
 use netpipe_lookup::attach_point::{self, AttachPoint, ExistingOrMissingBridge};
 use netpipe_lookup::ovs::OvsBridge;
@@ -98,6 +99,10 @@ pub(crate) fn plan_bridge_setup(
         AttachPoint::Ovs(switch) if switch.row.is_none() => {
             let mac = bridge::derive_bridge_mac(&ctx.host, name);
             ovs::create_bridge_steps(switch, store, mac, None, accept_ra().as_deref())
+        }
+        // Open vSwitch forwards without the bridge's own link, which is the administrator's.
+        AttachPoint::Ovs(switch) if !switch.row.as_ref().is_some_and(is_netpipe_bridge) => {
+            Vec::new()
         }
         _ if is_down => vec![Step::new_link_up(NetnsSide::Host, name)],
         _ => Vec::new(),
