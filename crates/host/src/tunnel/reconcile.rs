@@ -78,7 +78,7 @@ pub(super) fn admit_linux_bridge(
         (Some(name), None) => ownership::check_may_create(ctx, name),
         (Some(_), Some(bridge)) => {
             if record.port_vlans().is_some() && ownership::is_foreign(ctx, bridge)? {
-                vlan_filtering::require_enabled_if_foreign(bridge)?;
+                vlan_filtering::require_enabled_if_foreign(&mut ctx.open_host_netlink()?, bridge)?;
             }
             ownership::note_link(ctx, bridge)
         }
