@@ -222,6 +222,7 @@ fn drift_to_repair_steps(
         // These need a new link, or a repair that does not consist of steps on the link.
         Drift::Lease(..)
         | Drift::Waits(_)
+        | Drift::UnfitMtu(..)
         | Drift::NoRenewer
         | Drift::DnsGuard { .. }
         | Drift::AccessGuard
