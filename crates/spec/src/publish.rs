@@ -481,13 +481,13 @@ mod tests {
             "[fd00::1]:",
         ];
         let ranges = ["1-4:1-4", "2:2", "3-5:3-5", "5:5", "2:2/udp"];
-        let all: Vec<PortMapping> = addresses
+        let mappings: Vec<PortMapping> = addresses
             .iter()
             .flat_map(|address| ranges.map(|range| format!("{address}{range}").parse().unwrap()))
             .collect();
-        for a in &all {
-            for b in &all {
-                for c in &all {
+        for a in &mappings {
+            for b in &mappings {
+                for c in &mappings {
                     let conflicts =
                         [(a, b), (a, c), (b, c)].map(|(x, y)| x.conflicting_host_port(y));
                     match PortMapping::find_conflict([a, b, c]) {

@@ -122,7 +122,7 @@ fn collect_texts(code: TokenStream, texts: &mut Vec<String>) {
                 }
             }
             TokenTree::Literal(literal) if !is_in_test_item => {
-                texts.extend(read_string_literal(&literal.to_string()))
+                texts.extend(read_string_literal(&literal.to_string()));
             }
             _ if is_mark(token, ';') => is_in_test_item = false,
             _ => {}

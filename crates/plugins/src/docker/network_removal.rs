@@ -84,7 +84,7 @@ impl RemovedObject<'_> {
     fn is_made_by(self, record: &DockerNetworkRecord, docker_name: &str) -> bool {
         match self {
             Self::Network(name) => {
-                NetworkName::parse_or_shorten(docker_name).is_ok_and(|own| own == *name)
+                NetworkName::parse_or_shorten(docker_name).is_ok_and(|recorded| recorded == *name)
             }
             Self::Tenant(tenant) => record
                 .declaration
@@ -110,12 +110,12 @@ fn list_networks(ctx: &Context) -> Option<Vec<ListedNetwork>> {
         _ => vec![engine_socket::find(ctx.engine.as_deref()).ok()?],
     };
 
-    let mut all = None;
+    let mut listed = None;
     for socket in running_docker_sockets(&sockets) {
         let mut engine = connect_to_engine(socket).ok()?;
         if let Some(networks) = engine.list_docker_networks(None, &ctx.interrupt).ok()? {
-            all.get_or_insert_with(Vec::new).extend(networks);
+            listed.get_or_insert_with(Vec::new).extend(networks);
         }
     }
-    all
+    listed
 }
