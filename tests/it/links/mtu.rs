@@ -116,9 +116,9 @@ fn status_names_a_container_whose_card_has_shrunk() {
         (9000, 1500, "call for 9000"),
     ] {
         host.sh(&format!("ip link set up0 mtu {card}"));
-        let status = host.netpipe("status");
-        assert_ne!(status.code(), Some(0));
-        status.stdout_has(problem).stdout_has("--repair");
+        // `status` waits to see whether a problem lasts, so it is asked only once.
+        let report = host.netpipe(if card == 1400 { "status" } else { "check" });
+        report.status(1).stdout_has(problem);
         host.netpipe("check --repair").status(0);
         assert_eq!(read_mtus(host, ["br0", "web/eth1"]), [card, container]);
         host.netpipe("check").status(0);

@@ -134,14 +134,14 @@ pub(crate) fn describe_narrow_tunnel_port(
         return Ok(None);
     };
     let netlink = &mut ctx.open_host_netlink()?;
-    let Some(link) = links::find(netlink, name)?.filter(|link| link.mtu == record.port_mtu())
+    let Some(link) = links::find(netlink, name)?.filter(|link| link.mtu <= record.port_mtu())
     else {
         return Ok(None);
     };
     let ports = mtu_limits::list_ports(netlink, &link)?;
     if !ports
         .iter()
-        .any(|port| !links::has_owner_mark(port) && port.mtu > link.mtu)
+        .any(|port| !links::has_owner_mark(port) && port.mtu > record.port_mtu())
     {
         return Ok(None);
     }
@@ -149,8 +149,13 @@ pub(crate) fn describe_narrow_tunnel_port(
     let bridge = BridgeAndPortMtus::from_links(ctx, &link, ports)?;
     let mut fitted = record.clone();
     fit_tunnel_port(&bridge.to_limits(), &mut fitted);
-    let is_cause = fitted.port_mtu() > link.mtu && bridge.is_held_down(ctx)?;
-    Ok(is_cause.then(|| format!("its link keeps the MTU of `{name}` at {}", link.mtu)))
+    let is_cause = fitted.port_mtu() > record.port_mtu() && bridge.is_held_down(ctx)?;
+    Ok(is_cause.then(|| {
+        format!(
+            "its link's MTU of {} holds that of `{name}` down",
+            record.port_mtu()
+        )
+    }))
 }
 
 /// Fails if `mtu` is too small for the attachment's IPv6 addresses or sysctls.
