@@ -4,6 +4,7 @@
 //! which has everything.
 
 use clap::{Arg, Command};
+use netpipe_base::command;
 
 /// The number of examples that the short help shows.
 const SHORT_HELP_EXAMPLE_COUNT: usize = 2;
@@ -58,7 +59,8 @@ fn shorten_command(command: Command, parent_path: &str, root_options: &[clap::Id
     }
     command
         .after_help(format!(
-            "For all options, such as --json, run `netpipe {path}--help`."
+            "For all options, such as --json, run `{}`.",
+            command!("netpipe", ..path.split_whitespace(), "--help")
         ))
         .mut_subcommands(|subcommand| shorten_command(subcommand, &path, root_options))
 }

@@ -49,7 +49,10 @@ impl EtcdCredentials {
         }
 
         let read_optional = |path: &Option<PathBuf>| {
-            let read = |path: &PathBuf| std::fs::read_to_string(path).or_file_error("read", path);
+            let read = |path: &PathBuf| {
+                let bytes = netpipe_base::file::read_key_file(path).or_file_error("read", path)?;
+                String::from_utf8(bytes).or_file_error("read", path)
+            };
             path.as_ref().map(read).transpose()
         };
 

@@ -11,7 +11,7 @@
 //! `net:lan`. In a network's options it comes from one of the keys `bridge`, `link`, `ovs`,
 //! `parent` and `network`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use serde_json::Value;
 
@@ -180,10 +180,11 @@ pub(super) fn set_or_fail_if_present<T>(key: &str, option: &mut Option<T>, value
 /// Appends the engine's extra names for a container to `aliases`. Engines accept names that are
 /// invalid in DNS; these only cause a warning, so that the container still starts.
 pub(super) fn push_valid_aliases(ctx: &Context, aliases: &mut Vec<DnsAlias>, names: &[String]) {
+    let mut known: HashSet<_> = aliases.iter().cloned().collect();
     for name in names {
-        match name.parse() {
-            Ok(alias) if aliases.contains(&alias) => {}
-            Ok(alias) => aliases.push(alias),
+        match name.parse::<DnsAlias>() {
+            Ok(alias) if known.insert(alias.clone()) => aliases.push(alias),
+            Ok(_) => {}
             Err(_) => ctx.warn(format!(
                 "the alias `{}` is not a valid DNS name",
                 escape_and_truncate(name)

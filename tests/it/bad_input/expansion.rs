@@ -53,6 +53,10 @@ fn a_topology_counts_as_if_written_out() {
         "/a".repeat(2000),
         join(100_000, |_| "*one".into())
     );
+    let interfaces = format!(
+        "attachments: {{c: [&one {{link: br0, address: none}}, {}]}}",
+        join(10_000, |_| "*one".into())
+    );
     let subnets = format!(
         "networks: {{lan: {{subnet: '{}'}}}}",
         join(60_000, |n| format!("fd00:{n:x}::/64"))
@@ -67,6 +71,7 @@ fn a_topology_counts_as_if_written_out() {
         (long_text, "more than 8 MiB of text"),
         (long_key, "more than 8 MiB of text"),
         (long_target, "more than 8 MiB of text"),
+        (interfaces, "more than 4096 attachments"),
         (subnets, "60000 subnets are more than the 256"),
         (ports, "port 65000/tcp of the host is published twice"),
     ] {
@@ -124,6 +129,53 @@ fn the_port_ranges_of_netavark_are_counted_before_they_are_split() {
     let line = format!("setup {}", container.netns_path());
     run_capped_as(&host, &plugin, &line, &request.to_string())
         .stdout_has("ports are more than the 65535");
+}
+
+#[test]
+fn the_lists_of_cni_are_not_compared_in_pairs() {
+    let host = Host::new();
+    let netns = host.add_container("web").netns_path();
+    let cni = format!(
+        "CNI_COMMAND=ADD CNI_CONTAINERID=web CNI_IFNAME=eth0 CNI_NETNS={netns} {}",
+        netpipe_binary()
+    );
+    let subnets =
+        |key: &str| Vec::from_iter((0..60_000).map(|n| json!({ key: format!("fd00:{n:x}::/64") })));
+    let aliases = Vec::from_iter((0..200_000).map(|n| format!("a{n}")));
+
+    for (ipam, aliases, refusal) in [
+        (
+            json!({ "type": "netpipe", "ranges": [subnets("subnet")] }),
+            json!([]),
+            "more than 256 ranges",
+        ),
+        (
+            json!({ "type": "netpipe", "subnet": "10.1.0.0/24", "routes": subnets("dst") }),
+            json!([]),
+            "more than 1024 routes",
+        ),
+        (
+            json!({ "type": "netpipe", "subnet": "10.1.0.0/24" }),
+            json!(aliases),
+            "more than 256 routes, sysctls or aliases",
+        ),
+    ] {
+        let config = json!({
+                    "cniVersion": "1.0.0", "name": "lan", "type": "netpipe", "bridge": "br0",
+                    "ipMasq": true, "ipam": ipam, "runtimeConfig": { "aliases": aliases },
+        });
+        run_capped_as(&host, "env", &cni, &config.to_string())
+            .status(1)
+            .stdout_has(refusal);
+    }
+}
+
+#[test]
+fn an_endless_file_of_certificates_is_refused() {
+    let line = "list --kv https://127.0.0.1:1 --kv-cacert /dev/zero";
+    run_capped(&Host::new(), line, "")
+        .status(1)
+        .stderr_has("larger than 16 MiB");
 }
 
 #[test]

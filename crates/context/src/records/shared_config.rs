@@ -132,7 +132,9 @@ impl SharedStoreConfig {
             digests.extend(HexBytes32::sha256(text.unwrap_or_default().as_bytes()).0);
         }
         for path in [&tls.ca, &tls.cert, &tls.key] {
-            let contents = path.as_ref().and_then(|path| std::fs::read(path).ok());
+            let contents = path
+                .as_ref()
+                .and_then(|path| netpipe_base::file::read_key_file(path).ok());
             digests.extend(HexBytes32::sha256(&contents.unwrap_or_default()).0);
         }
         HexBytes32::sha256(&digests)

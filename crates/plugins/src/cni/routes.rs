@@ -59,6 +59,12 @@ pub fn merge_ipam_routes_into_options(
     netns_state: &NetnsSnapshot,
     options: &mut AttachLinkOptions,
 ) -> Result<Vec<RouteSpec>, CniError> {
+    // The routes are compared in pairs. Some may be duplicates, so a request's own limit is lower.
+    const MAX_ROUTES: usize = 1024;
+    if ipam_result.routes.len() > MAX_ROUTES {
+        return Err(Error::usage(format!("`ipam` has more than {MAX_ROUTES} routes")).into());
+    }
+
     // Collect the keys that a new route could collide with. Each route below adds its own key.
     let mut used_keys = list_existing_route_keys(netns_state);
     used_keys.extend(list_upcoming_route_keys(ipam_result, options));

@@ -384,6 +384,7 @@ impl NetavarkNetwork {
             gateways.clear();
         }
 
+        let mut route_gateways = Vec::new();
         for route in self.routes.iter().flatten() {
             let route = route.to_route_spec()?;
             // A default route via a gateway goes ahead of the subnets' gateways, and so wins in its
@@ -391,13 +392,14 @@ impl NetavarkNetwork {
             if route.is_default()
                 && let Some(via) = route.via
             {
-                gateways.insert(0, via);
+                route_gateways.push(via);
                 options.metric = route.metric.or(options.metric);
             } else {
                 options.routes.push(route);
             }
         }
 
+        gateways.splice(..0, route_gateways.into_iter().rev());
         let gateways = first_of_each_family(gateways);
         // A gateway that may lead nowhere must not take the traffic away from the container's other
         // networks.

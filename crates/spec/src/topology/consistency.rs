@@ -24,6 +24,7 @@ use netpipe_base::Error;
 
 /// Adds a problem for each contradiction between two items of the topology.
 pub(super) fn check_topology(topology: &Topology, problems: &mut FileProblems) {
+    check_attachment_counts(topology, problems);
     check_unique_ifnames(topology, problems);
     check_veths_defined_once(topology, problems);
     check_unique_addresses(topology, problems);
@@ -31,6 +32,24 @@ pub(super) fn check_topology(topology: &Topology, problems: &mut FileProblems) {
     check_unique_host_link_names(topology, problems);
     check_ports_have_one_bridge(topology, problems);
     check_link_stacking_cycles(topology, problems);
+}
+
+/// Limits the attachments of one target, because each is planned against all that come before it.
+fn check_attachment_counts(topology: &Topology, problems: &mut FileProblems) {
+    const MAX_ATTACHMENTS: usize = 4096;
+
+    let mut counts: HashMap<&Target, usize> = HashMap::new();
+    for item in &topology.attachments {
+        let count = counts.entry(&item.request.target).or_default();
+        *count += 1;
+        if *count == MAX_ATTACHMENTS + 1 {
+            let error = Error::usage(format!(
+                "the target has more than {MAX_ATTACHMENTS} attachments"
+            ))
+            .with_hint("a `trunk` carries many VLANs on one interface");
+            problems.add(item.position, &item.path, error);
+        }
+    }
 }
 
 /// Checks that no interface name is used twice within a target, and no `host-ifname` twice on the
