@@ -17,11 +17,13 @@ impl Server {
         let host = Host::new();
         let switch = host.add_container("switch");
         host.add_container("web");
+        let elsewhere = host.add_container("elsewhere");
         host.sh(
             "ip link add eth0 up address 02:00:00:00:00:10 type veth peer name eth0 netns switch && \
-             ip link add eth1 up address 02:00:00:00:00:01 type veth peer name eth1 netns switch",
+             ip link add eth1 up address 02:00:00:00:00:01 type veth peer name eth1 netns elsewhere",
         );
-        switch.sh("ip link set eth0 up && ip link set eth1 up");
+        switch.sh("ip link set eth0 up");
+        elsewhere.sh("ip link set eth1 up");
         Self { host, switch }
     }
 
@@ -137,6 +139,8 @@ fn the_hosts_bridge_keeps_its_uplink_and_its_mac() {
             .contains("02:00:00:00:00:10")
     );
     server.allows("tunnel add vxlan wan --vni 7 --remote 192.168.7.1 --bridge br0");
+    // netpipe has to find out anew behind which port the gateway is.
+    server.host.sh("ip neighbour flush dev br0");
     server.refuses(
         "br0",
         &[
@@ -301,10 +305,8 @@ fn filtering_waits_until_the_hosts_vlan_passes_netpipes_bridge() {
     server.follow(&hint);
     server.allows(attach);
 
-    server.refuses(
-        "br0.20",
-        &["bridge add br0 --port eth0 --vlan-filtering --vlan-protocol 802.1ad --exact"],
-    );
+    // To such a bridge, the host's tag is payload.
+    server.allows("bridge add br0 --port eth0 --vlan-filtering --vlan-protocol 802.1ad --exact");
     server.allows("bridge add br0 --port eth0 --vlan-filtering --mac 02:00:00:00:00:77 --exact");
 }
 

@@ -41,7 +41,7 @@ pub fn find_blocked_vlans(ctx: &Context) -> Result<Vec<Finding>> {
         vlan_links: Vec::from_iter(host_links.iter().filter(|link| link.vlan.is_some())),
         addresses: links::list_addresses(netlink)?
             .iter()
-            .map(|it| it.ip.ip())
+            .map(|address| address.ip.ip())
             .collect(),
     };
 
@@ -152,7 +152,7 @@ impl<'a> BridgeCheck<'a> {
                 let is_tagged = uplink
                     .vlans
                     .as_ref()
-                    .is_none_or(|it| it.tagged.contains(vlan));
+                    .is_none_or(|vlans| vlans.tagged.contains(vlan));
                 // The frames then enter the bridge through that interface.
                 let is_port = !taker.peer_in_other_netns
                     && self
@@ -306,7 +306,7 @@ impl<'a> BridgeCheck<'a> {
             let tunnel = tunnels
                 .into_iter()
                 .flatten()
-                .find(|it| it.has_link(&uplink.name));
+                .find(|tunnel| tunnel.has_link(&uplink.name));
             let port = tunnel.map_or(uplink.name.clone(), |tunnel| tunnel.name.to_string());
             return command!("netpipe vlan add", self.bridge.link.name, port, vlan);
         }

@@ -42,7 +42,7 @@ impl HostNetwork {
             dependencies.extend(
                 address
                     .as_ref()
-                    .and_then(|it| self.find_dependency(position, it)),
+                    .and_then(|address| self.find_dependency(position, address)),
             );
         }
 
@@ -194,7 +194,7 @@ impl HostNetwork {
             Some(_) => port_mac < mac,
             None => port_mac == mac,
         };
-        let mut paths = dependencies.iter().flat_map(|it| &it.paths);
+        let mut paths = dependencies.iter().flat_map(|dependency| &dependency.paths);
         let carries_host = paths.any(|path| path.passes(bridge_name.as_str()));
         (may_follow_ports && changes_lowest && carries_host).then(|| {
             Step::Lan(HostIpConfigStep::SetMac {

@@ -92,8 +92,8 @@ impl HostInterfaces {
         &'a self,
         bridge: &'a str,
     ) -> impl Iterator<Item = (&'a String, &'a HostInterface)> {
-        let all = self.0.iter();
-        all.filter(move |(_, port)| port.master.as_deref() == Some(bridge))
+        let interfaces = self.0.iter();
+        interfaces.filter(move |(_, port)| port.master.as_deref() == Some(bridge))
     }
 
     /// Lists the paths of the frames that the host itself sends and receives on `link`.
@@ -178,8 +178,8 @@ impl HostInterfaces {
             tag: *hop.tags.first()?,
             lower: hop.link.clone(),
         };
-        let mut all = self.0.iter();
-        all.find_map(|(name, interface)| (interface.role == role).then_some(name))
+        let mut interfaces = self.0.iter();
+        interfaces.find_map(|(name, interface)| (interface.role == role).then_some(name))
     }
 
     /// Lists the ports by which a frame that enters at `entry` leaves the bridge, and from which the reply comes back.

@@ -6,7 +6,9 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::interfaces::{BridgeForwarding, HostInterface, HostInterfaces, InterfaceRole};
+use super::interfaces::{
+    BridgeForwarding, FramePath, HostInterface, HostInterfaces, InterfaceRole,
+};
 use super::simulate::{HostAddressOrRoute, HostNetwork};
 use crate::ovs_port_owner::{OvsPortOwner, is_netpipe_bridge};
 use netpipe_base::{Result, ResultExt as _};
@@ -19,11 +21,13 @@ use netpipe_registry::keys;
 use netpipe_registry::port::DirectRouteRecord;
 use netpipe_spec::{IfName, Mac, OvsdbRemote, PortVlans, VlanId, VlanProtocol};
 use netpipe_sys::addr::InterfaceAddress;
+use netpipe_sys::arp_probe::{self, ProbeSourceInterface};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::ovsdb::{self, OvsBridgeRow, OvsdbClient};
 use netpipe_sys::raw_ip_config::{self, RawRoute};
-use netpipe_sys::{bridge_vlan, fdb, neigh};
+use netpipe_sys::signal::Interrupt;
+use netpipe_sys::{bridge_vlan, fdb, neigh, process};
 
 const TUNNEL_KINDS: [&str; 6] = ["gre", "gretap", "ip6gre", "ip6gretap", "vxlan", "geneve"];
 
@@ -102,7 +106,10 @@ fn read_joining_vlans(
 
         let key = keys::bridge_key(&ctx.host, bridge);
         let record = ctx.registry()?.get_record::<BridgeRecord>(&key)?;
-        if let Some(recorded) = record.as_ref().and_then(|it| it.vlans_of_port(name)) {
+        if let Some(recorded) = record
+            .as_ref()
+            .and_then(|record| record.vlans_of_port(name))
+        {
             vlans = recorded.edits.applied_to(vlans, default_pvid);
         }
         vlans_by_port.insert(name.clone(), vlans);
@@ -266,7 +273,7 @@ fn read_addresses(
         interfaces: &interfaces,
         ports_by_bridge: HashMap::new(),
     };
-    let mut all = Vec::new();
+    let mut entries = Vec::new();
     for link in host_links {
         let addresses = addresses_by_link.remove(&link.index).unwrap_or_default();
         let routes = routes_by_link.remove(&link.index).unwrap_or_default();
@@ -278,11 +285,11 @@ fn read_addresses(
             let is_served = |route: &&RawRoute| is_source_of_route(address, &addresses, route);
             let served_routes = Vec::from_iter(routes.iter().filter(is_served));
             let ip = address.ip;
-            all.push(Some(HostAddressOrRoute {
+            entries.push(Some(HostAddressOrRoute {
                 link: link.name.clone(),
                 ip,
                 is_route: false,
-                is_requested: requested.map_or(is_own_link, |it| it.addresses.contains(&ip.ip())),
+                is_requested: requested.map_or(is_own_link, |ips| ips.addresses.contains(&ip.ip())),
                 is_vital: address.temporary || !served_routes.is_empty(),
                 gateway_ports: reader.find_ports(link, &served_routes)?,
             }));
@@ -291,7 +298,7 @@ fn read_addresses(
         for route in &routes {
             let is_source = |address| is_source_of_route(address, &addresses, route);
             if !addresses.iter().any(is_source) {
-                all.push(Some(HostAddressOrRoute {
+                entries.push(Some(HostAddressOrRoute {
                     link: link.name.clone(),
                     ip: route.destination,
                     is_route: true,
@@ -305,7 +312,7 @@ fn read_addresses(
 
     Ok(HostNetwork {
         interfaces,
-        addresses: all,
+        addresses: entries,
         ..HostNetwork::default()
     })
 }
@@ -322,7 +329,7 @@ fn read_routes(
     let mut next_hops = BTreeSet::new();
     for (link, route) in all_routes {
         let leads_on = route.is_unicast() && (route.gateway.is_some() || route.is_default());
-        let is_requested = requested.is_some_and(|it| it.routes.contains(&route.destination));
+        let is_requested = requested.is_some_and(|ips| ips.routes.contains(&route.destination));
         // netpipe's routes to a tenant's exit are in other tables.
         if leads_on
             && !is_requested
@@ -357,21 +364,52 @@ struct GatewayPortReader<'a> {
 
 impl GatewayPortReader<'_> {
     fn find_ports(&mut self, link: &Link, routes: &[&RawRoute]) -> Result<Vec<String>> {
-        let gateways = routes.iter().filter_map(|route| route.gateway);
-        let macs =
-            Vec::from_iter(gateways.filter_map(|ip| neigh::find_mac(self.netlink, link.index, ip)));
-        if macs.is_empty() {
+        let gateways = Vec::from_iter(routes.iter().filter_map(|route| route.gateway));
+        if gateways.is_empty() {
             return Ok(Vec::new());
         }
-
         let paths = self.interfaces.list_paths(&link.name);
+        let ports = self.find_known_ports(link, &gateways, &paths, Vec::new())?;
+
+        // The tables forget an idle gateway. If it could be behind several ports, ask it.
+        let is_uplink = |path: &&FramePath| {
+            let exit = self.interfaces.get(&path.exit.link);
+            exit.is_some_and(|exit| exit.role != InterfaceRole::Guest && exit.has_carrier)
+        };
+        let is_ambiguous = ports.is_empty() && paths.iter().filter(is_uplink).count() > 1;
+        let Some(mac) = link.mac.filter(|_| is_ambiguous) else {
+            return Ok(ports);
+        };
+        let source = ProbeSourceInterface::new(link.index, mac);
+        let replies = arp_probe::probe_addresses_in_use(source, &gateways, &Interrupt::default())?;
+        process::close_sockets_in_background(replies.used_sockets);
+        self.ports_by_bridge.clear();
+        self.find_known_ports(link, &gateways, &paths, replies.macs)
+    }
+
+    /// `macs` are MACs of the gateways that the neighbour table may lack.
+    fn find_known_ports(
+        &mut self,
+        link: &Link,
+        gateways: &[IpAddr],
+        paths: &[FramePath],
+        mut macs: Vec<Mac>,
+    ) -> Result<Vec<String>> {
+        for gateway in gateways {
+            macs.extend(neigh::find_mac(self.netlink, link.index, *gateway));
+        }
+
         let is_bridge_below =
             |link: &&Link| link.is_bridge() && paths.iter().any(|path| path.passes(&link.name));
         let host_links = self.host_links;
         let mut port_indices = BTreeSet::new();
         for bridge in host_links.iter().filter(is_bridge_below) {
             let learned = self.read_learned_ports(bridge)?.iter();
-            port_indices.extend(learned.filter(|it| macs.contains(&it.0)).map(|it| it.1));
+            port_indices.extend(
+                learned
+                    .filter(|(mac, _)| macs.contains(mac))
+                    .map(|(_, port)| *port),
+            );
         }
 
         let is_found = |link: &&Link| port_indices.contains(&link.index);

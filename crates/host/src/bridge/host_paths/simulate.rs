@@ -255,8 +255,9 @@ impl HostNetwork {
     /// Removes an address, unless another one of its subnet takes over its routes.
     fn delete_address(&mut self, dev: &IfName, ip: IpNetwork) {
         let is_on_link = |other: &HostAddressOrRoute| other.link == dev.as_str() && !other.is_route;
-        let mut all = self.addresses.iter().flatten();
-        if all.any(|other| is_on_link(other) && other.ip != ip && other.ip.contains(ip.ip())) {
+        let mut addresses = self.addresses.iter().flatten();
+        if addresses.any(|other| is_on_link(other) && other.ip != ip && other.ip.contains(ip.ip()))
+        {
             return;
         }
         for address in &mut self.addresses {

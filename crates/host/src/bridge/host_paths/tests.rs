@@ -78,7 +78,7 @@ fn delete_tunnel() -> Step {
 
 /// Every way in which a port can be in the VLANs 1 and 20.
 fn list_memberships() -> Vec<PortVlans> {
-    let mut all = Vec::new();
+    let mut memberships = Vec::new();
     for choice in 0..27 {
         let mut vlans = PortVlans::default();
         for (id, membership) in [(1, choice % 3), (20, choice / 3 % 3)] {
@@ -88,26 +88,26 @@ fn list_memberships() -> Vec<PortVlans> {
         }
         vlans.pvid = [None, Some(vlan(1)), Some(vlan(20))][choice / 9];
         if vlans.pvid.is_none_or(|pvid| vlans.contains(pvid)) {
-            all.push(vlans);
+            memberships.push(vlans);
         }
     }
-    all
+    memberships
 }
 
 #[test]
 fn filtering_is_allowed_exactly_if_the_frames_on_the_wire_stay_the_same() {
-    for own in list_memberships() {
+    for inner in list_memberships() {
         for uplink in list_memberships() {
-            let passes_tagged = own.tagged.contains(vlan(20)) && uplink.tagged.contains(vlan(20));
-            let passes_untagged = own.pvid.is_some_and(|id| uplink.untagged.contains(id))
-                && uplink.pvid.is_some_and(|id| own.untagged.contains(id));
+            let passes_tagged = inner.tagged.contains(vlan(20)) && uplink.tagged.contains(vlan(20));
+            let passes_untagged = inner.pvid.is_some_and(|id| uplink.untagged.contains(id))
+                && uplink.pvid.is_some_and(|id| inner.untagged.contains(id));
 
             for (link, expected) in [("br0.20", passes_tagged), ("br0", passes_untagged)] {
                 let mut host = host_with_address_on(link);
-                host.interfaces.0.get_mut("br0").unwrap().vlans = Some(own.clone());
+                host.interfaces.0.get_mut("br0").unwrap().vlans = Some(inner.clone());
                 host.interfaces.0.get_mut("eth0").unwrap().vlans = Some(uplink.clone());
                 let step = Step::Vlan(VlanStep::new_enable_filtering(&name("br0")));
-                assert_eq!(allows(&host, step), expected, "{link}: {own}; {uplink}");
+                assert_eq!(allows(&host, step), expected, "{link}: {inner}; {uplink}");
             }
         }
     }
