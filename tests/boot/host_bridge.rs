@@ -94,15 +94,17 @@ fn leaves_the_bridge_to(manager: &Manager) {
     machine.sh("netpipe setup");
     let lost = count_lost_pings(&machine, || {
         machine.sh(&format!(
-            "docker run -d --restart always --stop-timeout 1 --name hooked --network none \
-               --device netpipe/net=label --label netpipe.attach='br0 192.0.2.20/24' busybox
-            docker run -d --restart always --stop-timeout 1 --name by-hand --network none busybox
+            "docker network create -d netpipe -o bridge=br0 --subnet 192.0.2.0/24 --gateway {ROUTER_ADDRESS} lan
+            run() {{ docker run -d --restart always --stop-timeout 1 --name \"$@\" busybox; }}
+            run driven --network lan --ip 192.0.2.20
+            run by-hand --network none
+            run tagged --network none
             netpipe attach by-hand br0 10.1.0.5/24
             netpipe tunnel add vxlan vx10 --remote {ROUTER_ADDRESS} --vni 10 --bridge br0"
         ));
         if has_vlans {
             machine.sh(
-                "netpipe attach hooked br0 10.2.0.1/24 --vlan 10 --vlan-filtering
+                "netpipe attach tagged br0 10.2.0.1/24 --vlan 10 --vlan-filtering
                 netpipe attach by-hand br0 10.2.0.2/24 --vlan 10",
             );
         }
@@ -110,7 +112,8 @@ fn leaves_the_bridge_to(manager: &Manager) {
     assert_eq!(lost, 0, "pings lost while attaching");
     machine
         .run_on_router(&format!(
-            "ip link add vx10 up type vxlan id 10 remote {LAN_ADDRESS} dstport 4789
+            "echo 1 >/proc/sys/net/ipv4/conf/all/arp_ignore # Or the gateway is behind the tunnel too.
+            ip link add vx10 up type vxlan id 10 remote {LAN_ADDRESS} dstport 4789
             ip address add 10.1.0.254/24 dev vx10"
         ))
         .status(0);
@@ -119,7 +122,7 @@ fn leaves_the_bridge_to(manager: &Manager) {
         await_route();
         machine.until_on_router("ping -c 1 -W 1 192.0.2.20; ping -c 1 -W 1 10.1.0.5");
         if has_vlans {
-            machine.until("docker exec hooked ping -c 1 -W 1 10.2.0.2");
+            machine.until("docker exec tagged ping -c 1 -W 1 10.2.0.2");
         }
         machine.until("netpipe check");
         machine.sh("! ip link show br0 | grep netpipe");
@@ -143,8 +146,9 @@ fn leaves_the_bridge_to(manager: &Manager) {
     let lost = count_lost_pings(&machine, || {
         machine.sh("netpipe tunnel del vx10
             netpipe detach by-hand --all
-            netpipe detach hooked --all
-            docker rm -f hooked by-hand
+            netpipe detach tagged --all
+            docker rm -f driven by-hand tagged
+            docker network rm lan
             netpipe setup --undo");
     });
     assert_eq!(lost, 0, "pings lost while undoing");
@@ -156,12 +160,13 @@ fn network_manager_keeps_its_bridge() {
     leaves_the_bridge_to(&Manager {
         set_up: format!(
             "umask 077
+            printf '%s\\n' '[main]' 'no-auto-default=*' >/etc/NetworkManager/conf.d/no-default.conf
             cd /etc/NetworkManager/system-connections
             nmcli --offline connection add type bridge con-name br0 ifname br0 bridge.stp no \
               connection.autoconnect-slaves 1 ipv4.method manual ip4 {LAN_ADDRESS}/24 \
               gw4 {ROUTER_ADDRESS} >br0.nmconnection
             nmcli --offline connection add type ethernet con-name eth0 ifname eth0 \
-              master br0 slave-type bridge >eth0.nmconnection
+              connection.master br0 connection.slave-type bridge >eth0.nmconnection
             systemctl -q enable NetworkManager-wait-online
             systemctl -q enable --now NetworkManager"
         ),

@@ -78,6 +78,7 @@ fn nothing_creates_an_awaited_bridge() {
         host.sh("ip link del br0");
         host.netpipe("gc").status(0);
         host.netpipe("check --repair").status(1).stdout_has(WAITS);
+        host.sh("ip -n web link del eth1 || true");
         age_records(&host);
         host.netpipe("check --repair").status(1).stdout_has(WAITS);
         for command in [

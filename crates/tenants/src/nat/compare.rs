@@ -631,7 +631,7 @@ fn plan_gateway_setup(
             Ok((bridge, mut steps)) => {
                 // The gateway needs the link of a foreign Open vSwitch bridge, which starts down.
                 if steps.is_empty() && bridge.host_link().is_some_and(|link| !link.up) {
-                    steps.push(Step::new_link_up(netpipe_plan::NetnsSide::Host, link));
+                    steps.push(Step::new_link_up(NetnsSide::Host, link));
                 }
                 if !read_link_addresses(host, link)?.contains(ip) {
                     // A bridge without a link on the host is missing, so netpipe is about to create
