@@ -113,6 +113,11 @@ fn a_repair_leaves_out_a_port_that_has_got_the_hosts_address() {
         let server = Server::new();
         server.host.netpipe("bridge add br0").status(0);
         server.host.netpipe(command).status(0);
+        // An address from SLAAC keeps no port out.
+        server.host.sh("ip link set eth0 nomaster && ip address add fd07::2/64 dev eth0 nodad valid_lft 600 preferred_lft 600");
+        server.host.netpipe("check --repair").status(0);
+        assert!(server.host.sh("ip link show eth0").contains("master br0"));
+
         server.host.sh("ip link set eth0 nomaster");
         server.go_online("eth0", None);
 
@@ -242,6 +247,11 @@ fn open_vswitch_keeps_the_host_online() {
         ],
     );
 
+    // The gateway is asked behind which port it is.
+    server.allows("bridge add ovs0 --port eth1");
+    server.refuses("ovs0", &["bridge port del ovs0 eth0"]);
+    server.allows("bridge port del ovs0 eth1");
+
     server.host.sh("ip address add 10.9.0.2/24 dev eth1");
     let run = server.host.netpipe("bridge add ovs0 --port eth1").status(3);
     run.stderr_has("10.9.0.2/24 on `eth1` would be cut off");
@@ -256,10 +266,12 @@ fn filtering_waits_until_the_hosts_vlan_passes_somebody_elses_bridge() {
     server
         .host
         .sh(&format!("{FOREIGN_BRIDGE} && {VLAN_ON_BRIDGE}"));
-    server.go_online("br0.20", Some(20));
-
     let attach = "attach netns:web br0 10.10.0.5/24 --vlan 10";
     let with_filtering = format!("{attach} --vlan-filtering");
+    let run = server.host.netpipe(&*with_filtering).status(3);
+    run.stderr_has("the host's interface `br0.20` would be cut off");
+
+    server.go_online("br0.20", Some(20));
     let hint = server.refuses(
         "br0.20",
         &[

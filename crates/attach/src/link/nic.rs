@@ -262,7 +262,7 @@ pub fn validate_parent_and_load_shim(
         check_usable_as_parent(ctx, netlink, &parent)?;
         check_macvlan_ipvlan_coexistence(ctx, netlink, &parent, record)?;
     }
-    host_paths::check_steps(ctx, &macvlan_ipvlan::plan_link_creation(record, nic)?)?;
+    host_paths::guard_repair_steps(ctx, macvlan_ipvlan::plan_link_creation(record, nic)?)?;
     if let Some(shim) = record.host_shim()? {
         nic.shim = Some(HostShimKernelState::read(netlink, shim)?);
     }

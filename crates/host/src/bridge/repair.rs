@@ -464,7 +464,7 @@ fn check_port_can_join(
     }
     let old_master = None;
     let step = Step::new_set_master(port, Some(bridge), old_master);
-    super::host_paths::check_steps(ctx, &[step])
+    super::host_paths::guard_repair_steps(ctx, vec![step]).map(drop)
 }
 
 /// Plans recreating an Open vSwitch bridge, or giving an existing one its missing addresses and

@@ -12,7 +12,9 @@ use crate::finding::{Finding, FindingCode};
 use netpipe_base::{Result, ShellCommand, command, escape_and_truncate};
 use netpipe_context::{Context, links};
 use netpipe_host::loop_detection::{LiveBridge, PortWithVlansAndIsolation};
+use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_registry::record::AttachmentRecord;
+use netpipe_registry::segment::Segment;
 use netpipe_spec::{IfName, LinkKind, VlanId, VlanSet};
 use netpipe_sys::link::Link;
 use netpipe_sys::netns::other_netns;
@@ -23,7 +25,11 @@ const MAX_PROBED_PORTS: usize = 64;
 
 pub fn find_blocked_vlans(ctx: &Context) -> Result<Vec<Finding>> {
     let mut records_by_bridge = BTreeMap::<IfName, Vec<AttachmentRecord>>::new();
-    for record in ctx.registry()?.attachments()?.records {
+    let docker_networks = ctx.registry()?.docker_networks()?;
+    for mut record in ctx.registry()?.attachments()?.records {
+        if record.is_docker_endpoint() {
+            add_docker_gateways(&mut record, &docker_networks);
+        }
         if matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs) {
             let records = records_by_bridge.entry(record.link.clone()).or_default();
             records.push(record);
@@ -145,21 +151,20 @@ impl<'a> BridgeCheck<'a> {
 
         let mut findings = Vec::new();
         for uplink in &self.uplinks {
+            if !used_vlans.ids().any(|vlan| is_tagged_on(uplink, vlan)) {
+                continue;
+            }
             for taker in self.list_vlan_interfaces(uplink)? {
                 let Some((vlan, protocol)) = taker.vlan else {
                     continue;
                 };
-                let is_tagged = uplink
-                    .vlans
-                    .as_ref()
-                    .is_none_or(|vlans| vlans.tagged.contains(vlan));
                 // The frames then enter the bridge through that interface.
                 let is_port = !taker.peer_in_other_netns
                     && self
                         .uplinks
                         .iter()
                         .any(|port| port.name == taker.name && port.carries_vlan(Some(vlan)));
-                if is_tagged
+                if is_tagged_on(uplink, vlan)
                     && !is_port
                     && protocol == self.bridge.link.vlan_protocol
                     && used_vlans.contains(vlan)
@@ -352,7 +357,8 @@ impl<'a> BridgeCheck<'a> {
         let IpAddr::V4(gateway) = gateway else {
             return !ports.is_empty();
         };
-        if ports.len() > MAX_PROBED_PORTS {
+        // On Open vSwitch, probes leave by the bridge's own link.
+        if ports.len() > MAX_PROBED_PORTS || (!ports.is_empty() && !self.bridge.link.up) {
             return true;
         }
         let (bridge, interrupt) = (self.bridge, &self.ctx.interrupt);
@@ -365,6 +371,29 @@ impl<'a> BridgeCheck<'a> {
                 .into_iter()
                 .any(|probe| !matches!(probe.join(), Ok(Some(false))))
         })
+    }
+}
+
+fn is_tagged_on(port: &PortWithVlansAndIsolation, vlan: VlanId) -> bool {
+    port.vlans
+        .as_ref()
+        .is_none_or(|vlans| vlans.tagged.contains(vlan))
+}
+
+/// Gives the containers of Docker's networks their gateways, which Docker sets and only the network's record has.
+fn add_docker_gateways(record: &mut AttachmentRecord, networks: &[DockerNetworkRecord]) {
+    let segment = Segment::new(&record.link, record.access_vlan());
+    let addresses = record.static_and_leased_addresses();
+    for network in networks {
+        let is_in_subnet = |gateway: &&IpAddr| addresses.iter().any(|ip| ip.contains(**gateway));
+        if !network.internal
+            && !network.gateways_unconfirmed
+            && network.vlan_segment().as_ref() == Some(&segment)
+        {
+            record
+                .gateways
+                .extend(network.gateways.iter().filter(is_in_subnet));
+        }
     }
 }
 

@@ -206,7 +206,12 @@ impl TunnelProber<'_> {
         let fault = if arp_outcome == ArpOutcome::Unanswered && self.is_silence_meaningful() {
             self.explain_silence()
         } else {
-            self.find_absent_remote(arp_outcome)?
+            let fault = self.find_absent_remote(arp_outcome)?;
+            // With a host's name, the warning could become a problem.
+            if fault.is_risk {
+                return Some(fault);
+            }
+            fault
         };
         // Neither an ARP reply nor an ICMP error has come back, so name the remote host as silent.
         let lost_host = self.remote_end.map(|end| end.record.host.clone());
@@ -216,15 +221,19 @@ impl TunnelProber<'_> {
     /// Detects a remote that gives no sign of life at all.
     fn find_absent_remote(&self, arp_outcome: ArpOutcome) -> Option<TunnelFault> {
         let record = &self.local_end.record;
-        let presence = remote_host::probe_remote_host(record, self.remote, self.interrupt);
         let link_name = self
             .port
             .map_or(record.name.as_str(), |(_, port)| &port.name);
+        let received_before = remote_host::count_received_packets(link_name);
+        let presence = remote_host::probe_remote_host(record, self.remote, self.interrupt);
+        // Traffic may come from another peer, so it does not outweigh a proven absence.
+        let has_traffic = || {
+            remote_host::count_received_packets(link_name) > received_before
+                || remote_host::has_recent_frames(link_name)
+        };
         match presence {
             RemoteHostPresence::Answers => return None,
-            RemoteHostPresence::Silent if remote_host::has_received_traffic(link_name) => {
-                return None;
-            }
+            RemoteHostPresence::Silent if has_traffic() => return None,
             RemoteHostPresence::Silent | RemoteHostPresence::Absent => {}
         }
 
@@ -237,10 +246,11 @@ impl TunnelProber<'_> {
              with another --remote and --exact",
             describe_outer_protocol(&record.encap)
         );
-        // A firewall that admits only the tunnel would explain the silence, unless the host was asked through it.
+        // A firewall that admits only the tunnel would explain the silence, unless nothing has ever come through it.
         let was_asked_inside =
             arp_outcome == ArpOutcome::Unanswered && self.remote_host_probe_address().is_some();
-        let is_proven = presence == RemoteHostPresence::Absent || was_asked_inside;
+        let is_proven = presence == RemoteHostPresence::Absent
+            || (was_asked_inside && received_before == Some(0));
         Some(TunnelFault::new(detail, hint).warning_only_if(!is_proven))
     }
 

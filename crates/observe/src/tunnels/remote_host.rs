@@ -17,6 +17,8 @@ use netpipe_sys::{counters, fdb, process};
 /// Long enough for three requests.
 const NEIGHBOUR_TIMEOUT: Duration = Duration::from_millis(1200);
 
+const RECENT_FRAME_SECS: u32 = 10;
+
 /// The TCP port that is tried for a tunnel without a port: discard (RFC 863), whose closing no server logs.
 const DISCARD_PORT: u16 = 9;
 
@@ -98,9 +100,15 @@ fn probe_as_neighbour(
     })
 }
 
-/// Returns whether frames have lately come through a tunnel's link: its bridge still knows a MAC behind it. For a
-/// link outside a bridge, any packet that it has ever received counts.
-pub(super) fn has_received_traffic(name: &str) -> bool {
+/// Returns how many packets a tunnel's link has received. A tunnel of Open vSwitch has no link.
+pub(super) fn count_received_packets(name: &str) -> Option<u64> {
+    let counters = counters::read_proc_net_dev(Path::new("/proc/thread-self")).ok()?;
+    let link = counters.iter().find(|link| link.name == name)?;
+    Some(link.received.packets)
+}
+
+/// Returns whether a tunnel's bridge has just got a frame from it.
+pub(super) fn has_recent_frames(name: &str) -> bool {
     let Ok(netlink) = &mut NetlinkSocket::open() else {
         return false;
     };
@@ -108,13 +116,8 @@ pub(super) fn has_received_traffic(name: &str) -> bool {
         return false;
     };
 
-    if let Some(bridge) = master {
-        let mut entries = fdb::list_bridge_entries(netlink, bridge)
-            .into_iter()
-            .flatten();
-        return entries.any(|entry| entry.port == index && entry.age_secs.is_some());
-    }
-    let all_counters = counters::read_proc_net_dev(Path::new("/proc/thread-self"));
-    let mut all_counters = all_counters.into_iter().flatten();
-    all_counters.any(|link| link.name == name && link.received.packets > 0)
+    let entries = master.and_then(|bridge| fdb::list_bridge_entries(netlink, bridge).ok());
+    let is_recent = |age: u32| age <= RECENT_FRAME_SECS;
+    let mut entries = entries.into_iter().flatten();
+    entries.any(|entry| entry.port == index && entry.age_secs.is_some_and(is_recent))
 }

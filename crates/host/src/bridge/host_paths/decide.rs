@@ -12,6 +12,8 @@ use netpipe_plan::step::nic_subinterface_step::NicSubinterfaceStep;
 use netpipe_plan::{HostIpConfigStep, OvsStep, Step, VlanStep};
 use netpipe_sys::ovsdb::OvsBridgeSetting;
 
+const LIVE_NIC_RANK: u8 = 0;
+
 /// An address or route that would stop working.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostCutOff {
@@ -29,6 +31,8 @@ struct Dependency<'a> {
     paths: Vec<FramePath>,
     /// False also if the gateway is one of the host's own guests.
     is_vital: bool,
+    /// Whether a gateway could be behind any of several NICs, so that none can stand in for another.
+    is_ambiguous: bool,
 }
 
 impl HostNetwork {
@@ -109,6 +113,7 @@ impl HostNetwork {
             address,
             paths,
             is_vital,
+            is_ambiguous: is_vital && !is_gateway_outside && best_rank == LIVE_NIC_RANK,
         })
     }
 
@@ -126,7 +131,7 @@ impl HostNetwork {
     fn rank_exit(&self, path: &FramePath) -> u8 {
         match self.exit_of(path) {
             Some(exit) if exit.role == InterfaceRole::Tunnel => 1,
-            Some(exit) if exit.has_carrier => 0,
+            Some(exit) if exit.has_carrier => LIVE_NIC_RANK,
             _ => 2,
         }
     }
@@ -155,7 +160,7 @@ impl HostNetwork {
         };
         // A new VLAN interface takes a path that the command has not named, so no other can stand in.
         let adds_vlan = |step: &Step| matches!(step, Step::Nic(NicSubinterfaceStep::AddVlan(_)));
-        if steps.iter().any(adds_vlan) {
+        if dependency.is_ambiguous || steps.iter().any(adds_vlan) {
             dependency.paths.iter().all(is_served)
         } else {
             dependency.paths.iter().any(is_served)
@@ -224,7 +229,7 @@ impl HostNetwork {
             let link = address.link.as_str();
             let is_upper =
                 link != name.as_str() && paths.iter().any(|path| path.passes(name.as_str()));
-            if is_upper && !address.is_route && mac_of(link) == mac_of(name.as_str()) {
+            if is_upper && address.kind.is_address() && mac_of(link) == mac_of(name.as_str()) {
                 let addresses = addresses_by_link.entry(link).or_default();
                 addresses.push(address.ip.ip());
             }

@@ -2,6 +2,7 @@
 //! planned steps on it without I/O, and `refusal` words the error.
 
 mod decide;
+mod gateway_ports;
 mod interfaces;
 mod read;
 mod refusal;
@@ -9,13 +10,16 @@ mod simulate;
 #[cfg(test)]
 mod tests;
 
+use std::net::{IpAddr, Ipv4Addr};
+
+use interfaces::InterfaceRole;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_plan::{Step, VlanStep};
 use netpipe_registry::port::NicPortRecord;
 use netpipe_spec::IfName;
 use netpipe_sys::netlink::NetlinkSocket;
-use simulate::{HostNetwork, may_cut_host_off};
+use simulate::{HostAddressOrRoute, HostIpKind, HostNetwork, may_cut_host_off};
 
 /// Returns `steps`, with any further steps that keep the host reachable. Fails with a conflict if they would cut off
 /// one of the host's addresses or routes.
@@ -29,6 +33,26 @@ pub fn guard_steps(ctx: &Context, steps: Vec<Step>) -> Result<Vec<Step>> {
 /// Works like [`guard_steps`], for steps that change neither a bridge's MAC nor its NICs.
 pub fn check_steps(ctx: &Context, steps: &[Step]) -> Result<()> {
     guard_steps(ctx, steps.to_vec()).map(drop)
+}
+
+/// Works like [`guard_steps`], for steps that a repair may run. A spare NIC that is up before them hears router
+/// advertisements, which must not keep it from its recorded use.
+pub fn guard_repair_steps(ctx: &Context, steps: Vec<Step>) -> Result<Vec<Step>> {
+    if !may_cut_host_off(&steps) {
+        return Ok(steps);
+    }
+
+    let mut network = read::read_with_records(ctx, &steps)?;
+    for address in &mut network.addresses {
+        address.take_if(|address| {
+            let link = network.interfaces.get(&address.link);
+            matches!(
+                address.kind,
+                HostIpKind::Autoconfigured | HostIpKind::AdvertisedRoute
+            ) && link.is_some_and(|link| link.role == InterfaceRole::Nic)
+        });
+    }
+    guard_or_refuse(&network, steps)
 }
 
 /// Works like [`guard_steps`], for the steps of `bridge port add`.
@@ -75,7 +99,26 @@ pub fn check_vlan_filtering(
 ) -> Result<()> {
     let mut steps = earlier.to_vec();
     steps.push(Step::Vlan(VlanStep::new_enable_filtering(bridge)));
-    guard_or_refuse(&read::read_without_records(netlink)?, steps).map(drop)
+    let mut network = read::read_without_records(netlink)?;
+    await_addresses_on_vlan_interfaces(&mut network);
+    guard_or_refuse(&network, steps).map(drop)
+}
+
+/// During a boot, a repair may run before the network manager has given its VLAN interfaces their addresses.
+fn await_addresses_on_vlan_interfaces(network: &mut HostNetwork) {
+    for (name, interface) in &network.interfaces.0 {
+        let is_vlan = matches!(interface.role, InterfaceRole::Vlan { .. });
+        if is_vlan && !interface.is_created_by_netpipe {
+            network.addresses.push(Some(HostAddressOrRoute {
+                link: name.clone(),
+                ip: IpAddr::from(Ipv4Addr::UNSPECIFIED).into(),
+                kind: HostIpKind::Awaited,
+                is_requested: false,
+                is_vital: false,
+                gateway_ports: Vec::new(),
+            }));
+        }
+    }
 }
 
 fn guard_or_refuse(network: &HostNetwork, steps: Vec<Step>) -> Result<Vec<Step>> {

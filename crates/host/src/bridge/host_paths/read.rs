@@ -1,15 +1,13 @@
 //! Reads the host's interfaces, addresses and routes into a `HostNetwork`.
 
-use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::interfaces::{
-    BridgeForwarding, FramePath, HostInterface, HostInterfaces, InterfaceRole,
-};
-use super::simulate::{HostAddressOrRoute, HostNetwork};
+use super::gateway_ports::GatewayPortReader;
+use super::interfaces::{BridgeForwarding, HostInterface, HostInterfaces, InterfaceRole};
+use super::simulate::{HostAddressOrRoute, HostIpKind, HostNetwork};
 use crate::ovs_port_owner::{OvsPortOwner, is_netpipe_bridge};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links};
@@ -19,15 +17,13 @@ use netpipe_plan::{OvsStep, Step};
 use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::keys;
 use netpipe_registry::port::DirectRouteRecord;
-use netpipe_spec::{IfName, Mac, OvsdbRemote, PortVlans, VlanId, VlanProtocol};
+use netpipe_spec::{IfName, OvsdbRemote, PortVlans, VlanId, VlanProtocol};
 use netpipe_sys::addr::InterfaceAddress;
-use netpipe_sys::arp_probe::{self, ProbeSourceInterface};
+use netpipe_sys::bridge_vlan;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::ovsdb::{self, OvsBridgeRow, OvsdbClient};
 use netpipe_sys::raw_ip_config::{self, RawRoute};
-use netpipe_sys::signal::Interrupt;
-use netpipe_sys::{bridge_vlan, fdb, neigh, process};
 
 const TUNNEL_KINDS: [&str; 6] = ["gre", "gretap", "ip6gre", "ip6gretap", "vxlan", "geneve"];
 
@@ -187,6 +183,10 @@ fn classify_link(link: &Link, by_index: &LinksByIndex<'_>) -> InterfaceRole {
     let local_peer = link.peer.filter(|_| !link.peer_in_other_netns);
     let peer = local_peer.and_then(|index| by_index.get(&index));
     let is_port = find_master(link, by_index).is_some();
+    // The names that Docker, Podman, LXC and systemd-nspawn give.
+    let has_guest_name = ["veth", "vb-", "ve-"]
+        .iter()
+        .any(|start| link.name.starts_with(start));
 
     match (link.kind.as_deref().unwrap_or_default(), peer, link.vlan) {
         ("bridge" | "bond" | "team", ..) => InterfaceRole::Bridge(BridgeForwarding {
@@ -208,7 +208,7 @@ fn classify_link(link: &Link, by_index: &LinksByIndex<'_>) -> InterfaceRole {
         }
         // If the host is itself a container, its NIC is a veth too.
         ("veth", ..) if links::has_owner_mark(link) => InterfaceRole::Guest,
-        ("veth", None, _) if is_port && link.name.starts_with("veth") => InterfaceRole::Guest,
+        ("veth", None, _) if is_port && has_guest_name => InterfaceRole::Guest,
         ("tun", ..) if is_port => InterfaceRole::Guest,
         (kind, ..) if TUNNEL_KINDS.contains(&kind) => InterfaceRole::Tunnel,
         _ if link.is_loopback() => InterfaceRole::Guest,
@@ -288,7 +288,14 @@ fn read_addresses(
             entries.push(Some(HostAddressOrRoute {
                 link: link.name.clone(),
                 ip,
-                is_route: false,
+                kind: match ip {
+                    IpNetwork::V4(ip) if ip.ip().is_link_local() => HostIpKind::Autoconfigured,
+                    // An address from DHCPv6 has the prefix length 128.
+                    IpNetwork::V6(ip) if address.temporary && ip.prefix() < 128 => {
+                        HostIpKind::Autoconfigured
+                    }
+                    _ => HostIpKind::Address,
+                },
                 is_requested: requested.map_or(is_own_link, |ips| ips.addresses.contains(&ip.ip())),
                 is_vital: address.temporary || !served_routes.is_empty(),
                 gateway_ports: reader.find_ports(link, &served_routes)?,
@@ -301,7 +308,11 @@ fn read_addresses(
                 entries.push(Some(HostAddressOrRoute {
                     link: link.name.clone(),
                     ip: route.destination,
-                    is_route: true,
+                    kind: if route.is_proto_ra() {
+                        HostIpKind::AdvertisedRoute
+                    } else {
+                        HostIpKind::Route
+                    },
                     is_requested: false,
                     is_vital: true,
                     gateway_ports: reader.find_ports(link, &[route])?,
@@ -352,80 +363,4 @@ fn is_source_of_route(
         |address: &InterfaceAddress| route.gateway.is_some_and(|ip| address.ip.contains(ip));
     address.ip.is_ipv4() == route.destination.is_ipv4()
         && (reaches_gateway(address) || !addresses.iter().any(reaches_gateway))
-}
-
-/// Finds gateways in the neighbour table, and their MACs in the forwarding tables of Linux bridges.
-struct GatewayPortReader<'a> {
-    netlink: &'a mut NetlinkSocket,
-    host_links: &'a [Link],
-    interfaces: &'a HostInterfaces,
-    ports_by_bridge: HashMap<u32, Vec<(Mac, u32)>>,
-}
-
-impl GatewayPortReader<'_> {
-    fn find_ports(&mut self, link: &Link, routes: &[&RawRoute]) -> Result<Vec<String>> {
-        let gateways = Vec::from_iter(routes.iter().filter_map(|route| route.gateway));
-        if gateways.is_empty() {
-            return Ok(Vec::new());
-        }
-        let paths = self.interfaces.list_paths(&link.name);
-        let ports = self.find_known_ports(link, &gateways, &paths, Vec::new())?;
-
-        // The tables forget an idle gateway. If it could be behind several ports, ask it.
-        let is_uplink = |path: &&FramePath| {
-            let exit = self.interfaces.get(&path.exit.link);
-            exit.is_some_and(|exit| exit.role != InterfaceRole::Guest && exit.has_carrier)
-        };
-        let is_ambiguous = ports.is_empty() && paths.iter().filter(is_uplink).count() > 1;
-        let Some(mac) = link.mac.filter(|_| is_ambiguous) else {
-            return Ok(ports);
-        };
-        let source = ProbeSourceInterface::new(link.index, mac);
-        let replies = arp_probe::probe_addresses_in_use(source, &gateways, &Interrupt::default())?;
-        process::close_sockets_in_background(replies.used_sockets);
-        self.ports_by_bridge.clear();
-        self.find_known_ports(link, &gateways, &paths, replies.macs)
-    }
-
-    /// `macs` are MACs of the gateways that the neighbour table may lack.
-    fn find_known_ports(
-        &mut self,
-        link: &Link,
-        gateways: &[IpAddr],
-        paths: &[FramePath],
-        mut macs: Vec<Mac>,
-    ) -> Result<Vec<String>> {
-        for gateway in gateways {
-            macs.extend(neigh::find_mac(self.netlink, link.index, *gateway));
-        }
-
-        let is_bridge_below =
-            |link: &&Link| link.is_bridge() && paths.iter().any(|path| path.passes(&link.name));
-        let host_links = self.host_links;
-        let mut port_indices = BTreeSet::new();
-        for bridge in host_links.iter().filter(is_bridge_below) {
-            let learned = self.read_learned_ports(bridge)?.iter();
-            port_indices.extend(
-                learned
-                    .filter(|(mac, _)| macs.contains(mac))
-                    .map(|(_, port)| *port),
-            );
-        }
-
-        let is_found = |link: &&Link| port_indices.contains(&link.index);
-        let ports = host_links.iter().filter(is_found);
-        Ok(ports.map(|port| port.name.clone()).collect())
-    }
-
-    fn read_learned_ports(&mut self, bridge: &Link) -> Result<&[(Mac, u32)]> {
-        Ok(match self.ports_by_bridge.entry(bridge.index) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(unknown) => {
-                let entries = fdb::list_bridge_entries(self.netlink, bridge.index)
-                    .or_fail_with(|| format!("cannot read the MACs of `{}`", bridge.name))?;
-                let learned = entries.iter().filter(|entry| entry.age_secs.is_some());
-                unknown.insert(learned.map(|entry| (entry.mac, entry.port)).collect())
-            }
-        })
-    }
 }

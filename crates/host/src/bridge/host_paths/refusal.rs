@@ -2,7 +2,7 @@
 
 use super::decide::HostCutOff;
 use super::interfaces::InterfaceRole;
-use super::simulate::HostNetwork;
+use super::simulate::{HostIpKind, HostNetwork};
 use netpipe_base::{Error, ShellCommand, command, escape_and_truncate};
 use netpipe_plan::step::nic_subinterface_step::NicSubinterfaceStep;
 use netpipe_plan::{OvsStep, Step, VlanStep};
@@ -11,17 +11,22 @@ use netpipe_spec::{IfName, VlanId};
 pub(super) fn cut_off_error(network: &HostNetwork, cut_off: &HostCutOff) -> Error {
     let address = &cut_off.address;
     let link = escape_and_truncate(&address.link);
-    let (what, removal) = if address.is_route {
-        ("route to", command!("ip route del"))
-    } else {
-        ("address", command!("ip address del"))
+    let ip = address.ip;
+    let (what, removal) = match address.kind {
+        HostIpKind::Address | HostIpKind::Autoconfigured => (
+            format!("address {ip} on"),
+            command!("ip address del", ip, "dev", address.link),
+        ),
+        HostIpKind::Route | HostIpKind::AdvertisedRoute => (
+            format!("route to {ip} on"),
+            command!("ip route del", ip, "dev", address.link),
+        ),
+        HostIpKind::Awaited => ("interface".into(), command!("ip link del", address.link)),
     };
-    let removal = command!(..removal, address.ip, "dev", address.link);
 
     let (cause, hint) = explain_step(network, cut_off);
     let error = Error::conflict(format!(
-        "the host's {what} {} on `{link}` would be cut off: {cause}",
-        address.ip
+        "the host's {what} `{link}` would be cut off: {cause}"
     ));
     hint.into_iter()
         .fold(error, Error::with_hint)
@@ -137,8 +142,13 @@ fn explain_filtering(
         Some(_) => format!("VLAN {vlan}"),
         None => "its untagged frames".into(),
     };
+    let reminder = if is_own_bridge {
+        ""
+    } else {
+        ", and also in the host's configuration for its next boot"
+    };
     (
         format!("with VLAN filtering, `{bridge}` would drop {frames}"),
-        Some(format!("let that pass first: {commands}")),
+        Some(format!("let that pass first{reminder}: {commands}")),
     )
 }

@@ -11,13 +11,30 @@ use netpipe_plan::{HostIpConfigStep, NetnsSide, OvsStep, Step, TunnelStep, VlanS
 use netpipe_spec::{IfName, NicSubinterfaceMode, PortVlans, VlanId};
 use netpipe_sys::ovsdb::{OvsBridgeSetting, OvsPortConfig, OvsPortVlans};
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HostIpKind {
+    Address,
+    /// An address that any link may get by itself once it is up: by SLAAC, or from 169.254.0.0/16.
+    Autoconfigured,
+    Route,
+    AdvertisedRoute,
+    /// Whatever address a VLAN interface is yet to get, as during a boot.
+    Awaited,
+}
+
+impl HostIpKind {
+    pub fn is_address(self) -> bool {
+        matches!(self, Self::Address | Self::Autoconfigured)
+    }
+}
+
 /// One of the host's addresses, or a route on a link that has no address for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostAddressOrRoute {
     pub link: String,
     /// The address, or the route's destination.
     pub ip: IpNetwork,
-    pub is_route: bool,
+    pub kind: HostIpKind,
     /// Whether netpipe was asked to add it, as with `bridge add --address`.
     pub is_requested: bool,
     /// Whether it is leased, or serves a route that is not netpipe's.
@@ -245,7 +262,7 @@ impl HostNetwork {
         self.addresses.push(Some(HostAddressOrRoute {
             link: dev.to_string(),
             ip,
-            is_route: false,
+            kind: HostIpKind::Address,
             is_requested: true,
             is_vital: false,
             gateway_ports: Vec::new(),
@@ -254,7 +271,8 @@ impl HostNetwork {
 
     /// Removes an address, unless another one of its subnet takes over its routes.
     fn delete_address(&mut self, dev: &IfName, ip: IpNetwork) {
-        let is_on_link = |other: &HostAddressOrRoute| other.link == dev.as_str() && !other.is_route;
+        let is_on_link =
+            |other: &HostAddressOrRoute| other.link == dev.as_str() && other.kind.is_address();
         let mut addresses = self.addresses.iter().flatten();
         if addresses.any(|other| is_on_link(other) && other.ip != ip && other.ip.contains(ip.ip()))
         {

@@ -1,5 +1,5 @@
 use super::interfaces::{BridgeForwarding, HostInterface, InterfaceRole};
-use super::simulate::{HostAddressOrRoute, HostNetwork};
+use super::simulate::{HostAddressOrRoute, HostIpKind, HostNetwork};
 use netpipe_plan::step::nic_subinterface_step::{NewVlanLink, NicSubinterfaceStep};
 use netpipe_plan::{HostIpConfigStep, Step, TunnelStep, VlanStep};
 use netpipe_spec::{IfName, Mac, PortVlans, VlanId, VlanProtocol, VlanSet};
@@ -26,7 +26,7 @@ fn host_with_address_on(link: &str) -> HostNetwork {
     host.addresses.push(Some(HostAddressOrRoute {
         link: link.into(),
         ip: "192.0.2.10/24".parse().unwrap(),
-        is_route: false,
+        kind: HostIpKind::Address,
         is_requested: false,
         is_vital: false,
         gateway_ports: Vec::new(),
@@ -122,6 +122,7 @@ fn the_port_with_the_gateway_stays_and_a_tunnel_replaces_no_nic() {
 
     add_port(&mut host, "eth1", InterfaceRole::Nic);
     address(&mut host).is_vital = true;
+    assert!(!allows(&host, release("eth0")) && !allows(&host, release("eth1")));
     for gateway_port in ["eth0", "eth1", "wan"] {
         address(&mut host).gateway_ports = vec![gateway_port.into()];
         assert_eq!(allows(&host, release("eth0")), gateway_port != "eth0");

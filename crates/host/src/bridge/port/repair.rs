@@ -188,7 +188,7 @@ fn reenslave_nic_and_move_addresses(
     let mut steps = plan_enslave_nic(record, snapshot, gateway_check);
     // Someone may have taken the NIC out to give it an address. With `--take-address`, that moves too.
     if record.moved.is_none() {
-        steps = crate::bridge::host_paths::guard_steps(ctx, steps)?;
+        steps = crate::bridge::host_paths::guard_repair_steps(ctx, steps)?;
     }
     run_steps_or_roll_back(ctx, netlink, &steps)
 }
