@@ -136,7 +136,16 @@ impl EtcdCredentials {
         fabric::read_fabric_record(&*kv)
     }
 
-    fn has_same_secrets(&self, other: &Self) -> bool {
+    /// Takes the URLs and the prefix of `etcd`. New credentials must neither lead a host to another
+    /// store, nor cost it the members that a command has left out.
+    #[must_use]
+    pub fn with_location_of(mut self, etcd: &ExternalEtcdConfig) -> Self {
+        self.etcd.urls.clone_from(&etcd.urls);
+        self.etcd.prefix.clone_from(&etcd.prefix);
+        self
+    }
+
+    pub fn has_same_secrets(&self, other: &Self) -> bool {
         self.list_files() == other.list_files()
             && self.etcd.user == other.etcd.user
             && self.etcd.server_name == other.etcd.server_name
@@ -183,23 +192,30 @@ impl EtcdCredentials {
     }
 }
 
-/// Makes the credentials in the host's options and settings the fabric's, if they are new and the
-/// etcd accepts them.
-pub fn adopt_configured_credentials(options: &HostGlobalOptions) -> Result<()> {
-    let settings = options.load_settings()?;
-    let (Some(membership), Some(remote)) = (&settings.membership, &settings.remote) else {
-        return Ok(());
-    };
+/// Returns whether the command itself names credentials, rather than the host's settings.
+pub fn names_credentials(options: &HostGlobalOptions) -> bool {
+    let named = &options.remote;
+    let files = [&named.kv_cacert, &named.kv_cert, &named.kv_password_file];
+    named.kv_user.is_some() || files.iter().any(|path| path.is_some())
+}
+
+/// Makes the credentials that the command names the fabric's, if they are new and the etcd accepts
+/// them. Those in the settings alone stay this host's own.
+pub fn adopt_named_credentials(state_dir: &Path, options: &HostGlobalOptions) -> Result<()> {
+    let membership = FabricMembership::read(state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
     let Some(etcd) = &membership.etcd else {
         return Ok(());
     };
 
-    let state_dir = &settings.state_dir;
-    if remote.hash_credentials() != etcd.store_config(state_dir)?.hash_credentials()
-        && let Ok(credentials) = EtcdCredentials::from_store_config(remote)
-        && credentials.try_out(state_dir, membership).unwrap_or(false)
+    let merged_options = options.with_settings_file_defaults()?;
+    if names_credentials(options)
+        && let Some(remote) = merged_options.remote.shared_store_config()?
+        && remote.hash_credentials() != etcd.store_config(state_dir)?.hash_credentials()
     {
-        credentials.install(state_dir, options)?;
+        let credentials = EtcdCredentials::from_store_config(&remote)?.with_location_of(etcd);
+        if credentials.try_out(state_dir, &membership)? {
+            credentials.install(state_dir, options)?;
+        }
     }
     Ok(())
 }
@@ -225,11 +241,7 @@ pub fn log_in_or_fetch_credentials(options: &HostGlobalOptions) -> Result<()> {
     };
 
     let fetch_and_install = |manager| {
-        let mut credentials = fetch_credentials(state_dir, manager)?;
-        // A manager hands out credentials, but cannot lead the host to another store.
-        credentials.etcd.urls.clone_from(&etcd.urls);
-        credentials.etcd.prefix.clone_from(&etcd.prefix);
-
+        let credentials = fetch_credentials(state_dir, manager)?.with_location_of(etcd);
         let current = EtcdCredentials::from_store_config(remote);
         let is_new = !current.is_ok_and(|current| current.has_same_secrets(&credentials));
         let is_usable = is_new && credentials.try_out(state_dir, membership)?;

@@ -365,8 +365,9 @@ pub fn change_etcd_credentials_hint(etcd: &SharedStoreConfig) -> String {
     }
 
     format!(
-        "the removed host still has the credentials for the etcd at {members}: {}; then give \
-         the new credentials to each host with `netpipe setup --kv`",
+        "the removed host still has the credentials for the etcd at {members}: {}; then \
+         remove unknown hosts, and pass the new credentials to `netpipe fabric init --kv` on a \
+         manager, from which all hosts fetch them",
         changes.join(", and ")
     )
 }

@@ -406,15 +406,23 @@ pub(super) fn apply_options_and_finish_enrolment(
         )?);
     }
     underlay_options.save_to_membership(host.state_dir(), membership)?;
-    etcd_credentials::adopt_configured_credentials(host.options)?;
     if let Some(port) = new_port {
         FabricMembership::update_file(host.state_dir(), |stored| stored.fixed.port = port)?;
     }
+
+    // An etcd that is only starting gets a second attempt, after the wait for the store.
+    let adopt_credentials =
+        || etcd_credentials::adopt_named_credentials(host.state_dir(), host.options);
+    let early_adoption = adopt_credentials();
 
     // Repeat the last step of `init` and `join` with the saved settings, which also finishes an
     // interrupted run.
     let updated =
         FabricMembership::read(host.state_dir())?.ok_or_else(crate::not_in_fabric_error)?;
     let imported_count = 0;
-    host.switch_to_fabric_store(&updated, host.plan_setup()?, imported_count)
+    let outcome = host.switch_to_fabric_store(&updated, host.plan_setup()?, imported_count)?;
+    if early_adoption.is_err() {
+        adopt_credentials()?;
+    }
+    Ok(outcome)
 }

@@ -125,11 +125,6 @@ impl History {
             let held = self.reservations.values_mut();
             held.filter(|has| **has == Some(true))
                 .for_each(|has| *has = None);
-            if let Some(name) = self.attached.first().copied()
-                && self.random.bool()
-            {
-                self.toggle_container(name);
-            }
         }
 
         let (store, line) = self.choose_other_store();

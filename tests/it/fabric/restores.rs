@@ -247,6 +247,13 @@ fn new_credentials_overrule_the_settings_and_reach_a_host_that_was_off() {
     scene.run_until_ok(2, "network add later");
     scene.run_until_ok(2, "fabric init");
     scene.run_until_ok(2, "status");
+
+    // Replaced credentials can be given again.
+    let passwd = "kv user passwd site --interactive=false --user root:other --endpoints";
+    let passwd = scene.call(STORE_HOST, format!("{passwd} {}", new.url()));
+    passwd.stdin_text("old\n").run().status(0);
+    scene.run_until_ok(1, &format!("fabric init {old_options}"));
+    scene.netpipe(1, "network add last").status(0);
 }
 
 #[test]
@@ -278,14 +285,12 @@ fn a_removed_host_gets_no_new_credentials() {
 fn a_repeated_init_gives_the_fabric_new_credentials() {
     let scene = FabricFixture::new(STORE_HOST);
     let (old, new) = (Password("old"), Password("new"));
-    let mut etcd = old.start_etcd(&scene);
+    let _etcd = old.start_etcd(&scene);
     create_fabric(&scene, &old.prepare_options(&scene), 2);
 
     let passwd = "kv user passwd site --interactive=false --user root:other --endpoints";
     let passwd = scene.call(STORE_HOST, format!("{passwd} {}", old.url()));
     passwd.stdin_text("new\n").run().status(0);
-    etcd.kill();
-    etcd.spawn();
     scene.run_until_ok(1, &format!("fabric init {}", new.prepare_options(&scene)));
 
     scene.netpipe(1, "network add first").status(0);

@@ -3,10 +3,14 @@
 
 use std::path::Path;
 
+use crate::admin::FabricAdminClient;
 use crate::enrolment::LockedLocalHost;
-use crate::etcd_credentials::EtcdCredentials;
+use crate::etcd_credentials::{self, EtcdCredentials};
 use netpipe_base::{Error, Result, command};
 use netpipe_context::records::membership::{ExternalEtcdConfig, FabricFileName};
+use netpipe_registry::service_announcement::SERVICES_KEY_PREFIX;
+use netpipe_store::etcd::is_permission_denied;
+use netpipe_store::{Compare, Kv as _, Op, Txn};
 
 /// Returns the first credentials that the etcd accepts, and leaves them in `staging_dir`.
 pub fn choose_and_stage_credentials(
@@ -55,12 +59,9 @@ fn list_candidates(
             )));
         }
 
-        let credentials = EtcdCredentials::from_store_config(configured);
-        let named = &host.options.remote;
-        let names_file = [&named.kv_cacert, &named.kv_cert, &named.kv_password_file]
-            .iter()
-            .any(|path| path.is_some());
-        if names_file || named.kv_user.is_some() {
+        let credentials = EtcdCredentials::from_store_config(configured)
+            .map(|credentials| credentials.with_location_of(fabric_etcd));
+        if etcd_credentials::names_credentials(host.options) {
             return Ok(vec![credentials?]);
         }
         // The files that the settings name may have been lost with the former etcd.
@@ -76,6 +77,19 @@ fn list_candidates(
     candidates.push(backed_up.clone());
     candidates.dedup();
     Ok(candidates)
+}
+
+/// Returns whether the etcd's user may write the announcements of `netpipe service`. etcd checks the
+/// rights of a transaction even if its comparison fails, as this one always does.
+pub fn may_write_announcements(admin: &FabricAdminClient) -> Result<bool> {
+    let key = SERVICES_KEY_PREFIX.as_bytes();
+    let impossible_revision = -1;
+    let never = Txn::when([Compare::mod_revision_equals(key, impossible_revision)]);
+    let response = admin.kv.txn(&never.then([Op::put(key, Vec::new())]));
+    match response.map_err(Error::from) {
+        Err(error) if is_permission_denied(&error) => Ok(false),
+        result => result.map(|_| true),
+    }
 }
 
 fn format_location_options(etcd: &ExternalEtcdConfig) -> String {

@@ -57,7 +57,7 @@ use netpipe_registry::fabric::{self, FabricHosts, FabricRecord, NodeRecord, Vtep
 use netpipe_registry::record::RECORD_VERSION;
 use netpipe_registry::trust::{HostRemovalRecord, RemovedHosts};
 use netpipe_registry::{host, keys};
-use netpipe_spec::{HexBytes32, escape_and_truncate};
+use netpipe_spec::{HexBytes32, escape_and_truncate, join_with_commas};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::wait_notice::print;
 
@@ -115,8 +115,20 @@ pub fn restore(
     }
 
     print("waiting for the other hosts to reconnect");
+    let missing = wait_for_hosts_to_reconnect(&enrolment, &prepared.responding_hosts)?;
+    if let Some((current, backed_up)) = stage.etcd.as_ref().zip(backup.etcd.as_ref())
+        && !current.has_same_secrets(backed_up)
+        && !missing.is_empty()
+    {
+        enrolment.ctx.warn(format!(
+            "these hosts can fetch the etcd's new credentials until `netpipe host del` removes \
+             them: {}",
+            join_with_commas(&missing)
+        ));
+    }
+
     Ok(FabricRestoreOutcome {
-        missing: wait_for_hosts_to_reconnect(&enrolment, &prepared.responding_hosts)?,
+        missing,
         backup_at: backup.taken,
         enrolment,
     })
@@ -525,7 +537,10 @@ impl<'a> RestoreStagingDir<'a> {
                 ));
             }
             if is_in_use {
-                return Err(store_still_works_error());
+                return Err(store_still_works_error().with_hint(
+                    "to save new credentials for the etcd, pass them to `netpipe fabric init` on \
+                     a manager",
+                ));
             }
             let stored_ca = admin.read_ca_record()?.digest;
             // The etcd names a CA that is neither the one being restored nor a predecessor of it,
@@ -538,7 +553,7 @@ impl<'a> RestoreStagingDir<'a> {
         let root_prefix = keys::root_prefix();
         let mut backed_up = self.backup.key_values();
         contents.is_limited_to_prefix = backed_up.any(|(key, _)| !key.starts_with(&root_prefix))
-            && !super::may_read_announcements(&admin)?;
+            && !etcd_login::may_write_announcements(&admin)?;
         admin
             .import_backup(contents, membership)
             .map_err(|error| error.with_hint(PARTIAL_ETCD_RESTORE_HINT))

@@ -13,6 +13,10 @@ const MIN_LOGIN_INTERVAL: Duration = Duration::from_secs(2);
 /// How long to wait after a failed login, unless the controller requests another.
 const LOGIN_RETRY_DELAY: Duration = Duration::from_secs(8);
 
+/// How long to wait after a successful login. No event tells of a changed password, because an open
+/// watch outlasts it.
+const LOGIN_INTERVAL: Duration = Duration::from_mins(1);
+
 /// Tests the login on its own thread, because the etcd and the managers may be slow.
 pub(super) struct EtcdLoginChecker {
     request_tx: SyncSender<()>,
@@ -31,8 +35,7 @@ impl EtcdLoginChecker {
         }
     }
 
-    /// Requests a login if the store's watch fails, or after a restore: an open watch may outlast
-    /// the password with which it began.
+    /// Requests a login if the store's watch fails, or after a restore.
     pub fn request_check_if_due(&mut self, epoch: u64, is_watch_current: bool) {
         if self.epoch.replace(epoch) != Some(epoch) || !is_watch_current {
             let _ = self.request_tx.try_send(());
@@ -41,10 +44,10 @@ impl EtcdLoginChecker {
 }
 
 fn serve_requests(options: &HostGlobalOptions, request_rx: &Receiver<()>) {
-    let mut timeout = Duration::MAX;
+    let mut timeout = LOGIN_INTERVAL;
     while request_rx.recv_timeout(timeout) != Err(RecvTimeoutError::Disconnected) {
         timeout = match etcd_credentials::log_in_or_fetch_credentials(options) {
-            Ok(()) => Duration::MAX,
+            Ok(()) => LOGIN_INTERVAL,
             Err(error) => {
                 tracing::debug!(%error, "cannot log in to the etcd");
                 LOGIN_RETRY_DELAY

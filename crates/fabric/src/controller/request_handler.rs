@@ -18,7 +18,7 @@
 //! Start reading at `ControlRequestHandler::handle_request`.
 
 use std::net::{IpAddr, TcpStream};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
@@ -140,7 +140,8 @@ impl ControlRequestHandler {
             }
             ControlRequest::EtcdCredentials => {
                 let manager = self.serve_as_manager(channel, membership)?;
-                respond(channel, manager.read_etcd_credentials_for_caller())
+                let credentials = manager.read_etcd_credentials(&self.state_dir, membership);
+                respond(channel, credentials)
             }
             ControlRequest::Leave { keeps_records } => {
                 let manager = self.serve_as_manager(channel, membership)?;
@@ -353,20 +354,23 @@ impl ManagerSession {
         }
     }
 
-    /// Returns the credentials that a join would bring. Fails unless the store lists the caller's
-    /// key as a host's, and not as removed.
-    fn read_etcd_credentials_for_caller(&self) -> Result<EtcdCredentials> {
-        // For the fabric's own store, `remote` names this manager's private key.
-        if self.admin.runs_own_store {
+    /// Returns the fabric's credentials, and never those in this manager's own settings. Fails unless
+    /// the store lists the caller's key as a host's, and not as removed.
+    fn read_etcd_credentials(
+        &self,
+        state_dir: &Path,
+        membership: &FabricMembership,
+    ) -> Result<EtcdCredentials> {
+        let Some(etcd) = &membership.etcd else {
             return Err(Error::usage("this fabric is not in an etcd"));
-        }
+        };
 
         self.find_calling_host()?;
         let removal_key = keys::removed_host_key(self.caller.digest());
         if self.admin.kv.get(&removal_key)?.is_some() {
             return Err(removed_hosts::host_removed_error());
         }
-        EtcdCredentials::from_store_config(&self.remote)
+        EtcdCredentials::from_store_config(&etcd.store_config(state_dir)?)
     }
 
     /// Removes the calling host from the fabric, with its records. `keeps_records` keeps them, but
