@@ -124,6 +124,11 @@ fn bridge_add_takes_the_place_of_an_awaited_bridge() {
     host.sh(ADD_BRIDGE);
     make(&host, &["attach netns:web br0 10.0.0.5/24"]);
     host.sh("ip link del br0");
+    let before = host.snapshot();
+    host.netpipe("attach netns:web br0 10.0.0.6/24 --exact")
+        .status(3);
+    assert!(before.difference(&host.snapshot()).is_empty());
+
     make(
         &host,
         &["bridge add br0 --address 10.0.0.1/24", "check --repair"],

@@ -34,6 +34,9 @@ pub(super) fn replace_attachment(
     request: &AttachRequest,
     old_record: &AttachmentRecord,
 ) -> Result<AttachOutcome> {
+    // Neither link could be created while their bridge is awaited, so the old one must stay.
+    netpipe_host::ownership::admit_bridge(ctx, &request.link.name)?;
+
     validate_replacement_request(ctx, request, old_record)?;
 
     // Look at the default route now, while the old link still exists.
