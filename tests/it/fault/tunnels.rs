@@ -43,9 +43,7 @@ fn a_tunnel_in_a_bridge_whose_mtu_was_set() {
     Plan {
         setup: |host| {
             underlay(host);
-            host.sh("ip link add port0 type veth peer name port1");
-            host.netpipe("bridge add lan0 --mtu 1490 --port port0")
-                .status(0);
+            host.netpipe("bridge add lan0 --mtu 1490").status(0);
         },
         command: "tunnel add vxlan vx10 --remote 192.0.2.2 --vni 10 --bridge lan0",
         reset: del,
