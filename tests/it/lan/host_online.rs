@@ -247,9 +247,10 @@ fn open_vswitch_keeps_the_host_online() {
         ],
     );
 
-    // The gateway is asked behind which port it is.
+    // A second NIC does not stand in for the uplink.
     server.allows("bridge add ovs0 --port eth1");
     server.refuses("ovs0", &["bridge port del ovs0 eth0"]);
+    server.host.vsctl("del-port eth1");
     server.allows("bridge port del ovs0 eth1");
 
     server.host.sh("ip address add 10.9.0.2/24 dev eth1");

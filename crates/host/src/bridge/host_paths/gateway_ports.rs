@@ -34,7 +34,13 @@ impl GatewayPortReader<'_> {
         let ports = self.look_up_ports(link, &gateways, &paths)?;
         if ports.is_empty() {
             // The tables forget an idle gateway, and that of Open vSwitch is not in its database.
-            return Ok(self.probe_ports(&gateways, &paths));
+            let answering = self.probe_ports(&gateways, &paths);
+            // Several answers prove nothing: the userspace datapath also forwards the probes that leave a port.
+            return Ok(if answering.len() == 1 {
+                answering
+            } else {
+                ports
+            });
         }
         Ok(ports)
     }
