@@ -417,7 +417,7 @@ fn error_if_reserved_for_stopped(note: &str, requested: &str) -> Option<Error> {
     let error = Error::not_found(format!("container `{name}` is stopped, on host `{host}`"));
     Some(error.with_hint(format!(
         "start it on {host}: {}",
-        command!("docker start", name)
+        command!("docker start", container.name)
     )))
 }
 
