@@ -271,12 +271,13 @@ impl<'o> LockedLocalHost<'o> {
             .into_iter()
             .find(|other| other != name)
         {
-            let other = escape_and_truncate(&other);
             return Err(Error::conflict(format!(
-                "this host's records have the name `{other}`, and it would join as `{name}`"
+                "this host's records have the name `{}`, and it would join as `{name}`",
+                escape_and_truncate(&other)
             ))
             .with_hint(format!(
-                "pass --host-name {other}, or remove those records: {}",
+                "pass {}, or remove those records: {}",
+                command!("--host-name", other),
                 command!("netpipe host del", other)
             )));
         }

@@ -121,7 +121,7 @@ fn warn_of_stale_foreign_port(
         let bridge = escape_and_truncate(&bridge.name);
         ctx.warn(format!(
             "port `{name}` of `{bridge}` is left over ({owner}): remove it with `{}`",
-            command!("ovs-vsctl del-port", name)
+            command!("ovs-vsctl del-port", port.name)
         ));
     }
 }

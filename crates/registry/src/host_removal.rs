@@ -40,8 +40,8 @@ impl HostRecordsToRemove {
 }
 
 fn host_running_error(host: &str) -> Error {
-    let host = escape_and_truncate(host);
-    Error::conflict(format!("host `{host}` is running: its agent holds a lease"))
+    let name = escape_and_truncate(host);
+    Error::conflict(format!("host `{name}` is running: its agent holds a lease"))
         .with_hint("shut it down first; a lease ends 10 seconds after its agent")
         .with_hint(format!(
             "in a fabric, this shuts out a running host: {}",
@@ -51,9 +51,9 @@ fn host_running_error(host: &str) -> Error {
 
 /// Returns the hint that suggests `netpipe host del` for a resource that another host owns.
 pub fn host_del_hint(host: &str) -> String {
-    let host = escape_and_truncate(host);
+    let name = escape_and_truncate(host);
     format!(
-        "if host `{host}` was removed permanently, free all that it had: {}",
+        "if host `{name}` was removed permanently, free all that it had: {}",
         command!("netpipe host del", host)
     )
 }

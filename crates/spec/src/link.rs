@@ -91,7 +91,7 @@ fn reject_target_given_as_link(text: &str) -> Result<()> {
     Err(
         Error::usage(format!("`{target}` is a target, and not a link")).with_hint(format!(
             "the target comes before the link, as in: {}",
-            command!("netpipe attach", target, "br0 …")
+            command!("netpipe attach", text, "br0 …")
         )),
     )
 }

@@ -79,3 +79,13 @@ fn the_lines_of_a_dry_run_attach() {
         );
     }
 }
+
+#[test]
+fn a_hint_keeps_a_long_name_with_a_quote_whole() {
+    let host = Host::new();
+    let path = format!("/run/it's/{}", "x".repeat(70));
+    let quoted = format!(r"netpipe attach '/run/it'\''s/{}' br0", "x".repeat(70));
+    host.netpipe(["attach", "br0", &path])
+        .status(2)
+        .stderr_has(&quoted);
+}

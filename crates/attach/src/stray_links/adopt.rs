@@ -10,7 +10,7 @@ use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::nic_link::{MacvlanOrIpvlanRecord, auto_vlan_owner_mark};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::{attachment_list, keys};
-use netpipe_spec::{IfName, LinkKind, NetworkName, PortVlanMode, VlanId, escape_and_truncate};
+use netpipe_spec::{IfName, LinkKind, NetworkName, PortVlanMode, VlanId};
 use netpipe_sys::firewall::PortIngressTable;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
@@ -54,7 +54,7 @@ impl StrayLink {
     }
 
     fn cannot_adopt_error(&self, reason: &str) -> Error {
-        let name = escape_and_truncate(&self.link.name);
+        let name = &self.link.name;
         let remedy = match self.cookie {
             None => "`netpipe gc --force`".into(),
             Some(_) => format!("`{}` in its namespace", command!("ip link del", name)),

@@ -358,12 +358,12 @@ fn reject_port_that_blocks_removal(port: &ovsdb::OvsPortRow, owner: &OvsPortOwne
     let hint = if port.owner_mark() == Some(TUNNEL_OWNER_MARK) {
         format!(
             "remove it from the bridge first: {}",
-            command!("netpipe tunnel del", port_name)
+            command!("netpipe tunnel del", port.name)
         )
     } else {
         format!(
             "remove it from the bridge first: {}",
-            command!("ovs-vsctl del-port", port_name)
+            command!("ovs-vsctl del-port", port.name)
         )
     };
     Err(Error::conflict(format!(

@@ -13,7 +13,7 @@ use crate::record_transfer::leftovers::{
 };
 use crate::record_transfer::merge::{is_transferable_key, plan_merge};
 use crate::record_transfer::select::retain_records_of_leaving_host;
-use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_context::settings_file::{KvServeSettings, SettingsFile};
 use netpipe_context::{Context, HostGlobalOptions, StoreAccessMode};
 use netpipe_exec::fault_injection;
@@ -139,12 +139,12 @@ impl StoreMove {
         if !former_names.contains(&ctx.host)
             && let Some(name) = former_names.first()
         {
-            let name = escape_and_truncate(name);
             return Err(Error::conflict(format!(
-                "this host's records have the name `{name}`, not `{}`",
+                "this host's records have the name `{}`, not `{}`",
+                escape_and_truncate(name),
                 ctx.host
             ))
-            .with_hint(format!("pass --host-name {name}")));
+            .with_hint(format!("pass {}", command!("--host-name", name))));
         }
         Ok(())
     }

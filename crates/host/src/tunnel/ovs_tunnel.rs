@@ -434,7 +434,7 @@ fn port_name_in_use_error(bridge: &str, port_row: &OvsPortRow) -> Error {
     if port_row.owner_mark() == Some(TUNNEL_OWNER_MARK) {
         error.with_hint(format!(
             "remove it first: {}",
-            command!("netpipe tunnel del", name)
+            command!("netpipe tunnel del", port_row.name)
         ))
     } else {
         error.with_hint("specify another name")

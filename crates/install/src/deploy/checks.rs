@@ -106,7 +106,7 @@ impl KnownFabricHosts {
             let message = format!("the fabric already has a host named `{name}`");
             let remove_hint = format!(
                 "if this machine replaces that host: {}",
-                command!("netpipe host del", name)
+                command!("netpipe host del", facts.name)
             );
             return Err(Error::conflict(message)
                 .with_hint(rename_hint)
@@ -129,12 +129,12 @@ impl KnownFabricHosts {
             return Ok(());
         }
 
-        let name = escape_and_truncate(name);
+        let option = command!("--ssh", format!("{name}=USER@HOST"));
         let actual_name = escape_and_truncate(&facts.name);
         Err(Error::conflict(format!(
             "the destination is another machine, named `{actual_name}`"
         ))
-        .with_hint(format!("specify the right one: --ssh {name}=USER@HOST")))
+        .with_hint(format!("specify the right one: {option}")))
     }
 }
 

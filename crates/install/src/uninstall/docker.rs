@@ -51,11 +51,6 @@ fn list_live_sockets(ctx: &Context) -> Vec<PathBuf> {
         .collect()
 }
 
-fn is_docker_installed() -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).any(|directory| directory.join("docker").exists())
-}
-
 fn list_netpipe_networks(ctx: &Context) -> Result<Vec<DockerNetworkToRemove>> {
     let mut networks = Vec::new();
     for socket in &list_live_sockets(ctx) {
@@ -91,7 +86,8 @@ pub(super) fn list_networks_or_fail_if_daemon_down(
     }
 
     // A stopped Docker lists nothing, so consult netpipe's own records of its networks.
-    let is_docker_stopped = list_live_sockets(ctx).is_empty() && is_docker_installed();
+    let is_docker_stopped =
+        list_live_sockets(ctx).is_empty() && mirrored_network::is_docker_installed();
     if is_docker_stopped && !ctx.registry()?.docker_networks()?.is_empty() {
         let message = "Docker has netpipe networks, and cannot remove them while it is stopped";
         return Err(Error::conflict(message).with_hint("start Docker first"));

@@ -30,7 +30,6 @@ use netpipe_context::{Context, HostGlobalOptions, ResolvedHostOptions, StoreAcce
 use netpipe_host::setup::{SetupFileStep, SetupPaths, SetupPlan, systemd};
 use netpipe_plugins::docker::mirrored_network;
 use netpipe_registry::fabric::FabricHosts;
-use netpipe_spec::escape_and_truncate;
 use netpipe_store::local::takeover::is_taken_over_by_member;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::watch;
@@ -261,10 +260,9 @@ fn remove_networks(ctx: &Context, warn: &dyn Fn(&str)) -> Result<()> {
     finish_step(ctx, removed, warn)?;
 
     if ctx.records.is_shared() {
-        let host = escape_and_truncate(&ctx.host);
         warn(&format!(
             "the shared store still lists this host; on another host, run: {}",
-            command!("netpipe host del", host)
+            command!("netpipe host del", ctx.host)
         ));
     }
     Ok(())

@@ -34,12 +34,12 @@ pub fn check_backends_and_drained_hosts(services: &AllServicesStatus) -> Vec<Fin
     }
 
     for host in &services.drained {
-        let host = escape_and_truncate(host);
-        let detail = format!("host `{host}` is drained: its backends get no new connections");
         let fix = format!(
             "when its maintenance is over: {}",
             command!("netpipe host drain", host, "--undo")
         );
+        let host = escape_and_truncate(host);
+        let detail = format!("host `{host}` is drained: its backends get no new connections");
         findings.push(FindingCode::HostDrained.finding(host, detail).with_fix(fix));
     }
     findings

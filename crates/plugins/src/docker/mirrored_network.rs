@@ -166,6 +166,11 @@ pub fn running_docker_sockets(engines: &[PathBuf]) -> impl Iterator<Item = &Path
     })
 }
 
+pub fn is_docker_installed() -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path).any(|directory| directory.join("docker").exists())
+}
+
 pub fn connect_to_engine(socket: &Path) -> Result<EngineClient> {
     EngineClient::from_url(Some(&socket.display().to_string()))
 }

@@ -3,12 +3,15 @@
 
 use std::fmt;
 
-use super::mirrored_network::{connect_to_engine, is_mirrored_network, running_docker_sockets};
+use super::mirrored_network::{
+    connect_to_engine, is_docker_installed, is_mirrored_network, running_docker_sockets,
+};
 use netpipe_base::{Error, Result, command, escape_and_truncate};
 use netpipe_containers::engine_socket;
 use netpipe_containers::networks::ListedNetwork;
 use netpipe_context::{Context, agent};
 use netpipe_registry::docker::DockerNetworkRecord;
+use netpipe_registry::host_removal::host_del_hint;
 use netpipe_spec::{NetworkName, TenantName};
 
 /// The number of hosts whose commands an error lists.
@@ -37,7 +40,7 @@ pub fn refuse_if_made_by_docker(ctx: &Context, object: RemovedObject<'_>) -> Res
     let listed = records
         .iter()
         .any(is_local)
-        .then(|| list_networks(ctx))
+        .then(|| list_networks(ctx).or_else(|| (!is_docker_installed()).then(Vec::new)))
         .flatten();
     let mut owners = Vec::new();
     for record in &records {
@@ -71,11 +74,16 @@ pub fn refuse_if_made_by_docker(ctx: &Context, object: RemovedObject<'_>) -> Res
             "docker network rm",
             if is_exact { name } else { &record.id }
         );
-        error = error.with_hint(if is_local(record) {
+        error = error.with_hint(if !is_local(record) {
+            format!("on `{}`: {remove}", escape_and_truncate(&record.host))
+        } else if listed.is_some() {
             format!("run: {remove}")
         } else {
-            format!("on `{}`: {remove}", escape_and_truncate(&record.host))
+            format!("start Docker, and run: {remove}")
         });
+    }
+    if let Some((record, _)) = owners.iter().find(|(record, _)| !is_local(record)) {
+        error = error.with_hint(host_del_hint(&record.host));
     }
     Err(error)
 }

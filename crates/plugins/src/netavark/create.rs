@@ -365,7 +365,7 @@ fn warn_if_existing_bridge_gets_no_gateway(
         ctx.warn(format!(
             "the bridge `{name}` keeps its addresses, so the host is not the gateway; for that, \
              give it one: {}",
-            command!("netpipe bridge add", name, "--address ADDRESS")
+            command!("netpipe bridge add", bridge.name, "--address ADDRESS")
         ));
     }
 }
