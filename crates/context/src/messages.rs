@@ -5,6 +5,7 @@
 //! turns the same step into the complaint that `br0` is down.
 
 use netpipe_base::Result;
+pub use netpipe_exec::mtu_pin::with_pin_steps;
 use netpipe_plan::{HostIpConfigStep, OvsStep, Step, TunnelStep, VlanStep};
 
 /// Runs `work`, and prefixes any error's message with `error_prefix`.
@@ -15,7 +16,7 @@ pub fn with_error_context<T>(error_prefix: &str, work: impl FnOnce() -> Result<T
 /// Returns the shell command for each step. `enter` is the command prefix that runs a program in
 /// the target.
 pub fn steps_to_shell_commands(steps: &[Step], enter: &str) -> Vec<String> {
-    steps
+    with_pin_steps(steps)
         .iter()
         .map(|step| step.to_shell_command_in_plan(steps, enter))
         .collect()

@@ -20,6 +20,7 @@ mod host_ip_config;
 mod kernel_error;
 pub mod link_local;
 mod link_steps;
+pub mod mtu_pin;
 mod new_link;
 mod nic;
 pub mod overlay;

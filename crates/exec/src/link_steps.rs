@@ -12,16 +12,17 @@
 use std::os::fd::AsFd;
 
 use crate::kernel_error::{add_link_vanished_hint, ignore_not_found, wrap_kernel_error};
+use crate::mtu_pin::pin_mtu_if_needed;
 use crate::new_link::retry_on_errno;
 use crate::{Executor, dry_run};
 use netpipe_base::{Error, Result, ResultExt};
-use netpipe_plan::link_kind::{DEFAULT_MTU, bridge::is_created_by_netpipe};
+use netpipe_plan::link_kind::DEFAULT_MTU;
 use netpipe_plan::step::HostToTargetVeth;
 use netpipe_plan::{NetnsSide, RouteWithIfName, Step};
 use netpipe_spec::{IfName, Mac};
 use netpipe_sys::addr::{self, InterfaceAddress};
 use netpipe_sys::link::{self, Link};
-use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
+use netpipe_sys::netlink::{KernelError, KernelResult};
 use netpipe_sys::netns::other_netns;
 use netpipe_sys::route;
 
@@ -147,7 +148,7 @@ impl Executor<'_> {
     ) -> Result<KernelResult<Option<u32>>> {
         if let Some(master) = master
             && pair.host_mtu != DEFAULT_MTU
-            && let Err(error) = fix_mtu_of_empty_foreign_bridge(self.host, master)
+            && let Err(error) = pin_mtu_if_needed(self.host, master)
         {
             return Ok(Err(error));
         }
@@ -263,7 +264,7 @@ impl Executor<'_> {
         index
             .and_then(|index| {
                 if master.is_some() {
-                    fix_mtu_of_empty_foreign_bridge(self.host, index)?;
+                    pin_mtu_if_needed(self.host, index)?;
                 }
                 link::set_master(self.host, name, index)
             })
@@ -303,25 +304,6 @@ impl Executor<'_> {
             })?;
         ignore_not_found(outcome).map_err(|error| route_error("delete", old, error))
     }
-}
-
-/// Makes the kernel keep the MTU that somebody has given their bridge at its creation. Such a bridge
-/// would fall to 1500 when its last port leaves (`br_mtu_min` in net/bridge/br_if.c), as when a
-/// container stops. Only a change marks an MTU as set, so this goes one up and back.
-fn fix_mtu_of_empty_foreign_bridge(host: &mut NetlinkSocket, index: u32) -> KernelResult<()> {
-    let needs_fix = |bridge: &Link| {
-        bridge.is_bridge()
-            && !is_created_by_netpipe(bridge)
-            && ![DEFAULT_MTU, u16::MAX.into()].contains(&bridge.mtu)
-    };
-    if let Some(bridge) = link::get_by_index(host, index)?.filter(needs_fix)
-        && let Ok(name) = bridge.name.parse()
-        && link::list_bridge_ports(host, index)?.is_empty()
-    {
-        link::set_mtu(host, &name, bridge.mtu + 1)?;
-        link::set_mtu(host, &name, bridge.mtu)?;
-    }
-    Ok(())
 }
 
 fn set_master_error(message: String, error: KernelError) -> Error {

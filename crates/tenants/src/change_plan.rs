@@ -24,6 +24,7 @@ use crate::flow_cleanup_journal::FlowJournalEntry;
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
+use netpipe_exec::mtu_pin::with_pin_steps;
 use netpipe_host::nat_undo::NatUndoState;
 use netpipe_host::ownership::{self, AwaitedLink};
 use netpipe_lookup::router::RouterNetnsHandle;
@@ -110,7 +111,7 @@ impl ConvergePlan {
             .flat_map(|change| change.steps)
             // `steps` is a `Result`. The `flat_map` above drops the errors, and this flattens the
             // lists of steps.
-            .flatten()
+            .flat_map(|steps| with_pin_steps(&steps))
             .map(|step| step.to_shell_command(""))
             .collect()
     }

@@ -27,6 +27,7 @@ use netpipe_attach::attach::open::open_target_with_known_peer_ends;
 use netpipe_attach::attach::{self, group};
 use netpipe_attach::shape;
 use netpipe_base::{Error, Result};
+use netpipe_context::messages::with_pin_steps;
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::{Context, links};
 use netpipe_host::address;
@@ -349,8 +350,7 @@ impl<'a> SimulatedTarget<'a> {
         };
 
         let nsenter_command = resolved_target.nsenter_command();
-        Ok(planned
-            .steps
+        Ok(with_pin_steps(&planned.steps)
             .iter()
             .filter(|step| !creates_bridge_again(step))
             .map(|step| step.to_shell_command_in_plan(&planned.steps, &nsenter_command))
