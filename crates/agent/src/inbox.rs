@@ -65,6 +65,8 @@ pub enum WorkKey {
     Lists(AttachmentId),
     /// Checks one link of a router, given as the tenant, the namespace cookie and the link's index.
     RouterPort(TenantName, u64, u32),
+    /// Enqueues the objects whose ports keep a bridge below the MTU of its cards.
+    BridgeMtus,
     /// Checks that the store responds, and that it has received the changes made during an outage.
     /// Then syncs the local copy and the container devices with the store.
     Store,
@@ -165,9 +167,9 @@ pub struct WorkInbox {
     subscriptions: Mutex<BTreeMap<WorkKey, Vec<WatchKey>>>,
     /// The hint for each container's next `Endpoints` check.
     hints: Mutex<BTreeMap<String, ContainerStateHint>>,
-    /// The routers whose next check compares all access lists. Link and route events, which every
-    /// container start causes, do not request such a full check.
-    routers_to_check_fully: Mutex<BTreeSet<ObjectId>>,
+    /// The objects whose next check reads all of a router's access lists, or all ports of an
+    /// attachment's bridge. The events that every container start causes request no such check.
+    objects_to_check_fully: Mutex<BTreeSet<ObjectId>>,
     /// Notified when the agent is asked to stop without an error.
     pub stopped: Notify,
 }
@@ -178,7 +180,7 @@ impl WorkInbox {
             queue,
             subscriptions: Mutex::default(),
             hints: Mutex::default(),
-            routers_to_check_fully: Mutex::default(),
+            objects_to_check_fully: Mutex::default(),
             stopped: Notify::new(),
         }
     }
@@ -215,13 +217,17 @@ impl WorkInbox {
         if let WorkKey::Object(id) = key
             && id.kind == ObjectKind::Router
         {
-            lock_ignoring_poison(&self.routers_to_check_fully).insert(id.clone());
+            self.request_full_check(id);
         }
     }
 
-    /// Returns whether a full check of this router was requested, and clears the request.
+    pub fn request_full_check(&self, id: &ObjectId) {
+        lock_ignoring_poison(&self.objects_to_check_fully).insert(id.clone());
+    }
+
+    /// Returns whether a full check of this object was requested, and clears the request.
     pub fn take_full_check_request(&self, id: &ObjectId) -> bool {
-        lock_ignoring_poison(&self.routers_to_check_fully).remove(id)
+        lock_ignoring_poison(&self.objects_to_check_fully).remove(id)
     }
 
     /// Stores a hint about a container's state. If the container already has a hint, keeps the hint

@@ -95,6 +95,9 @@ pub struct DriftChecker<'a> {
     /// All attachments of the host, if the caller has already read them. This saves a store read
     /// for each target.
     pub records: Option<Vec<AttachmentRecord>>,
+    /// Whether to list a bridge's ports even if its MTU is the attachment's. Only that shows a port
+    /// which holds the bridge down.
+    pub lists_bridge_ports: bool,
     /// Whether to dump all host links at once, which is faster when many attachments are checked.
     dumps_all_links: bool,
     /// The host's links, dumped on first use if `dumps_all_links` is set.
@@ -115,6 +118,7 @@ impl<'a> DriftChecker<'a> {
             ctx,
             depth: ComparisonDepth::Full,
             records: None,
+            lists_bridge_ports: true,
             dumps_all_links: true,
             host: None,
             target: None,
@@ -128,6 +132,7 @@ impl<'a> DriftChecker<'a> {
     /// skips the firewall rules that are shared with other attachments.
     pub fn for_single_attachment(ctx: &'a Context) -> Self {
         Self {
+            lists_bridge_ports: false,
             dumps_all_links: false,
             ..Self::new(ctx)
         }
@@ -262,7 +267,7 @@ impl<'a> DriftChecker<'a> {
     }
 
     fn find_unfit_mtu(&mut self, record: &AttachmentRecord) -> Option<Drift> {
-        let fitted = if self.dumps_all_links {
+        let fitted = if self.lists_bridge_ports {
             self.mtu_fits.find_refitted(self.ctx, record)?
         } else {
             self.mtu_fits.find_refitted_if_suspect(self.ctx, record)?

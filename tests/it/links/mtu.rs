@@ -1,5 +1,6 @@
 //! An MTU concerns only its own link, and the host's bridge keeps the one that it has.
 
+use crate::converge::agent::Agent;
 use crate::support::wan::Wan;
 use crate::support::{Host, needs, poll, tcp_transfer};
 
@@ -161,6 +162,62 @@ fn a_bridge_that_returns_with_another_mtu_keeps_it() {
     }
 }
 
+#[track_caller]
+fn wait_for_mtus<const N: usize>(host: &Host, links: [&str; N], mtus: [u32; N]) {
+    poll::until(&format!("{links:?} have the MTUs {mtus:?}"), || {
+        read_mtus(host, links) == mtus
+    });
+}
+
+#[test]
+fn the_agent_lets_a_bridge_follow_a_card_that_grows_or_joins_late() {
+    let wan = create_server();
+    let host = &wan.hosts[0].host;
+    attach(host, "web", "br0 192.0.1.20/24");
+    attach(host, "own", "br0 192.0.1.21/24 --mtu 1400");
+    let links = ["br0", "web/eth1", "own/eth1"];
+
+    host.sh("ip link set up0 mtu 4000");
+    let agent = Agent::start_settled(host);
+    wait_for_mtus(host, links, [4000, 1500, 1400]);
+
+    host.sh("ip link set up0 mtu 9000");
+    wait_for_mtus(host, links, [9000, 1500, 1400]);
+
+    attach(host, "wide", "br0 192.0.1.22/24");
+    host.sh("ip link del br0 && ip link add br0 up type bridge");
+    poll::until("the containers are in the new bridge", || {
+        host.sh("ip -o link show master br0").lines().count() == 3
+    });
+    wait_for_mtus(host, ["br0", "wide/eth1"], [1500, 1500]);
+    host.sh("ip link set up0 master br0");
+    wait_for_mtus(host, ["br0", "wide/eth1", "own/eth1"], [9000, 9000, 1400]);
+    agent.wait_for_no_problems();
+}
+
+#[test]
+fn a_routers_port_lets_the_hosts_bridge_follow_its_card() {
+    if !needs("vlan_filtering") || !needs("nftables") {
+        return;
+    }
+    let wan = Wan::new(1, 1500);
+    let host = &wan.hosts[0].host;
+    bridge_hosts_card(host, 1, "vlan_filtering 1");
+    host.netpipe("network add office --tenant acme --bridge br0 --vlan 10 --subnet 10.7.0.0/24")
+        .status(0);
+    host.netpipe("check").status(0);
+
+    host.sh("ip link set up0 mtu 4000");
+    host.netpipe("check").status(1).stdout_has("MTU");
+    host.netpipe("check --repair").status(0);
+    assert_eq!(read_mtus(host, ["br0"]), [4000]);
+    host.netpipe("check").status(0);
+
+    let _agent = Agent::start_settled(host);
+    host.sh("ip link set up0 mtu 9000");
+    wait_for_mtus(host, ["br0"], [9000]);
+}
+
 #[test]
 fn a_tunnel_lowers_the_containers_and_not_the_hosts_bridge() {
     if !needs("vxlan") {
@@ -247,6 +304,29 @@ fn a_port_that_must_resize_a_foreign_bridge_is_refused() {
 }
 
 #[test]
+fn status_names_a_tunnel_whose_dev_holds_the_hosts_bridge_down() {
+    if !needs("vxlan") {
+        return;
+    }
+    let wan = Wan::new(1, 1500);
+    let host = &wan.hosts[0].host;
+    host.sh(
+        "ip link add br0 up type bridge && ip link add nic0 mtu 1450 master br0 up type veth peer name nic1",
+    );
+    host.netpipe(format!("{VXLAN} --dev up0")).status(0);
+    assert!(!host.netpipe("status").out.contains("--dev"));
+
+    host.sh("ip link set nic0 mtu 1500");
+    host.netpipe("status")
+        .stdout_has("its MTU of 1450 holds that of `br0` down")
+        .stdout_has("--local instead of --dev");
+
+    host.netpipe("tunnel del wan").status(0);
+    host.netpipe(format!("{VXLAN} --local 192.0.1.2")).status(0);
+    assert_eq!(read_mtus(host, ["br0"]), [1500]);
+}
+
+#[test]
 fn a_foreign_bridge_keeps_its_mtu_when_its_last_port_leaves() {
     if !needs("vxlan") {
         return;
@@ -255,7 +335,16 @@ fn a_foreign_bridge_keeps_its_mtu_when_its_last_port_leaves() {
     let host = &wan.hosts[0].host;
     host.sh("ip link add name br0 mtu 9000 up type bridge");
 
+    let pin = "ip link set br0 mtu 9001";
+    host.add_container("next");
+    let dry_attach = "attach netns:next br0 10.0.0.6/24 --dry-run";
+    host.netpipe(dry_attach).status(0).stdout_has(pin);
+    host.netpipe(format!("{VXLAN} --dry-run"))
+        .status(0)
+        .stdout_has(pin);
+
     attach(host, "web", "br0 10.0.0.5/24");
+    assert!(!host.netpipe(dry_attach).status(0).out.contains(pin));
     host.netpipe("detach netns:web").status(0);
     assert_eq!(read_mtus(host, ["br0"]), [9000]);
 

@@ -351,6 +351,9 @@ impl KernelEventSource {
     /// and its new names.
     fn handle_link_update(&mut self, link: Link) {
         let link = without_volatile_bridge_fields(link);
+        if self.may_leave_bridge_held_down(&link) {
+            self.inbox.add(WorkKey::BridgeMtus, EVENT_COALESCE_DELAY);
+        }
         if let Some(before) = self.links.insert(link.index, link.clone()) {
             // The kernel also sends notifications in which none of the fields of `Link` has
             // changed.
@@ -360,6 +363,22 @@ impl KernelEventSource {
             self.mark_link_changed(before);
         }
         self.mark_link_changed(link);
+    }
+
+    /// Returns whether this update lowers a bridge's MTU, or gives a bridge a card with a larger one.
+    fn may_leave_bridge_held_down(&self, link: &Link) -> bool {
+        let before = self.links.get(&link.index);
+        if before.is_some_and(|before| (before.master, before.mtu) == (link.master, link.mtu)) {
+            return false;
+        }
+        if link.is_bridge() {
+            return before.is_some_and(|before| link.mtu < before.mtu);
+        }
+        let is_narrower = |master| {
+            let bridge = self.links.get(&master);
+            bridge.is_none_or(|bridge| bridge.is_bridge() && bridge.mtu < link.mtu)
+        };
+        !netpipe_context::links::has_owner_mark(link) && link.master.is_some_and(is_narrower)
     }
 
     /// Adds a topic for the link's name and for each of its alternative names.

@@ -23,6 +23,7 @@
 
 mod announced_services;
 mod boot_grace;
+mod bridge_mtus;
 mod compose_hooks;
 mod dhcp_renewal;
 mod discovery;
@@ -152,6 +153,7 @@ fn describe_work_key(key: &WorkKey) -> WorkSubject {
         WorkKey::Discovery => WorkSubject::new("store", "discovery"),
         WorkKey::Connections => WorkSubject::new("router", "open connections"),
         WorkKey::StaleFlows => WorkSubject::new("router", "stale connections"),
+        WorkKey::BridgeMtus => WorkSubject::new("bridge", "MTUs of bridges"),
         WorkKey::Settings => WorkSubject::new("settings", "settings"),
         WorkKey::Object(id) | WorkKey::Leases(id) => {
             WorkSubject::new(id.kind.as_str(), String::from_utf8_lossy(&id.key))
@@ -209,6 +211,7 @@ impl AgentSharedResources {
             WorkKey::RouterPort(tenant, netns, link) => Ok(
                 object_repair::queue_router_if_port_differs(self, tenant, *netns, *link),
             ),
+            WorkKey::BridgeMtus => bridge_mtus::queue_owners_of_narrow_ports(self),
             WorkKey::Settings => settings::restart_agent_if_changed(self),
             WorkKey::Leases(id) => dhcp_renewal::start_or_stop_renewer(self, id, &mut subject),
             WorkKey::Store => self.resync_with_store(ELECTION_TIMEOUT),
@@ -348,6 +351,7 @@ impl AgentSharedResources {
             WorkKey::NameClaims,
             WorkKey::UnusedNames,
             WorkKey::StaleFlows,
+            WorkKey::BridgeMtus,
         ];
         for key in keys.into_iter().chain(ObjectKind::ALL.map(WorkKey::Kind)) {
             self.inbox.add(key, Duration::ZERO);

@@ -66,16 +66,14 @@ pub(super) fn reconcile_one_object(
     subject: &mut WorkSubject,
 ) -> Result<WorkOutcome> {
     // The usual comparison, `Skeleton`, reads the firewall chains that a router's attachments
-    // share. `Full` also reads each attachment's own entries.
+    // share. `Full` also reads each attachment's own entries, or the ports of an attachment's bridge.
     if !shared.inbox.take_full_check_request(id) {
         return compare_to_depth_and_repair_one(shared, id, subject, ComparisonDepth::Skeleton);
     }
 
     let outcome = compare_to_depth_and_repair_one(shared, id, subject, ComparisonDepth::Full);
     if !matches!(outcome, Ok(WorkOutcome::Done)) {
-        shared
-            .inbox
-            .request_full_router_check(&WorkKey::Object(id.clone()));
+        shared.inbox.request_full_check(id);
     }
     outcome
 }
@@ -390,6 +388,7 @@ fn diff_and_choose_action(
 ) -> Result<Option<(ReconcileAction, ObjectDiff)>> {
     let mut checker = DriftChecker::for_single_attachment(ctx);
     checker.depth = depth;
+    checker.lists_bridge_ports = matches!(depth, ComparisonDepth::Full);
     let diff = netpipe_reconcile::compare_object_with_host(&mut checker, object)?;
 
     let action = action_for_remedy(&diff, object.attachment_record(), ctx.boot_id()?);

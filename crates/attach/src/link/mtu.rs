@@ -53,12 +53,29 @@ pub(crate) fn save_refitted_mtus(
     let fitted = if record.nic.is_some() {
         refit_to_parent_nic(ctx, host, record)
     } else {
-        MtuFitCache::default().find_refitted(ctx, record)
+        refit_to_bridge(ctx, host, record)
     };
     if let Some(fitted) = &fitted {
         ctx.registry()?.update_attachment(record, fitted)?;
     }
     Ok(fitted)
+}
+
+/// Lists the bridge's ports only once for all of a command's links whose MTUs fit.
+fn refit_to_bridge(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    record: &AttachmentRecord,
+) -> Option<AttachmentRecord> {
+    if record.is_unfinished() {
+        return None;
+    }
+    if record.kind == LinkKind::Bridge {
+        BridgeMtuFit::estimate(ctx, host, record)
+            .ok()??
+            .refit(record)?;
+    }
+    BridgeMtuFit::read(ctx, record).ok()??.refit(record)
 }
 
 /// Follows a parent NIC that has shrunk, to which the kernel has already lowered the link.

@@ -341,11 +341,20 @@ pub fn read_for_recreated_link(
     let AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)) = attach_point else {
         return read_for_new_link(ctx, netlink, attach_point);
     };
+    read_once_per_command(ctx, link, || read_for_new_link(ctx, netlink, attach_point))
+}
+
+/// Returns the limits for one link on the Linux bridge `link`, and calls `read` unless they are known.
+pub(super) fn read_once_per_command(
+    ctx: &Context,
+    link: &Link,
+    read: impl FnOnce() -> Result<MtuLimits>,
+) -> Result<MtuLimits> {
     let key = (link.index, link.mtu);
     if let Some(limits) = ctx.bridge_mtu_limits.borrow().get(&key) {
         return Ok(limits.clone());
     }
-    let limits = read_for_new_link(ctx, netlink, attach_point)?;
+    let limits = read()?;
     ctx.bridge_mtu_limits
         .borrow_mut()
         .insert(key, limits.clone());

@@ -1,7 +1,7 @@
 //! Finds the links whose recorded MTUs no longer suit their bridge or NIC, as after its card has
 //! changed. A repair stores the fitted record first, and then makes the kernel match it as usual.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use ipnetwork::IpNetwork;
 
@@ -11,8 +11,9 @@ use netpipe_context::{Context, links};
 use netpipe_plan::mtu::{BridgeMtuControl, MtuLimits, MtuSubject, choose_mtus, resize_record};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::{IPV6_MIN_MTU, LinkKind};
+use netpipe_spec::{IPV6_MIN_MTU, IfName, LinkKind};
 use netpipe_sys::link::Link;
+use netpipe_sys::netlink::NetlinkSocket;
 
 /// One reading of a bridge, with which all of its attachments can be compared.
 pub struct BridgeMtuFit {
@@ -42,6 +43,29 @@ impl BridgeMtuFit {
         };
         let ports = mtu_limits::list_ports(netlink, &link)?;
         Self::new(ctx, &BridgeAndPortMtus::from_links(ctx, &link, ports)?).map(Some)
+    }
+
+    /// Reads like [`Self::read_quickly`], but for this attachment alone, with the limits that the
+    /// command has already read. Returns `None` if there is no such Linux bridge.
+    pub fn estimate(
+        ctx: &Context,
+        netlink: &mut NetlinkSocket,
+        record: &AttachmentRecord,
+    ) -> Result<Option<Self>> {
+        let Some(link) = links::find(netlink, &record.link)?.filter(Link::is_bridge) else {
+            return Ok(None);
+        };
+        let limits = mtu_limits::read_once_per_command(ctx, &link, || {
+            let ports = mtu_limits::list_ports(netlink, &link)?;
+            Ok(BridgeAndPortMtus::from_links(ctx, &link, ports)?.to_limits_for_one_link())
+        })?;
+        let port = links::find(netlink, record.host_end()?.0)?;
+        let plugged_port = port.filter(|port| port.master == Some(link.index));
+        Ok(Some(Self {
+            is_held_down: !limits.cards.is_empty() && link.mtu < limits.default_mtus().bridge,
+            limits,
+            ports: plugged_port.into_iter().map(|port| port.name).collect(),
+        }))
     }
 
     fn new(ctx: &Context, bridge: &BridgeAndPortMtus) -> Result<Self> {
@@ -89,6 +113,37 @@ pub fn may_need_refit(ctx: &Context, record: &AttachmentRecord) -> Result<bool> 
     Ok(!mtu_limits::list_readable_tunnels(ctx)?
         .iter()
         .any(explains_mtu))
+}
+
+/// Returns the names of netpipe's ports that keep a Linux bridge below the MTU of its cards.
+pub fn list_ports_holding_bridges_down(ctx: &Context) -> Result<HashSet<String>> {
+    let host_links = links::list(&mut ctx.open_host_netlink()?)?;
+    let mut ports_by_master: HashMap<_, Vec<_>> = HashMap::new();
+    for port in &host_links {
+        if let Some(master) = port.master {
+            ports_by_master
+                .entry(master)
+                .or_default()
+                .push(port.clone());
+        }
+    }
+
+    let mut names = HashSet::new();
+    for link in host_links.iter().filter(|link| link.is_bridge()) {
+        let ports = ports_by_master.remove(&link.index).unwrap_or_default();
+        let is_wider_card = |port: &Link| !links::has_owner_mark(port) && port.mtu > link.mtu;
+        if !ports.iter().any(is_wider_card) || !ports.iter().any(links::has_owner_mark) {
+            continue;
+        }
+        let bridge = BridgeAndPortMtus::from_links(ctx, link, ports)?;
+        if bridge.is_held_down(ctx)? {
+            let mtu = bridge.to_limits().default_mtus().bridge;
+            let ports = bridge.ports.into_iter();
+            let narrow_ports = ports.filter(|port| links::has_owner_mark(port) && port.mtu < mtu);
+            names.extend(narrow_ports.map(|port| port.name));
+        }
+    }
+    Ok(names)
 }
 
 /// Gives the tunnel's link an MTU that does not resize its Linux bridge.
@@ -156,6 +211,20 @@ pub(crate) fn describe_narrow_tunnel_port(
             record.port_mtu()
         )
     }))
+}
+
+/// Returns the tunnels, with their bridges, that hold a bridge down and whose links no repair can
+/// widen.
+pub fn list_rigid_narrow_tunnels(ctx: &Context) -> Result<Vec<(TunnelRecord, IfName)>> {
+    let mut tunnels = mtu_limits::list_readable_tunnels(ctx)?;
+    tunnels.retain(|tunnel| !tunnel.ovs && mtu_limits::tunnel_to_limit(tunnel).is_rigid);
+    if tunnels.is_empty() {
+        return Ok(Vec::new());
+    }
+    let ports = list_ports_holding_bridges_down(ctx)?;
+    tunnels.retain(|tunnel| ports.contains(tunnel.name.as_str()));
+    let with_bridge = |tunnel: TunnelRecord| tunnel.bridge.clone().map(|bridge| (tunnel, bridge));
+    Ok(tunnels.into_iter().filter_map(with_bridge).collect())
 }
 
 /// Fails if `mtu` is too small for the attachment's IPv6 addresses or sysctls.

@@ -23,6 +23,7 @@ use crate::tunnels::topology::{DEFAULT_VLAN, HostBridgeVlan};
 use crate::tunnels::{TunnelAndBridgeSnapshot, find_vlan_cut_off_by_stp, probe_for_loop};
 use netpipe_base::{Result, command};
 use netpipe_context::Context;
+use netpipe_host::bridge::mtu_refit;
 use netpipe_host::loop_detection;
 use netpipe_host::{tunnel, vlan};
 use netpipe_registry::Registry;
@@ -43,7 +44,25 @@ pub fn find_tunnel_faults_and_unrecorded_vlans(ctx: &Context) -> Result<Vec<Find
     faults.dedup();
 
     let mut findings: Vec<_> = faults.into_iter().map(fault_to_finding).collect();
+    findings.extend(find_tunnels_lowering_bridges(ctx)?);
     findings.extend(find_unrecorded_vlans(ctx)?);
+    Ok(findings)
+}
+
+/// `tunnel add` refuses such a tunnel, but it may be older than that check or than its bridge's MTU.
+fn find_tunnels_lowering_bridges(ctx: &Context) -> Result<Vec<Finding>> {
+    let mut findings = Vec::new();
+    for (tunnel, bridge) in mtu_refit::list_rigid_narrow_tunnels(ctx)? {
+        let (name, mtu) = (&tunnel.name, tunnel.port_mtu());
+        let detail =
+            format!("`{name}` has --dev, so its MTU of {mtu} holds that of `{bridge}` down");
+        let fix = format!(
+            "run `{}`, and add it again with --local instead of --dev",
+            command!("netpipe tunnel del", name)
+        );
+        let finding = FindingCode::TunnelAtRisk.finding(name.as_str(), detail);
+        findings.push(finding.with_fix(fix));
+    }
     Ok(findings)
 }
 

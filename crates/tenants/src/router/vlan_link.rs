@@ -142,6 +142,9 @@ pub(crate) fn plan_veth_into_bridge_vlan(
         Ok(steps) if steps.iter().all(|step| matches!(step, Step::AddRules(_))) => {
             format!("a firewall rule of bridge `{bridge}` is missing")
         }
+        Ok(steps) if matches!(steps[..], [Step::SetMtu { .. }, _]) => {
+            format!("the MTU of the gateway of network `{network}` does not suit `{bridge}`")
+        }
         _ => format!("the gateway of network `{network}` is not in VLAN {vlan} of `{bridge}`"),
     };
 
@@ -217,7 +220,7 @@ fn plan_fitting_veth_pair(
     // An existing port matters only if it is about to join a foreign bridge, or may hold one down.
     if let Some(port) = &port {
         let may_resize = |bridge: &&Link| {
-            let may_hold_down = port.mtu == bridge.mtu && port.mtu < DEFAULT_MTU;
+            let may_hold_down = port.mtu == bridge.mtu;
             bridge.is_bridge() && (port.master != Some(bridge.index) || may_hold_down)
         };
         match attach_point.host_link().filter(may_resize) {
@@ -226,7 +229,12 @@ fn plan_fitting_veth_pair(
         }
     }
 
-    let mtus = mtu_limits::read_for_new_link(ctx, host, attach_point)?.router_link_mtus(None);
+    let limits = if port.is_some() {
+        mtu_limits::read_for_recreated_link(ctx, host, attach_point)?
+    } else {
+        mtu_limits::read_for_new_link(ctx, host, attach_point)?
+    };
+    let mtus = limits.router_link_mtus(None);
     match port {
         Some(port) if port.mtu == mtus.port => return Ok(plan),
         Some(port) => plan.steps.push(Step::new_set_mtu(
