@@ -2,6 +2,7 @@
 //! netpipe's own settings, so that no repair reverts it.
 
 use std::ffi::OsString;
+use std::net::IpAddr;
 use std::process::ExitStatus;
 
 use netpipe_base::Result;
@@ -9,9 +10,9 @@ use netpipe_context::Context;
 use netpipe_context::targets::netns_exec;
 use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_plan::{iproute_edits, shaping};
-use netpipe_registry::iproute_edits::IprouteEdits;
+use netpipe_registry::iproute_edits::{IprouteEdits, RouteEdit};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::AttachRequest;
+use netpipe_spec::{AttachRequest, RouteSpec};
 
 /// The words with which iproute2 changes something. It accepts any prefix of each.
 const CHANGING_WORDS: [&str; 11] = [
@@ -85,10 +86,21 @@ pub(crate) fn drop_edits_of_requested_settings(request: &AttachRequest, edits: &
         return;
     }
 
+    drop_edits_of_requested_routes(request, edits);
+    edits.has_changed_qdiscs &= request.shape.is_none();
+}
+
+/// Returns whether the request names a route that has been edited since.
+pub fn requests_edited_route(request: &AttachRequest, record: &AttachmentRecord) -> bool {
+    let mut edits = record.iproute_edits.clone();
+    drop_edits_of_requested_routes(request, &mut edits);
+    edits != record.iproute_edits
+}
+
+pub(crate) fn drop_edits_of_requested_routes(request: &AttachRequest, edits: &mut IprouteEdits) {
     let gateways = request.all_gateways();
     edits.routes.retain(|edit| {
-        let has_family =
-            |gateway: &std::net::IpAddr| gateway.is_ipv4() == edit.destination.is_ipv4();
+        let has_family = |gateway: &IpAddr| gateway.is_ipv4() == edit.destination.is_ipv4();
         let is_default = edit.table.is_none() && edit.destination.prefix() == 0;
         let names_default = request.default_route || gateways.iter().any(has_family);
         let mut routes = request.routes.iter();
@@ -102,5 +114,59 @@ pub(crate) fn drop_edits_of_requested_settings(request: &AttachRequest, edits: &
             .iter()
             .all(|route| route.table != Some(rule.table))
     });
-    edits.has_changed_qdiscs &= request.shape.is_none();
+}
+
+/// Drops the edits of the routes and the shaping that `record` sets otherwise than `previous`.
+pub(crate) fn drop_edits_of_changed_settings(
+    previous: &AttachmentRecord,
+    record: &mut AttachmentRecord,
+) {
+    let mut edits = std::mem::take(&mut record.iproute_edits);
+    let records = [previous, &*record];
+    edits.routes.retain(|edit| {
+        let [old, new] = records.map(|record| describe_route_settings(record, edit));
+        old == new
+    });
+    edits.deleted_rules.retain(|rule| {
+        let [old, new] = records.map(|record| {
+            let routes = record.routes.iter();
+            routes
+                .filter(|route| route.table == Some(rule.table))
+                .collect::<Vec<_>>()
+        });
+        old == new
+    });
+    edits.has_changed_qdiscs &= previous.shape == record.shape;
+    record.iproute_edits = edits;
+}
+
+/// The settings of an attachment that decide its route to one destination.
+#[derive(PartialEq)]
+struct RouteSettings {
+    routes: Vec<RouteSpec>,
+    gateways: Vec<IpAddr>,
+    is_default_route: bool,
+    is_own_subnet: bool,
+}
+
+fn describe_route_settings(record: &AttachmentRecord, edit: &RouteEdit) -> RouteSettings {
+    let RouteEdit {
+        destination, table, ..
+    } = *edit;
+    let is_default = destination.prefix() == 0;
+    let mut routes = record.routes.clone();
+    routes.retain(|route| (route.table, route.destination) == (table, destination));
+    let mut gateways = record.gateways.clone();
+    gateways.retain(|gateway| is_default && gateway.is_ipv4() == destination.is_ipv4());
+    let mut subnets = record
+        .addresses
+        .iter()
+        .map(|ip| (ip.network(), ip.prefix()));
+    RouteSettings {
+        routes,
+        gateways,
+        is_default_route: is_default && record.default_route,
+        is_own_subnet: subnets
+            .any(|subnet| subnet == (destination.network(), destination.prefix())),
+    }
 }

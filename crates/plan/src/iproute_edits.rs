@@ -12,6 +12,7 @@ use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::iproute_edits::{DeletedRule, EditedNextHop, IprouteEdits, RouteEdit};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::RouteSpec;
+use netpipe_sys::route::policy_routing::NonMainTableRoute;
 use netpipe_sys::route::{self, Route};
 
 /// Returns the record's edits after a command has changed the namespace from `before` to `after`.
@@ -240,4 +241,43 @@ fn edit_new_route(
         };
     }
     true
+}
+
+/// Plans deleting the routes with an edited gateway whose edit `after` no longer has, because they
+/// would be in the way of the recorded ones.
+pub fn plan_removal_of_ended_edits(
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+    state: &NetnsSnapshot,
+) -> Vec<Step> {
+    let dev = &after.owner.ifname;
+    let link = state.link(dev).map(|link| link.index);
+    let kept_routes = list_managed_routes(after);
+
+    let mut steps = Vec::new();
+    for edit in &before.iproute_edits.routes {
+        let EditedNextHop::Via(via) = edit.now else {
+            continue;
+        };
+        let is_now_recorded = kept_routes.iter().any(|kept| {
+            (kept.table, kept.destination, kept.via) == (edit.table, edit.destination, via)
+        });
+        if is_now_recorded || after.iproute_edits.routes.contains(edit) {
+            continue;
+        }
+
+        let mut routes = list_routes_to(state, edit.table, edit.destination);
+        routes.retain(|route| Some(route.link) == link && route.gateway == via && !route.multipath);
+        steps.extend(routes.into_iter().cloned().map(|route| {
+            let dev = dev.clone();
+            match edit.table {
+                None => Step::DelRoute(RouteWithIfName { dev, route }),
+                Some(table) => {
+                    let route = NonMainTableRoute { table, route };
+                    Step::Policy(PolicyRoutingStep::DelRoute { dev, route })
+                }
+            }
+        }));
+    }
+    steps
 }

@@ -93,3 +93,67 @@ fn shaping_that_tc_deletes_stays_deleted_until_it_is_requested_again() {
     make(&host, &["check --repair"]);
     host.sh("tc -n web qdisc | grep tbf");
 }
+
+const EDITS: [&str; 6] = [
+    "route netns:web del default",
+    "route netns:web replace default via 10.0.0.9",
+    "route netns:web del 10.8.0.0/16",
+    "route netns:web replace 10.8.0.0/16 via 10.0.0.9",
+    "route netns:web replace 10.9.0.0/16 via 10.0.0.9 table 7",
+    "rule netns:web del from 10.0.0.5 table 7",
+];
+
+#[track_caller]
+fn assert_routing_lasts(host: &Host, expected: &str, context: &str) {
+    assert_eq!(read_routing(host), expected, "{context}");
+    make(host, &["check"]);
+    host.sh("ip -n web link del eth1");
+    make(host, &["check --repair"]);
+    assert_eq!(read_routing(host), expected, "{context}, with a new link");
+}
+
+#[test]
+fn an_exact_attach_ends_edits() {
+    let host = Host::new();
+    host.add_container("web");
+    let other_gateways = ATTACH
+        .replace("@10.0.0.1", "@10.0.0.4")
+        .replace("via=10.0.0.", "via=10.0.0.2");
+    for attach in [ATTACH, &other_gateways, "attach netns:web br0 10.0.0.5/24"] {
+        let exact = format!("{attach} --exact");
+        make(&host, &[&exact]);
+        let requested = read_routing(&host);
+        for edit in EDITS {
+            make(&host, &["detach netns:web --all", ATTACH, edit, &exact]);
+            assert_routing_lasts(&host, &requested, &format!("{edit}; {exact}"));
+        }
+    }
+}
+
+#[test]
+fn apply_ends_an_edit_only_if_the_file_changes_that_route() {
+    let host = Host::new();
+    host.add_container("web");
+    let apply = |settings: &str| {
+        let file = format!(
+            "version: 1\nattachments: {{netns:web: {{link: br0, ifname: eth1, address: 10.0.0.5/24, {settings}}}}}\n"
+        );
+        host.command("apply --replace -f -")
+            .stdin_text(&file)
+            .run()
+            .status(0);
+    };
+
+    for edit in &EDITS[..2] {
+        apply("gateway: 10.0.0.2");
+        let requested = read_routing(&host);
+        apply("gateway: 10.0.0.1");
+        make(&host, &[edit]);
+        let edited = read_routing(&host);
+
+        apply("gateway: 10.0.0.1, mtu: 1400");
+        assert_routing_lasts(&host, &edited, edit);
+        apply("gateway: 10.0.0.2");
+        assert_routing_lasts(&host, &requested, edit);
+    }
+}

@@ -232,6 +232,12 @@ impl AttachmentDraft {
         draft.choose_addresses(ctx, open_target, request)?;
         draft.record.replaces = None;
 
+        crate::iproute::drop_edits_of_changed_settings(previous, &mut draft.record);
+        if matches!(ctx.origin, RequestOrigin::Typed(_)) {
+            let edits = &mut draft.record.iproute_edits;
+            crate::iproute::drop_edits_of_requested_routes(request, edits);
+        }
+
         // Check the settings that depend on the addresses. If the target is the host itself, new
         // subnets must also not clash with its routes.
         check_gateways_and_mtu(&draft.record)?;

@@ -33,8 +33,8 @@ use netpipe_plan::port_security::SecuredPort;
 use netpipe_plan::step::policy_routing_step;
 use netpipe_plan::update::{self, RouterPortUpdateSteps};
 use netpipe_plan::{
-    NetnsSide, PolicyRoutingStep, RouteWithIfName, Step, addressing, default_routes, port_security,
-    shaping, teardown,
+    NetnsSide, PolicyRoutingStep, RouteWithIfName, Step, addressing, default_routes, iproute_edits,
+    port_security, shaping, teardown,
 };
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{IPV6_MIN_MTU, Sysctl};
@@ -476,6 +476,11 @@ fn plan_address_and_route_changes(
     // overrides. Plan the remaining steps against a simulation of the result.
     let stale_routes = update::find_routes_to_delete_first(before, after, netns_state);
     early_removals.extend(stale_routes.into_iter().map(Step::DelRoute));
+    for removal in iproute_edits::plan_removal_of_ended_edits(before, after, netns_state) {
+        if !early_removals.contains(&removal) {
+            early_removals.insert(0, removal);
+        }
+    }
     early_removals.extend(restore_steps);
     let mut simulated_state = netns_state.clone();
     steps::simulate_steps_on_snapshot(&mut simulated_state, &early_removals);

@@ -7,6 +7,7 @@ use netpipe_attach::attach::compare::{self, AttachRequestDiff, diff_request_agai
 use netpipe_attach::attach::omitted_options;
 use netpipe_attach::check::DriftChecker;
 use netpipe_base::{Error, Result};
+use netpipe_context::RequestOrigin;
 use netpipe_lookup::ResolvedTarget;
 use netpipe_reconcile::DriftRemedy;
 use netpipe_registry::record::AttachmentRecord;
@@ -202,6 +203,13 @@ fn diff_including_pruned_settings(
                     .push("it lacks its network's default route".into());
             }
         }
+    }
+
+    // `attach --exact` restores the routes that it names, as a plain `attach` does.
+    if matches!(host_records.ctx.origin, RequestOrigin::Typed(_))
+        && netpipe_attach::iproute::requests_edited_route(request, record)
+    {
+        diff.conflicts.push("its routes were edited".into());
     }
 
     // Force a replacement if the attachment changes its service while it shares a published port
