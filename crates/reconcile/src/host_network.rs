@@ -21,7 +21,7 @@ use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_context::messages::steps_to_shell_commands;
 use netpipe_host::lifecycle::{self, RecordedPortRouteOrTunnel};
-use netpipe_host::ownership::{self, AwaitedLink};
+use netpipe_host::ownership;
 use netpipe_host::tunnel::ovs_tunnel;
 use netpipe_host::{bridge, tunnel};
 use netpipe_registry::bridge::BridgeRecord;
@@ -61,6 +61,9 @@ impl ReconciledObject for BridgeRecord {
     }
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
+        if let Some(awaited) = ownership::find_wait_for_recorded_bridge(checker.ctx, &self.name)? {
+            return Ok(ObjectDiff::for_wait(awaited));
+        }
         bridge::repair::find_drift(checker.ctx, self).map(ObjectDiff::from_lines)
     }
 
@@ -194,9 +197,7 @@ impl ReconciledObject for NicPortRecord {
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
         if self.lifecycle.is_active()
-            && self.moved.is_none()
-            && let Some(awaited @ AwaitedLink::Missing(_)) =
-                ownership::find_wait_for_bridge(checker.ctx, &self.bridge)?
+            && let Some(awaited) = ownership::find_wait_for_port(checker.ctx, self)?
         {
             return Ok(ObjectDiff::for_wait(awaited));
         }

@@ -1,7 +1,10 @@
 //! Bridges, VLAN links and ports' VLANs that are the administrator's.
 
+use serde_json::json;
+
 use super::agent::Agent;
 use super::{host_end, make, until_checked, until_sh, wired};
+use crate::plugin::cni::FakeCniRuntime;
 use crate::support::{Host, needs};
 
 const ADD_BRIDGE: &str = "ip link add br0 address 02:00:00:00:00:01 up type bridge && \
@@ -261,5 +264,121 @@ fn a_repair_waits_for_a_vlan_link() {
         assert_eq!(host.sh("ip link show up type vlan").trim(), "");
     }
     host.sh(add_vlan);
+    make(&host, &["check --repair", "check"]);
+}
+
+#[test]
+fn a_bridge_that_a_network_manager_has_taken_over_is_awaited_until_bridge_add() {
+    let host = wired();
+    let web = host.add_container("web");
+    host.add_container("db");
+    make(
+        &host,
+        &[
+            "bridge add br0",
+            "bridge port add br0 eth0 --take-address",
+            "attach netns:web br0 192.168.7.5/24",
+        ],
+    );
+    let boot = || {
+        host.sh("ip link del br0 && ip -n web link del eth1");
+        age_records(&host);
+    };
+    let manager_up = "ip link add br0 address 02:00:00:00:07:02 up type bridge && \
+         ip link set eth0 master br0 && ip address add 192.168.7.2/24 dev br0";
+
+    // So far, only netpipe has created it.
+    boot();
+    make(&host, &["check --repair", "check"]);
+
+    boot();
+    host.sh(manager_up);
+    make(&host, &["check --repair", "check --repair", "check"]);
+
+    let agent = Agent::start_settled(&host);
+    host.sh("ip link set br0 down");
+    agent.settle();
+    host.netpipe("check --repair")
+        .status(1)
+        .stdout_has("waits for `br0`, which is down");
+    assert_eq!(host.sh("ip link show up dev br0"), "");
+
+    host.sh("ip link del br0");
+    agent.settle();
+    drop(agent);
+    make(&host, &["detach netns:mark --all", "gc"]);
+    let report = host.netpipe("check --repair").status(1).out;
+    assert_eq!(report.matches(WAITS).count(), 3, "{report}");
+    host.netpipe("attach netns:db br0 192.168.7.6/24")
+        .status(3)
+        .stderr_has(WAITS);
+    let file = "version: 1\nbridges: {br0: {}}\n";
+    let applied = host.command("apply -f -").stdin_text(file).run();
+    applied.status(1).stderr_has(WAITS);
+    assert_no_link(&host, "br0");
+
+    host.sh(manager_up);
+    make(&host, &["check --repair", "check"]);
+    assert!(web.eventually_reaches("192.168.7.9"));
+
+    make(&host, &["bridge add br0"]);
+    boot();
+    make(&host, &["check --repair", "check"]);
+}
+
+#[test]
+fn cni_is_refused_while_its_bridge_is_awaited_also_after_gc() {
+    let host = Host::new();
+    let web = host.add_container("web");
+    host.sh(ADD_BRIDGE);
+    let lan = FakeCniRuntime::new(&host, &json!({ "link": "br0", "address": "10.0.0.5/24" }));
+    lan.add("web", &web);
+    lan.run("DEL", "web", &web.netns_path()).status(0);
+    host.sh("ip link del br0");
+    make(&host, &["gc"]);
+
+    let before = host.snapshot();
+    lan.run("ADD", "web", &web.netns_path())
+        .status(1)
+        .stdout_has(WAITS);
+    host.netpipe("attach netns:web br0 10.0.0.6/24")
+        .status(3)
+        .stderr_has(WAITS);
+    before.assert_same(&host.snapshot());
+
+    make(&host, &["bridge add br0"]);
+    lan.add("web", &web);
+    host.sh("ip link del br0");
+    make(&host, &["check --repair", "check"]);
+}
+
+#[test]
+fn the_outer_vlan_link_of_an_attachment_is_awaited() {
+    if !needs("vlan") {
+        return;
+    }
+    let add_outer = "ip link add link eth0 name eth0.100 up type vlan protocol 802.1ad id 100";
+    let host = wired();
+    host.add_container("web");
+    host.add_container("db");
+    host.sh(add_outer);
+    make(
+        &host,
+        &["attach netns:web eth0 10.0.0.5/24 --svlan 100 --vlan 10"],
+    );
+    // Release 0.6.0 wrote no notes.
+    std::fs::remove_dir_all(host.state_dir().join("foreign-links")).unwrap();
+    make(&host, &["check --repair"]);
+
+    host.sh("ip link del eth0.100");
+    let wait = "waits for `eth0.100`, which is missing";
+    make(&host, &["gc"]);
+    host.netpipe("attach netns:db eth0 10.0.1.5/24 --svlan 100 --vlan 20")
+        .status(3)
+        .stderr_has(wait);
+    host.netpipe("check --repair").status(1).stdout_has(wait);
+    assert_no_link(&host, "eth0.100");
+
+    host.sh(add_outer);
     make(&host, &["check --repair", "check"]);
 }

@@ -170,6 +170,9 @@ fn lock_and_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<BridgeAd
     // The bridge is ready, and nothing below fails the command.
     crate::direct_route::enable_forwarding_on_new_link(ctx, &desired.name);
     let created = state == BridgeState::Missing;
+    if created || !is_declared(ctx, desired) {
+        ownership::note_own_bridge(ctx, &desired.name);
+    }
     warn_of_network_managers(ctx, desired, created);
     crate::firewall_check::warn_of_blocking_rules(ctx, |collector| {
         let container_subnets = &[];
@@ -182,6 +185,12 @@ fn lock_and_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<BridgeAd
         steps_to_shell_commands(&steps, NO_NETNS_PREFIX)
     };
     Ok(BridgeAddOutcome { created, changes })
+}
+
+/// Returns whether the request comes from a file. Applying that again takes no bridge back from a
+/// network manager.
+fn is_declared(ctx: &Context, desired: &DesiredBridgeConfig) -> bool {
+    desired.compose || ctx.origin.topology_name().is_some()
 }
 
 /// Runs the steps and restores the recorded VLANs of the bridge's ports, all or nothing. With
@@ -277,6 +286,12 @@ impl BridgeState {
 
 /// Looks at the bridge, and plans the steps that make it match the request. Changes nothing.
 fn plan_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<PlannedAdd> {
+    if is_declared(ctx, desired)
+        && let Some(awaited) = ownership::find_wait_for_recorded_bridge(ctx, &desired.name)?
+    {
+        return Err(awaited.to_error());
+    }
+
     // An Open vSwitch bridge has its owner mark in that switch's database, and a Linux bridge in
     // its link alias.
     if desired.ovs {

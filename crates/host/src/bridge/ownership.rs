@@ -2,9 +2,10 @@
 //! never creates it again or sets it up, because that would get in the way of its own manager.
 //!
 //! An existing link shows its owner by its mark. A missing one cannot, so each foreign link in use
-//! has an empty file in the state directory. A link that was never seen counts as netpipe's.
+//! has a file in the state directory. A link that was never seen counts as netpipe's.
 
 use std::collections::BTreeSet;
+use std::io::Write as _;
 use std::path::PathBuf;
 use std::{fmt, fs, io};
 
@@ -14,15 +15,20 @@ use netpipe_base::{Error, Result, ResultExt as _, command, file};
 use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_context::{Context, links};
 use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
+use netpipe_lookup::nic::format_vlan_ifname;
 use netpipe_lookup::ovs::{OvsBridge, may_be_internal_port};
 use netpipe_plan::{HostIpConfigStep, Step};
+use netpipe_registry::bridge::{BridgeRecord, RecordedBridgeConfig};
 use netpipe_registry::keys;
 use netpipe_registry::nic_link::auto_vlan_owner_mark;
 use netpipe_registry::port::NicPortRecord;
-use netpipe_registry::record::auto_bridge_owner_mark;
+use netpipe_registry::record::{PERMANENT_BRIDGE_OWNER_MARK, auto_bridge_owner_mark};
 use netpipe_spec::{IfName, LinkArg};
 use netpipe_sys::link::Link;
 use netpipe_sys::ovsdb;
+
+/// The content of the note of a link that an engine has requested. Other notes are empty.
+const ENGINE_NOTE: &[u8] = b"engine\n";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum LinkOwner {
@@ -90,19 +96,34 @@ pub fn is_foreign(ctx: &Context, link: &Link) -> Result<bool> {
 
 /// Returns the wait for the link `name`, which is missing and has a user, if it was foreign.
 pub fn find_wait_for_missing(ctx: &Context, name: &IfName) -> Result<Option<AwaitedLink>> {
-    let path = note_dir(ctx).join(name.as_str());
-    let was_foreign = path.try_exists().or_file_error("read", &path)?;
-    let is_awaited = was_foreign && !has_recorded_options(ctx, name)?;
-    Ok(is_awaited.then(|| AwaitedLink::Missing(name.clone())))
+    Ok(has_note(ctx, name)?.then(|| AwaitedLink::Missing(name.clone())))
 }
 
 /// Returns the wait for a Linux bridge or VLAN link, if it is foreign and down.
 pub fn find_wait_for_existing(ctx: &Context, link: &Link) -> Result<Option<AwaitedLink>> {
-    if link.up || !is_foreign(ctx, link)? {
+    if link.up || !was_created_by_others(ctx, link)? {
         return Ok(None);
     }
-    let name = link.name.parse()?;
-    Ok((!has_recorded_options(ctx, &name)?).then_some(AwaitedLink::Down(name)))
+    Ok(Some(AwaitedLink::Down(link.name.parse()?)))
+}
+
+/// Like [`is_foreign`], but also right for a bridge from `bridge add`. A repair marks that even if a
+/// network manager has created it, and a killed command leaves it unmarked with the recorded MAC.
+fn was_created_by_others(ctx: &Context, link: &Link) -> Result<bool> {
+    let Ok(name) = link.name.parse() else {
+        return is_foreign(ctx, link);
+    };
+    if link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK) {
+        return has_note(ctx, &name);
+    }
+    if !is_foreign(ctx, link)? {
+        return Ok(false);
+    }
+    if link.alias.is_some() || has_note(ctx, &name)? {
+        return Ok(true);
+    }
+    let recorded_mac = find_recorded_options(ctx, &name)?.and_then(|config| config.mac);
+    Ok(recorded_mac.is_none() || recorded_mac != link.mac)
 }
 
 /// Returns the wait for the bridge `name`, which has a user. Open vSwitch forwards whether or not
@@ -115,9 +136,36 @@ pub fn find_wait_for_bridge(ctx: &Context, name: &IfName) -> Result<Option<Await
     }
 }
 
-/// A bridge from `bridge add` stays netpipe's, even if a network manager runs it too.
-fn has_recorded_options(ctx: &Context, name: &IfName) -> Result<bool> {
-    Ok(bridge_record::find(ctx, name)?.is_some_and(|record| record.config.is_some()))
+/// Returns the wait for a bridge from `bridge add` that a network manager has since taken over.
+pub fn find_wait_for_recorded_bridge(ctx: &Context, name: &IfName) -> Result<Option<AwaitedLink>> {
+    let awaited = find_wait_for_bridge(ctx, name)?;
+    if awaited.is_none() || find_recorded_options(ctx, name)?.is_none() {
+        return Ok(None);
+    }
+    // An unmarked bridge that a repair would not adopt is a clash of names, which no wait ends.
+    let link = links::find(&mut ctx.open_host_netlink()?, name)?;
+    let is_clash = link.is_some_and(|link| !links::has_owner_mark(&link))
+        && !bridge_record::bridge_has_nic_addresses(ctx, name)?;
+    Ok(awaited.filter(|_| !is_clash))
+}
+
+/// Returns the wait for the bridge of a NIC port. A NIC whose addresses are gone with the bridge
+/// gets them back instead, unless a network manager has taken that bridge over.
+pub fn find_wait_for_port(ctx: &Context, port: &NicPortRecord) -> Result<Option<AwaitedLink>> {
+    if port.moved.is_some() {
+        return find_wait_for_recorded_bridge(ctx, &port.bridge);
+    }
+    let awaited = find_wait_for_bridge(ctx, &port.bridge)?;
+    Ok(awaited.filter(|awaited| matches!(awaited, AwaitedLink::Missing(_))))
+}
+
+fn find_recorded_options(ctx: &Context, name: &IfName) -> Result<Option<RecordedBridgeConfig>> {
+    Ok(bridge_record::find(ctx, name)?.and_then(|record| record.config))
+}
+
+/// Makes the bridge netpipe's, until somebody else creates it again.
+pub(super) fn note_own_bridge(ctx: &Context, name: &IfName) {
+    note_owner(ctx, name, LinkOwner::Netpipe);
 }
 
 /// Fails if the missing link `name` is still awaited. Otherwise the name is free for netpipe.
@@ -132,8 +180,10 @@ fn find_wait_or_free_name(ctx: &Context, name: &IfName) -> Result<Option<Awaited
     // An engine's configuration names the link even while none of its containers has a record.
     if let Some(awaited) = find_wait_for_missing(ctx, name)?
         && (ctx.origin.is_from_engine()
+            || is_noted_by_engine(ctx, name)?
             || ctx.registry()?.link_is_used(name)?
-            || list_links_of_host_objects(ctx)?.contains(name))
+            || list_links_of_host_objects(ctx)?.contains(name)
+            || list_outer_vlan_links(ctx)?.contains(name))
     {
         return Ok(Some(awaited));
     }
@@ -200,13 +250,15 @@ pub fn note_links_in_use(ctx: &Context) -> Result<()> {
         return Ok(());
     }
 
-    let links_of_host_objects = list_links_of_host_objects(ctx)?;
+    let mut unindexed_links = list_links_of_host_objects(ctx)?;
+    if candidates.iter().any(|link| link.vlan.is_some()) {
+        unindexed_links.extend(list_outer_vlan_links(ctx)?);
+    }
     for link in candidates {
         let Ok(name) = link.name.parse() else {
             continue;
         };
-        let is_used =
-            links_of_host_objects.contains(&name) || ctx.registry()?.link_is_used(&name)?;
+        let is_used = unindexed_links.contains(&name) || ctx.registry()?.link_is_used(&name)?;
         if is_used && let Some(owner) = read_owner(ctx, &link)? {
             write_note_or_warn(ctx, &name, owner);
         }
@@ -214,7 +266,7 @@ pub fn note_links_in_use(ctx: &Context) -> Result<()> {
     Ok(())
 }
 
-/// Forgets the foreign links that are missing and have no user.
+/// Forgets the foreign links that are missing and have no user, unless an engine has used them.
 pub fn forget_unused_links(ctx: &Context) -> Result<()> {
     let directory = note_dir(ctx);
     let entries = file::none_if_not_found(fs::read_dir(&directory));
@@ -257,7 +309,7 @@ pub fn set_loose_ports_down(ctx: &Context, bridge: &IfName, ports: &[IfName]) ->
 /// Returns `None` for a link that netpipe never creates, and if Open vSwitch does not answer.
 fn read_owner(ctx: &Context, link: &Link) -> Result<Option<LinkOwner>> {
     if link.is_bridge() || link.vlan.is_some() {
-        return Ok(Some(if is_foreign(ctx, link)? {
+        return Ok(Some(if was_created_by_others(ctx, link)? {
             LinkOwner::Foreign
         } else {
             LinkOwner::Netpipe
@@ -287,6 +339,10 @@ fn list_links_of_host_objects(ctx: &Context) -> Result<BTreeSet<IfName>> {
     let registry = ctx.registry()?;
     let mut names = BTreeSet::new();
 
+    let bridges =
+        registry.list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?;
+    let bridges = bridges.into_iter().flatten();
+    names.extend(bridges.filter_map(|bridge| bridge.config.map(|_| bridge.name)));
     let tunnels = registry.tunnel_record_results()?.into_iter().flatten();
     names.extend(tunnels.filter_map(|tunnel| tunnel.bridge));
     let networks = registry.readable_networks()?.into_iter();
@@ -301,6 +357,31 @@ fn list_links_of_host_objects(ctx: &Context) -> Result<BTreeSet<IfName>> {
         }
     }
     Ok(names)
+}
+
+/// The store's index of links' users has only the inner VLAN link of a QinQ attachment.
+fn list_outer_vlan_links(ctx: &Context) -> Result<BTreeSet<IfName>> {
+    let records = ctx.registry()?.attachments()?.records;
+    records
+        .iter()
+        .filter_map(|record| {
+            Some(format_vlan_ifname(
+                &record.link,
+                record.nic.as_ref()?.svlan?,
+            ))
+        })
+        .collect()
+}
+
+fn has_note(ctx: &Context, name: &IfName) -> Result<bool> {
+    let path = note_dir(ctx).join(name.as_str());
+    path.try_exists().or_file_error("read", &path)
+}
+
+fn is_noted_by_engine(ctx: &Context, name: &IfName) -> Result<bool> {
+    let path = note_dir(ctx).join(name.as_str());
+    let content = file::none_if_not_found(fs::read(&path)).or_file_error("read", &path)?;
+    Ok(content.is_some_and(|content| content == ENGINE_NOTE))
 }
 
 fn note_dir(ctx: &Context) -> PathBuf {
@@ -324,13 +405,24 @@ fn write_note_or_warn(ctx: &Context, name: &IfName, owner: LinkOwner) {
 fn write_note(ctx: &Context, name: &IfName, owner: LinkOwner) -> io::Result<()> {
     let directory = note_dir(ctx);
     let path = directory.join(name.as_str());
-    match (owner, path.exists()) {
-        (LinkOwner::Foreign, true) | (LinkOwner::Netpipe, false) => return Ok(()),
-        (LinkOwner::Foreign, false) => {
+    let content = if ctx.origin.is_from_engine() {
+        ENGINE_NOTE
+    } else {
+        &[]
+    };
+    match (owner, fs::metadata(&path).ok()) {
+        (LinkOwner::Foreign, Some(note)) if content.is_empty() || note.len() > 0 => return Ok(()),
+        (LinkOwner::Netpipe, None) => return Ok(()),
+        (LinkOwner::Foreign, _) => {
             file::create_private_dir(&directory)?;
-            file::private_open_options().create(true).open(&path)?;
+            let mut note = file::private_open_options()
+                .write(true)
+                .create(true)
+                .open(&path)?;
+            note.write_all(content)?;
+            note.sync_data()?;
         }
-        (LinkOwner::Netpipe, true) => drop(file::none_if_not_found(fs::remove_file(&path))?),
+        (LinkOwner::Netpipe, Some(_)) => drop(file::none_if_not_found(fs::remove_file(&path))?),
     }
     file::sync_dir(&directory)
 }

@@ -20,8 +20,8 @@ use std::net::IpAddr;
 use super::addresses::ip_added_by_step;
 use super::linux_bridge::default_mac;
 use super::{
-    DesiredBridgeConfig, bridge_record, change_steps, ovs_bridge, plan_linux_bridge_add, port,
-    recorded_vlans,
+    DesiredBridgeConfig, bridge_record, change_steps, ovs_bridge, ownership, plan_linux_bridge_add,
+    port, recorded_vlans,
 };
 use crate::address::host_link::{self, HostLinkIpAssignmentStage};
 use crate::lifecycle::require_same_host_netns;
@@ -72,6 +72,11 @@ pub(super) fn restore_bridge_from_record(ctx: &Context, name: &IfName) -> Result
     let Some(record) = bridge_record::find(ctx, name)? else {
         return Err(Error::failed("it was removed in the meantime"));
     };
+
+    // Note a network manager's bridge before the repair marks it.
+    if record.config.is_some() {
+        ownership::admit_bridge(ctx, name)?;
+    }
 
     let mut repair_plan = plan_repair(ctx, &record)?;
     repair_plan.skip_addresses_in_use(ctx, name)?;
@@ -186,7 +191,9 @@ pub fn plan_linux_recreation_if_missing(
 
 /// Returns the record of a bridge that is missing and can be recreated.
 fn find_record_to_recreate(ctx: &Context, name: &IfName) -> Result<Option<BridgeRecord>> {
-    if links::find(&mut ctx.open_host_netlink()?, name)?.is_some() {
+    if links::find(&mut ctx.open_host_netlink()?, name)?.is_some()
+        || ownership::find_wait_for_missing(ctx, name)?.is_some()
+    {
         return Ok(None);
     }
     // Without recorded options, there is nothing to recreate the bridge from.

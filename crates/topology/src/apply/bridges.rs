@@ -29,7 +29,7 @@ use netpipe_context::messages::steps_to_shell_commands;
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::change::{self, PlannedBridgeChange};
 use netpipe_host::bridge::{self, DesiredBridgeConfig, port};
-use netpipe_host::lifecycle;
+use netpipe_host::{lifecycle, ownership};
 use netpipe_lookup::target::canonicalize_netns_path;
 use netpipe_reconcile::ObjectKind;
 use netpipe_registry::bridge::{BridgeRecord, RecordedBridgeConfig};
@@ -118,6 +118,9 @@ fn build_bridge_task(
         .bridges
         .iter()
         .find(|record| record.name == *name);
+    if let Some(awaited) = ownership::find_wait_for_recorded_bridge(ctx, name)? {
+        return Err(awaited.to_error());
+    }
 
     let mut task = BridgeTask {
         name: name.clone(),

@@ -154,9 +154,7 @@ impl RecordedPortRouteOrTunnel for NicPortRecord {
         Ok(match missing.first() {
             None => None,
             Some(name) if *name == self.bridge => {
-                // A NIC whose addresses are gone with the bridge gets them back in any case.
-                let is_waiting = self.moved.is_none()
-                    && crate::ownership::find_wait_for_missing(ctx, name)?.is_some();
+                let is_waiting = crate::ownership::find_wait_for_port(ctx, self)?.is_some();
                 (!is_waiting).then_some("returned, the bridge no longer exists")
             }
             // Keep the record if the bridge holds the missing NIC's addresses. The NIC may have
