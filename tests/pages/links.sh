@@ -12,7 +12,12 @@ shows ' 10 PVID' bridge vlan
 shows ' 20 PVID' bridge vlan
 fails ip netns exec web ping -c 1 -W 1 10.0.0.6
 
+# Another native VLAN would cut off the host's untagged addresses, so the block needs an uplink without them.
 netpipe bridge port add br0 eth0 --take-address
+fails netpipe vlan add br0 eth0 5 --pvid --untagged
+netpipe bridge port del br0 eth0
+ip address flush dev eth0
+netpipe bridge port add br0 eth0
 block docs/vlan.md 'netpipe vlan add br0 eth0'
 shows ' 29$' bridge vlan show dev eth0
 shows ' 5 PVID Egress Untagged' bridge vlan show dev eth0
