@@ -105,6 +105,8 @@ pub struct LiveBridge {
     /// taken from the database.
     pub link: Link,
     pub ports: Vec<PortWithVlansAndIsolation>,
+    /// The VLANs of Open vSwitch's local port, by which probes enter. `None` if it passes every frame, and on Linux.
+    pub local_port_vlans: Option<PortVlans>,
 }
 
 /// A bridge port, with the settings that decide which frames it forwards.
@@ -197,7 +199,13 @@ impl LiveBridge {
                 .ports_except_local()
                 .map(PortWithVlansAndIsolation::from_ovs_port)
                 .collect();
-            return Some(Self { link, ports });
+            let local_port = bridge.ports.iter().find(|port| port.name == name);
+            let local_port_vlans = local_port.and_then(ovsdb::OvsPortRow::to_linux_bridge_vlans);
+            return Some(Self {
+                link,
+                ports,
+                local_port_vlans,
+            });
         }
 
         // On a Linux bridge, the ports' VLANs matter only if the bridge filters VLANs.
@@ -212,7 +220,11 @@ impl LiveBridge {
             let vlans = port_entry.map(|entry| entry.vlans.clone());
             ports.push(PortWithVlansAndIsolation::from_linux_port(port, vlans));
         }
-        Some(Self { link, ports })
+        Some(Self {
+            link,
+            ports,
+            local_port_vlans: None,
+        })
     }
 
     /// Returns the ports that may lead to other hosts.

@@ -107,3 +107,18 @@ fn a_vlan_that_a_trunk_of_open_vswitch_lacks_is_a_problem() {
     host.vsctl(fix.strip_prefix("ovs-vsctl ").unwrap());
     assert_eq!(list_problems(&host), []);
 }
+
+#[test]
+fn a_tagged_local_port_of_open_vswitch_raises_no_alarm() {
+    let host = Host::new();
+    host.start_ovs();
+    host.sh("ip link add eth0 up type veth peer name far0 && ip link set far0 up");
+    host.netpipe("bridge add ovs0 --port eth0").status(0);
+    host.vsctl("set port eth0 trunks=10");
+    attach(&host, "router", "ovs0 none --vlan 50").sh("ip address add 10.50.0.1/24 dev eth1");
+    let client = attach(&host, "client", "ovs0 10.50.0.5/24@10.50.0.1 --vlan 50");
+    host.vsctl("set port ovs0 tag=10");
+
+    assert!(client.eventually_reaches("10.50.0.1"));
+    assert_eq!(list_problems(&host), []);
+}

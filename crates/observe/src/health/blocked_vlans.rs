@@ -358,7 +358,10 @@ impl<'a> BridgeCheck<'a> {
             return !ports.is_empty();
         };
         // On Open vSwitch, probes leave by the bridge's own link.
-        if ports.len() > MAX_PROBED_PORTS || (!ports.is_empty() && !self.bridge.link.up) {
+        let local_vlans = self.bridge.local_port_vlans.as_ref();
+        let can_probe =
+            self.bridge.link.up && local_vlans.is_none_or(|vlans| vlans.tagged.contains(vlan));
+        if ports.len() > MAX_PROBED_PORTS || (!ports.is_empty() && !can_probe) {
             return true;
         }
         let (bridge, interrupt) = (self.bridge, &self.ctx.interrupt);
