@@ -263,6 +263,18 @@ pub fn list_permanent_vxlan_entries(
     netlink.dump_with_parser(&build_dump_request(), parse_permanent_entry)
 }
 
+/// Lists the MACs that a VXLAN link sends to one remote host each, with that host.
+pub fn list_remotes_of_macs(
+    netlink: &mut NetlinkSocket,
+    link: u32,
+) -> KernelResult<Vec<(Mac, IpAddr)>> {
+    netlink.dump_with_parser(&build_dump_request(), |body| {
+        let entry = RawNeighbourEntry::parse(body).filter(|entry| entry.link == link)?;
+        let mac = entry.mac().filter(|mac| mac.0 != FLOOD_MAC)?;
+        Some((mac, entry.destination()?))
+    })
+}
+
 /// Parses a permanent FDB or neighbour entry. Returns `None` for other entries.
 pub(super) fn parse_permanent_entry(body: &[u8]) -> Option<PermanentEntry> {
     let entry = RawNeighbourEntry::parse(body)?;

@@ -372,3 +372,133 @@ fn the_hosts_untagged_frames_stay_in_their_vlan() {
     server.allows("bridge port add br0 eth1");
     server.allows("vlan add br0 eth1 5 --pvid --untagged");
 }
+
+#[test]
+fn a_peer_stays_while_the_hosts_gateway_answers_behind_it() {
+    let server = Server::new();
+    server.host.sh("ip address add 10.9.0.2/24 dev eth0");
+    server.switch.sh(
+        "ip address add 10.9.0.1/24 dev eth0 && \
+         ip link add wan up type vxlan id 7 remote 10.9.0.2 dstport 4789 && ip address add 192.168.7.1/24 dev wan",
+    );
+    let add = format!("tunnel add vxlan wan --vni 7 --address {HOST_IP}/24 --exact --remote");
+    server.host.netpipe(format!("{add} 10.9.0.3")).status(0);
+    server.allows("tunnel peer add wan 10.9.0.1");
+    server.allows("tunnel peer add wan 10.9.0.4");
+    server.host.sh("ip route add default via 192.168.7.1");
+
+    let moved = format!("{add} 10.9.0.5");
+    server.refuses("wan", &["tunnel peer del wan 10.9.0.1", &moved]);
+    server.allows("tunnel peer del wan 10.9.0.4");
+    server.allows(&format!("{add} 10.9.0.1"));
+    server.refuses("wan", &[&moved]);
+
+    // The peer has moved, so the host has nothing to lose.
+    server
+        .switch
+        .sh("ip address del 10.9.0.1/24 dev eth0 && ip address add 10.9.0.5/24 dev eth0");
+    server.allows(&moved);
+}
+
+#[test]
+fn a_tunnels_route_takes_neither_the_lan_nor_the_default_route() {
+    let server = Server::new();
+    server.go_online("eth0", None);
+    server
+        .host
+        .sh("ip route del default && ip route add default via 192.168.7.1 metric 100");
+    let add = "tunnel add gre wan --remote 192.168.7.1 --route";
+
+    for part in ["0/24", "128/25", "1/32"] {
+        server.refuses("eth0", &[&format!("{add} 192.168.7.{part}")]);
+    }
+    for everything in ["0.0.0.0/0", "128.0.0.0/1"] {
+        let run = server.host.netpipe(format!("{add} {everything}")).status(3);
+        run.stderr_has("default route on `eth0` would be cut off");
+    }
+    server.allows(&format!(
+        "{add} 192.168.0.0/16 --route 192.168.7.64/28 --dry-run"
+    ));
+}
+
+#[test]
+fn a_recorded_port_stays_while_the_administrators_address_needs_it() {
+    let server = Server::new();
+    server.switch.sh("ip address add 192.168.7.1/24 dev eth0");
+    server
+        .host
+        .sh("ip link add br0 up type bridge && ip address add 172.17.0.1/16 dev br0");
+    server.host.netpipe("bridge port add br0 eth0").status(0);
+    server
+        .host
+        .sh(&format!("ip address add {HOST_IP}/24 dev br0"));
+    server.refuses("br0", &["bridge port del br0 eth0"]);
+
+    // The gateway of an engine's containers keeps no port.
+    server
+        .host
+        .sh(&format!("ip address del {HOST_IP}/24 dev br0"));
+    server.host.netpipe("bridge port del br0 eth0").status(0);
+}
+
+#[test]
+fn a_port_stays_for_an_address_or_route_that_would_not_move_back() {
+    for (taken, later) in [
+        ("10.9.0.2", "ip address add 192.168.7.2/24 dev br0"),
+        (HOST_IP, "ip route add default via 192.168.7.1"),
+    ] {
+        let server = Server::new();
+        server.switch.sh("ip address add 192.168.7.1/24 dev eth0");
+        server
+            .host
+            .sh(&format!("ip address add {taken}/24 dev eth0"));
+        server.host.netpipe("bridge add br0").status(0);
+        server
+            .host
+            .netpipe("bridge port add br0 eth0 --take-address")
+            .status(0);
+
+        server.host.sh(later);
+        server.refuses("br0", &["bridge port del br0 eth0"]);
+        server.host.sh(&later.replace(" add ", " del "));
+        server.host.netpipe("bridge port del br0 eth0").status(0);
+    }
+}
+
+#[test]
+fn a_repair_leaves_filtering_off_until_the_hosts_vlan_passes() {
+    if !needs("vlan_filtering") || !needs("vlan") {
+        return;
+    }
+    let server = Server::new();
+    server
+        .host
+        .netpipe("bridge add br0 --port eth0 --vlan-filtering")
+        .status(0);
+    let filters = || {
+        server
+            .host
+            .sh("ip -d link show br0")
+            .contains("vlan_filtering 1")
+    };
+    let stop_filtering = "ip link set br0 type bridge vlan_filtering 0";
+    server
+        .host
+        .sh(&format!("{stop_filtering} && {VLAN_ON_BRIDGE}"));
+    server.go_online("br0.20", Some(20));
+
+    let run = server.host.netpipe("check --repair");
+    assert!(
+        format!("{}{}", run.out, run.err).contains("would be cut off"),
+        "{run:?}"
+    );
+    assert!(!filters() && server.switch.eventually_reaches(HOST_IP));
+
+    server.allows("vlan add br0 eth0 20");
+    server.allows("vlan add br0 br0 20");
+    server.host.sh(&format!(
+        "{stop_filtering} && bridge vlan del dev eth0 vid 20"
+    ));
+    server.allows("check --repair");
+    assert!(filters());
+}

@@ -31,7 +31,7 @@ use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_context::messages::{describe_drift_fixed_by_step, steps_to_shell_commands};
 use netpipe_context::{Context, links};
 use netpipe_plan::link_kind::DEFAULT_MTU;
-use netpipe_plan::{HostIpConfigStep, NetnsSide, OvsStep, Step};
+use netpipe_plan::{HostIpConfigStep, NetnsSide, OvsStep, Step, VlanStep};
 use netpipe_registry::bridge::{BridgeRecord, RecordedBridgeConfig};
 use netpipe_registry::host_address::{HostLinkId, HostLinkKind};
 use netpipe_registry::record::{PERMANENT_BRIDGE_OWNER_MARK, is_auto_bridge_mark};
@@ -291,6 +291,32 @@ impl BridgeRepairPlan {
         Ok(())
     }
 
+    /// Leaves VLAN filtering off if the host has come to rely on frames that it would drop.
+    fn skip_filtering_that_cuts_host_off(
+        &mut self,
+        ctx: &Context,
+        record: &BridgeRecord,
+    ) -> Result<()> {
+        let starts_filtering =
+            |step: &Step| matches!(step, Step::Vlan(VlanStep::SetFiltering { on: true, .. }));
+        if self.is_bridge_missing() || !self.steps.iter().any(starts_filtering) {
+            return Ok(());
+        }
+
+        // The recorded VLANs are restored too, and may be what lets the host's frames pass.
+        let steps = [plan_recorded_vlans(ctx, record)?, self.steps.clone()].concat();
+        match super::host_paths::guard_repair_steps(ctx, steps) {
+            Err(error) if error.kind() == ErrorKind::Conflict => {
+                self.steps.retain(|step| !starts_filtering(step));
+                self.unrepairable.push(format!(
+                    "VLAN filtering stays off: {error}; let that pass with `netpipe vlan add`"
+                ));
+                Ok(())
+            }
+            result => result.map(drop),
+        }
+    }
+
     /// Fails with the first problem that no step repairs.
     fn reject_unrepairable(&self) -> Result<()> {
         match self.unrepairable.first() {
@@ -383,10 +409,13 @@ fn plan_repair(ctx: &Context, record: &BridgeRecord) -> Result<BridgeRepairPlan>
         &config.addresses,
     )?);
     steps.extend(link_up_steps);
-    Ok(BridgeRepairPlan {
+
+    let mut repair_plan = BridgeRepairPlan {
         steps,
         unrepairable,
-    })
+    };
+    repair_plan.skip_filtering_that_cuts_host_off(ctx, record)?;
+    Ok(repair_plan)
 }
 
 /// Plans setting up those of `ports` that are down.
@@ -509,7 +538,7 @@ fn plan_linux_repair(ctx: &Context, desired: DesiredBridgeConfig) -> Result<Vec<
     steps.extend(plan_mac_repair(ctx, &desired, &existing.link)?);
 
     // Hide the ports, so that enabling VLAN filtering is not rejected for cutting off a port.
-    // Recorded filtering keeps networks apart, so it must be restored regardless.
+    // Recorded filtering keeps networks apart, so only the host's own frames can prevent it.
     existing.ports.clear();
     let remaining = without_repaired_settings(desired, &existing.link);
     // If the bridge is not netpipe's, `plan_linux_bridge_add` fails, so the steps planned above

@@ -79,6 +79,7 @@ pub fn reclaim_ips_and_plan_tunnel(
     record.paths = find_current_paths(netlink, &record)?.paths;
 
     // Validate the record and complete its MTU settings.
+    crate::bridge::host_paths::check_tunnel_routes(netlink, &spec.name, &spec.routes)?;
     let previous_record = None;
     let mut warnings = validate::check_peers_and_vlans(ctx, netlink, previous_record, &record)?;
     warnings.extend(mtu::choose_for_new_tunnel(

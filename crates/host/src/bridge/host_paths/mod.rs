@@ -9,6 +9,8 @@ mod refusal;
 mod simulate;
 #[cfg(test)]
 mod tests;
+mod tunnel_peers;
+mod tunnel_routes;
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -16,10 +18,11 @@ use interfaces::InterfaceRole;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_plan::{Step, VlanStep};
-use netpipe_registry::port::NicPortRecord;
+use netpipe_registry::port::{MovedNicConfig, NicPortRecord};
 use netpipe_spec::IfName;
 use netpipe_sys::netlink::NetlinkSocket;
 use simulate::{HostAddressOrRoute, HostIpKind, HostNetwork, may_cut_host_off};
+pub(crate) use tunnel_routes::check_tunnel_routes;
 
 /// Returns `steps`, with any further steps that keep the host reachable. Fails with a conflict if they would cut off
 /// one of the host's addresses or routes.
@@ -70,8 +73,8 @@ pub(crate) fn guard_port_addition(
     guard_or_refuse(&network, steps)
 }
 
-/// Works like [`check_steps`], for the steps that undo `bridge port add`. What the bridge had without this port
-/// needs no protection, and neither does what goes back to the NIC.
+/// Works like [`check_steps`], for the steps that undo `bridge port add`. What goes back to the NIC needs no
+/// protection, and neither does an address that is there for the bridge's guests.
 pub(crate) fn check_port_release(
     ctx: &Context,
     port: &NicPortRecord,
@@ -82,13 +85,40 @@ pub(crate) fn check_port_release(
     }
 
     let mut network = read::read_with_records(ctx, steps)?;
+    let default_gateways = read::list_default_gateways(&mut ctx.open_host_netlink()?)?;
     for address in network.addresses.iter_mut().flatten() {
-        if address.link == port.bridge.as_str() {
-            address.is_requested = true;
-            address.is_vital &= port.moved.is_none();
+        if address.link != port.bridge.as_str() {
+            continue;
         }
+        if let Some(moved) = &port.moved
+            && returns_to_nic(address, moved)
+        {
+            let is_new_default = |gateway: &IpAddr| {
+                default_gateways.contains(gateway) && is_new_gateway(*gateway, moved)
+            };
+            address.is_requested = true;
+            address.is_vital = address.gateways.iter().any(is_new_default);
+        }
+        address.is_requested |=
+            address.kind == HostIpKind::Autoconfigured || is_first_of_subnet(address);
     }
     guard_or_refuse(&network, steps.to_vec()).map(drop)
+}
+
+/// Returns false for a static or leased address that did not come from the NIC.
+fn returns_to_nic(address: &HostAddressOrRoute, moved: &MovedNicConfig) -> bool {
+    address.kind != HostIpKind::Address || moved.addresses.iter().any(|old| old.ip == address.ip)
+}
+
+/// Routers with link-local addresses do not count: they advertise themselves to the NIC too.
+fn is_new_gateway(gateway: IpAddr, moved: &MovedNicConfig) -> bool {
+    let is_link_local = matches!(gateway, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    !is_link_local && moved.routes.iter().all(|old| old.gateway != Some(gateway))
+}
+
+/// Docker, Podman, libvirt and LXC give their bridges this address, as their guests' gateway.
+fn is_first_of_subnet(address: &HostAddressOrRoute) -> bool {
+    address.ip.iter().nth(1) == Some(address.ip.ip())
 }
 
 /// Fails if turning on a bridge's VLAN filtering, after the steps `earlier`, would cut the host off.
@@ -115,6 +145,7 @@ fn await_addresses_on_vlan_interfaces(network: &mut HostNetwork) {
                 kind: HostIpKind::Awaited,
                 is_requested: false,
                 is_vital: false,
+                gateways: Vec::new(),
                 gateway_ports: Vec::new(),
             }));
         }

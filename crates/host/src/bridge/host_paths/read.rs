@@ -8,6 +8,7 @@ use ipnetwork::IpNetwork;
 use super::gateway_ports::GatewayPortReader;
 use super::interfaces::{BridgeForwarding, HostInterface, HostInterfaces, InterfaceRole};
 use super::simulate::{HostAddressOrRoute, HostIpKind, HostNetwork};
+use super::tunnel_peers::find_gateway_peers;
 use crate::ovs_port_owner::{OvsPortOwner, is_netpipe_bridge};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links};
@@ -75,9 +76,11 @@ pub(super) fn read_with_records(ctx: &Context, steps: &[Step]) -> Result<HostNet
     }
 
     let requested = RequestedIps::read(ctx)?;
+    let network = read_addresses(netlink, &host_links, interfaces, Some(&requested))?;
     Ok(HostNetwork {
         joining_vlans: read_joining_vlans(ctx, steps, &host_links)?,
-        ..read_addresses(netlink, &host_links, interfaces, Some(&requested))?
+        gateway_peers: find_gateway_peers(ctx, netlink, &host_links, &network, steps)?,
+        ..network
     })
 }
 
@@ -298,6 +301,7 @@ fn read_addresses(
                 },
                 is_requested: requested.map_or(is_own_link, |ips| ips.addresses.contains(&ip.ip())),
                 is_vital: address.temporary || !served_routes.is_empty(),
+                gateways: Vec::from_iter(served_routes.iter().filter_map(|route| route.gateway)),
                 gateway_ports: reader.find_ports(link, &served_routes)?,
             }));
         }
@@ -315,6 +319,7 @@ fn read_addresses(
                     },
                     is_requested: false,
                     is_vital: true,
+                    gateways: Vec::from_iter(route.gateway),
                     gateway_ports: reader.find_ports(link, &[route])?,
                 }));
             }
@@ -326,6 +331,13 @@ fn read_addresses(
         addresses: entries,
         ..HostNetwork::default()
     })
+}
+
+pub(super) fn list_default_gateways(netlink: &mut NetlinkSocket) -> Result<Vec<IpAddr>> {
+    let routes = raw_ip_config::list_routes_of_all_links(netlink)
+        .or_fail_with(|| "cannot read the host's routes".into())?;
+    let defaults = routes.iter().filter(|(_, route)| route.is_default());
+    Ok(defaults.filter_map(|(_, route)| route.gateway).collect())
 }
 
 /// Reads each link's routes that lead beyond its own subnets and are not netpipe's. Keeps one for each gateway.

@@ -5,7 +5,7 @@ use super::interfaces::InterfaceRole;
 use super::simulate::{HostIpKind, HostNetwork};
 use netpipe_base::{Error, ShellCommand, command, escape_and_truncate};
 use netpipe_plan::step::nic_subinterface_step::NicSubinterfaceStep;
-use netpipe_plan::{OvsStep, Step, VlanStep};
+use netpipe_plan::{OvsStep, Step, TunnelStep, VlanStep};
 use netpipe_spec::{IfName, VlanId};
 
 pub(super) fn cut_off_error(network: &HostNetwork, cut_off: &HostCutOff) -> Error {
@@ -86,6 +86,12 @@ fn explain_step(network: &HostNetwork, cut_off: &HostCutOff) -> (String, Option<
                 }),
             )
         }
+        Step::Tunnel(
+            TunnelStep::DelPeer { host: peer, .. } | TunnelStep::SetRemote { before: peer, .. },
+        ) => (
+            format!("its gateway is behind the peer {peer}"),
+            Some("first move or delete the routes through that gateway".into()),
+        ),
         Step::AddLink(_) => (
             "a macvlan in mode `passthru` takes all frames".into(),
             Some("omit --mode".into()),

@@ -1,6 +1,7 @@
 //! A model of the host's network, to which steps are applied as far as they decide where frames pass.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
@@ -39,7 +40,9 @@ pub struct HostAddressOrRoute {
     pub is_requested: bool,
     /// Whether it is leased, or serves a route that is not netpipe's.
     pub is_vital: bool,
-    /// The ports on which bridges have seen the gateways of those routes.
+    /// The gateways of those routes.
+    pub gateways: Vec<IpAddr>,
+    /// The ports on which bridges have seen them.
     pub gateway_ports: Vec<String>,
 }
 
@@ -52,6 +55,8 @@ pub struct HostNetwork {
     pub joining_vlans: BTreeMap<IfName, PortVlans>,
     /// The NIC whose addresses and routes move to the bridge that it joins.
     pub nic_giving_addresses: Option<IfName>,
+    /// Of the tunnels' peers that the steps drop, those behind which the host has a gateway.
+    pub gateway_peers: BTreeSet<(IfName, IpAddr)>,
 }
 
 /// Returns whether any of the steps can take a path or a MAC from the host. If not, its network need not be read.
@@ -72,7 +77,9 @@ pub fn may_cut_host_off(steps: &[Step]) -> bool {
         Step::Vlan(_)
         | Step::Lan(HostIpConfigStep::SetMac { .. })
         | Step::Nic(NicSubinterfaceStep::AddVlan(_))
-        | Step::Tunnel(TunnelStep::Del { .. })
+        | Step::Tunnel(
+            TunnelStep::Del { .. } | TunnelStep::DelPeer { .. } | TunnelStep::SetRemote { .. },
+        )
         | Step::Ovs(
             OvsStep::DelBridge { .. }
             | OvsStep::SetBridge { .. }
@@ -81,6 +88,17 @@ pub fn may_cut_host_off(steps: &[Step]) -> bool {
         ) => true,
         _ => false,
     })
+}
+
+/// Returns the tunnel link and the peer that `step` disconnects. A VXLAN link keeps its old remote as a peer.
+pub fn find_dropped_peer(step: &TunnelStep) -> Option<(IfName, IpAddr)> {
+    match step {
+        TunnelStep::DelPeer { name, host } => Some((name.clone(), *host)),
+        TunnelStep::SetRemote {
+            name, kind, before, ..
+        } if *kind != "vxlan" => Some((name.clone(), *before)),
+        _ => None,
+    }
 }
 
 fn find_passthru_parent(link: &NewTargetLink) -> Option<&IfName> {
@@ -182,6 +200,12 @@ impl HostNetwork {
     }
 
     fn simulate_tunnel_step(&mut self, step: &TunnelStep) {
+        if let Some(peer) = find_dropped_peer(step)
+            && self.gateway_peers.contains(&peer)
+        {
+            self.change(&peer.0, |tunnel| tunnel.is_up = false);
+        }
+
         match step {
             TunnelStep::Add(tunnel) => self.add_interface(&tunnel.name, InterfaceRole::Tunnel),
             TunnelStep::Del { name, .. } => self.delete_interface(name),
@@ -265,6 +289,7 @@ impl HostNetwork {
             kind: HostIpKind::Address,
             is_requested: true,
             is_vital: false,
+            gateways: Vec::new(),
             gateway_ports: Vec::new(),
         }));
     }

@@ -29,6 +29,7 @@ fn host_with_address_on(link: &str) -> HostNetwork {
         kind: HostIpKind::Address,
         is_requested: false,
         is_vital: false,
+        gateways: Vec::new(),
         gateway_ports: Vec::new(),
     }));
     host
