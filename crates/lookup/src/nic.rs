@@ -53,6 +53,9 @@ pub struct HostShimKernelState {
     /// The addresses to which the host has a route through the shim. Empty unless the shim is fully
     /// configured.
     pub routed_ips: Vec<IpAddr>,
+    /// The other destinations, whose route is older than the NIC's IPv4 address. It has no source, so
+    /// the kernel may pick an address that containers cannot answer.
+    pub ips_routed_without_source: Vec<IpAddr>,
 }
 
 impl ParentNic {
@@ -214,10 +217,20 @@ impl HostShimKernelState {
             .as_ref()
             .filter(|link| shim.matches_link_alias(link) && is_on_parent(link));
         let is_fully_configured = complete.is_some();
-        let routed_ips = match complete {
+        let routes = match complete {
             None => Vec::new(),
-            Some(link) => list_directly_routed_ips(netlink, link.index)?,
+            Some(link) => list_direct_routes(netlink, link.index)?,
         };
+        let has_ipv4 = nic_addresses.iter().any(IpNetwork::is_ipv4);
+        let (mut routed_ips, mut ips_routed_without_source) = (Vec::new(), Vec::new());
+        for route in routes {
+            let ip = route.destination.ip();
+            if has_ipv4 && ip.is_ipv4() && route.source.is_none() {
+                ips_routed_without_source.push(ip);
+            } else {
+                routed_ips.push(ip);
+            }
+        }
 
         Ok(Self {
             shim,
@@ -225,6 +238,7 @@ impl HostShimKernelState {
             nic_addresses,
             accept_ra,
             routed_ips,
+            ips_routed_without_source,
             is_fully_configured,
         })
     }
@@ -249,15 +263,12 @@ impl HostShimKernelState {
     }
 }
 
-/// Returns the destinations of the host's routes that use the link without a gateway.
-fn list_directly_routed_ips(netlink: &mut NetlinkSocket, index: u32) -> Result<Vec<IpAddr>> {
-    let routes =
+/// Returns the host's routes that use the link without a gateway.
+fn list_direct_routes(netlink: &mut NetlinkSocket, index: u32) -> Result<Vec<route::Route>> {
+    let mut routes =
         route::list_main_table(netlink).or_fail_with(|| "cannot read the host's routes".into())?;
-    Ok(routes
-        .iter()
-        .filter(|route| route.link == index && route.gateway.is_none())
-        .map(|route| route.destination.ip())
-        .collect())
+    routes.retain(|route| route.link == index && route.gateway.is_none());
+    Ok(routes)
 }
 
 /// Returns the host's addresses on a NIC, except IPv6 link-local addresses.

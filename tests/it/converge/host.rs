@@ -169,6 +169,21 @@ fn a_macvlan_returns_with_its_nic() {
 }
 
 #[test]
+fn the_route_to_a_macvlan_gets_the_hosts_late_address_as_its_source() {
+    if !needs("macvlan") {
+        return;
+    }
+    let host = wired();
+    host.add_container("web");
+    host.sh("ip -4 address flush dev eth0");
+    host.netpipe("attach netns:web eth0 192.168.7.50/24 --host-shim")
+        .status(0);
+    let _agent = Agent::start_settled(&host);
+    host.sh("ip address add 192.168.7.2/24 dev eth0");
+    until_sh(&host, "ip route | grep '^192.168.7.50 .*src 192.168.7.2'");
+}
+
+#[test]
 fn a_direct_route_waits_for_the_hosts_address() {
     let host = wired();
     host.netpipe(ROUTE).status(0);

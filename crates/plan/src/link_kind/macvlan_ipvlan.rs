@@ -176,20 +176,24 @@ pub fn add_host_route_steps(
     shim_state: &HostShimKernelState,
     addresses: &[IpNetwork],
 ) -> Vec<Step> {
-    let add_route_step = |ip: &IpNetwork| {
-        Step::Nic(NicSubinterfaceStep::AddHostRoute(HostRouteToContainer {
+    let mut steps = Vec::new();
+    for ip in addresses.iter().map(IpNetwork::ip) {
+        if shim_state.routed_ips.contains(&ip) {
+            continue;
+        }
+        let route = |source| HostRouteToContainer {
             dev: shim_state.shim.name.clone(),
-            ip: ip.ip(),
-            source: shim_state.source_address_for(ip.ip()),
+            ip,
+            source,
             mac: static_neighbour_mac_if_ipvlan(record, shim_state),
-        }))
-    };
-
-    addresses
-        .iter()
-        .filter(|ip| !shim_state.routed_ips.contains(&ip.ip()))
-        .map(add_route_step)
-        .collect()
+        };
+        if shim_state.ips_routed_without_source.contains(&ip) {
+            steps.push(Step::Nic(NicSubinterfaceStep::DelHostRoute(route(None))));
+        }
+        let source = shim_state.source_address_for(ip);
+        steps.push(Step::Nic(NicSubinterfaceStep::AddHostRoute(route(source))));
+    }
+    steps
 }
 
 /// Returns the MAC for a static neighbour entry, or `None` for macvlan. ipvlan needs the entry,
