@@ -241,6 +241,23 @@ fn a_tunnel_lowers_the_containers_and_not_the_hosts_bridge() {
 }
 
 #[test]
+fn a_container_that_returns_before_its_tunnel_fits_it() {
+    if !needs("vxlan") {
+        return;
+    }
+    let wan = create_server();
+    let host = &wan.hosts[0].host;
+    host.netpipe(VXLAN).status(0);
+    attach(host, "web", "br0 192.0.1.20/24");
+
+    host.sh("ip link del wan");
+    restart_container(host, "web");
+    host.netpipe("check --repair netns:web").status(0);
+    assert_eq!(host.sh("ip -o link show type vxlan"), "");
+    assert_eq!(read_mtus(host, ["br0", "web/eth1"]), [1500, 1450]);
+}
+
+#[test]
 fn the_hosts_address_keeps_its_mtu_in_a_bridge_with_a_tunnel() {
     if !needs("vxlan") {
         return;

@@ -77,6 +77,15 @@ impl BridgeAndPortMtus {
         } else {
             Vec::new()
         };
+        Self::from_links_and_tunnels(ctx, link, ports, tunnels)
+    }
+
+    fn from_links_and_tunnels(
+        ctx: &Context,
+        link: &Link,
+        ports: Vec<Link>,
+        tunnels: Vec<TunnelRecord>,
+    ) -> Result<Self> {
         let mut bridge = Self::from_linux_bridge(ctx, link.clone(), ports, tunnels)?;
 
         let has_usual_mtu =
@@ -332,7 +341,7 @@ pub fn read_for_new_link(
 }
 
 /// Like [`read_for_new_link`], but lists a Linux bridge's ports only once for all links that a repair
-/// recreates.
+/// recreates, and counts the recorded tunnels that have yet to return.
 pub fn read_for_recreated_link(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -341,7 +350,15 @@ pub fn read_for_recreated_link(
     let AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)) = attach_point else {
         return read_for_new_link(ctx, netlink, attach_point);
     };
-    read_once_per_command(ctx, link, || read_for_new_link(ctx, netlink, attach_point))
+    read_once_per_command(ctx, link, || {
+        let ports = list_ports(netlink, link)?;
+        probe_segment::note_bridge_ports(ctx, link, &ports)?;
+        let tunnels = list_readable_tunnels(ctx)?;
+        Ok(
+            BridgeAndPortMtus::from_links_and_tunnels(ctx, link, ports, tunnels)?
+                .to_limits_for_one_link(),
+        )
+    })
 }
 
 /// Returns the limits for one link on the Linux bridge `link`, and calls `read` unless they are known.
