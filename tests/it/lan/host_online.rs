@@ -502,3 +502,52 @@ fn a_repair_leaves_filtering_off_until_the_hosts_vlan_passes() {
     server.allows("check --repair");
     assert!(filters());
 }
+
+#[test]
+fn a_vlan_that_stays_on_the_host_returns_with_its_managers_bridge() {
+    if !needs("vlan_filtering") || !needs("vlan") || !needs("vxlan") {
+        return;
+    }
+    let host_in_vlan = format!("{VLAN_ON_BRIDGE} && ip address add 10.20.0.1/24 dev br0.20");
+    for commands in [
+        &["attach netns:web br0 10.20.0.5/24 --vlan 20 --vlan-filtering"][..],
+        &[
+            "tunnel add vxlan wan --vni 7 --remote 192.168.7.1 --bridge br0 --trunk 20",
+            "attach netns:web br0 10.20.0.5/24 --vlan 20",
+        ],
+    ] {
+        let server = Server::new();
+        let host = &server.host;
+        host.sh(FOREIGN_BRIDGE);
+        server.go_online("br0", None);
+        if commands.len() > 1 {
+            host.sh("ip link set br0 type bridge vlan_filtering 1");
+        }
+        for command in commands.iter().chain(&["vlan add br0 br0 20"]) {
+            server.allows(command);
+        }
+        host.sh(&host_in_vlan);
+
+        host.sh(&format!(
+            "ip link del br0 && {FOREIGN_BRIDGE} && ip address add {HOST_IP}/24 dev br0 && \
+             ip route add default via 192.168.7.1 && {host_in_vlan}"
+        ));
+        server.allows("check --repair");
+        host.sh("ip -d link show br0 | grep 'vlan_filtering 1'");
+        assert!(host.get_container("web").eventually_reaches("10.20.0.1"));
+    }
+}
+
+#[test]
+fn a_vlan_link_that_hears_advertisements_returns_to_its_bridge() {
+    if !needs("vlan") {
+        return;
+    }
+    let server = Server::new();
+    let host = &server.host;
+    host.sh("ip link add link eth0 name eth0.7 up type vlan id 7");
+    host.netpipe("bridge add br0 --port eth0.7").status(0);
+    host.sh("ip link set eth0.7 nomaster && ip address add fd07::2/64 dev eth0.7 nodad valid_lft 600 preferred_lft 600");
+    host.netpipe("check --repair").status(0);
+    assert!(host.sh("ip link show eth0.7").contains("master br0"));
+}

@@ -140,6 +140,25 @@ pub fn check_can_enable(
     attach_point: &AttachPoint,
     has_filtering_option: bool,
 ) -> Result<()> {
+    check_can_enable_for_port(netlink, attach_point, has_filtering_option, None)
+}
+
+/// Works like [`check_can_enable`], for the repair of an attachment.
+pub fn check_can_restore(
+    netlink: &mut NetlinkSocket,
+    attach_point: &AttachPoint,
+    record: &AttachmentRecord,
+) -> Result<()> {
+    let vlans = record.vlan.as_ref().map(PortVlans::from);
+    check_can_enable_for_port(netlink, attach_point, record.enabled_vlan_filtering, vlans)
+}
+
+fn check_can_enable_for_port(
+    netlink: &mut NetlinkSocket,
+    attach_point: &AttachPoint,
+    has_filtering_option: bool,
+    returning_vlans: Option<PortVlans>,
+) -> Result<()> {
     let bridge = match attach_point {
         AttachPoint::Bridge(ExistingOrMissingBridge::Existing(bridge)) => bridge,
         // netpipe is about to create the bridge, so it has no ports that could be cut off.
@@ -157,7 +176,11 @@ pub fn check_can_enable(
     if bridge.vlan_filtering {
         return Ok(());
     }
-    host_paths::check_vlan_filtering(netlink, &bridge.name.parse()?, &[])?;
+    host_paths::check_vlan_filtering_for_returning_port(
+        netlink,
+        &bridge.name.parse()?,
+        returning_vlans,
+    )?;
     if !has_filtering_option && !linux_bridge::is_created_by_netpipe(bridge) {
         let name = &bridge.name;
         return Err(Error::conflict(format!(

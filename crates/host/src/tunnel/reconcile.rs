@@ -19,7 +19,7 @@ use super::{
 };
 use crate::address_drift;
 use crate::bridge::recorded_vlans::apply_port_vlans_and_probe_for_loop;
-use crate::bridge::{ovs_bridge, vlan_filtering};
+use crate::bridge::{host_paths, ovs_bridge, vlan_filtering};
 use crate::lifecycle::{self, RecordedPortRouteOrTunnel};
 use crate::loop_detection::LoopCheck;
 use crate::ownership::{self, AwaitedLink};
@@ -63,11 +63,20 @@ pub(super) fn plan_converge_to_record(
         let states = underlay::read_kernel_state_per_tunnel_link(netlink, record)?;
         let bridge = states.first().and_then(|state| state.bridge.as_ref());
         admit_linux_bridge(ctx, record, bridge)?;
+        // Filtering went off beneath a plugged-in trunk on purpose. A bridge that its manager has just
+        // created again has merely lost it.
+        if let Some(bridge) = bridge
+            && record.port_vlans().is_some()
+            && states.iter().any(|state| state.vlans.is_some())
+            && ownership::is_foreign(ctx, bridge)?
+        {
+            vlan_filtering::require_enabled_if_foreign(netlink, bridge)?;
+        }
         Ok(plan::converge_all_links_steps(old_record, record, &states))
     }
 }
 
-/// Fails if the tunnel's plan would create a foreign bridge, or turn its VLAN filtering on.
+/// Fails if the tunnel's plan would create a foreign bridge.
 pub(super) fn admit_linux_bridge(
     ctx: &Context,
     record: &TunnelRecord,
@@ -76,12 +85,7 @@ pub(super) fn admit_linux_bridge(
     match (&record.bridge, bridge) {
         (None, _) => Ok(()),
         (Some(name), None) => ownership::check_may_create(ctx, name),
-        (Some(_), Some(bridge)) => {
-            if record.port_vlans().is_some() && ownership::is_foreign(ctx, bridge)? {
-                vlan_filtering::require_enabled_if_foreign(&mut ctx.open_host_netlink()?, bridge)?;
-            }
-            ownership::note_link(ctx, bridge)
-        }
+        (Some(_), Some(bridge)) => ownership::note_link(ctx, bridge),
     }
 }
 
@@ -348,7 +352,11 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
         let steps = plan_missing_parts(ctx, netlink, &updated_record)?;
         for step in &steps {
             if let Step::Vlan(netpipe_plan::VlanStep::SetFiltering { bridge, .. }) = step {
-                crate::bridge::host_paths::check_vlan_filtering(netlink, bridge, &[])?;
+                host_paths::check_vlan_filtering_for_returning_port(
+                    netlink,
+                    bridge,
+                    self.port_vlans(),
+                )?;
             }
         }
         run_steps_or_roll_back(ctx, netlink, &steps).map_err(|error| {

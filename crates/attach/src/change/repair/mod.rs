@@ -390,7 +390,7 @@ fn check_can_restore_vlan_filtering(
 
     let host = &mut open_target.host_netlink;
     let bridge = nic::resolve_recorded_attach_point(ctx, host, record)?;
-    vlan_filtering::check_can_enable(host, &bridge, record.enabled_vlan_filtering)?;
+    vlan_filtering::check_can_restore(host, &bridge, record)?;
     Ok(())
 }
 

@@ -73,11 +73,7 @@ fn resolve_and_check_attach_point(
         pending,
     )?;
     if record.vlan.is_some() {
-        vlan_filtering::check_can_enable(
-            &mut open_target.host_netlink,
-            &attach_point,
-            record.enabled_vlan_filtering,
-        )?;
+        vlan_filtering::check_can_restore(&mut open_target.host_netlink, &attach_point, record)?;
     }
     Ok(attach_point)
 }

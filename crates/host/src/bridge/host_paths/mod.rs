@@ -14,12 +14,12 @@ mod tunnel_routes;
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use interfaces::InterfaceRole;
+use interfaces::{HostInterface, InterfaceRole};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_plan::{Step, VlanStep};
 use netpipe_registry::port::{MovedNicConfig, NicPortRecord};
-use netpipe_spec::IfName;
+use netpipe_spec::{IfName, PortVlans};
 use netpipe_sys::netlink::NetlinkSocket;
 use simulate::{HostAddressOrRoute, HostIpKind, HostNetwork, may_cut_host_off};
 pub(crate) use tunnel_routes::check_tunnel_routes;
@@ -45,6 +45,10 @@ pub fn guard_repair_steps(ctx: &Context, steps: Vec<Step>) -> Result<Vec<Step>> 
         return Ok(steps);
     }
 
+    let joins_bridge = |link: &str| {
+        let mut steps = steps.iter();
+        steps.any(|step| matches!(step, Step::SetMaster { name, master: Some(_), .. } if name.as_str() == link))
+    };
     let mut network = read::read_with_records(ctx, &steps)?;
     for address in &mut network.addresses {
         address.take_if(|address| {
@@ -52,7 +56,8 @@ pub fn guard_repair_steps(ctx: &Context, steps: Vec<Step>) -> Result<Vec<Step>> 
             matches!(
                 address.kind,
                 HostIpKind::Autoconfigured | HostIpKind::AdvertisedRoute
-            ) && link.is_some_and(|link| link.role == InterfaceRole::Nic)
+            ) && (link.is_some_and(|link| link.role == InterfaceRole::Nic)
+                || joins_bridge(&address.link))
         });
     }
     guard_or_refuse(&network, steps)
@@ -127,9 +132,38 @@ pub fn check_vlan_filtering(
     bridge: &IfName,
     earlier: &[Step],
 ) -> Result<()> {
+    check_filtering_in_network(read::read_without_records(netlink)?, bridge, earlier)
+}
+
+/// Works like [`check_vlan_filtering`], for a repair that restores a port with these VLANs. The port counts as
+/// present: it may be why the host is in a VLAN that the uplink lacks, and it cannot return before filtering does.
+pub(crate) fn check_vlan_filtering_for_returning_port(
+    netlink: &mut NetlinkSocket,
+    bridge: &IfName,
+    vlans: Option<PortVlans>,
+) -> Result<()> {
+    let mut network = read::read_without_records(netlink)?;
+    if vlans.is_some() {
+        let port = HostInterface {
+            role: InterfaceRole::Guest,
+            master: Some(bridge.to_string()),
+            vlans,
+            is_up: true,
+            ..HostInterface::default()
+        };
+        // No link's name has a space.
+        network.interfaces.0.insert("returning port".into(), port);
+    }
+    check_filtering_in_network(network, bridge, &[])
+}
+
+fn check_filtering_in_network(
+    mut network: HostNetwork,
+    bridge: &IfName,
+    earlier: &[Step],
+) -> Result<()> {
     let mut steps = earlier.to_vec();
     steps.push(Step::Vlan(VlanStep::new_enable_filtering(bridge)));
-    let mut network = read::read_without_records(netlink)?;
     await_addresses_on_vlan_interfaces(&mut network);
     guard_or_refuse(&network, steps).map(drop)
 }
