@@ -164,7 +164,7 @@ pub fn sync_guard_if_running(ctx: &Context, record: &AttachmentRecord) -> Result
 }
 
 /// Updates the tables in this host's containers after a change of a network's default lists or exit.
-pub(crate) fn sync_guards_of_network(ctx: &Context, name: &NetworkName) -> Result<()> {
+pub fn sync_guards_of_network(ctx: &Context, name: &NetworkName) -> Result<()> {
     let members = [AttachmentFilter::Network(name)];
     for record in ctx.registry()?.find_attachments(&members)? {
         sync_guard_or_warn(ctx, &record);
@@ -187,7 +187,7 @@ pub fn sync_guards_with_host_subnets(ctx: &Context, tenant: &TenantName) -> Resu
     Ok(())
 }
 
-/// The router has the change by now, and one container must not keep it from the others.
+/// One container must not keep a change from the others, or from the router.
 fn sync_guard_or_warn(ctx: &Context, record: &AttachmentRecord) {
     if let Err(error) = sync_guard_if_running(ctx, record) {
         ctx.warn(format!(

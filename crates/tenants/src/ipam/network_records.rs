@@ -408,18 +408,19 @@ fn converge_network_change(
     let before = to_named_specs(old);
     let after = to_named_specs(new);
     let converge = || {
-        crate::converge(ctx, ConvergeScope::Networks(&before, &after))?;
+        // The router comes last, because its drift is how a repeated command notices a killed one.
         for (name, new_spec) in &after {
-            let has_other_guards = |(old_name, old_spec): &(NetworkName, NetworkSpec)| {
+            let may_have_other_guards = |(old_name, old_spec): &(NetworkName, NetworkSpec)| {
                 old_name == name
-                    && (old_spec.default_access_lists() != new_spec.default_access_lists()
+                    && (old_spec == new_spec
+                        || old_spec.default_access_lists() != new_spec.default_access_lists()
                         || old_spec.uses_exit() != new_spec.uses_exit())
             };
-            if before.iter().any(has_other_guards) {
+            if before.iter().any(may_have_other_guards) {
                 crate::access::container_guard::sync_guards_of_network(ctx, name)?;
             }
         }
-        Ok(())
+        crate::converge(ctx, ConvergeScope::Networks(&before, &after)).map(drop)
     };
 
     // The containers' DNS must follow a change of the network's outbound list.

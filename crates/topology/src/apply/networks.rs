@@ -30,6 +30,7 @@ use netpipe_reconcile::{ObjectId, ObjectKind};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, NetworkRecord};
 use netpipe_spec::topology::{AttachmentItem, NetworkItem};
 use netpipe_spec::{AttachRequest, NetworkName, NetworkSpec, Target, join_with_commas};
+use netpipe_tenants::access::container_guard;
 use netpipe_tenants::ipam::network;
 use netpipe_tenants::ipam::network_update::{
     change_affects_attachments, network_baseline_for_legacy_members,
@@ -425,6 +426,7 @@ pub(super) fn apply_planned_network_change(ctx: &Context, task: &NetworkTask) ->
                 .map_err(|error| error.with_prefix(&format!("cannot change network `{name}`")))
         }
         NetworkTask::Repair(name, repairs) => {
+            container_guard::sync_guards_of_network(ctx, name)?;
             repairs.repair_objects_of_kind(ctx, ObjectKind::Nat)?;
             repairs.repair_objects_of_kind(ctx, ObjectKind::Router)?;
             sync_local_attachments_to_network(ctx, name)
