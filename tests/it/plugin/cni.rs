@@ -191,6 +191,7 @@ fn the_reference_plugins_get_addresses_that_nobody_has() {
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     host.netpipe("network add lab --bridge br4 --subnet 10.4.0.0/24 --gateway 10.4.0.1")
         .status(0);
+    host.netpipe("network add lab --dns 10.4.0.53").status(0);
     host.netpipe("attach netns:red net:lab 10.4.0.2/24")
         .status(0);
     let ipam = json!({ "type": "netpipe", "network": "lab" });
@@ -202,6 +203,10 @@ fn the_reference_plugins_get_addresses_that_nobody_has() {
     };
     let result = call(&lan, "ADD").json();
     assert_eq!(result["ips"][0]["address"], "10.4.0.3/24");
+    // Old releases of the `bridge` plugin drop the IPAM plugin's DNS settings.
+    let ipam_call = lan.call("netpipe", "ADD", "web", &blue.netns_path());
+    let ipam_result = ipam_call.run().status(0).json();
+    assert_eq!(ipam_result["dns"]["nameservers"], json!(["10.4.0.53"]));
     assert!(red.reaches("10.4.0.3"));
     host.netpipe("ip list lab").stdout_has("/lan/web/eth0");
     lan.config["prevResult"] = result;

@@ -22,7 +22,7 @@ use std::env;
 use std::net::IpAddr;
 use std::path::Path;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::call::{self, CniEnvParameters, CniError};
 use super::config::{CniConfig, take_typed_key};
@@ -257,6 +257,9 @@ impl IpamCall<'_> {
                 .gateway_for(ip.ip())
                 .or(pool.default_gateway_for(ip));
             result.ips.push(CniIpConfig::new(ip, gateway));
+        }
+        if result.dns.is_none() && !pool.dns.is_empty() {
+            result.dns = Some(json!({ "nameservers": pool.dns }));
         }
         Ok(result.into_json(self.config.require_supported_version()?))
     }
