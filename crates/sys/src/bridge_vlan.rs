@@ -13,7 +13,7 @@ use netlink_packet_route::link::{
     BridgeVlanInfoFlags as Flags, LinkAttribute, LinkExtMask, LinkMessage,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use rtnetlink::{LinkBridgeVlan, LinkMessageBuilder, LinkUnspec};
+use rtnetlink::{LinkBridge, LinkBridgeVlan, LinkMessageBuilder, LinkUnspec};
 
 use crate::link::{self, IFINFOMSG_BYTES};
 use crate::netlink::attribute::{AttributeReader, parse_string_lossy, parse_u32};
@@ -66,7 +66,7 @@ pub fn get_port_vlans(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<P
 /// filtering (`br_vlan_filter_toggle` in net/bridge/br_private.h), or if reading the option back
 /// shows that the request was ignored.
 pub fn set_filtering(netlink: &mut NetlinkSocket, bridge: &IfName, on: bool) -> KernelResult<()> {
-    let message = link::bridge_up_builder(bridge).vlan_filtering(on).build();
+    let message = LinkBridge::new(bridge.as_str()).vlan_filtering(on).build();
     set_bridge_option_and_verify(netlink, bridge, message, |link| link.vlan_filtering == on)
 }
 
@@ -78,7 +78,7 @@ pub fn set_protocol(
     bridge: &IfName,
     protocol: VlanProtocol,
 ) -> KernelResult<()> {
-    let builder = link::bridge_up_builder(bridge).vlan_protocol(protocol.ethertype().into());
+    let builder = LinkBridge::new(bridge.as_str()).vlan_protocol(protocol.ethertype().into());
     let is_set = |link: &link::Link| link.vlan_protocol == protocol;
     set_bridge_option_and_verify(netlink, bridge, builder.build(), is_set)
 }

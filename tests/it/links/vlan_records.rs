@@ -106,6 +106,28 @@ fn vlans_without_a_record_are_never_removed() {
 }
 
 #[test]
+fn filtering_is_turned_on_and_off_without_raising_another_programs_bridge() {
+    if !needs("vlan_filtering") {
+        return;
+    }
+    let host = Host::new();
+    let _web = host.add_container("web");
+    host.sh("ip link add br0 type bridge");
+    for (command, filtering) in [
+        ("attach netns:web br0 none --vlan 10 --vlan-filtering", 1),
+        ("detach netns:web", 0),
+    ] {
+        host.netpipe(command).status(0);
+        let link = host.sh("ip -d link show br0");
+        assert!(
+            link.contains(&format!("vlan_filtering {filtering}")),
+            "{link}"
+        );
+        assert!(!link.contains(",UP"), "{link}");
+    }
+}
+
+#[test]
 fn the_record_goes_with_the_port() {
     if !needs("vlan_filtering") {
         return;

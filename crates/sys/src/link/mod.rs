@@ -268,15 +268,11 @@ pub struct NewBridgeParams<'a> {
     pub future_owner_mark: Option<&'a str>,
 }
 
-/// Starts a message that creates or changes a bridge, and also sets it up.
-pub(crate) fn bridge_up_builder(name: &IfName) -> LinkMessageBuilder<LinkBridge> {
-    LinkBridge::new(name.as_str()).up()
-}
-
 /// Creates a bridge that is up, with multicast snooping off, like
 /// `ip link add NAME up … type bridge`.
 pub fn add_bridge(netlink: &mut NetlinkSocket, bridge: &NewBridgeParams<'_>) -> KernelResult<()> {
-    let mut builder = bridge_up_builder(bridge.name)
+    let mut builder = LinkBridge::new(bridge.name.as_str())
+        .up()
         .address(bridge.mac.0.to_vec())
         .mcast_snooping(false);
     if let Some(mtu) = bridge.mtu {
@@ -414,7 +410,7 @@ pub fn set_stp(netlink: &mut NetlinkSocket, bridge: &IfName, on: bool) -> Kernel
     } else {
         BridgeStpState::Disabled
     };
-    let message = bridge_up_builder(bridge).stp_state(state).build();
+    let message = LinkBridge::new(bridge.as_str()).stp_state(state).build();
     netlink.send_change(&RouteNetlinkMessage::NewLink(message), 0)
 }
 
@@ -423,7 +419,7 @@ pub fn set_multicast_snooping(
     bridge: &IfName,
     on: bool,
 ) -> KernelResult<()> {
-    let message = bridge_up_builder(bridge).mcast_snooping(on).build();
+    let message = LinkBridge::new(bridge.as_str()).mcast_snooping(on).build();
     netlink.send_change(&RouteNetlinkMessage::NewLink(message), 0)
 }
 
