@@ -368,11 +368,14 @@ fn build_rules_after_snat(
     overlay: &LocalOverlayConfig,
     from_containers_chain: &'static str,
 ) -> Vec<NftRule> {
-    // Let two kinds of packet pass at once: TCP, over which no tunnel runs, and packets that have
-    // arrived on a VXLAN link.
+    // The kernel shows the tunnel that has wrapped a packet as its link of arrival (`ip_output`).
+    let own_tunnel_kind = match overlay.transport {
+        FabricTransport::Gre => "gre",
+        FabricTransport::Vxlan | FabricTransport::Wireguard => "vxlan",
+    };
     let mut rules = vec![
         rule!("no transport" => NftExpr::Protocol(Tcp as u8), Accept),
-        rule!("a router's own tunnel" => NftExpr::LinkKind(Source, "vxlan"), Accept),
+        rule!("a router's own tunnel" => NftExpr::LinkKind(Source, own_tunnel_kind), Accept),
     ];
     // Any other tunnel packet goes to the `routed` chain, which drops it if it comes from a
     // container's link.
