@@ -17,6 +17,9 @@ from table import LEGEND, figures, table
 OF_DOCKERS_BRIDGE = 1.0
 OF_GRETAP = 0.9
 GRETAP_MTU = 1500 - 20 - 4 - 14 - 4  # IPv4, GRE, Ethernet and the tag
+# The least that a host with Docker has. It makes the kernel track the trunk's packets.
+NAT = """table ip nat { chain out {
+    type nat hook postrouting priority srcnat; ip saddr 172.17.0.0/16 masquerade; }; }"""
 
 
 def way(label: str, client: str, server: str, address: str) -> Way:
@@ -94,8 +97,10 @@ def make_trunk_end(number: int, other: int) -> None:
 def between_hosts(program: str, directory: Path, rounds: int) -> list[Result]:
     """This program's namespace is the router between the hosts."""
     exchange = build_exchange(str(directory))
-    make_trunk_end(11, 12)
-    make_trunk_end(12, 11)
+    for number, other in ((11, 12), (12, 11), (13, 14), (14, 13)):
+        make_trunk_end(number, other)
+    for number in (13, 14):
+        sh(f"ip netns exec trunk{number} nft '{NAT}'")
     with fabric(program, directory / "site-gre", 2, transport="gre", options="--vlan 10") as hosts:
         for last, host in enumerate(hosts, 5):
             host.attach(f"own{last}", f"10.1.0.{last}")
@@ -104,6 +109,7 @@ def between_hosts(program: str, directory: Path, rounds: int) -> list[Result]:
 
         ways = [
             way("gretap by hand", "/run/netns/hand11", "/run/netns/hand12", "10.1.0.12"),
+            way("gretap, hosts with NAT", "/run/netns/hand13", "/run/netns/hand14", "10.1.0.14"),
             way(OWN, "/run/netns/own5", "/run/netns/own6", "10.1.0.6"),
         ]
         return [measure("GRE", exchange, ways, rounds, OF_GRETAP)]
