@@ -94,6 +94,7 @@ pub mod trust;
 pub mod tunnel;
 pub mod undo;
 mod veth_index;
+pub mod vlan_user;
 
 use serde::de::DeserializeOwned;
 

@@ -11,7 +11,7 @@ const SUBNETS: &str = "--subnet 10.1.0.0/24 --subnet fd00:10:1::/64";
 const OUTSIDE: &str = "192.0.1.1";
 
 /// Two hosts, whose `netpipe0` is of Open vSwitch if the kernel cannot filter VLANs.
-fn start_two_hosts() -> FabricFixture {
+fn create_two_hosts() -> FabricFixture {
     let scene = FabricFixture::new(2);
     if !has_feature("vlan_filtering") {
         for number in [1, 2] {
@@ -19,6 +19,11 @@ fn start_two_hosts() -> FabricFixture {
             scene.run_until_ok(number, "bridge add netpipe0 --ovs --datapath netdev");
         }
     }
+    scene
+}
+
+fn start_two_hosts() -> FabricFixture {
+    let scene = create_two_hosts();
     let token = scene.init_fabric("");
     scene.start_agent(1);
     scene.join_fabric(2, &token);
@@ -56,6 +61,38 @@ fn assert_knows_gateway(scene: &FabricFixture, number: usize, guest: &TenantCont
         let entry = guest.container.sh("ip neigh show 10.1.0.1");
         entry.contains(mac.trim()).ok_or(entry)
     });
+}
+
+#[test]
+fn no_tenant_gets_a_vlan_that_a_container_of_another_host_is_in() {
+    let scene = create_two_hosts();
+    let _strays = [1, 2].map(|number| scene.host(number).add_container("stray"));
+    scene.run_until_ok(1, "attach netns:stray netpipe0 none --vlan 3");
+    scene.run_until_ok(2, "attach netns:stray netpipe0 none --vlan 2");
+    let taken = |host: usize, vlan: u16| {
+        format!("`netns:stray` on host `h{host}` is on `netpipe0` in VLAN {vlan} already")
+    };
+
+    scene.run_until_ok(1, "network add acme --vlan 2");
+    scene.run_until_ok(2, "network add emca --vlan 3");
+    let token = scene.init_fabric("");
+    scene
+        .netpipe(2, format!("fabric join {token}"))
+        .status(3)
+        .stderr_has(&format!("network `acme`: {}", taken(2, 2)))
+        .stderr_has(&format!("network `emca`: {}", taken(1, 3)));
+
+    scene.run_until_ok(1, "tenant del acme");
+    scene.run_until_ok(2, "tenant del emca");
+    scene.start_agent(1);
+    scene.join_fabric(2, &token);
+    scene
+        .run_until_store_responds(1, "network add acme --vlan 2")
+        .status(3)
+        .stderr_has(&taken(2, 2));
+    scene
+        .run_until_ok(1, "network add acme --vlan auto")
+        .stdout_has("in VLAN 4");
 }
 
 #[test]

@@ -11,11 +11,13 @@
 //! nothing relevant has changed since it was read, and the undo spares a network that another host
 //! has begun to use.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::merge::plan_merge;
 use netpipe_base::{Error, Result};
 use netpipe_registry::host_records::{self, KeyValueMap};
+use netpipe_registry::record::NetworkRecord;
+use netpipe_registry::vlan_user::VlanUser;
 use netpipe_registry::{MAX_CAS_ATTEMPTS, keys, prefix_unchanged_since_guard};
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, KeyValue, Kv, Op, RangeRequest, Revision, Txn, prefix_range_end};
@@ -26,7 +28,7 @@ const MISSING_KEY_REVISION: Revision = 0;
 /// The maximum number of records in one transaction. A record may need a comparison as well as a write.
 const MAX_BATCH_RECORDS: usize = MAX_TXN_OPS / 2;
 
-/// The networks, and the host's keys, as read from the destination.
+/// What the merge has read from the destination.
 struct DestinationSnapshot {
     values: KeyValueMap,
     /// The revision at which each key was last modified.
@@ -241,7 +243,7 @@ pub fn read_destination_records(kv: &dyn Kv, host_records: &KeyValueMap) -> Resu
     Ok(read_destination(kv, host_records)?.values)
 }
 
-/// Reads all networks, and the keys in `imported`, from the destination.
+/// Reads all networks, the keys in `imported`, and the users of a new network's VLAN.
 fn read_destination(kv: &dyn Kv, imported: &KeyValueMap) -> Result<DestinationSnapshot> {
     let networks = kv.range(&RangeRequest::for_prefix(keys::networks_prefix()))?;
     let existing =
@@ -257,6 +259,18 @@ fn read_destination(kv: &dyn Kv, imported: &KeyValueMap) -> Result<DestinationSn
             .mod_revisions
             .insert(pair.key.clone(), pair.mod_revision);
         snapshot.values.insert(pair.key, pair.value);
+    }
+
+    let user_prefixes: BTreeSet<_> = imported
+        .iter()
+        .filter(|(key, _)| !snapshot.values.contains_key(*key))
+        .filter_map(|(key, value)| NetworkRecord::from_key_value(key, value))
+        .flat_map(|(_, record)| VlanUser::prefixes_for_network(&record.spec))
+        .collect();
+    for prefix in user_prefixes {
+        for pair in kv.get_prefix(&prefix)? {
+            snapshot.values.entry(pair.key).or_insert(pair.value);
+        }
     }
     Ok(snapshot)
 }

@@ -25,6 +25,7 @@ use netpipe_registry::host_records::KeyValueMap;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AddressRecord, NetworkRecord, decode, encode};
 use netpipe_registry::tenant_numbers::UsedOrRetiredTenantNumbers;
+use netpipe_registry::vlan_user::VlanUser;
 use netpipe_spec::{NetworkName, escape_and_truncate};
 
 /// The maximum number of conflicts that an error lists.
@@ -33,7 +34,7 @@ const MAX_LISTED_CONFLICTS: usize = 20;
 type NamedNetworkRecords = Vec<(NetworkName, NetworkRecord)>;
 
 /// Returns the key-value pairs to write in order to import `host_records`. `stored` has the
-/// destination's networks and its values for the host's keys. Tenants with the same name are
+/// records that `read_destination_records` returns. Tenants with the same name are
 /// merged; other tenants may be renumbered.
 ///
 /// # Errors
@@ -57,6 +58,7 @@ pub fn plan_merge(
 
     // Merge the networks first, because that decides the tenants' new numbers.
     merge.merge_networks(decode_networks(host_records))?;
+    merge.find_strangers_in_new_vlans(host_records);
     for (key, value) in host_records {
         if !key.starts_with(&keys::networks_prefix()) {
             merge.merge_other_record(key, value)?;
@@ -103,6 +105,33 @@ impl Merge<'_> {
             let others = others.iter().map(|(name, other)| (name, &other.spec));
             if let Err(error) = allocation::reject_shared_vlan(&record.spec, others) {
                 self.conflicts.push(format!("network `{name}`: {error}"));
+            }
+        }
+    }
+
+    /// Notes each user of a VLAN that would be in a network which only the other side has.
+    fn find_strangers_in_new_vlans(&mut self, host_records: &KeyValueMap) {
+        let decode_user = |(key, value): (&Vec<u8>, &Vec<u8>)| VlanUser::from_key_value(key, value);
+        let host_users = Vec::from_iter(host_records.iter().filter_map(decode_user));
+        let mut stored_users = Vec::from_iter(self.stored.iter().filter_map(decode_user));
+        // The destination's records of this host are outdated.
+        stored_users.retain(|user| user.host != self.host);
+
+        for (users, own_side, other_side) in [
+            (host_users, host_records, self.stored),
+            (stored_users, self.stored, host_records),
+        ] {
+            for (name, record) in decode_networks(other_side) {
+                if own_side.contains_key(&keys::network_key(&name)) {
+                    continue;
+                }
+                for user in users
+                    .iter()
+                    .filter(|user| user.is_stranger_in(&name, &record.spec))
+                {
+                    let error = allocation::shared_vlan_error(&user.to_string(), &user.segment);
+                    self.conflicts.push(format!("network `{name}`: {error}"));
+                }
             }
         }
     }

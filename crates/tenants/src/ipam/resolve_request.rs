@@ -22,10 +22,11 @@ use netpipe_host::dns::upstream::UpstreamDnsConfig;
 use netpipe_plan::mtu::routed::RoutedMtuSubject;
 use netpipe_plan::router::allocation;
 use netpipe_registry::fabric::FabricHosts;
-use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
+use netpipe_registry::keys;
+use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::{
-    CarriedBy, IPV6_MIN_MTU, IfName, NetworkName, NetworkRequest, NetworkSpec, PortVlanMode,
-    PortVlans, StoreId, VlanId, VlanSet,
+    CarriedBy, IPV6_MIN_MTU, IfName, NetworkName, NetworkRequest, NetworkSpec, PortVlans, StoreId,
+    VlanId, VlanSet,
 };
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::firewall::IpFamily;
@@ -88,7 +89,7 @@ pub fn complete_network_spec(
     }
 
     super::link_settings::check_parent_and_mtu(ctx, &spec, existing)?;
-    reject_network_in_used_vlan(ctx, &spec, existing, &resolver.others)?;
+    reject_network_in_used_vlan(ctx, name, &spec, existing, &resolver.others)?;
     netpipe_host::recorded_loops::check_network(ctx, name, existing, &spec)?;
 
     // An unmanaged network, whose gateway netpipe does not provide, gets no subnet or gateway.
@@ -284,7 +285,7 @@ impl RequestResolver<'_> {
                 host_usage.reject_overlapping_subnet(netlink, *subnet)?;
             }
         }
-        reject_vlan_used_by_host_or_container(self.ctx, netlink, self.name, spec)
+        reject_vlan_used_by_host(self.ctx, netlink, spec)
     }
 }
 
@@ -612,10 +613,17 @@ fn find_free_vlan(
         }
     }
 
-    // Read the records too, because a stopped container has no port on the bridge.
-    let attachments = ctx.registry()?.attachments_on_link(bridge)?;
-    for id in attachments.iter().filter_map(AttachmentRecord::access_vlan) {
-        used.insert(id);
+    // A stopped container has no port on the bridge, and neither has one of another host.
+    let prefixes = [
+        keys::all_docker_networks_prefix(),
+        keys::all_attachments_prefix(),
+    ];
+    for user in ctx.registry()?.list_vlan_users(&prefixes)? {
+        if let Some(id) = user.segment.vlan
+            && user.segment.link == *bridge
+        {
+            used.insert(id);
+        }
     }
 
     let mut unused_vlans = AUTO_VLAN_IDS
@@ -630,40 +638,22 @@ fn find_free_vlan(
     })
 }
 
-/// Rejects a VLAN that the host itself or a container of another network is already in.
-fn reject_vlan_used_by_host_or_container(
+fn reject_vlan_used_by_host(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
-    name: &NetworkName,
     spec: &NetworkSpec,
 ) -> Result<()> {
     let (Some(bridge), Some(vlan)) = (&spec.bridge, spec.vlan) else {
         return Ok(());
     };
-    let conflict = |subject: String| {
-        Err(
-            Error::conflict(format!("{subject} is in VLAN {vlan} of `{bridge}`"))
-                .with_hint("pass another --vlan, or `auto`"),
-        )
-    };
 
-    let ports = read_bridge_ports(ctx, netlink, bridge)?;
-    if ports
+    let has_host_in_vlan = |port: &BridgePort| port.is_host_port && port.vlans.contains(vlan);
+    if read_bridge_ports(ctx, netlink, bridge)?
         .iter()
-        .any(|port| port.is_host_port && port.vlans.contains(vlan))
+        .any(has_host_in_vlan)
     {
-        return conflict("the host itself".into());
+        let message = format!("the host itself is in VLAN {vlan} of `{bridge}`");
+        return Err(Error::conflict(message).with_hint("pass another --vlan, or `auto`"));
     }
-
-    let is_in_vlan_for_other_network = |record: &AttachmentRecord| {
-        record.vlan == Some(PortVlanMode::Access(vlan)) && record.network.as_ref() != Some(name)
-    };
-    match ctx
-        .registry()?
-        .find_attachments_on_link(bridge, is_in_vlan_for_other_network)?
-        .first()
-    {
-        Some(other) => conflict(format!("`{}`", other.owner.target)),
-        None => Ok(()),
-    }
+    Ok(())
 }

@@ -1,29 +1,39 @@
-//! Keeps a new network out of a VLAN that a network of netpipe or of Docker has, because their
-//! containers would reach each other. Networks that share a VLAN already stay as they are.
+//! Keeps a new network out of a VLAN that another network or a container has, on any host, because
+//! their containers would reach each other. Networks that share a VLAN already stay as they are.
 
 use netpipe_base::{Result, command};
 use netpipe_context::Context;
 use netpipe_plan::router::allocation::{reject_shared_vlan, shared_vlan_error};
 use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_registry::segment::Segment;
+use netpipe_registry::vlan_user::VlanUser;
 use netpipe_spec::{NetworkName, NetworkSpec};
 
-/// Checks a network that is new, or replaces `existing`, against the `others` and Docker's networks.
+/// Checks a network that is new, or replaces `existing`, against the `others` and the VLAN's users.
 pub(super) fn reject_network_in_used_vlan(
     ctx: &Context,
+    name: &NetworkName,
     spec: &NetworkSpec,
     existing: Option<&NetworkSpec>,
     others: &[(&NetworkName, &NetworkSpec)],
 ) -> Result<()> {
-    let (Some(bridge), Some(_)) = (&spec.bridge, spec.vlan) else {
-        return Ok(());
-    };
-    if existing.is_some_and(|old| old.bridge == spec.bridge && old.vlan == spec.vlan) {
+    let mut prefixes = VlanUser::prefixes_for_network(spec);
+    match existing.filter(|old| old.bridge == spec.bridge && old.vlan == spec.vlan) {
+        Some(old) => {
+            let checked = VlanUser::prefixes_for_network(old);
+            prefixes.retain(|prefix| !checked.contains(prefix));
+        }
+        None => reject_shared_vlan(spec, others.iter().copied())?,
+    }
+    if prefixes.is_empty() {
         return Ok(());
     }
 
-    reject_shared_vlan(spec, others.iter().copied())?;
-    reject_vlan_of_docker_network(ctx, &Segment::new(bridge, spec.vlan))
+    let users = ctx.registry()?.list_vlan_users(&prefixes)?;
+    match users.iter().find(|user| user.is_stranger_in(name, spec)) {
+        Some(user) => Err(shared_vlan_error(&user.to_string(), &user.segment)),
+        None => Ok(()),
+    }
 }
 
 /// Checks a new Docker network whose options name a VLAN.
