@@ -1,16 +1,19 @@
 //! A store that does not answer: what is recorded for a host works all the same.
 
 use std::fs;
+use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use netpipe_store::{Kv, LocalKv};
 use nix::sys::signal::Signal;
+use serde_json::json;
 
 use super::Scene;
 use crate::dhcp::server::{
     LoggingProcess, NAK, REQUEST, ScriptedDhcpServer, create_bridge_and_containers, encode_option,
     fixed_lease_responder, valid_lease_options,
 };
+use crate::plugin::docker_calls::call_plugin;
 use crate::support::poll::until;
 use crate::support::server::Etcd35;
 
@@ -99,6 +102,60 @@ fn a_rebooted_host_restores_its_links_and_tells_the_store_later() {
     scene.netpipe(1, "network del lab").status(0);
     scene.netpipe(1, "bridge del br0").status(0);
     assert_eq!(scene.keys(), [""; 0], "left in etcd");
+}
+
+#[test]
+fn a_container_keeps_its_address_if_the_host_boots_on_a_copy_that_lags() {
+    let scene = Scene::new(Etcd35, 1);
+    let host = &scene.site(1).host;
+    let socket = host.directory().join("netpipe.sock");
+    let start_agent = || {
+        let agent = ["agent", "--docker-plugin", socket.to_str().unwrap()];
+        let agent = LoggingProcess::start(scene.call(1, agent));
+        until("the agent does not listen", || UnixStream::connect(&socket));
+        agent
+    };
+    let pool = "lan 10.1.0.0/24 - aa";
+    let request_address = |name: &str, mac: u8| {
+        let options = json!({
+            "com.docker.network.endpoint.macaddress": format!("02:00:00:00:00:0{mac}"),
+            "com.docker.network.endpoint.name": name,
+        });
+        let request = json!({ "PoolID": pool, "Options": options });
+        call_plugin(&socket, "IpamDriver.RequestAddress", &request)["Address"].clone()
+    };
+    let is_stopped = |ip| scene.record(ip).1.contains("/docker-stopped/");
+
+    scene
+        .netpipe(
+            1,
+            "network add lan --bridge br0 --subnet 10.1.0.0/24 --gateway 10.1.0.1",
+        )
+        .status(0);
+    let agent = start_agent();
+    for (name, last) in [("web", 2), ("db", 3)] {
+        assert_eq!(request_address(name, last), format!("10.1.0.{last}/24"));
+        let release = json!({ "PoolID": pool, "Address": format!("10.1.0.{last}") });
+        call_plugin(&socket, "IpamDriver.ReleaseAddress", &release);
+    }
+    drop(agent);
+
+    // `db` has started again, but the power fails before the copy is on the disk.
+    scene.rewrite("10.1.0.3", "/docker-stopped/", "/docker/");
+    scene.stop();
+    host.sh(&format!(
+        "ln -sfn earlier {}/docker-boot",
+        host.state_dir().display()
+    ));
+    let _agent = start_agent();
+    assert_eq!(request_address("web", 4), "10.1.0.2/24");
+
+    scene.start();
+    until("the address of `db` stays in use", || {
+        is_stopped("10.1.0.3")
+    });
+    assert!(!is_stopped("10.1.0.2"));
+    assert_eq!(request_address("db", 5), "10.1.0.3/24");
 }
 
 /// Each command brings the copy only what has changed.

@@ -153,7 +153,7 @@ fn handle_container_request(
 ) -> Result<IpNetwork> {
     // After a reboot, addresses of the previous boot may still be marked as in use. First mark them
     // as merely kept for their containers' next start.
-    driver.boot.retain_previous_boot_addresses(ctx)?;
+    driver.boot.prepare_address_request(ctx, requester.mac)?;
     // A tenant's network may not exist yet when its first container starts, and is then created.
     let may_create_network = true;
     let pool = pending::resolve_or_create_pool_network(ctx, pool, may_create_network)?;

@@ -17,6 +17,7 @@ use super::{address_owner, records};
 use netpipe_attach::change::recover;
 use netpipe_base::{Result, ResultExt as _, lock_ignoring_poison};
 use netpipe_context::Context;
+use netpipe_spec::Mac;
 
 /// A symlink in the state directory whose target is the ID of the last boot in which the driver
 /// ran.
@@ -26,44 +27,87 @@ const LAST_BOOT_ID_FILE: &str = "docker-boot";
 pub struct PostRebootIpRetentionFlags {
     /// Whether this process is the first to serve Docker after a reboot.
     pub is_new: AtomicBool,
-    /// Whether the addresses from the previous boot have been marked as retained for their
-    /// containers. The mutex is held during that work, so that address requests wait for it.
-    is_done: Mutex<bool>,
+    /// The mutex is held during the work, so that address requests wait for it.
+    progress: Mutex<RetentionProgress>,
+}
+
+#[derive(Default)]
+enum RetentionProgress {
+    #[default]
+    NotBegun,
+    /// The local copy may lack the last changes before the reboot, so the work is repeated in the
+    /// shared store. The MACs of the requests since then tell this boot's reservations.
+    DoneInLocalCopy {
+        requesting_macs: Vec<Option<Mac>>,
+    },
+    Done,
 }
 
 impl PostRebootIpRetentionFlags {
-    /// Keeps the addresses from an earlier boot reserved for their containers' next start. Runs
-    /// once per boot.
-    ///
-    /// Must succeed before Docker gets any address. Reservations do not record in which boot they
-    /// were made, so a new one would be mistaken for a leftover.
+    /// Keeps the addresses from an earlier boot reserved for their containers' next start.
     pub fn retain_previous_boot_addresses(&self, ctx: &Context) -> Result<()> {
-        let mut is_done = lock_ignoring_poison(&self.is_done);
-        if *is_done {
-            return Ok(());
-        }
+        self.advance_retention(ctx, &mut lock_ignoring_poison(&self.progress))
+    }
 
+    /// Must succeed before Docker gets an address for the link with this MAC. Reservations do not
+    /// record in which boot they were made, so a new one would be mistaken for a leftover.
+    pub fn prepare_address_request(&self, ctx: &Context, mac: Option<Mac>) -> Result<()> {
+        let mut progress = lock_ignoring_poison(&self.progress);
+        self.advance_retention(ctx, &mut progress)?;
+        if let RetentionProgress::DoneInLocalCopy { requesting_macs } = &mut *progress {
+            requesting_macs.push(mac);
+        }
+        Ok(())
+    }
+
+    fn advance_retention(&self, ctx: &Context, progress: &mut RetentionProgress) -> Result<()> {
+        match progress {
+            RetentionProgress::NotBegun => *progress = self.begin_retention(ctx)?,
+            RetentionProgress::DoneInLocalCopy { requesting_macs } => {
+                // Opening the store shows whether it is back.
+                ctx.records.kv()?;
+                if !ctx.records.is_offline() {
+                    drop_old_endpoints_and_retain_ips(ctx, requesting_macs)?;
+                    *progress = RetentionProgress::Done;
+                }
+            }
+            RetentionProgress::Done => {}
+        }
+        Ok(())
+    }
+
+    fn begin_retention(&self, ctx: &Context) -> Result<RetentionProgress> {
         let file = ctx.state_dir.join(LAST_BOOT_ID_FILE);
         let boot_id = ctx.boot_id()?;
         // If the file is missing, netpipe may still have served Docker during this boot. Its
         // addresses may be in use, so leave them unchanged.
-        let last_boot_id = fs::read_link(&file).ok();
-        if last_boot_id.as_deref() != Some(Path::new(boot_id)) {
-            if last_boot_id.is_some() {
-                self.is_new.store(true, Ordering::Relaxed);
-                drop_old_endpoints_and_retain_ips(ctx, boot_id)?;
-            }
+        let Ok(last_boot_id) = fs::read_link(&file) else {
             write_boot_id(&file, boot_id)?;
+            return Ok(RetentionProgress::Done);
+        };
+        if last_boot_id == Path::new(boot_id) {
+            return Ok(RetentionProgress::Done);
         }
 
-        *is_done = true;
-        Ok(())
+        self.is_new.store(true, Ordering::Relaxed);
+        let requesting_macs = Vec::new();
+        drop_old_endpoints_and_retain_ips(ctx, &requesting_macs)?;
+        write_boot_id(&file, boot_id)?;
+        Ok(if ctx.records.is_offline() {
+            RetentionProgress::DoneInLocalCopy { requesting_macs }
+        } else {
+            RetentionProgress::Done
+        })
     }
 }
 
 /// Removes the previous boot's endpoints and retains their addresses, as Docker's calls would have
 /// done at a clean shutdown.
-fn drop_old_endpoints_and_retain_ips(ctx: &Context, boot_id: &str) -> Result<()> {
+fn drop_old_endpoints_and_retain_ips(
+    ctx: &Context,
+    macs_of_this_boot: &[Option<Mac>],
+) -> Result<()> {
+    let boot_id = ctx.boot_id()?;
     let records = records::list_endpoint_attachments(ctx)?;
     for record in records.iter().filter(|record| record.boot_id != boot_id) {
         // Only warn: one bad record must not keep all containers from starting.
@@ -72,7 +116,7 @@ fn drop_old_endpoints_and_retain_ips(ctx: &Context, boot_id: &str) -> Result<()>
         }
     }
     for reservation in address_owner::list_container_ip_reservations(ctx)? {
-        if reservation.holder.in_use {
+        if reservation.holder.in_use && !macs_of_this_boot.contains(&reservation.holder.mac) {
             reservation.retain_for_restart_or_free(ctx)?;
         }
     }
