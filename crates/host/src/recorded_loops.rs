@@ -12,7 +12,9 @@ use netpipe_registry::host_records::KeyValueMap;
 use netpipe_registry::record::{NetworkRecord, decode};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_registry::{Registry, keys};
-use netpipe_spec::{IfName, NetworkName, NetworkSpec, VlanSet};
+use netpipe_spec::{
+    IfName, NetworkName, NetworkSpec, VlanSet, escape_and_truncate, join_with_commas,
+};
 use netpipe_store::{Kv, RangeRequest, prefix_range_end};
 
 use crate::loop_detection::{
@@ -186,6 +188,7 @@ pub fn check_network(
     let old_paths = paths.clone();
     paths.set_network(name, after);
     reject_new_loop(&old_paths, &paths, &ctx.host)?;
+    reject_ports_beyond_probe(ctx, name, after, &paths)?;
 
     if let Some(bridge) = &after.bridge
         && paths.has_parallel_fabric_vlans(bridge)
@@ -194,6 +197,49 @@ pub fn check_network(
         reject_blocked_gateway(&paths, bridge)?;
     }
     Ok(())
+}
+
+/// Fails if two other hosts have a port in the network's VLAN. They may lead to one switch, and only
+/// a probe from one of them would tell.
+fn reject_ports_beyond_probe(
+    ctx: &Context,
+    name: &NetworkName,
+    spec: &NetworkSpec,
+    paths: &RecordedPaths,
+) -> Result<()> {
+    let other_hosts = Vec::from_iter(paths.fabric_hosts.keys().filter(|host| **host != ctx.host));
+    let Some((bridge, vlan)) = fabric_vlan_of(spec).filter(|_| other_hosts.len() > 1) else {
+        return Ok(());
+    };
+
+    let records = ctx
+        .registry()?
+        .list_records::<BridgeRecord>(&keys::all_bridges_prefix())?;
+    let mut ports = Vec::new();
+    for record in records.iter().flatten() {
+        if record.name == bridge
+            && other_hosts.contains(&&record.host)
+            && let Some(port) = record.find_port_in_vlan(vlan)
+        {
+            ports.push(format!(
+                "`{port}` on `{}`",
+                escape_and_truncate(&record.host)
+            ));
+        }
+    }
+    if ports.len() < 2 {
+        return Ok(());
+    }
+
+    Err(Error::conflict(format!(
+        "it may close a loop: VLAN {vlan} of `{bridge}` leaves through {}",
+        join_with_commas(ports)
+    ))
+    .with_hint(
+        "if they lead to different switches, keep the VLAN on one of them, repeat this command, and \
+         give it back to the others",
+    )
+    .with_hint(trunk_carrier_hint(name)))
 }
 
 /// Fails if STP, once this host's `bridge` runs it, would block a gateway. Recorded STP stays.

@@ -17,7 +17,7 @@ use crate::keyed_record::KeyedRecord;
 use crate::keys;
 use crate::record::RECORD_VERSION;
 use crate::sharing::SharedObjectOwnership;
-use netpipe_spec::{IfName, Mac, OvsDatapath, TopologyName, VlanEdits, VlanProtocol};
+use netpipe_spec::{IfName, Mac, OvsDatapath, TopologyName, VlanEdits, VlanId, VlanProtocol};
 
 /// What netpipe has recorded about one bridge on one host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -125,6 +125,19 @@ impl BridgeRecord {
 
     pub fn vlans_of_port(&self, port: &IfName) -> Option<&RecordedPortVlans> {
         self.port_vlans.iter().find(|entry| entry.port == *port)
+    }
+
+    /// Returns a recorded port through which `vlan` leaves the host, other than a tunnel.
+    pub fn find_port_in_vlan(&self, vlan: VlanId) -> Option<&IfName> {
+        let listed = self
+            .port_vlans
+            .iter()
+            .filter(|entry| entry.port != self.name && entry.edits.added.contains(vlan));
+        // A port of Open vSwitch without a list carries all VLANs.
+        let ovs_config = self.config.iter().filter(|config| config.ovs);
+        let ovs_ports = ovs_config.flat_map(|config| &config.ports);
+        let unlisted = ovs_ports.filter(|port| self.vlans_of_port(port).is_none());
+        listed.map(|entry| &entry.port).chain(unlisted).next()
     }
 }
 

@@ -6,17 +6,21 @@ use crate::support::{RunOutput, has_feature};
 
 const FABRIC: &str = "the fabric (network `acme`)";
 
-/// Two hosts, whose `br0` is of Open vSwitch if the kernel cannot filter VLANs.
+/// Hosts whose `br0` is of Open vSwitch if the kernel cannot filter VLANs.
 struct Site {
     scene: FabricFixture,
     is_ovs: bool,
 }
 
 impl Site {
-    /// The first host is in a fabric.
     fn new() -> Self {
-        let (scene, is_ovs) = (FabricFixture::new(2), !has_feature("vlan_filtering"));
-        for number in [1, 2] {
+        Self::with_hosts(2)
+    }
+
+    /// The first host is in a fabric.
+    fn with_hosts(count: usize) -> Self {
+        let (scene, is_ovs) = (FabricFixture::new(count), !has_feature("vlan_filtering"));
+        for number in 1..=count {
             let mut option = "--vlan-filtering";
             if is_ovs {
                 scene.host(number).start_ovs();
@@ -263,6 +267,28 @@ fn one_switch_on_two_hosts_is_a_loop_and_two_machines_are_none() {
     for number in [1, 2] {
         site.await_fabric_link(number, false);
     }
+}
+
+#[test]
+fn the_fabric_takes_no_vlan_that_leaves_through_two_other_hosts() {
+    let site = Site::with_hosts(3);
+    let add_port = |number| {
+        let host = site.scene.host(number);
+        host.sh("ip link add eth1 up type veth peer name switch");
+        site.add_port(number).status(0);
+    };
+    site.join();
+    site.scene.join_fabric(3, &site.scene.create_join_token(""));
+    add_port(2);
+    site.add_network("fabric").status(0);
+
+    site.add_network("trunk").status(0);
+    add_port(3);
+    site.add_network("fabric")
+        .status(3)
+        .stderr_has("VLAN 10 of `br0` leaves through `eth1` on `h2`, `eth1` on `h3`");
+    site.run(2, "network add acme --carried-by fabric")
+        .status(0);
 }
 
 #[test]
