@@ -8,6 +8,7 @@ use serde_json::json;
 
 use super::output_view::define_json_view;
 use super::{RunCommand, exact_output, ip, sidecar};
+use netpipe_attach::change::recover;
 use netpipe_attach::stray_links;
 use netpipe_base::{Error, Result, command};
 use netpipe_console::output::{ConsolePrinter, split_column_names};
@@ -185,6 +186,7 @@ fn delete_network(ctx: &Context, name: &NetworkName, out: &ConsolePrinter) -> Re
     // lost. Removing the network would cut off such a stray link.
     let is_being_removed = |candidate: &NetworkName, _: &NetworkSpec| candidate == name;
     stray_links::refuse_network_removal_if_strays(ctx, is_being_removed)?;
+    recover::remove_abandoned_members(ctx, is_being_removed)?;
 
     let had_link = matches!(network::find(ctx, name), Ok(Some(spec)) if spec.has_link());
     let removed = network::delete(ctx, name)?;

@@ -17,6 +17,7 @@ use serde_json::json;
 
 use super::output_view::{AttachmentView, define_json_view};
 use super::{RunCommand, network};
+use netpipe_attach::change::recover;
 use netpipe_attach::stray_links;
 use netpipe_base::Result;
 use netpipe_console::output::{ConsolePrinter, split_column_names};
@@ -27,8 +28,8 @@ use netpipe_plugins::docker::network_removal::{RemovedObject, refuse_if_made_by_
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::options::clap_parser_from;
 use netpipe_spec::{
-    AccessLists, BytesPerSecond, IfName, NetworkName, PortMapping, TenantExitSelector, TenantName,
-    comma_list_or_dash,
+    AccessLists, BytesPerSecond, IfName, NetworkName, NetworkSpec, PortMapping, TenantExitSelector,
+    TenantName, comma_list_or_dash,
 };
 use netpipe_tenants::ipam::tenant;
 
@@ -149,9 +150,11 @@ fn delete_tenant(ctx: &Context, tenant: &TenantName, out: &ConsolePrinter) -> Re
     refuse_if_made_by_docker(ctx, RemovedObject::Tenant(tenant))?;
 
     // A stray link is attached to a network but has no record. The removal would cut it off.
-    stray_links::refuse_network_removal_if_strays(ctx, |_, spec| {
-        spec.tenant.as_ref() == Some(tenant)
-    })?;
+    let is_being_removed =
+        |_: &NetworkName, spec: &NetworkSpec| spec.tenant.as_ref() == Some(tenant);
+    stray_links::refuse_network_removal_if_strays(ctx, is_being_removed)?;
+    recover::remove_abandoned_members(ctx, is_being_removed)?;
+
     let networks: Vec<NetworkName> = tenant::delete_with_all_networks(ctx, tenant)?;
     // Remove the Docker networks that mirror the removed networks.
     mirrored_network::sync_changed_networks(ctx, &networks);

@@ -284,3 +284,24 @@ fn what_was_attached_from_another_namespace_is_not_judged() {
     before.assert_same(&host.snapshot());
     blue.sh("ip link show eth1");
 }
+
+#[test]
+fn a_removed_container_does_not_hold_up_the_removal_of_its_network() {
+    let host = Host::new();
+    for removal in ["network del shop", "tenant del shop"] {
+        host.netpipe("network add shop --ipv6").status(0);
+        let [web, db] = ["web", "db"].map(|name| {
+            let container = host.add_container(name);
+            host.netpipe(format!("attach netns:{name} shop")).status(0);
+            container
+        });
+
+        host.remove_container(web);
+        host.netpipe(removal)
+            .status(3)
+            .stderr_has("still has 2 registered");
+        host.remove_container(db);
+        host.netpipe(removal).status(0).stdout_has("removed");
+        host.netpipe("ls").stdout_lacks("netns:");
+    }
+}

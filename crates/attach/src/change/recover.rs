@@ -38,7 +38,7 @@ use netpipe_plan::{Step, teardown};
 use netpipe_registry::AddressConflict;
 use netpipe_registry::lifecycle::LifecyclePhase;
 use netpipe_registry::record::{AddressRecord, AttachmentRecord};
-use netpipe_spec::{AttachRequest, LinkKind, NetworkName, PortIndex, Target};
+use netpipe_spec::{AttachRequest, LinkKind, NetworkName, NetworkSpec, PortIndex, Target};
 use netpipe_tenants::ConvergeScope;
 use netpipe_tenants::access::container_guard;
 
@@ -451,6 +451,36 @@ pub fn reclaim_abandoned_addresses(ctx: &Context, spaces: &[NetworkName]) -> Res
         }
     }
     Ok(has_freed_any)
+}
+
+/// Removes the members of the selected networks whose targets no longer exist, which the agent may
+/// not have done yet. Stops at the first attachment that stays, because that keeps its network.
+pub fn remove_abandoned_members(
+    ctx: &Context,
+    is_selected: impl Fn(&NetworkName, &NetworkSpec) -> bool,
+) -> Result<()> {
+    let registry = ctx.registry()?;
+    for (name, spec) in registry.readable_networks()? {
+        if !is_selected(&name, &spec) {
+            continue;
+        }
+        for (network, ip, address_record) in registry
+            .used_address_results(Some(&name))?
+            .into_iter()
+            .flatten()
+        {
+            let is_attached = address_record.owner.is_some();
+            let conflict = registry.build_address_conflict(address_record, &network, ip);
+            // A member with several addresses has freed them all at its first.
+            if is_attached
+                && !try_free_abandoned_address(ctx, &conflict)?
+                && registry.is_address_used(&network, ip)?
+            {
+                return Ok(());
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Frees a conflicting address if its owner no longer exists, or if a netpipe process on this host
