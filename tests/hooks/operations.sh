@@ -77,6 +77,15 @@ each_container_of_a_service_is_attached() {
   is_well
 }
 
+# Each wait notes its silent addresses with one time: those of the three replicas, and 15 for later hooks.
+replicas_in_a_lan_share_one_probe() {
+  create_host
+  here sh -c 'ip link add br0 up type bridge && ip link add up0 up master br0 type veth peer name far0 && ip link set far0 up'
+  services=web=3 up 'attach web br0 auto --subnet 10.0.0.0/24'
+  gets shop-web-3 'br0 10.0.0.[123]/24'
+  shows '^18 1$' here jq -r '"\(length) \(map(.time) | unique | length)"' /var/lib/netpipe/silent-addresses.json
+}
+
 a_static_address_serves_one_container() {
   create_host
   up 'attach web br0 10.0.0.5/24'

@@ -9,13 +9,18 @@
 //! releases the locks. The caller then sends the scheduled probes, stores their answers here, and
 //! plans again, this time with the real answer.
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
+use std::time::{Duration, Instant};
 
 use netpipe_base::{Error, Result};
 use netpipe_spec::{Mac, VlanId, VlanProtocol};
 use netpipe_sys::link::Link;
+use netpipe_sys::lock::PidFileLock;
+
+/// How long the result of a probe counts for a request that came after it.
+pub const EARLY_ANSWER_LIFETIME: Duration = Duration::from_secs(5);
 
 /// The layer 2 segment that a probe is sent into.
 #[derive(Debug, Clone)]
@@ -45,12 +50,45 @@ pub struct QueuedAddressProbe {
     pub segment: ProbeSegment,
 }
 
+/// Addresses that later requests will probably take: the first `count` of `candidates` for which no
+/// machine answers.
+#[derive(Debug)]
+pub struct ExpectedAddresses {
+    pub segment: ProbeSegment,
+    pub candidates: Vec<IpAddr>,
+    pub count: usize,
+}
+
+/// The result of a probe for an address that no request has asked for yet.
+#[derive(Debug, Clone, Copy)]
+pub struct EarlyAnswer {
+    pub owner: Option<Mac>,
+    pub time: Instant,
+}
+
+impl EarlyAnswer {
+    fn is_fresh(&self) -> bool {
+        self.time.elapsed() < EARLY_ANSWER_LIFETIME
+    }
+}
+
+type AddressOnSegment = (ProbeSegmentId, IpAddr);
+
 /// This command's probe results and pending probes, with two caches for the same address checks.
 #[derive(Debug, Default)]
 pub struct ProbeResultsAndQueue {
     /// The result of each probe that was sent: the MAC that answered, or `None` if the address is
     /// free.
-    pub answers: RefCell<BTreeMap<(ProbeSegmentId, IpAddr), Option<Mac>>>,
+    pub answers: RefCell<BTreeMap<AddressOnSegment, Option<Mac>>>,
+    pub early_answers: RefCell<BTreeMap<AddressOnSegment, EarlyAnswer>>,
+    /// The addresses to probe along with any others, so that all share one wait.
+    pub expected: RefCell<Vec<ExpectedAddresses>>,
+    /// Whether this request is one of a series that its sender makes one at a time, as Docker and
+    /// Compose do.
+    pub is_in_series: Cell<bool>,
+    /// The locks that keep other processes from choosing the addresses that this one probes. `None`
+    /// unless an attach is running, so a dry run takes none.
+    pub address_locks: RefCell<Option<BTreeMap<AddressOnSegment, PidFileLock>>>,
     /// The probes that the current planning pass has requested.
     pub requested: RefCell<Vec<QueuedAddressProbe>>,
     /// The probes to send before planning again.
@@ -73,11 +111,37 @@ impl ProbeResultsAndQueue {
             .collect()
     }
 
+    /// Returns the owner, if any, of each address that was probed on the segment.
+    pub fn answers_on_segment(&self, segment: ProbeSegmentId) -> BTreeMap<IpAddr, Option<Mac>> {
+        let mut owners = BTreeMap::new();
+        for ((id, ip), answer) in &*self.early_answers.borrow() {
+            if *id == segment && answer.is_fresh() {
+                owners.insert(*ip, answer.owner);
+            }
+        }
+        for ((id, ip), owner) in &*self.answers.borrow() {
+            if *id == segment {
+                owners.insert(*ip, *owner);
+            }
+        }
+        owners
+    }
+
     /// Returns the MAC that answered for an address on a segment. Returns `None` if the address is
     /// free, and also if it has not been probed yet, in which case a probe is requested.
     pub fn owner_mac_or_queue_probe(&self, ip: IpAddr, segment: &ProbeSegment) -> Option<Mac> {
-        if let Some(answer) = self.answers.borrow().get(&(segment.id(), ip)) {
+        let key = (segment.id(), ip);
+        if let Some(answer) = self.answers.borrow().get(&key) {
             return *answer;
+        }
+
+        // An early owner refuses nothing, because this command may have removed it since.
+        if let Some(answer) = self.early_answers.borrow_mut().remove(&key)
+            && answer.is_fresh()
+            && answer.owner.is_none()
+        {
+            self.answers.borrow_mut().insert(key, None);
+            return None;
         }
 
         let segment = segment.clone();

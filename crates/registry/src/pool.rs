@@ -126,6 +126,33 @@ impl<'a> AddressPool<'a> {
         registry: &Registry<'_>,
         lost_races: u32,
     ) -> Result<Vec<IpNetwork>> {
+        self.search_each_subnet(registry, |subnet, used_in_network| {
+            self.find_free_in_subnet(registry, subnet, used_in_network, lost_races)
+        })
+    }
+
+    /// Lists the first free addresses of each subnet, at least one and at most `limit`. It reads
+    /// all used addresses, so it leaves no gap.
+    ///
+    /// # Errors
+    /// Those of [`Self::find_free_addresses`].
+    pub fn list_free_addresses(
+        &self,
+        registry: &Registry<'_>,
+        limit: usize,
+    ) -> Result<Vec<Vec<IpNetwork>>> {
+        self.search_each_subnet(registry, |subnet, used_in_network| {
+            let free = self.list_first_free(registry, subnet, used_in_network, limit)?;
+            Ok((!free.is_empty()).then_some(free))
+        })
+    }
+
+    /// Returns what `search` finds in each subnet. It returns `None` for a full one.
+    fn search_each_subnet<T>(
+        &self,
+        registry: &Registry<'_>,
+        search: impl Fn(IpNetwork, &KnownUsedAddresses<'a>) -> Result<Option<T>>,
+    ) -> Result<Vec<T>> {
         let Self { name, network, .. } = self;
         if network.subnets.is_empty() {
             return Err(
@@ -154,11 +181,9 @@ impl<'a> AddressPool<'a> {
             )?;
         }
 
-        // Choose one address in each subnet, such as one for IPv4 and one for IPv6.
         let mut chosen = Vec::new();
         for subnet in &network.subnets {
-            let free = self.find_free_in_subnet(registry, *subnet, &known_used, lost_races)?;
-            let Some(address) = free else {
+            let Some(free) = search(*subnet, &known_used)? else {
                 let error = Error::conflict(format!(
                     "subnet {subnet} of network `{name}` has no free address"
                 ))
@@ -168,7 +193,7 @@ impl<'a> AddressPool<'a> {
                 ));
                 return Err(registry.add_offline_host_hints(name, error));
             };
-            chosen.push(address);
+            chosen.push(free);
         }
         Ok(chosen)
     }
@@ -181,8 +206,7 @@ impl<'a> AddressPool<'a> {
         used_in_network: &KnownUsedAddresses<'a>,
         lost_races: u32,
     ) -> Result<Option<IpNetwork>> {
-        let mut used_in_subnet =
-            self.read_large_spaces_in_subnet(registry, subnet, used_in_network)?;
+        let used_in_subnet = self.read_large_spaces_in_subnet(registry, subnet, used_in_network)?;
 
         // `find_free_by_sampling` searches from the bottom of the subnet, so it is of no use if the
         // highest free address is wanted.
@@ -194,17 +218,11 @@ impl<'a> AddressPool<'a> {
             return Ok(Some(free));
         }
 
-        // Sampling was skipped or found nothing. Read the subnet's addresses in the spaces that are
-        // still unread, however many there are, so that every used address is known.
-        for space in &used_in_subnet.unread_spaces {
-            let request =
-                self.build_range_request(&keys::subnet_addresses_prefix(space.name, subnet));
-            let response = registry.kv.range(&request)?;
-            used_in_subnet
-                .ips
-                .extend(self.addresses_used_by_others(&response.kvs));
-        }
-        Ok(self.pick_among_first_free(subnet, &used_in_subnet, lost_races))
+        // Choose among 1, 2, 4, … addresses after 0, 1, 2, … lost races, so that hosts that compete
+        // for the same address drift apart.
+        let choice_count = 1 << lost_races.min(MAX_RANDOM_SPREAD_BITS);
+        let free = self.list_first_free(registry, subnet, &used_in_subnet, choice_count)?;
+        Ok(pick_at_random(&free))
     }
 
     /// Tries again to read each address space that was too large, this time only within `subnet`,
@@ -227,24 +245,30 @@ impl<'a> AddressPool<'a> {
         Ok(used_in_subnet)
     }
 
-    /// Picks the first free address. If other hosts have taken earlier picks first (`lost_races`),
-    /// picks a random one among the first few.
-    fn pick_among_first_free(
+    /// Lists the subnet's first free addresses, after reading the spaces that are still unread,
+    /// however large they are.
+    fn list_first_free(
         &self,
+        registry: &Registry<'_>,
         subnet: IpNetwork,
         known_used: &KnownUsedAddresses<'_>,
-        lost_races: u32,
-    ) -> Option<IpNetwork> {
-        // Choose among 1, 2, 4, … addresses after 0, 1, 2, … lost races, so that hosts that compete
-        // for the same address drift apart.
-        let choice_count = 1 << lost_races.min(MAX_RANDOM_SPREAD_BITS);
-        let candidates = self.free_candidates(subnet, known_used);
-        let free: Vec<_> = if self.from_top {
-            candidates.rev().take(choice_count).collect()
+        limit: usize,
+    ) -> Result<Vec<IpNetwork>> {
+        let mut unread_ips = HashSet::new();
+        for space in &known_used.unread_spaces {
+            let request =
+                self.build_range_request(&keys::subnet_addresses_prefix(space.name, subnet));
+            unread_ips.extend(self.addresses_used_by_others(&registry.kv.range(&request)?.kvs));
+        }
+
+        let candidates = self
+            .free_candidates(subnet, known_used)
+            .filter(|address| !unread_ips.contains(&address.ip()));
+        Ok(if self.from_top {
+            candidates.rev().take(limit).collect()
         } else {
-            candidates.take(choice_count).collect()
-        };
-        pick_at_random(&free)
+            candidates.take(limit).collect()
+        })
     }
 
     /// Adds the used addresses under `prefix` to `known_used`. If there are too many, only records

@@ -42,7 +42,7 @@ const PROBE_RETRANSMIT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a DAD probe waits for a reply. RFC 5227 section 1.1 allows up to 7 s, because the network
 /// may be starting along with the host. A running host replies within milliseconds.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
+pub const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// How many frames to read before checking the deadline and signals again. Without a limit, frames
 /// could arrive faster than they are read.
@@ -146,7 +146,7 @@ pub fn probe_neighbours_by_arp_or_ndp(
         interface,
         queries,
         QUERY_RETRANSMIT_INTERVAL,
-        deadline,
+        deadline.saturating_duration_since(Instant::now()),
         interrupt,
     )
 }
@@ -158,17 +158,26 @@ pub fn probe_addresses_in_use(
     ips: &[IpAddr],
     interrupt: &Interrupt,
 ) -> Result<NeighbourReplies> {
+    probe_addresses_for(PROBE_TIMEOUT, interface, ips, interrupt)
+}
+
+/// Checks which of `ips` reply on the link within `timeout`.
+pub fn probe_addresses_for(
+    timeout: Duration,
+    interface: ProbeSourceInterface,
+    ips: &[IpAddr],
+    interrupt: &Interrupt,
+) -> Result<NeighbourReplies> {
     let queries: Vec<_> = ips
         .iter()
         .copied()
         .map(NeighbourQuery::new_dad_probe)
         .collect();
-    let deadline = Instant::now() + PROBE_TIMEOUT;
     query_with_retransmits(
         interface,
         &queries,
         PROBE_RETRANSMIT_INTERVAL,
-        deadline,
+        timeout,
         interrupt,
     )
 }
@@ -230,12 +239,12 @@ fn read_macs_from_queued_replies(
 }
 
 /// Sends the unanswered queries every `retransmit_interval`, until all neighbours have replied or
-/// `deadline` passes. Passing the deadline is not an error.
+/// `timeout` has passed since the first were sent, which is not an error.
 fn query_with_retransmits(
     interface: ProbeSourceInterface,
     queries: &[NeighbourQuery],
     retransmit_interval: Duration,
-    deadline: Instant,
+    timeout: Duration,
     interrupt: &Interrupt,
 ) -> Result<NeighbourReplies> {
     let error_context = || "cannot probe the neighbours".to_owned();
@@ -246,6 +255,7 @@ fn query_with_retransmits(
     };
 
     let mut next_send = Instant::now();
+    let mut deadline = None;
     loop {
         let unanswered = unanswered_queries(queries, &replies.responders);
         if unanswered.is_empty() {
@@ -254,7 +264,7 @@ fn query_with_retransmits(
 
         interrupt.fail_if_interrupted()?;
         let now = Instant::now();
-        if now >= deadline {
+        if deadline.is_some_and(|deadline| now >= deadline) {
             break;
         }
 
@@ -268,6 +278,7 @@ fn query_with_retransmits(
 
         // Sleep until a frame arrives, the queries are due again, or the deadline comes. Then read
         // what has arrived.
+        let deadline = *deadline.get_or_insert_with(|| Instant::now() + timeout);
         let sockets: Vec<_> = replies.used_sockets.iter().map(AsFd::as_fd).collect();
         interrupt
             .wait_any_readable(&sockets, Some(next_send.min(deadline)))

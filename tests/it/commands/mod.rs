@@ -44,6 +44,7 @@ mod other_release;
 mod owners;
 mod pasted_commands;
 mod pools;
+pub mod probe_waits;
 mod replace;
 mod reserved;
 mod routes;

@@ -97,6 +97,7 @@ scene_tests! { operations:
     the_smallest_project_follows_commands_and_edits,
     restarts_keep_each_address,
     each_container_of_a_service_is_attached,
+    replicas_in_a_lan_share_one_probe,
     a_static_address_serves_one_container,
     a_failed_hook_leaves_no_replica_unguarded needs "nftables",
     containers_outside_the_project_get_nothing,

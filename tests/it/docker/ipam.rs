@@ -1,6 +1,9 @@
 //! Docker's own networks with addresses of netpipe's (`--ipam-driver netpipe`).
 
+use std::time::SystemTime;
+
 use super::engine::{Container, Engine, PrivateEngine, skip_unless_docker_28};
+use crate::commands::probe_waits::PROBE_LOG;
 use crate::dhcp::server::LoggingProcess;
 use crate::support::Host;
 use crate::support::poll::until;
@@ -26,9 +29,13 @@ impl Site {
 
     /// An agent that serves Docker.
     fn agent(&self) -> LoggingProcess {
+        self.agent_with_env(&[])
+    }
+
+    fn agent_with_env(&self, variables: &[(&'static str, &str)]) -> LoggingProcess {
         let socket = self.private.directory().join("plugins/netpipe.sock");
         let words = ["agent", "--docker-plugin", socket.to_str().unwrap()];
-        let call = self.host.command(words);
+        let call = self.host.command(words).envs(variables.iter().copied());
         let agent = LoggingProcess::start(call.env("NETPIPE_ENGINE", &self.engine.url));
         agent.wait_for_line("connected: ");
         agent
@@ -197,4 +204,46 @@ fn a_kept_address_is_probed_again() {
     lan.sh("ip address flush dev eth0");
     fixed.run_cli("start");
     site.host.netpipe("ip list").stdout_lacks("10.91.0.2 ");
+}
+
+#[test]
+fn an_address_that_was_free_seconds_ago_is_only_confirmed() {
+    let site = Site::new();
+    let filter = format!("info,{}", PROBE_LOG.1);
+    let agent = site.agent_with_env(&[(PROBE_LOG.0, &filter)]);
+    let lan = site.host.add_container("lan");
+    site.host
+        .sh("ip link add eth0 up type veth peer name eth0 netns lan && ip address add 10.91.0.200/24 dev eth0");
+    lan.sh("ip link set eth0 up");
+    site.network("-d netpipe -o parent=eth0 --subnet 10.91.0.0/24 --gateway 10.91.0.1 lan");
+    let [web, db] = [(); 2].map(|()| site.engine.create("--network lan"));
+    let next_wait = || agent.wait_for_line("waited for probes");
+    let notes = site.host.state_dir().join("silent-addresses.json");
+    let date_notes = |time: SystemTime| {
+        let mut stored: Vec<serde_json::Value> =
+            serde_json::from_slice(&std::fs::read(&notes).unwrap()).unwrap();
+        for note in &mut stored {
+            note["time"] = serde_json::json!(time);
+        }
+        std::fs::write(&notes, serde_json::to_vec(&stored).unwrap()).unwrap();
+    };
+
+    web.run_cli("start");
+    assert!(next_wait().contains("length=Full silent=[10.91.0.2, 10.91.0.3, 10.91.0.4, "));
+    lan.sh("ip address add 10.91.0.3/24 dev eth0");
+    date_notes(SystemTime::now());
+    db.run_cli("start");
+    assert!(next_wait().contains("length=Confirmation silent=[]"));
+    assert!(next_wait().contains("length=Confirmation silent=[10.91.0.4]"));
+    assert_eq!(site.address(&db), "10.91.0.4/24");
+
+    // Only the release of the address can note it again.
+    std::fs::remove_file(&notes).unwrap();
+    db.run_cli("restart -t 2");
+    assert!(next_wait().contains("length=Confirmation silent=[10.91.0.4]"));
+
+    db.run_cli("stop -t 2");
+    date_notes(SystemTime::UNIX_EPOCH);
+    db.run_cli("start");
+    assert!(next_wait().contains("length=Full silent=[10.91.0.4]"));
 }

@@ -25,6 +25,7 @@ use ipnetwork::IpNetwork;
 
 use super::compare::AttachRequestDiff;
 use netpipe_base::{Error, ErrorKind, Result, command};
+use netpipe_context::address_probes::ProbeSegment;
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::{Context, links};
 use netpipe_host::address::probe_segment::require_probe_for_auto_address;
@@ -39,6 +40,7 @@ use netpipe_spec::{
     AddressRange, AttachRequest, IPV6_MIN_MTU, IfName, LinkKind, NetworkName, NetworkSpec,
     check_assignable_address, check_gateway_in_subnet, has_onlink_route_to,
 };
+use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_tenants::ipam::network;
 
 /// Returns the requested addresses that the attachment still lacks, after checking them for
@@ -73,8 +75,14 @@ pub fn choose_and_validate_ips(
     let networks: &NamedNetworkSpecs = if request.no_register { &[] } else { networks };
     let ips_not_chosen_yet = &[];
     let requester = AddressRequesterKind::Attachment(&reserved_ips);
+    let probe_segment = if missing.needs_auto_address || !missing.addresses.is_empty() {
+        find_request_probe_segment(ctx, &mut open_target.host_netlink, request, attach_point)?
+    } else {
+        None
+    };
     let query = AddressConflictQuery {
         networks,
+        probe_segments: probe_segment.as_slice(),
         ..AddressConflictQuery::new(requester, ips_not_chosen_yet, &address_spaces)
     };
 
@@ -101,6 +109,26 @@ pub fn choose_and_validate_ips(
     Ok(addresses)
 }
 
+/// Returns the segment on which the request's addresses are probed, if they are.
+pub(super) fn find_request_probe_segment(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    request: &AttachRequest,
+    attach_point: &AttachPoint,
+) -> Result<Option<ProbeSegment>> {
+    if request.no_probe {
+        return Ok(None);
+    }
+    let vlan = request.port_vlan();
+    neighbour_probe::find_probe_segment(
+        ctx,
+        netlink,
+        request.nic_mode(),
+        vlan.as_ref(),
+        attach_point,
+    )
+}
+
 /// Checks that nothing else on the segment uses `ips`, and queues probes for them.
 fn check_unused_on_segment(
     ctx: &Context,
@@ -114,23 +142,9 @@ fn check_unused_on_segment(
     let mut query = AddressConflictQuery {
         ips,
         segment_link: None,
-        probe_segments: &[],
         ..*base_query
     };
 
-    let probe_segment = if request.no_probe || ips.is_empty() {
-        None
-    } else {
-        let vlan = request.port_vlan();
-        neighbour_probe::find_probe_segment(
-            ctx,
-            netlink,
-            request.nic_mode(),
-            vlan.as_ref(),
-            attach_point,
-        )?
-    };
-    query.probe_segments = probe_segment.as_slice();
     // Also tell the check which of the host's links is on the segment.
     if !request.no_probe {
         query.segment_link = ip_and_mac_in_use::find_host_link_on_segment(request, attach_point);
@@ -212,6 +226,18 @@ fn choose_auto_ips(
     other_spaces.retain(|space| space != name);
     let mut used_ips = list_unregistered_ips_in_use(ctx, open_target, request, replaced_owner)?;
     used_ips.extend(query.segment_gateways().map(|(_, ip)| ip));
+    let probe_segment = query.probe_segments.first();
+    match probe_segment {
+        Some(segment) => {
+            let answers = ctx.probes.answers_on_segment(segment.id());
+            used_ips.extend(
+                answers
+                    .into_iter()
+                    .filter_map(|(ip, owner)| owner.and(Some(ip))),
+            );
+        }
+        None => used_ips.extend(ctx.probes.addresses_in_use()),
+    }
 
     let pool = pool::AddressPool {
         // A restored store may still lack the addresses of other hosts, which are usually low ones.
@@ -222,7 +248,14 @@ fn choose_auto_ips(
         used: &used_ips,
         reusing_owner: replaced_owner,
     };
-    let allocated = match pool.find_free_addresses(&registry, open_target.auto_address_retries) {
+    let lost_races = open_target.auto_address_retries;
+    let choice = match probe_segment {
+        Some(segment) => {
+            neighbour_probe::ahead::lock_free_addresses(ctx, segment, &pool, lost_races)
+        }
+        None => pool.find_free_addresses(&registry, lost_races),
+    };
+    let allocated = match choice {
         Ok(allocated) => allocated,
         Err(error) if error.kind() == ErrorKind::Conflict => {
             // The pool is full. Record its networks, so that the caller can reclaim addresses
@@ -471,8 +504,7 @@ pub fn outside_subnet_warnings(
 
 /// Returns the addresses that `auto` must not allocate, even if the store lists them as free.
 ///
-/// These are the addresses of the request, the target and the host, the gateways, and any address
-/// that answered a probe.
+/// These are the addresses of the request, the target and the host, and the gateways.
 fn list_unregistered_ips_in_use(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -509,6 +541,5 @@ fn list_unregistered_ips_in_use(
             &mut open_target.host_netlink,
         )?);
     }
-    used.extend(ctx.probes.addresses_in_use());
     Ok(used)
 }

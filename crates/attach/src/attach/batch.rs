@@ -12,8 +12,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::AttachOutcome;
 use super::group::{self, MAX_TXN_OPS, TargetAttachJob};
+use super::{AttachOutcome, SharedProbes};
 use crate::attach;
 use crate::change::network_dns;
 use netpipe_base::{Error, ErrorKind, Result};
@@ -47,6 +47,7 @@ pub fn attach_all(
         queues.entry(&request.target).or_default().push_back(index);
     }
 
+    let _shared_probes = SharedProbes::expect(ctx, requests);
     let mut outcomes = OutcomesByIndex::new();
     while outcomes.len() < requests.len() {
         let batch = dequeue_batch(ctx, requests, &mut queues, &mut outcomes);

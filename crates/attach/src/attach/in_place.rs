@@ -4,7 +4,7 @@
 use std::slice::from_ref;
 
 use super::draft::{AttachmentDraft, HostLinksAndNetworks, PlannedAttachment};
-use super::{AttachChangeKind, AttachOutcome, retry_on_address_conflict};
+use super::{AttachChangeKind, AttachOutcome, ProbeTiming, retry_on_address_conflict};
 use crate::change::{repair, update, update_steps};
 use crate::inspect::self_managed::is_target_self_managed;
 use crate::multihomed;
@@ -78,7 +78,8 @@ fn apply_to_existing_link(
     } = input;
     // Plan and apply the change. If a chosen address turns out to be taken, the closure may run
     // again.
-    retry_on_address_conflict(ctx, open_target, request, |open_target| {
+    let timing = ProbeTiming::UnderTargetLock;
+    retry_on_address_conflict(ctx, open_target, request, timing, |open_target| {
         let Some(planned) = plan_in_place_change(ctx, open_target, host_snapshot, input)? else {
             // `Reserved` ends the retries, and `None` tells the caller to create a new link.
             return Ok(ReservationOutcome::Reserved(None));

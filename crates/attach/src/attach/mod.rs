@@ -30,6 +30,7 @@ mod record_fields;
 mod replace;
 mod request;
 mod select;
+mod shared_probes;
 mod surplus_warnings;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -39,6 +40,7 @@ pub use decision::ChangeMode;
 pub use dry_run::{AttachDryRun, DryRunHost, dry_run_attach, dry_run_change};
 pub use replace::restore_torn_down_attachment;
 pub use request::{build_request, resolve_link_arg_as_network};
+pub use shared_probes::SharedProbes;
 
 use std::time::Duration;
 
@@ -389,12 +391,13 @@ fn carry_out(
 /// the target, the other target of a veth pair, and the target's records.
 ///
 /// That means recovering the records that a crash has left unfinished, and repairing what the
-/// request needs on the host. An error gets the prefix "cannot attach ...".
+/// request needs on the host. An error gets the prefix "cannot attach ...". If `work` fails with
+/// probes to send, they are sent without the lock, and it runs again.
 fn with_locked_recovered_target<T>(
     ctx: &Context,
     request: &AttachRequest,
     wait: Option<Duration>,
-    work: impl FnOnce(TargetAndPeer<'_>, &AttachRequest, &[AttachmentRecord]) -> Result<T>,
+    mut work: impl FnMut(TargetAndPeer<'_>, &AttachRequest, &[AttachmentRecord]) -> Result<T>,
 ) -> Result<T> {
     // Docker's driver protocol does not name the container, so there is no name that the user would
     // recognise.
@@ -404,7 +407,9 @@ fn with_locked_recovered_target<T>(
         format!("`{}`", request.target)
     };
     let error_prefix = format!("cannot attach {target} to `{}`", request.format_link_arg());
-    with_error_context(&error_prefix, || {
+    let link = &request.link.name;
+    let mut bridge_was_recreated = false;
+    let mut attempt = || {
         // Check the kernel now, because the repairs below run before the target is opened.
         ctx.require_supported_kernel()?;
         // For a veth pair between two targets, `peer` is the target at the other end, and is locked
@@ -414,8 +419,7 @@ fn with_locked_recovered_target<T>(
         let records = recover::recover_pending_records(ctx, &resolved_target)?;
 
         // Repair the bridge, tenants and published ports that the request depends on.
-        let link = &request.link.name;
-        let bridge_was_recreated = bridge_repair::recreate_if_missing(ctx, link)?;
+        bridge_was_recreated |= bridge_repair::recreate_if_missing(ctx, &request.link.name)?;
         netpipe_tenants::converge(ctx, ConvergeScope::ForRequest(request))?;
         recover::reclaim_abandoned_published_ports(ctx, &resolved_target.target, request)?;
 
@@ -426,6 +430,16 @@ fn with_locked_recovered_target<T>(
         result.map_err(|error| {
             add_was_repaired_hint(error, bridge_was_recreated, &format!("the bridge `{link}`"))
         })
+    };
+
+    let attempt_until_probed = || loop {
+        let result = attempt();
+        if result.is_ok() || !neighbour_probe::send_queued_address_probes(ctx)? {
+            return result;
+        }
+    };
+    with_error_context(&error_prefix, || {
+        neighbour_probe::ahead::with_address_locks(ctx, attempt_until_probed)
     })
 }
 
@@ -441,15 +455,24 @@ fn add_was_repaired_hint(error: Error, was_repaired: bool, object: &str) -> Erro
     }
 }
 
+/// When the probes that an attempt has queued are sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ProbeTiming {
+    UnderTargetLock,
+    /// Targets share lock files, so a wait under the lock could hold up another target's probe.
+    AfterUnlocking,
+}
+
 /// Runs `attempt` until it has reserved its addresses, and retries it in three cases:
 ///
 /// - A chosen address was taken. Such retries are limited to `MAX_CAS_ATTEMPTS`.
-/// - The attempt queued address probes. They are sent first.
+/// - The attempt queued address probes. They are sent first, unless `timing` leaves that to the caller.
 /// - The pool was full, and abandoned addresses could be freed.
 fn retry_on_address_conflict<T>(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
+    timing: ProbeTiming,
     mut attempt: impl FnMut(&mut OpenTarget<'_>) -> Result<ReservationOutcome<T>>,
 ) -> Result<T> {
     // No link lock is held between attempts: freeing an address may need that lock, and address
@@ -461,6 +484,10 @@ fn retry_on_address_conflict<T>(
                 fail_unless_conflict_is_retryable(ctx, request, *conflict)?;
             }
             Err(error) => {
+                let has_probes = !ctx.probes.scheduled.borrow().is_empty();
+                if has_probes && timing == ProbeTiming::AfterUnlocking {
+                    return Err(error);
+                }
                 // The attempt may have failed only because it needs the result of an address probe.
                 // Send the queued probes, and retry if there were any.
                 if neighbour_probe::send_queued_address_probes(ctx)? {
@@ -490,7 +517,13 @@ fn create_attachment(
     records: &[AttachmentRecord],
     replaced: Option<ReplacedRecord<'_>>,
 ) -> Result<AttachOutcome> {
-    retry_on_address_conflict(ctx, open_target, request, |open_target| {
+    // A replacement and `pipework` may have removed links, which a failure would restore.
+    let timing = if replaced.is_some() || request.is_from_pipework {
+        ProbeTiming::UnderTargetLock
+    } else {
+        ProbeTiming::AfterUnlocking
+    };
+    retry_on_address_conflict(ctx, open_target, request, timing, |open_target| {
         let target = OpenTargetWithRequests {
             open_target,
             requests: &[request],

@@ -18,7 +18,9 @@ use netpipe_registry::nic_link::MacvlanOrIpvlanRecord;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::segment::NamedNetworkSpecs;
-use netpipe_spec::{AttachRequest, DhcpHostname, IfName, LinkKind, Mac, NicSubinterfaceMode};
+use netpipe_spec::{
+    AttachRequest, DhcpHostname, IfName, LinkKind, Mac, NetworkName, NicSubinterfaceMode,
+};
 use netpipe_tenants::ipam::network;
 
 /// Returns a new attachment's interface name: the requested name, or else the first free name.
@@ -217,15 +219,7 @@ pub(super) fn build_initial_attachment_record(
         Some(peer) => veth::derive_network_name_for_pair(&owner, peer)?,
         None => request.link.name.clone(),
     };
-    // The record names the network in which its addresses are registered: none with
-    // `--no-register`, the requested one, or else one chosen by link and VLAN.
-    let network = match &request.network {
-        _ if request.no_register => None,
-        Some(name) => Some(name.clone()),
-        None => Some(network::choose_network_name_by_link_and_vlan(
-            networks, request, &link,
-        )?),
-    };
+    let network = choose_address_space(request, &link, networks)?;
     let mac = nic::choose_requested_or_parent_mac(request, attach_point, subinterface.as_ref())?;
     let mac = mac.unwrap_or_else(|| names::derive_target_mac(&owner));
     let mtu = request.mtu.map_or(DEFAULT_MTU, |mtu| mtu.0);
@@ -252,6 +246,20 @@ pub(super) fn build_initial_attachment_record(
         return Err(Error::usage(message));
     }
     Ok(record)
+}
+
+/// Returns the network in which the addresses are registered: none with `--no-register`, the
+/// requested one, or else one chosen by link and VLAN.
+pub(super) fn choose_address_space(
+    request: &AttachRequest,
+    link: &IfName,
+    networks: &NamedNetworkSpecs,
+) -> Result<Option<NetworkName>> {
+    match &request.network {
+        _ if request.no_register => Ok(None),
+        Some(name) => Ok(Some(name.clone())),
+        None => network::choose_network_name_by_link_and_vlan(networks, request, link).map(Some),
+    }
 }
 
 /// Returns the initial DHCP state with the leases that the request needs. Fails if this kind of

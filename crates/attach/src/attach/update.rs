@@ -3,7 +3,9 @@
 
 use super::compare::AttachRequestDiff;
 use super::extend::plan_address_additions;
-use super::{AttachChangeKind, AttachOutcome, add_was_repaired_hint, retry_on_address_conflict};
+use super::{
+    AttachChangeKind, AttachOutcome, ProbeTiming, add_was_repaired_hint, retry_on_address_conflict,
+};
 use crate::access;
 use crate::change::repair;
 use crate::change::transaction::{self, PendingRecordAndNewIps};
@@ -212,7 +214,8 @@ fn repair_and_add_addresses(
     }
 
     // Add the missing addresses and leases.
-    retry_on_address_conflict(ctx, open_target, request, |open_target| {
+    let timing = ProbeTiming::UnderTargetLock;
+    retry_on_address_conflict(ctx, open_target, request, timing, |open_target| {
         let extension = plan_address_additions(ctx, open_target, request, record, difference)?;
         ctx.probes.fail_and_schedule_if_pending()?;
         let reservation = PendingRecordAndNewIps {

@@ -14,16 +14,21 @@
 //! 3. `send_queued_address_probes` sends it and stores the result in `answers`. netpipe then plans
 //!    again, and this time finds the answer.
 
+pub mod ahead;
+mod recent_silence;
+mod send;
+
+pub use recent_silence::note_released_address;
+pub use send::send_queued_address_probes;
+
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::probe_segment::{
-    find_segment_to_probe, has_ports_to_unrecorded_hosts, list_vlan_outlets,
-};
+use super::probe_segment::{find_segment_to_probe, has_ports_to_unrecorded_hosts};
 use super::{AddressConflictQuery, AddressRequesterKind, conflicts};
-use netpipe_base::{Error, ErrorKind, Result, ResultExt as _, command};
-use netpipe_context::address_probes::{ProbeSegment, ProbeSegmentId};
+use netpipe_base::{Error, Result, ResultExt as _, command};
+use netpipe_context::address_probes::ProbeSegment;
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
 use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
@@ -33,14 +38,7 @@ use netpipe_spec::{IfName, LinkKind, Mac, NicSubinterfaceMode, PortVlanMode};
 use netpipe_sys::arp_probe::{self, ProbeSourceInterface};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::{process, route};
-
-/// The maximum number of probe rounds (1.2 s in all). A probe is repeated only if the link has a
-/// default router and nothing answers.
-const MAX_PROBE_ROUNDS: u32 = 4;
-
-/// The command gives up if probes find more than this many addresses in use.
-const MAX_IN_USE_ADDRESSES: usize = 512;
+use netpipe_sys::process;
 
 /// Fails if a neighbour has answered for one of the addresses, and queues probes for the addresses
 /// not yet probed. For an attachment, an address with a recorded owner does not fail here.
@@ -150,107 +148,12 @@ fn address_in_use_error(ip: IpAddr, owner_mac: Mac, segment: &ProbeSegment) -> E
     ))
 }
 
-/// Sends the ARP and neighbour discovery probes in `ctx.probes.scheduled`, in one batch per segment.
-/// Returns whether there were any.
-pub fn send_queued_address_probes(ctx: &Context) -> Result<bool> {
-    // Discard the probes that were requested but not scheduled. The next planning pass requests
-    // again those that it needs.
-    ctx.probes.requested.take();
-    let mut scheduled = ctx.probes.scheduled.take();
-    let had_probes = !scheduled.is_empty();
-
-    while let Some(first_probe) = scheduled.first() {
-        let segment = first_probe.segment.clone();
-        let link_name = segment.link.name.parse()?;
-        let batch = scheduled.extract_if(.., |probe| probe.segment.id() == segment.id());
-        let ips: Vec<IpAddr> = batch.map(|probe| probe.ip).collect();
-
-        let replies = probe_segment(ctx, &link_name, &segment, &ips)?;
-        store_answers(ctx, segment.id(), &ips, &replies);
-        reject_too_many_answers(ctx, &link_name)?;
-    }
-    Ok(had_probes)
-}
-
-/// Stores, for each probed address, the MAC that replied, or `None` if the address is free.
-fn store_answers(
-    ctx: &Context,
-    segment: ProbeSegmentId,
-    probed_ips: &[IpAddr],
-    replies: &arp_probe::NeighbourReplies,
-) {
-    let mut answers = ctx.probes.answers.borrow_mut();
-    // Mark every address as free first, and then overwrite those for which a machine has replied.
-    for ip in probed_ips {
-        answers.insert((segment, *ip), None);
-    }
-    for (ip, mac) in replies.responders.iter().zip(&replies.macs) {
-        answers.insert((segment, *ip), Some(*mac));
-    }
-}
-
-/// Fails if so many addresses are in use that one machine probably answers for all of them. `name` is
-/// the link that was probed last.
-fn reject_too_many_answers(ctx: &Context, name: &IfName) -> Result<()> {
-    // `flatten` skips the free addresses, whose answer is `None`.
-    let used_count = ctx.probes.answers.borrow().values().flatten().count();
-    if used_count <= MAX_IN_USE_ADDRESSES {
-        return Ok(());
-    }
-
-    Err(Error::conflict(format!(
-        "neighbours on `{name}` reply for all {used_count} unregistered addresses that \
-             were probed"
-    ))
-    .with_hint("a router may answer for others (proxy ARP): specify an address, or --no-probe"))
-}
-
 /// Waits until a host link is running, because frames are lost before that.
 fn wait_for_link(ctx: &Context, netlink: &mut NetlinkSocket, name: &IfName) -> Result<()> {
     let target_netns = None;
     Executor::new(netlink, target_netns, &ctx.interrupt)
         .wait_for_link_running(NetnsSide::Host, name)?;
     Ok(())
-}
-
-/// Probes the addresses on one segment.
-fn probe_segment(
-    ctx: &Context,
-    name: &IfName,
-    segment: &ProbeSegment,
-    ips: &[IpAddr],
-) -> Result<arp_probe::NeighbourReplies> {
-    let link = &segment.link;
-    let mut netlink = ctx.open_host_netlink()?;
-    if !is_probed_from_ports(segment) {
-        wait_for_link(ctx, &mut netlink, name)?;
-    }
-
-    let outcome = if let (None, Some(mac)) = (segment.vlan, link.mac) {
-        let router = find_default_gateway(&mut netlink, link.index);
-        probe_with_retries(ctx, ProbeSourceInterface::new(link.index, mac), ips, router)
-    } else {
-        probe_vlan(ctx, segment, ips)
-    };
-    outcome.map_err(|error| match error.kind() {
-        ErrorKind::Interrupted(_) => error,
-        // Probing fails without CAP_NET_RAW, for example.
-        _ => error
-            .with_prefix("cannot check whether the addresses are in use")
-            .with_hint("to take them unchecked, pass --no-probe"),
-    })
-}
-
-fn probe_vlan(
-    ctx: &Context,
-    segment: &ProbeSegment,
-    ips: &[IpAddr],
-) -> Result<arp_probe::NeighbourReplies> {
-    let outlets = list_vlan_outlets(ctx, segment)?;
-    let egresses = Vec::from_iter(outlets.iter().map(|outlet| outlet.as_probe_egress(segment)));
-    let mut replies = arp_probe::probe_addresses_in_vlan(&egresses, ips, &ctx.interrupt)?;
-    process::close_sockets_in_background(std::mem::take(&mut replies.used_sockets));
-    Ok(replies)
 }
 
 fn is_probed_from_ports(segment: &ProbeSegment) -> bool {
@@ -268,36 +171,6 @@ fn mac_if_running(link: &Link) -> Option<Mac> {
     } else {
         None
     }
-}
-
-/// Probes `ips` and the router's address in one batch. If there is a router and nothing answers,
-/// repeats the probe, since a switch takes a while to enable a port.
-fn probe_with_retries(
-    ctx: &Context,
-    source: ProbeSourceInterface,
-    ips: &[IpAddr],
-    router: Option<IpAddr>,
-) -> Result<arp_probe::NeighbourReplies> {
-    // The router is known to exist, so its reply proves that probes get through. Silence about the
-    // other addresses then means that they are free.
-    let probed_ips: Vec<IpAddr> = ips.iter().copied().chain(router).collect();
-    let mut replies = arp_probe::NeighbourReplies::default();
-    for _ in 0..MAX_PROBE_ROUNDS {
-        replies = arp_probe::probe_addresses_in_use(source, &probed_ips, &ctx.interrupt)?;
-        process::close_sockets_in_background(std::mem::take(&mut replies.used_sockets));
-        // Without a router, silence cannot be told from a blocked port, so one round has to do.
-        if router.is_none() || !replies.responders.is_empty() {
-            break;
-        }
-    }
-    Ok(replies)
-}
-
-/// Returns the gateway of the host's default route over a link.
-fn find_default_gateway(netlink: &mut NetlinkSocket, link_index: u32) -> Option<IpAddr> {
-    let mut routes = route::list_main_table(netlink).ok()?.into_iter();
-    let route = routes.find(|route| route.link == link_index && route.is_default())?;
-    route.gateway
 }
 
 /// Probes a link at once, without queueing, and returns whether any machine answers for the
@@ -319,8 +192,8 @@ pub fn is_address_in_use(ctx: &Context, ip: IpAddr, link: &IfName) -> Result<boo
 
     wait_for_link(ctx, &mut netlink, link)?;
     let source = ProbeSourceInterface::new(probe_link.index, mac);
-    let router = None;
-    let replies = probe_with_retries(ctx, source, &[ip], router)?;
+    let replies = arp_probe::probe_addresses_in_use(source, &[ip], &ctx.interrupt)?;
+    process::close_sockets_in_background(replies.used_sockets);
     Ok(!replies.responders.is_empty())
 }
 

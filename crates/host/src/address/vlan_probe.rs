@@ -71,7 +71,8 @@ pub fn find_machine_with_address(
         return Ok(None);
     }
 
-    let replies = arp_probe::probe_addresses_in_vlan(&egresses, &[ip], &ctx.interrupt)
+    let timeout = arp_probe::PROBE_TIMEOUT;
+    let replies = arp_probe::probe_addresses_in_vlan(timeout, &egresses, &[ip], &ctx.interrupt)
         .map_err(|error| error.with_prefix(&format!("cannot check whether {ip} is in use")))?;
     let answer = replies.macs.first().copied();
     process::close_sockets_in_background(replies.used_sockets);

@@ -6,12 +6,12 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, OwnedFd};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::{
     ARP_PROTOCOL_OFFSET, ARP_SENDER_IP_OFFSET, ETHER_TYPE_ARP, ETHER_TYPE_IPV6, ETHER_TYPE_OFFSET,
     ICMPV6_TYPE_OFFSET, IPPROTO_ICMPV6, MAX_FRAMES_PER_READ, ND_TARGET_IP_OFFSET,
-    NEXT_HEADER_OFFSET, NeighbourQuery, NeighbourReplies, PROBE_RETRANSMIT_INTERVAL, PROBE_TIMEOUT,
+    NEXT_HEADER_OFFSET, NeighbourQuery, NeighbourReplies, PROBE_RETRANSMIT_INTERVAL,
     SOURCE_MAC_OFFSET, bytes_at, open_packet_socket, parse_reply_sender,
 };
 use crate::segment_probe::ProbeLinkAndVlanTag;
@@ -28,6 +28,7 @@ const VLAN_ID_MASK: u32 = 0xfff;
 
 /// Checks which of `ips` a machine behind one of the `outlets` has, or is about to take.
 pub fn probe_addresses_in_vlan(
+    timeout: Duration,
     outlets: &[ProbeLinkAndVlanTag<'_>],
     ips: &[IpAddr],
     interrupt: &Interrupt,
@@ -48,7 +49,7 @@ pub fn probe_addresses_in_vlan(
 
     let mut unanswered = ips.to_vec();
     let mut next_send = Instant::now();
-    let deadline = next_send + PROBE_TIMEOUT;
+    let deadline = next_send + timeout;
     while !unanswered.is_empty() && !senders.is_empty() && Instant::now() < deadline {
         if Instant::now() >= next_send {
             for (outlet, mac, socket) in &senders {

@@ -26,8 +26,8 @@ use super::attachment_plan::{AttachmentAction, AttachmentTask, TargetChangePlan}
 use super::attachment_task::{AttachmentUndo, apply_one_attachment_change};
 use super::snapshot::HostRecordsSnapshot;
 use super::{ApplyOptions, ApplyReport, ChangeResult, error_to_signal};
-use netpipe_attach::attach::AttachOutcome;
 use netpipe_attach::attach::group::{self, MAX_TXN_OPS, TargetAttachJob};
+use netpipe_attach::attach::{AttachOutcome, SharedProbes};
 use netpipe_attach::record_update::update_attachment_record_only;
 use netpipe_attach::services::backend;
 use netpipe_base::{Error, Result};
@@ -45,6 +45,15 @@ pub(super) fn apply_plans(
     report: &mut ApplyReport,
     progress: &dyn Fn(usize, usize),
 ) {
+    let tasks = plans.iter().flat_map(|plan| &plan.tasks);
+    let attaching_tasks = tasks.filter(|task| {
+        matches!(
+            task.action,
+            AttachmentAction::New | AttachmentAction::Attach(_)
+        )
+    });
+    let _shared_probes = SharedProbes::expect(ctx, attaching_tasks.map(|task| &task.request));
+
     let total = plans.iter().map(|plan| plan.tasks.len()).sum();
     let mut finished_count = 0;
     let (mut batch_queue, unbatchable): (VecDeque<_>, VecDeque<_>) =

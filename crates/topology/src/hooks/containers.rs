@@ -216,6 +216,22 @@ impl LockedProjectHooks {
         })
     }
 
+    /// Lets the running containers among `targets` that are new to the hook share one probe.
+    pub fn expect_probes(&self, position: usize, targets: &[Target]) -> attach::SharedProbes {
+        let mut requests = Vec::new();
+        if let Some(hook) = self.record.hooks[position].as_attach() {
+            for target in targets {
+                let container = self.find_container(target);
+                if container.is_some_and(|container| container.is_running)
+                    && self.is_container_new_to_hook(position, target)
+                {
+                    requests.extend(self.build_request(hook, target));
+                }
+            }
+        }
+        attach::SharedProbes::expect(&self.ctx, &requests)
+    }
+
     /// Applies a hook to one target. Returns `None` if there is nothing to apply it to, as for a
     /// container of the project that is not running.
     ///

@@ -145,6 +145,7 @@ impl LockedProjectHooks {
 
             let targets = self.select_targets_and_trim_links(position)?;
             report.errors.extend(targets.rejections);
+            let _shared_probes = self.expect_probes(position, &targets.selected);
             for target in targets.selected {
                 self.ctx.interrupt.fail_if_interrupted()?;
                 // An earlier hook has just failed for this container, so hold back the hooks that

@@ -1,0 +1,95 @@
+//! Chooses free addresses so that their probes can wait together: one command probes ahead for its
+//! later requests, and concurrent commands keep out of each other's way.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use super::recent_silence;
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_context::address_probes::{ExpectedAddresses, ProbeSegment};
+use netpipe_registry::pool::AddressPool;
+use netpipe_sys::lock;
+
+/// How many free addresses may be passed over, because a machine answers or a process probes them.
+const MAX_SKIPPED_ADDRESSES: usize = 256;
+
+/// How many addresses a request of a series probes for those that follow it.
+const SERIES_SPARE_ADDRESSES: usize = 15;
+
+/// Lets the next probe also cover what `request_count` requests will take from the pool.
+pub fn expect_free_addresses(
+    ctx: &Context,
+    segment: &ProbeSegment,
+    pool: &AddressPool<'_>,
+    request_count: usize,
+) -> Result<()> {
+    let mut count = request_count;
+    if recent_silence::is_kept_for(ctx, segment) {
+        count += SERIES_SPARE_ADDRESSES;
+    }
+
+    for free in pool.list_free_addresses(&ctx.registry()?, count + MAX_SKIPPED_ADDRESSES)? {
+        ctx.probes.expected.borrow_mut().push(ExpectedAddresses {
+            segment: segment.clone(),
+            candidates: free.iter().map(IpNetwork::ip).collect(),
+            count,
+        });
+    }
+    Ok(())
+}
+
+/// Runs `attach`, whose chosen addresses other processes avoid until it ends or is killed.
+pub fn with_address_locks<T>(ctx: &Context, attach: impl FnOnce() -> T) -> T {
+    let outer_locks = ctx.probes.address_locks.replace(Some(BTreeMap::new()));
+    let result = attach();
+    ctx.probes.address_locks.replace(outer_locks);
+    result
+}
+
+/// Chooses in each subnet the first free address that no other process is probing, and keeps to that
+/// choice while it is free. Passes over one address for each of the `lost_races`.
+pub fn lock_free_addresses(
+    ctx: &Context,
+    segment: &ProbeSegment,
+    pool: &AddressPool<'_>,
+    lost_races: u32,
+) -> Result<Vec<IpNetwork>> {
+    let mut chosen = Vec::new();
+    for mut free in pool.list_free_addresses(&ctx.registry()?, MAX_SKIPPED_ADDRESSES)? {
+        let skipped_count = lost_races as usize % free.len();
+        free.rotate_left(skipped_count);
+        let locked = lock_first_address(ctx, segment, &free);
+        // The locks only save time: the reservation in the store decides who gets an address.
+        chosen.extend(locked.or(free.first().copied()));
+    }
+    Ok(chosen)
+}
+
+fn lock_first_address(
+    ctx: &Context,
+    segment: &ProbeSegment,
+    free: &[IpNetwork],
+) -> Option<IpNetwork> {
+    let mut locks = ctx.probes.address_locks.borrow_mut();
+    let locks = locks.as_mut()?;
+    let key = |ip: IpAddr| (segment.id(), ip);
+    if let Some(address) = free
+        .iter()
+        .find(|address| locks.contains_key(&key(address.ip())))
+    {
+        return Some(*address);
+    }
+
+    for address in free {
+        let key = key(address.ip());
+        let name = format!("{key:?}");
+        if let Some(lock) = lock::try_acquire_pid_lock(&ctx.state_dir, "address", &name).ok()? {
+            locks.insert(key, lock);
+            return Some(*address);
+        }
+    }
+    None
+}
