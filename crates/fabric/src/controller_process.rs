@@ -138,17 +138,24 @@ pub fn supervise(state_dir: PathBuf, interrupt: Interrupt) {
         {
             let started = Instant::now();
             match start(&state_dir) {
-                Ok(pid) => {
-                    if let Ok(pidfd) = watch::open_pidfd(pid) {
-                        watchdog::watch_process_and_kill_if_hung(pid, &pidfd);
-                        wait_and_reap_with_timeout(pid, &pidfd, Duration::ZERO);
-                    }
-                }
+                Ok(pid) => watch_and_reap(pid),
                 Err(error) => tracing::warn!("{error}"),
             }
 
             let remaining = RESTART_DELAY.saturating_sub(started.elapsed());
             std::thread::sleep(remaining.max(RESTART_DELAY / 10));
         }
+
+        // During a leave, the agent restarts in the same process, whose child the controller still is.
+        if let Some(pid) = running_pid(&state_dir) {
+            watch_and_reap(pid);
+        }
     });
+}
+
+fn watch_and_reap(pid: u32) {
+    if let Ok(pidfd) = watch::open_pidfd(pid) {
+        watchdog::watch_process_and_kill_if_hung(pid, &pidfd);
+        wait_and_reap_with_timeout(pid, &pidfd, Duration::ZERO);
+    }
 }

@@ -120,6 +120,22 @@ fn a_host_that_returns_during_its_removal_is_not_left_half_removed() {
 }
 
 #[test]
+fn a_leave_leaves_the_agent_no_zombie() {
+    let scene = FabricFixture::new(1);
+    scene.init_fabric("");
+    // After a boot, the controller is the agent's child.
+    scene.cut_power(1);
+    scene.start_agent(1);
+
+    scene.run_until_ok(1, "fabric leave");
+    let parents = Vec::from_iter(scene.host_pids(1).iter().map(ToString::to_string));
+    let list_children = format!("ps -o stat= --ppid {} || true", parents.join(","));
+    until_within(FAILOVER_TIMEOUT, "a zombie stays", || {
+        !scene.host(1).sh(&list_children).contains('Z')
+    });
+}
+
+#[test]
 fn an_agent_that_starts_during_a_leave_follows_the_next_join() {
     let scene = FabricFixture::with_joined_hosts(2, 1, "");
     // The agent starts again when the membership ends, and `leave` deletes the directory after that.
