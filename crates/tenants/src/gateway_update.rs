@@ -13,7 +13,7 @@ use crate::{access, hub, lookup, nat, router};
 use netpipe_base::{ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_plan::router::names;
-use netpipe_spec::TenantName;
+use netpipe_spec::{IfName, TenantName};
 use netpipe_sys::lock::FileLock;
 
 /// A failure to plan any network's bridge is an error.
@@ -61,7 +61,7 @@ pub(crate) fn converge_gateway(ctx: &Context, update: GatewayUpdate<'_>) -> Resu
         removed_networks,
         policy,
     } = update;
-    let (mut managed_networks, _locks) = lock_and_read_networks(ctx, tenant, removed_networks)?;
+    let (mut managed_networks, locks) = lock_and_read_networks(ctx, tenant, removed_networks)?;
     // `range_changed` says that the tenants have got a new range of source addresses, under which
     // the host sees them. NAT's rules contain that range.
     let range_changed = uplink_addressing::choose_and_store_range(ctx, &mut managed_networks)?;
@@ -75,7 +75,8 @@ pub(crate) fn converge_gateway(ctx: &Context, update: GatewayUpdate<'_>) -> Resu
         }
         converge_hub_and_nat(ctx, &managed_networks, Some(new_networks))
     };
-    let converge_router = |name| {
+    let mut left_bridges = BTreeSet::new();
+    let mut converge_router = |name| {
         let changes = router::compare::plan_router_changes(
             ctx,
             &managed_networks,
@@ -83,6 +84,7 @@ pub(crate) fn converge_gateway(ctx: &Context, update: GatewayUpdate<'_>) -> Resu
             removed_networks,
             policy,
         )?;
+        left_bridges = vlan_link::list_bridges_losing_port(ctx, &changes)?;
         let joined = loop_guard::list_joined_vlans(&managed_networks, name, &changes);
         let changed = apply_tenant_router_changes(ctx, name, changes, fatal_networks);
         // A loop fails no attachment: its other path still carries the VLAN.
@@ -106,7 +108,15 @@ pub(crate) fn converge_gateway(ctx: &Context, update: GatewayUpdate<'_>) -> Resu
     };
 
     uplink_addressing::release_range_if_unused(ctx, &managed_networks)?;
-    delete_bridges_of_removed_networks(ctx, removed_networks)?;
+    let removed_bridges = vlan_link::list_bridges_of_networks(removed_networks);
+    delete_unused_bridges_and_records(ctx, &removed_bridges)?;
+    drop(locks);
+
+    let left_bridges = &BTreeSet::from_iter(&left_bridges) - &removed_bridges;
+    if !left_bridges.is_empty() {
+        let _locks = ctx.lock_links(&mut ctx.open_host_netlink()?, &left_bridges)?;
+        delete_unused_bridges_and_records(ctx, &left_bridges)?;
+    }
     Ok(changed)
 }
 
@@ -116,10 +126,9 @@ fn must_nat_precede_router(managed_networks: &ManagedNetworks, tenant: &TenantNa
     managed_networks.tenants.contains_key(tenant) && managed_networks.nat_config().is_needed()
 }
 
-/// Deletes the unused bridges of `networks`, and the records of automatic bridges that are gone.
-fn delete_bridges_of_removed_networks(ctx: &Context, networks: &[NamedNetworkSpec]) -> Result<()> {
-    vlan_link::delete_unused_bridges(ctx, networks)?;
-    for bridge in networks.iter().filter_map(|(_, spec)| spec.bridge.as_ref()) {
+fn delete_unused_bridges_and_records(ctx: &Context, bridges: &BTreeSet<&IfName>) -> Result<()> {
+    vlan_link::delete_unused_bridges(ctx, bridges)?;
+    for bridge in bridges {
         netpipe_host::bridge::bridge_record::delete_if_auto_bridge_gone(ctx, bridge)?;
     }
     Ok(())

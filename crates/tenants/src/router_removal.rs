@@ -78,5 +78,6 @@ fn remove_idle_router(ctx: &Context, tenant: &TenantName) -> Result<bool> {
     }
 
     ConvergePlan::from(changes).apply(ctx, ALL_NETWORKS_FATAL)?;
-    vlan_link::delete_unused_bridges(ctx, &removed_networks).map(|()| true)
+    let bridges = vlan_link::list_bridges_of_networks(&removed_networks);
+    vlan_link::delete_unused_bridges(ctx, &bridges).map(|()| true)
 }

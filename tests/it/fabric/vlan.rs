@@ -183,6 +183,29 @@ fn a_tagged_port_needs_no_container_and_survives_a_reboot() {
 }
 
 #[test]
+fn a_deleted_tenant_leaves_no_bridge_on_other_hosts() {
+    if !needs("vlan_filtering") || !needs("nftables") {
+        return;
+    }
+    let scene = start_two_hosts();
+    scene.run_until_ok(1, "network add acme --vlan 10");
+    let host = scene.host(2);
+    let _web = host.add_container("web");
+    scene.run_until_ok(2, "attach netns:web acme");
+    // Otherwise the agent would remove the idle router while it still knows the network.
+    scene.run_until_ok(2, "agent pause");
+    scene.run_until_ok(2, "detach netns:web");
+    scene.run_until_ok(1, "tenant del acme");
+    assert!(host.sh("ip -br link").contains("netpipe0"));
+
+    scene.run_until_ok(2, "agent resume");
+    until_within(FAILOVER_TIMEOUT, "the bridge or its rules stay", || {
+        let state = host.sh("ip -br link; nft list ruleset");
+        (!state.contains("netpipe0") && !state.contains("netpipe-vlans")).ok_or(state)
+    });
+}
+
+#[test]
 fn bridge_add_cuts_nobody_off_also_in_a_network_of_the_last_release() {
     if !needs("vlan_filtering") || !needs("nftables") {
         return;

@@ -35,7 +35,7 @@ use netpipe_plan::{
 };
 use netpipe_registry::record::auto_bridge_owner_mark;
 use netpipe_spec::{IfName, LinkKind, LinkSpec, PortVlanMode, PortVlans, VlanId};
-use netpipe_sys::link::Link;
+use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::ovsdb::{self, OvsPortConfig};
 use netpipe_sys::{bridge_vlan, firewall};
@@ -507,15 +507,39 @@ pub(crate) fn vlan_veth_names_of_networks(
         .map(|(name, _)| names::vlan_link_ifname(name))
 }
 
-/// Deletes the automatic bridges that only `removed_networks` were using.
-pub(crate) fn delete_unused_bridges(
+pub(crate) fn list_bridges_of_networks(networks: &[NamedNetworkSpec]) -> BTreeSet<&IfName> {
+    BTreeSet::from_iter(networks.iter().filter_map(|(_, spec)| spec.bridge.as_ref()))
+}
+
+/// Lists the Linux bridges that lose a router's port through `changes`. Once another host has deleted
+/// a network, only the kernel tells its bridge.
+pub(crate) fn list_bridges_losing_port(
     ctx: &Context,
-    removed_networks: &[NamedNetworkSpec],
-) -> Result<()> {
-    let bridges: BTreeSet<_> = removed_networks
+    changes: &[PlannedChange],
+) -> Result<BTreeSet<IfName>> {
+    let mut bridges = BTreeSet::new();
+    for step in changes
         .iter()
-        .filter_map(|(_, spec)| spec.bridge.as_ref())
-        .collect();
+        .flat_map(|change| change.steps.iter().flatten())
+    {
+        if let Step::Router(_, step) = step
+            && let RouterStep::DelPort(name) = &**step
+            && names::is_vlan_link_ifname(name.as_str())
+        {
+            let host = &mut ctx.open_host_netlink()?;
+            if let Some(index) = links::find(host, name)?.and_then(|port| port.master)
+                && let Ok(Some(bridge)) = link::get_by_index(host, index)
+                && bridge.is_bridge()
+            {
+                bridges.extend(bridge.name.parse::<IfName>().ok());
+            }
+        }
+    }
+    Ok(bridges)
+}
+
+/// Deletes those of `bridges` that are automatic and unused. The caller holds their locks.
+pub(crate) fn delete_unused_bridges(ctx: &Context, bridges: &BTreeSet<&IfName>) -> Result<()> {
     for name in bridges {
         let mut host = ctx.open_host_netlink()?;
         // Another tenant's router still needs the bridge's firewall rules.
