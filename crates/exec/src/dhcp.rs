@@ -38,7 +38,7 @@ use netpipe_sys::dhcp6::{self, Dhcp6Binding, Dhcp6ClientConfig};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::slaac::{self, SlaacAddress};
-use netpipe_sys::{addr, arp_probe, dhcp_renewal, route, sysctl};
+use netpipe_sys::{addr, arp_probe, route, sysctl};
 
 /// The minimum remaining time for reusing a recorded lease. The lease must outlast the unanswered
 /// request and the address probe.
@@ -274,7 +274,7 @@ impl Executor<'_> {
             // A client that still has the address renews it, while a client that has lost it
             // requests it again (RFC 2131 section 4.3.2).
             let renew = |client_config: &Dhcp4ClientConfig| {
-                dhcp_renewal::renew_lease_now(client_config, &binding, interrupt)
+                dhcp::renewal::renew_lease_now(client_config, &binding, interrupt)
             };
             if let Some(lease) = self.run_in_client_netns(client, renew)? {
                 return Ok(Some(DhcpOrSlaacResult::V4(lease)));

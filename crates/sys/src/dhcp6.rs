@@ -13,13 +13,13 @@ use std::net::Ipv6Addr;
 use std::time::Duration;
 
 use mozim::{
-    DhcpV6Client, DhcpV6Config, DhcpV6Duid, DhcpV6IaType, DhcpV6Lease as MozimLease, DhcpV6Mode,
-    DhcpV6State,
+    DhcpError, DhcpV6Client, DhcpV6Config, DhcpV6Duid, DhcpV6IaType, DhcpV6Lease as MozimLease,
+    DhcpV6Mode, DhcpV6State,
 };
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::dhcp::{RETRY_DELAY, SERVER_SILENCE_TIMEOUT, dhcp_client_error, wait_for_interrupt};
-use crate::dhcp_renewal::DhcpClientEvent;
+use crate::dhcp::renewal::DhcpClientEvent;
+use crate::dhcp::{RETRY_DELAY, SERVER_SILENCE_TIMEOUT, wait_for_interrupt};
 use crate::signal::Interrupt;
 use crate::watch::new_current_thread_runtime;
 use netpipe_base::{Error, Result};
@@ -155,6 +155,10 @@ async fn init_mozim_client(client_config: &Dhcp6ClientConfig<'_>) -> Result<Dhcp
     DhcpV6Client::init(config, None)
         .await
         .map_err(dhcp_client_error)
+}
+
+fn dhcp_client_error(error: DhcpError) -> Error {
+    Error::failed("the DHCP client failed").with_cause(error)
 }
 
 fn configured_uuid_to_duid(client_config: &Dhcp6ClientConfig<'_>) -> DhcpV6Duid {

@@ -124,7 +124,7 @@ pub fn probe_for_broadcast_loop(
             FrameFilter::Ethertype,
         )?,
         // Any random number will do as the token, so use the generator of DHCP transaction ids.
-        token: crate::dhcp::random_xid().to_be_bytes(),
+        token: crate::dhcp::random_u32().to_be_bytes(),
         returned_frames: RefCell::default(),
         interrupt,
     };

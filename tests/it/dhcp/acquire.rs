@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::mpsc::channel;
 
 use super::server::{
     ACK, DECLINE, DISCOVER, DhcpLan, NAK, NO_RENEWAL_WARNING, OFFER, RELEASE, REQUEST,
@@ -177,6 +178,34 @@ fn the_client_is_the_same_each_time_or_as_told() {
     assert_eq!(seen[0], seen[1]);
     assert_eq!(seen[0].1, "blue");
     assert_eq!(seen[2], (vec![1, 2, 0, 0, 0, 0, 7], "web.lan".into()));
+}
+
+#[test]
+fn lost_messages_are_repeated_and_a_second_server_is_ignored() {
+    let lan = DhcpLan::new();
+    let mut grant = fixed_lease_responder([10, 9, 0, 70], valid_lease_options(60));
+    let (note, heard) = channel();
+    let mut previous_kind = 0;
+    let _server = ScriptedDhcpServer::start(&lan.srv, move |asked| {
+        note.send(asked.kind).unwrap();
+        let is_repeated = std::mem::replace(&mut previous_kind, asked.kind) == asked.kind;
+        match asked.kind {
+            _ if is_repeated => grant(asked),
+            REQUEST => {
+                vec![asked.build_reply(NAK, [0; 4].into(), &encode_option(54, &[10, 9, 0, 2]))]
+            }
+            _ => Vec::new(),
+        }
+    });
+
+    lan.netpipe("attach netns:blue br0 dhcp --no-probe")
+        .status(0)
+        .stdout_has("10.9.0.70/24");
+    let mut kinds: Vec<u8> = heard.try_iter().collect();
+    // A busy machine may add repetitions.
+    assert!(kinds.len() >= 4, "{kinds:?}");
+    kinds.dedup();
+    assert_eq!(kinds, [DISCOVER, REQUEST]);
 }
 
 #[test]

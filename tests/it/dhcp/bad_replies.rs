@@ -195,6 +195,18 @@ const ROWS: &[Row] = &[
         "no DHCP server answered",
     ),
     (
+        "another client's MAC",
+        |a| {
+            let mut replies = with(a, IP, &valid_lease_options(60));
+            for reply in &mut replies {
+                reply[33] ^= 0xff;
+            }
+            replies
+        },
+        1,
+        "no DHCP server answered",
+    ),
+    (
         "no magic",
         |a| {
             let mut replies = with(a, IP, &valid_lease_options(60));

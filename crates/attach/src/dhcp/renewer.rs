@@ -45,8 +45,8 @@ use netpipe_plan::lease::dhcp_client_identity;
 use netpipe_registry::lease::{AddressLease, LeaseKind};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::Target;
+use netpipe_sys::dhcp::renewal::{DhcpClientEvent, DhcpRenewalClient};
 use netpipe_sys::dhcp::{Dhcp4Lease, DhcpOrSlaacResult};
-use netpipe_sys::dhcp_renewal::{DhcpClientEvent, DhcpRenewalClient};
 use netpipe_sys::link_monitor::LinkMonitor;
 use netpipe_sys::{link, slaac};
 

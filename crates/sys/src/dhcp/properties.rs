@@ -1,39 +1,26 @@
-//! Property tests for both DHCP message parsers: the sniffer's and the lease parser.
-//!
-//! Any machine on a link can act as a DHCP server, and the protocol allows many encodings of the
-//! same lease. Options can come in any order, be split into parts, and overflow into fixed fields
-//! of the message. The helpers in the second half of the file play such a server, and choose an
-//! encoding at random. The tests check that the lease comes back unchanged, and that a damaged
-//! message yields either no lease or a usable one.
+//! Property tests of the DHCPv4 messages. A server may send options in any order, split them, and
+//! overflow into fixed fields. The helpers in the second half play one that chooses at random.
 
 use std::net::Ipv4Addr;
 use std::ops::Range;
 
-use super::{parse_dhcp_message, udp_payload};
-use crate::dhcp::{Dhcp4ClientConfig, Dhcp4Lease};
-use crate::dhcp_message::{
-    DHCPACK, DHCPREQUEST, OPTION_REQUESTED_IP, build_client_message, build_ethernet_frame,
-    iter_options, parse_lease,
-};
+use super::lease::{Dhcp4ClientConfig, Dhcp4Lease};
+use super::message::{Answer, ClientMessage, Purpose, ServerReply};
+use super::options::ReceivedOptions;
+use super::socket::{FramePath, build_ethernet_frame, udp_payload};
 use netpipe_fuzz::{ValueGenerator, assert_printable};
 use netpipe_spec::{DhcpClientId, IfName, Mac};
+
+const DHCPACK: u8 = 5;
 
 #[test]
 fn leases_round_trip_through_an_ack() {
     netpipe_fuzz::fuzz_generated(400, &|generator| {
         let lease = gen_lease(generator);
         let message = encode_lease_as_ack(&lease, generator);
-
-        assert_eq!(parse_lease(&message).as_ref(), Some(&lease));
-        let sniffed = parse_dhcp_message(&message).unwrap();
         assert_eq!(
-            (sniffed.kind, sniffed.server),
-            (DHCPACK, Some(lease.server))
-        );
-        assert_eq!(sniffed.lease, Some(lease.seconds));
-        assert_eq!(
-            (sniffed.renew, sniffed.rebind),
-            (Some(lease.renew), Some(lease.rebind))
+            ServerReply::parse(&message).unwrap().answer,
+            Answer::Ack(lease)
         );
     });
 }
@@ -46,14 +33,12 @@ fn damaged_messages_yield_only_valid_leases() {
         encode_lease_as_ack(&gen_lease(generator), generator)
     });
     netpipe_fuzz::fuzz_bytes(2000, &samples, &|message| {
-        let sniffed =
-            parse_dhcp_message(message).inspect(|sniffed| assert_printable(&sniffed.summarize()));
-        let Some(lease) = parse_lease(message) else {
-            return;
+        let lease = match ServerReply::parse(message).map(|reply| reply.answer) {
+            Some(Answer::Offer(lease) | Answer::Ack(lease)) => lease,
+            Some(Answer::Unusable(problem)) => return assert_printable(&problem),
+            Some(Answer::Nak { .. }) | None => return,
         };
 
-        // Whatever the lease parser accepts, the sniffer must parse too, with the same lease time.
-        assert_eq!(sniffed.unwrap().lease, Some(lease.seconds));
         assert!(0 < lease.renew && lease.renew < lease.rebind && lease.rebind < lease.seconds);
         let routes = lease.routes.unwrap_or_default();
         assert!(
@@ -77,48 +62,34 @@ fn client_requests_round_trip() {
             id: DhcpClientId::from_opaque_bytes(&generator.gen_vec(200, ValueGenerator::gen_byte)),
             hostname: generator.gen_option(|generator| generator.gen_string(253, "a-.")),
         };
-        let xid = generator.gen_u32();
-        let client_ip = generator.gen_ipv4();
-        let requested_ip = generator.gen_ipv4();
+        let (address, server) = (generator.gen_ipv4(), generator.gen_ipv4());
+        let message = ClientMessage {
+            purpose: Purpose::Select { address, server },
+            xid: generator.gen_u32(),
+            secs: generator.gen_u32() as u16,
+        };
 
-        let message = build_client_message(
-            &client_config,
-            DHCPREQUEST,
-            xid,
-            client_ip,
-            &[(OPTION_REQUESTED_IP, requested_ip)],
-        );
         let frame = build_ethernet_frame(
             client_config.mac,
-            Mac(generator.gen_byte_array()),
-            client_ip,
-            requested_ip,
-            &message,
+            FramePath::BROADCAST,
+            &message.encode(&client_config),
         );
+        let bytes = udp_payload(&frame).unwrap();
+        assert_eq!(bytes[4..8], message.xid.to_be_bytes());
+        assert_eq!(bytes[8..10], message.secs.to_be_bytes());
+        assert_eq!(bytes[28..34], client_config.mac.0);
 
-        assert_eq!(udp_payload(&frame), Some(&message[..]));
-        let sniffed = parse_dhcp_message(&message).unwrap();
+        let options = ReceivedOptions::parse(&bytes[240..], &[], &[]);
+        assert_eq!(options.addresses(option::REQUESTED_IP), [address]);
+        assert_eq!(options.addresses(option::SERVER_ID), [server]);
         assert_eq!(
-            (sniffed.is_reply, sniffed.xid, sniffed.kind),
-            (false, xid, DHCPREQUEST)
+            options.text(option::HOSTNAME).unwrap_or_default(),
+            client_config.hostname.unwrap_or_default()
         );
-        // Look the options up in the encoded message, where they start at offset 240.
-        let option_value = |code| {
-            let (_, value) = iter_options(&message[240..]).find(|(found, _)| *found == code)?;
-            Some(value)
-        };
+        let client_id = options.bytes(option::CLIENT_ID).unwrap().split_first();
         assert_eq!(
-            option_value(OPTION_REQUESTED_IP),
-            Some(&requested_ip.octets()[..])
-        );
-        assert_eq!(
-            option_value(option::HOSTNAME),
-            client_config.hostname.as_deref().map(str::as_bytes)
-        );
-        assert_eq!(
-            // The client ID's first byte is its type, and the value follows.
-            option_value(option::CLIENT_ID).unwrap()[1..],
-            *client_config.id.value()
+            client_id,
+            Some((&client_config.id.type_byte(), client_config.id.value()))
         );
     });
 }
@@ -131,6 +102,7 @@ mod option {
     pub const HOSTNAME: u8 = 12;
     pub const DOMAIN: u8 = 15;
     pub const MTU: u8 = 26;
+    pub const REQUESTED_IP: u8 = 50;
     pub const LEASE_TIME: u8 = 51;
     pub const OVERLOAD: u8 = 52;
     pub const MESSAGE_TYPE: u8 = 53;
@@ -175,7 +147,7 @@ fn gen_lease(generator: &mut ValueGenerator<'_>) -> Dhcp4Lease {
         dns: generator.gen_vec(3, ValueGenerator::gen_ipv4),
         search: generator.gen_vec(4, gen_domain),
         domain: generator.gen_option(gen_domain),
-        routes: generator.gen_option(|generator| generator.gen_vec(40, gen_route)),
+        routes: Some(generator.gen_vec(40, gen_route)).filter(|routes| !routes.is_empty()),
     }
 }
 
