@@ -5,7 +5,7 @@ import os
 import shutil
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from run import fail, named_netns, sh
@@ -40,7 +40,9 @@ def until(argv: list[str], stdin: str = "") -> str:
 class Host:
     """It has its own network and /run."""
 
-    def __init__(self, program: str, directory: Path, number: int) -> None:
+    def __init__(
+        self, program: str, directory: Path, number: int, variables: Sequence[str] = ()
+    ) -> None:
         self.number, self.log = number, directory / f"h{number}.log"
         own = "mount -t tmpfs run /run; mkdir /run/netns; echo; exec cat"
         pipe = subprocess.PIPE
@@ -51,18 +53,22 @@ class Host:
         plug(str(self.keeper.pid), number)
         self.command = ["nsenter", "-t", str(self.keeper.pid), "-n", "-m", "env"]
         self.command += [f"NETPIPE_STATE_DIR={directory}/h{number}", f"NETPIPE_HOST=h{number}"]
-        self.command += [program]
+        self.command += [*variables, program]
         with self.log.open("w") as log:
             self.agent = subprocess.Popen([*self.command, "agent"], stdout=log, stderr=log)
 
     def netpipe(self, line: str, stdin: str = "") -> str:
         return until([*self.command, *line.split()], stdin)
 
-    def attach(self, name: str, address: str, options: str = "", network: str = "shop") -> None:
-        """A new container in the tenant's network, which this program knows by that name too."""
+    def add_netns(self, name: str) -> None:
+        """This program knows it by that name too."""
         named_netns(name)
         link = Path(f"/proc/{self.keeper.pid}/root/run/netns/{name}")
         link.symlink_to(f"/proc/{os.getpid()}/root/run/netns/{name}")
+
+    def attach(self, name: str, address: str, options: str = "", network: str = "shop") -> None:
+        """A new container in the tenant's network."""
+        self.add_netns(name)
         self.netpipe(f"attach netns:{name} net:{network} {address}/16 {options}")
 
     def end(self) -> None:

@@ -24,9 +24,13 @@ def encoded(text: str) -> str:
 class Etcd:
     """It runs within a `with`. Clients that use `url` are counted, its own methods are not."""
 
-    def __init__(self, program: str, directory: str) -> None:
-        url = f"http://127.0.0.1:{PORT}"
+    def __init__(
+        self, program: str, directory: str, host: str = "127.0.0.1", port: int = PORT
+    ) -> None:
+        self.address = host, port
+        self.direct_url = url = f"http://{host}:{port}"
         options = ["--listen-client-urls", url, "--advertise-client-urls", url]
+        options += ["--listen-peer-urls", f"http://127.0.0.1:{port + 1}"]
         options += ["--data-dir", directory, "--log-level", "fatal", "--unsafe-no-fsync"]
         self.process = subprocess.Popen([program, *options])
         self.listener = socket.create_server(("127.0.0.1", 0))
@@ -48,12 +52,20 @@ class Etcd:
         self.process.wait()
 
     def ask(self, method: str, request: object) -> dict[str, Any]:
-        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", PORT)) as connection:
+        with contextlib.closing(http.client.HTTPConnection(*self.address)) as connection:
             connection.request("POST", f"/v3/kv/{method}", json.dumps(request))
             answer = connection.getresponse()
             if answer.status != 200:
                 raise ConnectionError(answer.read())
             return dict(json.load(answer))
+
+    def count_requests(self) -> int:
+        """The calls that it has received so far, by either URL."""
+        with contextlib.closing(http.client.HTTPConnection(*self.address)) as connection:
+            connection.request("GET", "/metrics")
+            lines = connection.getresponse().read().decode().splitlines()
+        calls = (line for line in lines if line.startswith("grpc_server_started_total"))
+        return sum(int(float(line.split()[-1])) for line in calls)
 
     def get(self, key: str) -> str:
         pair = self.ask("range", {"key": encoded(key)})["kvs"][0]
@@ -81,7 +93,7 @@ class Etcd:
         while True:
             client, _ = self.listener.accept()
             try:
-                server = socket.create_connection(("127.0.0.1", PORT))
+                server = socket.create_connection(self.address)
             except ConnectionRefusedError:
                 client.close()  # a client has outlived etcd
                 continue
