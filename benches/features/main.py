@@ -27,7 +27,7 @@ def main() -> None:
         "compose", "containers", "etcd", "hosts", "peers", "services", "tunnels", "vlans"
     )
     groups: dict[str, Group] = {
-        "LAN": links.lan,
+        "auto": links.lan,
         "DHCP": links.dhcp,
         "deletions": links.deletions,
         "CNI": links.cni,
