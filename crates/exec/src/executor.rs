@@ -231,6 +231,7 @@ impl<'a> Executor<'a> {
         if dry_run::is_enabled() && !step_checks_dry_run_itself(step) {
             return Ok(true);
         }
+        netpipe_sys::snapshot::end();
         link_local::open_link_before_step(self.host, step)?;
 
         match step {

@@ -263,16 +263,12 @@ fn read_link_config(
     link: &Link,
     state: &mut TunnelKernelState,
 ) -> KernelResult<()> {
-    let addresses = addr::list(netlink)?;
-    let link_addresses = addresses
-        .iter()
-        .filter(|address| address.link == link.index);
-    state.addresses = link_addresses.map(|address| address.ip).collect();
+    let addresses = addr::list_on_link(netlink, link.index)?;
+    state.addresses = addresses.iter().map(|address| address.ip).collect();
 
     if !record.routes.is_empty() {
-        let routes = route::list_main_table(netlink)?;
-        let link_routes = routes.iter().filter(|route| route.link == link.index);
-        state.routes = link_routes.map(|route| route.destination).collect();
+        let routes = route::list_on_link(netlink, link.index)?;
+        state.routes = routes.iter().map(|route| route.destination).collect();
     }
     // VLANs are a property of a bridge port, so read them only if the tunnel really is a port of
     // its bridge.

@@ -10,6 +10,7 @@
 //! address usable while netpipe changes it.
 
 use std::net::IpAddr;
+use std::rc::Rc;
 
 use ipnetwork::IpNetwork;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
@@ -51,11 +52,23 @@ impl InterfaceAddress {
 
 /// Lists the IPv4 and IPv6 addresses of all links in the socket's namespace.
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<InterfaceAddress>> {
-    let replies = netlink.dump(&RouteNetlinkMessage::GetAddress(AddressMessage::default()))?;
-    Ok(replies
-        .into_iter()
-        .filter_map(parse_address_message)
-        .collect())
+    dump_all(netlink, "addresses", AddressFamily::Unspec)
+}
+
+fn dump_all(
+    netlink: &mut NetlinkSocket,
+    table: &'static str,
+    family: AddressFamily,
+) -> KernelResult<Vec<InterfaceAddress>> {
+    let addresses = netlink.dump_once(table, |netlink| {
+        let mut message = AddressMessage::default();
+        message.header.family = family;
+        let replies = netlink.dump(&RouteNetlinkMessage::GetAddress(message))?;
+        Ok(Vec::from_iter(
+            replies.into_iter().filter_map(parse_address_message),
+        ))
+    });
+    addresses.map(Rc::unwrap_or_clone)
 }
 
 /// Lists the addresses of one family on all links.
@@ -63,20 +76,15 @@ pub fn list_by_family(
     netlink: &mut NetlinkSocket,
     family: IpFamily,
 ) -> KernelResult<Vec<InterfaceAddress>> {
-    let mut message = AddressMessage::default();
-    message.header.family = match family {
-        IpFamily::V4 => AddressFamily::Inet,
-        IpFamily::V6 => AddressFamily::Inet6,
+    let mut addresses = match family {
+        IpFamily::V4 => dump_all(netlink, "IPv4 addresses", AddressFamily::Inet)?,
+        IpFamily::V6 => dump_all(netlink, "IPv6 addresses", AddressFamily::Inet6)?,
     };
-    let replies = netlink.dump(&RouteNetlinkMessage::GetAddress(message))?;
 
     // A kernel without support for the requested family returns the addresses of all other
     // families, so filter the replies.
-    Ok(replies
-        .into_iter()
-        .filter_map(parse_address_message)
-        .filter(|address| IpFamily::from_ip(address.ip.ip()) == family)
-        .collect())
+    addresses.retain(|address| IpFamily::from_ip(address.ip.ip()) == family);
+    Ok(addresses)
 }
 
 /// Lists the addresses of the link with index `link`.

@@ -43,6 +43,12 @@ impl BridgePortWithVlans {
 /// Lists the VLANs of all bridges and bridge ports in the namespace. A kernel without VLAN
 /// filtering reports no VLANs.
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<BridgePortWithVlans>> {
+    netlink
+        .dump_once("VLANs", dump)
+        .map(std::rc::Rc::unwrap_or_clone)
+}
+
+fn dump(netlink: &mut NetlinkSocket) -> KernelResult<Vec<BridgePortWithVlans>> {
     let mask = LinkAttribute::ExtMask(LinkExtMask::BrVlanCompressed);
     let mut message: LinkMessage = LinkMessageBuilder::<LinkUnspec>::new()
         .append_attribute(mask)
@@ -58,8 +64,9 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<BridgePortWithVlans
 /// all ports, because the kernel cannot query a single one (`rtnl_bridge_getlink` in
 /// net/core/rtnetlink.c).
 pub fn get_port_vlans(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<PortVlans> {
-    let port = list(netlink)?.into_iter().find(|port| port.index == index);
-    Ok(port.map_or_default(|port| port.vlans))
+    let ports = netlink.dump_once("VLANs", dump)?;
+    let port = ports.iter().find(|port| port.index == index);
+    Ok(port.map_or_default(|port| port.vlans.clone()))
 }
 
 /// Turns a bridge's VLAN filtering on or off. Fails with `EOPNOTSUPP` if the kernel lacks VLAN

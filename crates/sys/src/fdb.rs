@@ -118,6 +118,26 @@ fn build_dump_request() -> RouteNetlinkMessage {
     RouteNetlinkMessage::GetNeighbour(build_empty_fdb_message())
 }
 
+/// Lists the FDB entries of one link, for which `parse` returns a value.
+fn dump_entries_of_link<T>(
+    netlink: &mut NetlinkSocket,
+    link: u32,
+    parse: impl Fn(RawNeighbourEntry<'_>) -> Option<T>,
+) -> KernelResult<Vec<T>> {
+    // The kernel reads the index only with strict checking, which allows no state and no flags
+    // (`valid_fdb_dump_strict` in net/core/rtnetlink.c).
+    let mut message = NeighbourMessage::default();
+    message.header.family = AddressFamily::Bridge;
+    message.header.ifindex = link;
+
+    netlink.set_strict_check(true);
+    let entries = netlink.dump_with_parser(&RouteNetlinkMessage::GetNeighbour(message), |body| {
+        parse(RawNeighbourEntry::parse(body).filter(|entry| entry.link == link)?)
+    });
+    netlink.set_strict_check(false);
+    entries
+}
+
 /// Builds the permanent entry by which `link` sends frames for `mac` to `remote`.
 fn build_vxlan_entry(link: u32, mac: Mac, remote: IpAddr) -> NeighbourMessage {
     let mut message = build_empty_fdb_message();
@@ -145,10 +165,8 @@ pub fn delete_flood_entry(
 
 /// Lists the hosts to which a VXLAN link floods frames.
 pub fn list_flood_remotes(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<Vec<IpAddr>> {
-    netlink.dump_with_parser(&build_dump_request(), |body| {
-        let entry = RawNeighbourEntry::parse(body)?;
-        // The dump has the entries of all links. Keep the flood entries of this one.
-        if entry.mac()? != Mac(FLOOD_MAC) || entry.link != link {
+    dump_entries_of_link(netlink, link, |entry| {
+        if entry.mac()? != Mac(FLOOD_MAC) {
             return None;
         }
         entry.destination()
@@ -226,10 +244,8 @@ pub fn delete_learned_from_remote(
 ) -> KernelResult<()> {
     // Find the MACs that the link has learned from this host, and then delete their entries one by
     // one. Static entries stay.
-    let learned_macs = netlink.dump_with_parser(&build_dump_request(), |body| {
-        let entry = RawNeighbourEntry::parse(body)?;
-        let is_learned_from_remote =
-            !entry.is_static() && entry.link == link && entry.destination() == Some(remote);
+    let learned_macs = dump_entries_of_link(netlink, link, |entry| {
+        let is_learned_from_remote = !entry.is_static() && entry.destination() == Some(remote);
         if is_learned_from_remote {
             entry.mac()
         } else {
@@ -302,8 +318,7 @@ pub fn list_remotes_of_macs(
     netlink: &mut NetlinkSocket,
     link: u32,
 ) -> KernelResult<Vec<(Mac, IpAddr)>> {
-    netlink.dump_with_parser(&build_dump_request(), |body| {
-        let entry = RawNeighbourEntry::parse(body).filter(|entry| entry.link == link)?;
+    dump_entries_of_link(netlink, link, |entry| {
         let mac = entry.mac().filter(|mac| mac.0 != FLOOD_MAC)?;
         Some((mac, entry.destination()?))
     })

@@ -57,6 +57,7 @@ pub mod saved_hostname;
 pub mod segment_probe;
 pub mod signal;
 pub mod slaac;
+pub mod snapshot;
 mod socket;
 pub mod store_id;
 pub mod sudo_user;

@@ -33,7 +33,7 @@ use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 
 use crate::signal::Interrupt;
-use crate::wait_notice;
+use crate::{snapshot, wait_notice};
 use netpipe_base::{
     Error, Result, ResultExt, create_private_dir, lock_ignoring_poison, private_open_options,
 };
@@ -81,6 +81,7 @@ fn acquire_shared_or_exclusive(
     name: &str,
     interrupt: &Interrupt,
 ) -> Result<FileLock> {
+    snapshot::end();
     let (nonblocking_mode, blocking_mode) = match mode {
         LockMode::Shared => (FlockArg::LockSharedNonblock, FlockArg::LockShared),
         LockMode::Exclusive => (FlockArg::LockExclusiveNonblock, FlockArg::LockExclusive),
@@ -104,6 +105,7 @@ pub fn try_acquire_exclusive(
     class: &str,
     name: &str,
 ) -> Result<Option<FileLock>> {
+    snapshot::end();
     let (file, path) = open_or_create_bucket_lock_file(state_dir, class, name)?;
     match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
         Ok(lock) => Ok(Some(FileLock { _lock: lock })),

@@ -162,6 +162,7 @@ impl Interrupt {
     }
 
     pub fn sleep_for(&self, duration: Duration) -> Result<()> {
+        crate::snapshot::end();
         self.wait_any_readable(&[], Some(Instant::now() + duration))
             .or_fail_with(|| "cannot wait".into())?;
         self.fail_if_interrupted()

@@ -18,6 +18,7 @@
 
 use std::net::IpAddr;
 use std::os::fd::{AsRawFd, BorrowedFd};
+use std::rc::Rc;
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{InfoData, InfoKind, LinkAttribute, LinkInfo, LinkMessage};
@@ -212,6 +213,15 @@ pub fn is_fallback_device(name: &str) -> bool {
 /// Lists the namespace's tunnels, except GRE tunnels without endpoints, such as the kernel's
 /// fallback devices gre0, gretap0 and ip6gre0.
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<KernelTunnel>> {
+    list_shared(netlink).map(Rc::unwrap_or_clone)
+}
+
+/// Works like [`list`], but does not copy a snapshot's tunnels.
+pub fn list_shared(netlink: &mut NetlinkSocket) -> KernelResult<Rc<Vec<KernelTunnel>>> {
+    netlink.dump_once("tunnel links", dump)
+}
+
+fn dump(netlink: &mut NetlinkSocket) -> KernelResult<Vec<KernelTunnel>> {
     let message = LinkMessageBuilder::<LinkUnspec>::new().build();
     let mut tunnels =
         netlink.dump_with_parser(&RouteNetlinkMessage::GetLink(message), parse_tunnel_message)?;

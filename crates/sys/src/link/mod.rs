@@ -21,6 +21,7 @@ pub mod new_link;
 mod parse;
 
 use std::os::fd::{AsRawFd, BorrowedFd};
+use std::rc::Rc;
 
 use netlink_packet_core::DefaultNla;
 use netlink_packet_route::RouteNetlinkMessage;
@@ -212,8 +213,15 @@ pub fn require_index_by_name(netlink: &mut NetlinkSocket, name: &str) -> KernelR
 }
 
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Link>> {
-    let message = with_skip_stats_flag(LinkMessageBuilder::<LinkUnspec>::new()).build();
-    netlink.dump_with_parser(&RouteNetlinkMessage::GetLink(message), parse_link_message)
+    list_shared(netlink).map(Rc::unwrap_or_clone)
+}
+
+/// Works like [`list`], but does not copy a snapshot's links.
+pub fn list_shared(netlink: &mut NetlinkSocket) -> KernelResult<Rc<Vec<Link>>> {
+    netlink.dump_once("links", |netlink| {
+        let message = with_skip_stats_flag(LinkMessageBuilder::<LinkUnspec>::new()).build();
+        netlink.dump_with_parser(&RouteNetlinkMessage::GetLink(message), parse_link_message)
+    })
 }
 
 /// Lists the namespace's bridges. The kernel filters by kind only if the bridge module is loaded,
@@ -233,12 +241,18 @@ pub fn list_bridge_ports(
     netlink: &mut NetlinkSocket,
     bridge_index: u32,
 ) -> KernelResult<Vec<Link>> {
+    let is_port = |link: &Link| link.master == Some(bridge_index);
+    if crate::snapshot::is_active() {
+        let links = list_shared(netlink)?;
+        return Ok(links.iter().filter(|link| is_port(link)).cloned().collect());
+    }
+
     let message = with_skip_stats_flag(LinkMessageBuilder::<LinkUnspec>::new())
         .controller(bridge_index)
         .build();
     let mut links =
         netlink.dump_with_parser(&RouteNetlinkMessage::GetLink(message), parse_link_message)?;
-    links.retain(|link| link.master == Some(bridge_index));
+    links.retain(is_port);
     Ok(links)
 }
 

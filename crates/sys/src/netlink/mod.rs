@@ -29,6 +29,7 @@ mod reply;
 
 use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
+use std::rc::Rc;
 use std::{fmt, io};
 
 use libc::NETLINK_ROUTE;
@@ -42,7 +43,7 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::socket::{setsockopt, sockopt};
 
-use crate::netns;
+use crate::{netns, snapshot};
 pub use error::{KernelError, KernelResult};
 use reply::{RawMessage, RawMessageIter};
 
@@ -252,6 +253,18 @@ impl NetlinkSocket {
     ) -> KernelResult<Vec<RouteNetlinkMessage>> {
         let request = NetlinkRequest::from_rtnetlink(message, NLM_F_DUMP)?;
         self.collect_with_retries(request, |reply| reply.parse_rtnetlink().map(Some))
+    }
+
+    /// Returns this namespace's `table` from the thread's snapshot, or else what `dump` returns.
+    pub(super) fn dump_once<T: 'static>(
+        &mut self,
+        table: &'static str,
+        dump: impl FnOnce(&mut Self) -> KernelResult<Vec<T>>,
+    ) -> KernelResult<Rc<Vec<T>>> {
+        match snapshot::is_active().then(|| self.netns_cookie()) {
+            None | Some(0) => dump(self).map(Rc::new),
+            Some(cookie) => snapshot::read_once(table, cookie, || dump(self)),
+        }
     }
 
     /// Turns strict checking on or off. While it is on, a kernel that supports it filters dumps by

@@ -21,6 +21,7 @@ pub mod tenant_exit_rule;
 
 use std::fmt;
 use std::net::IpAddr;
+use std::rc::Rc;
 
 use ipnetwork::IpNetwork;
 use netlink_packet_core::Nla;
@@ -272,11 +273,26 @@ impl fmt::Display for Route {
 
 /// Lists the unicast routes of the main table, in both families.
 pub fn list_main_table(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Route>> {
-    let replies = netlink.dump(&RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
-    Ok(replies
-        .into_iter()
-        .filter_map(parse_main_table_route)
+    dump_main_table(netlink).map(Rc::unwrap_or_clone)
+}
+
+/// Lists the routes of [`list_main_table`] that leave through the link with index `link`.
+pub fn list_on_link(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<Vec<Route>> {
+    let routes = dump_main_table(netlink)?;
+    Ok(routes
+        .iter()
+        .filter(|route| route.link == link)
+        .cloned()
         .collect())
+}
+
+fn dump_main_table(netlink: &mut NetlinkSocket) -> KernelResult<Rc<Vec<Route>>> {
+    netlink.dump_once("routes", |netlink| {
+        let replies = netlink.dump(&RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
+        Ok(Vec::from_iter(
+            replies.into_iter().filter_map(parse_main_table_route),
+        ))
+    })
 }
 
 /// Lists the destinations of the unicast routes in all tables.
@@ -291,6 +307,15 @@ pub fn list_destinations_in_all_tables(
 /// Lists the main table's routes of one family. The kernel is asked to omit the other tables, such
 /// as `local`, which has a route for each of the host's addresses.
 pub fn list_by_family(netlink: &mut NetlinkSocket, family: IpFamily) -> KernelResult<Vec<Route>> {
+    let table = match family {
+        IpFamily::V4 => "IPv4 routes",
+        IpFamily::V6 => "IPv6 routes",
+    };
+    let routes = netlink.dump_once(table, |netlink| dump_family(netlink, family));
+    routes.map(Rc::unwrap_or_clone)
+}
+
+fn dump_family(netlink: &mut NetlinkSocket, family: IpFamily) -> KernelResult<Vec<Route>> {
     let mut message = RouteMessage::default();
     message.header.table = RouteHeader::RT_TABLE_MAIN;
     message.header.address_family = match family {
