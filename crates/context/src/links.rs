@@ -9,6 +9,7 @@
 //! the name to record.
 
 use std::collections::BTreeSet;
+use std::rc::Rc;
 
 use crate::Context;
 use netpipe_base::{Error, Result, ResultExt as _};
@@ -26,7 +27,12 @@ pub fn find(netlink: &mut NetlinkSocket, name: &IfName) -> Result<Option<Link>> 
 }
 
 pub fn list(netlink: &mut NetlinkSocket) -> Result<Vec<Link>> {
-    link::list(netlink).or_fail_with(|| "cannot list links".into())
+    list_shared(netlink).map(Rc::unwrap_or_clone)
+}
+
+/// Works like [`list`], but does not copy a snapshot's links.
+pub fn list_shared(netlink: &mut NetlinkSocket) -> Result<Rc<Vec<Link>>> {
+    link::list_shared(netlink).or_fail_with(|| "cannot list links".into())
 }
 
 /// Lists the addresses of all links.

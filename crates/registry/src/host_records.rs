@@ -30,7 +30,9 @@ use crate::release::attachment_address_keys;
 use crate::{host_address, keys};
 use netpipe_base::Result;
 use netpipe_store::state::MAX_TXN_OPS;
-use netpipe_store::{KeyValue, Kv, Op, OpResponse, RangeRequest, RangeResponse, Revision, Txn};
+use netpipe_store::{
+    KeyValue, Kv, Op, OpResponse, RangeRequest, RangeResponse, Revision, Txn, TxnResponse,
+};
 
 /// A map from store keys to their values.
 pub type KeyValueMap = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -94,7 +96,7 @@ pub fn read_address_records_held_on_host(
 
 /// Returns the key ranges of a host's local copy: the host's records and machine ID, all networks
 /// and services, and the last restore.
-fn host_key_ranges(host: &str) -> Vec<RangeRequest> {
+pub(super) fn host_key_ranges(host: &str) -> Vec<RangeRequest> {
     let shared = [
         keys::networks_prefix(),
         keys::services_ports_and_drains_prefix(),
@@ -126,6 +128,10 @@ pub(super) fn read_ranges_atomically(
     requests: impl IntoIterator<Item = RangeRequest>,
 ) -> Result<(Revision, Vec<RangeResponse>)> {
     let txn_response = kv.txn(&Txn::unconditional(requests.into_iter().map(Op::Range)))?;
+    Ok((txn_response.revision, into_range_responses(txn_response)))
+}
+
+pub(super) fn into_range_responses(txn_response: TxnResponse) -> Vec<RangeResponse> {
     let ranges = txn_response
         .responses
         .into_iter()
@@ -134,7 +140,7 @@ pub(super) fn read_ranges_atomically(
             // Every operation was a range read, so no other kind of response is expected.
             _ => RangeResponse::default(),
         });
-    Ok((txn_response.revision, ranges.collect()))
+    ranges.collect()
 }
 
 /// Returns the pairs of the `keys` that exist, reading as many keys per transaction as the store

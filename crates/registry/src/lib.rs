@@ -30,7 +30,7 @@
 //! | container engines | `docker`, `compose`, `engine_records` |
 //! | hosts that share a store | `host`, `host_records`, `host_removal`, `fabric`, `trust` |
 //! | load balancing | `service`, `service_announcement` |
-//! | caching | `cache`, `record_change` |
+//! | caching | `cache`, `record_change`, `snapshot_store` |
 
 mod access;
 pub mod address_conflict;
@@ -88,6 +88,7 @@ pub mod segment;
 pub mod service;
 pub mod service_announcement;
 pub mod sharing;
+pub mod snapshot_store;
 mod stored_format;
 pub mod tenant_numbers;
 pub mod trust;
@@ -126,6 +127,7 @@ pub struct Registry<'a> {
     local_copy: Option<&'a dyn host_records::LocalCopyReader>,
     /// Whether freeing a tenant's address writes a [`freed_address::FreedIpPreviousOwners`] record.
     records_freed_addresses: bool,
+    snapshot_source: Option<snapshot_store::SnapshotSource>,
 }
 
 impl<'a> Registry<'a> {
@@ -136,6 +138,7 @@ impl<'a> Registry<'a> {
             altname_cache: None,
             local_copy: None,
             records_freed_addresses: false,
+            snapshot_source: None,
         }
     }
 

@@ -23,6 +23,7 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::net::IpAddr;
+use std::rc::Rc;
 
 use ipnetwork::IpNetwork;
 
@@ -324,11 +325,13 @@ fn changed_note(
 impl Registry<'_> {
     /// Returns the settings of all networks. Fails if any record is unreadable.
     pub fn networks(&self) -> Result<Vec<(NetworkName, NetworkSpec)>> {
-        Ok(self
-            .network_records()?
-            .into_iter()
-            .map(|(name, record)| (name, record.spec))
-            .collect())
+        let networks = self.decode_once("networks", || {
+            let records = self.network_records()?.into_iter();
+            Ok(Vec::from_iter(
+                records.map(|(name, record)| (name, record.spec)),
+            ))
+        });
+        networks.map(Rc::unwrap_or_clone)
     }
 
     /// Returns all networks like [`Registry::networks`], but with their whole records.

@@ -13,6 +13,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::rc::Rc;
 
 use crate::attachment_list::{AttachmentList, decode_attachment};
 use crate::record::{AddressRecord, AttachmentRecord, EngineNetworkMembership, decode};
@@ -222,14 +223,22 @@ impl Registry<'_> {
         &self,
         filters: &[AttachmentFilter<'_>],
     ) -> Result<Vec<AttachmentRecord>> {
+        let accepts =
+            |record: &AttachmentRecord| filters.iter().any(|filter| filter.matches(record));
+        if let Some(records) = self.attachments_of_snapshot()? {
+            return Ok(records
+                .iter()
+                .filter(|record| accepts(record))
+                .cloned()
+                .collect());
+        }
+
         let search_texts = Vec::from_iter(filters.iter().map(|filter| filter.json_search_text()));
         let may_match = |pair: &KeyValue| {
             search_texts
                 .iter()
                 .any(|search_text| raw_json_contains(&pair.value, search_text))
         };
-        let accepts =
-            |record: &AttachmentRecord| filters.iter().any(|filter| filter.matches(record));
         self.search_attachments(&AttachmentSearch {
             may_match: &may_match,
             accepts: &accepts,
@@ -240,6 +249,10 @@ impl Registry<'_> {
     /// Returns whether any of this host's attachments matches `filter`. The search stops at the
     /// first match.
     pub fn has_matching_attachment(&self, filter: AttachmentFilter<'_>) -> Result<bool> {
+        if let Some(records) = self.attachments_of_snapshot()? {
+            return Ok(records.iter().any(|record| filter.matches(record)));
+        }
+
         let search_text = filter.json_search_text();
         let may_match = |pair: &KeyValue| raw_json_contains(&pair.value, &search_text);
         let first = self.search_attachments(&AttachmentSearch {
@@ -334,7 +347,7 @@ impl Registry<'_> {
     ) -> Result<Vec<AttachmentRecord>> {
         // If this host keeps no local copy of the records, read all of the link's attachments
         // through the store's index, and filter them here.
-        if self.local_copy.is_none() {
+        if self.local_copy.is_none() || self.has_snapshot() {
             return Ok(self
                 .attachments_on_link(link)?
                 .into_iter()
@@ -355,6 +368,12 @@ impl Registry<'_> {
             accepts: &|_| true,
             limit: NO_LIMIT,
         })
+    }
+
+    /// Returns this host's readable attachments if there is a snapshot, which decodes them once.
+    fn attachments_of_snapshot(&self) -> Result<Option<Rc<Vec<AttachmentRecord>>>> {
+        let decode = || self.decode_once("attachments", || Ok(self.attachments()?.records));
+        self.has_snapshot().then(decode).transpose()
     }
 
     /// Searches this host's attachments, with the help of its local copy of the records if possible.

@@ -27,6 +27,7 @@
 
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
+use std::rc::Rc;
 
 pub use crate::link_names::LinkAltnameCache;
 use crate::record::{AddressRecord, AttachmentRecord, decode, encode};
@@ -191,11 +192,17 @@ impl<'a> Registry<'a> {
     /// Returns the registered networks, skipping records that cannot be read, such as a newer
     /// netpipe's.
     pub fn readable_networks(&self) -> Result<Vec<(NetworkName, NetworkSpec)>> {
-        Ok(self
-            .network_record_results()?
-            .into_iter()
-            .filter_map(|(name, record)| Some((name, record.ok()?.spec)))
-            .collect())
+        self.shared_networks().map(Rc::unwrap_or_clone)
+    }
+
+    /// Works like [`Registry::readable_networks`], but does not copy a snapshot's records.
+    pub fn shared_networks(&self) -> Result<Rc<Vec<(NetworkName, NetworkSpec)>>> {
+        self.decode_once("readable networks", || {
+            let results = self.network_record_results()?.into_iter();
+            Ok(Vec::from_iter(results.filter_map(|(name, record)| {
+                Some((name, record.ok()?.spec))
+            })))
+        })
     }
 
     /// Returns all address spaces of a segment, sorted, given the registered `networks`.
@@ -226,8 +233,16 @@ impl<'a> Registry<'a> {
         space: &NetworkName,
         networks: &NamedNetworkSpecs,
     ) -> Vec<NetworkName> {
+        // This rules out most networks without building their spaces' names.
+        let may_name_space = |link: &IfName| {
+            space.as_str().starts_with(link.as_str())
+                || self
+                    .altname_cache
+                    .is_some_and(|names| names.is_altname(link))
+        };
         let is_on_segment = |spec: &NetworkSpec| {
-            let segment = spec.host_link().map(|link| Segment::new(link, spec.vlan));
+            let link = spec.host_link().filter(|link| may_name_space(link));
+            let segment = link.map(|link| Segment::new(link, spec.vlan));
             segment.is_some_and(|segment| {
                 self.canonical_segment(&segment).default_address_space() == *space
             })
@@ -246,12 +261,12 @@ impl<'a> Registry<'a> {
         link: &IfName,
         vlan: Option<VlanId>,
     ) -> Result<Vec<NetworkName>> {
-        Ok(self.segment_address_spaces(&Segment::new(link, vlan), &self.readable_networks()?))
+        Ok(self.segment_address_spaces(&Segment::new(link, vlan), &self.shared_networks()?))
     }
 
     /// Returns the address spaces of a network's segment, including the network itself.
     pub fn network_address_spaces(&self, network: &NetworkName) -> Result<Vec<NetworkName>> {
-        let networks = self.readable_networks()?;
+        let networks = self.shared_networks()?;
         let registered = networks.iter().find(|(name, _)| name == network);
 
         let mut spaces = match Segment::from_network(network, registered.map(|(_, spec)| spec)) {
@@ -304,7 +319,18 @@ impl<'a> Registry<'a> {
         &self,
         lookups: impl Iterator<Item = (&'n NetworkName, IpAddr)>,
     ) -> Result<Vec<AddressConflict>> {
-        let mut conflicts = Vec::new();
+        let owners = self.read_address_owners(lookups)?.into_iter();
+        Ok(Vec::from_iter(owners.map(|(space, ip, owner)| {
+            self.build_address_conflict(owner, &space, ip)
+        })))
+    }
+
+    /// Returns the owners of [`Registry::find_address_owners`], each with the space of its entry.
+    pub fn read_address_owners<'n>(
+        &self,
+        lookups: impl Iterator<Item = (&'n NetworkName, IpAddr)>,
+    ) -> Result<Vec<(NetworkName, IpAddr, AddressRecord)>> {
+        let mut owners = Vec::new();
         for pair in self.read_address_entries(lookups)? {
             let Some((space, ip)) = keys::parse_network_and_ip(&pair.key) else {
                 continue;
@@ -312,10 +338,10 @@ impl<'a> Registry<'a> {
             let record = decode(&pair.key, &pair.value)
                 .unwrap_or_else(|_| AddressRecord::new_reservation(None));
             for owner in record.into_owners() {
-                conflicts.push(self.build_address_conflict(owner, &space, ip));
+                owners.push((space.clone(), ip, owner));
             }
         }
-        Ok(conflicts)
+        Ok(owners)
     }
 
     /// Returns the first owner of `ip` on a network's segment, with the address space in which it

@@ -15,6 +15,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::rc::Rc;
 
 use ipnetwork::IpNetwork;
 use md5::{Digest, Md5};
@@ -281,6 +282,18 @@ impl TunnelRecord {
             .collect()
     }
 
+    /// Returns the `encap` of each of [`Self::per_link_records`], without copying the record.
+    pub fn per_link_encaps(&self) -> impl Iterator<Item = TunnelEncapParams> {
+        let peers = self.peers.iter().filter(|_| self.is_mesh());
+        let remotes = std::iter::once(self.encap.remote).chain(peers.copied().map(Some));
+        remotes
+            .filter(|_| !self.is_waiting())
+            .map(|remote| TunnelEncapParams {
+                remote,
+                ..self.encap.clone()
+            })
+    }
+
     /// Builds the record of the link to `peer`, for a tunnel that has one link per remote host. The
     /// record is a copy of `self` with its own name, remote address and MAC.
     fn copy_for_peer(&self, peer: IpAddr) -> Option<Self> {
@@ -309,9 +322,9 @@ impl TunnelRecord {
     /// Returns whether `name` is one of the tunnel's links. A mesh has several, with different
     /// names.
     pub fn has_link(&self, name: &str) -> bool {
-        self.per_link_records()
-            .iter()
-            .any(|link| link.name.as_str() == name)
+        let is_link_to = |peer: &IpAddr| peer_link_name(self.name.as_str(), *peer) == name;
+        !self.is_waiting()
+            && (self.name.as_str() == name || (self.is_mesh() && self.peers.iter().any(is_link_to)))
     }
 
     /// Returns the recorded VLANs of the tunnel's ports, assuming that the bridge's default VLAN is
@@ -439,11 +452,18 @@ impl Registry<'_> {
 
     /// Returns this host's tunnels, skipping unreadable records.
     pub fn tunnels(&self) -> Result<Vec<TunnelRecord>> {
-        Ok(self
-            .tunnel_record_results()?
-            .into_iter()
-            .flatten()
-            .collect())
+        self.shared_tunnels().map(Rc::unwrap_or_clone)
+    }
+
+    /// Works like [`Registry::tunnels`], but does not copy a snapshot's records.
+    pub fn shared_tunnels(&self) -> Result<Rc<Vec<TunnelRecord>>> {
+        self.decode_once("tunnel records", || {
+            Ok(self
+                .tunnel_record_results()?
+                .into_iter()
+                .flatten()
+                .collect())
+        })
     }
 
     /// Returns the readable tunnel records of all hosts in the store.

@@ -38,7 +38,7 @@ impl KeyRange {
     }
 
     /// Returns whether this range contains every key of the range from `key` to `end`.
-    pub(crate) fn contains_range(&self, key: &[u8], end: &[u8]) -> bool {
+    pub fn contains_range(&self, key: &[u8], end: &[u8]) -> bool {
         if !self.contains(key) {
             return false;
         }

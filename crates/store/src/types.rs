@@ -34,7 +34,7 @@ pub struct KeyValue {
 }
 
 /// The order of the keys of a response (etcd: `RangeRequest.SortOrder`).
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum SortOrder {
     /// No explicit order was requested. Keys are then sorted in ascending order of the sort target.
     #[default]
@@ -44,7 +44,7 @@ pub enum SortOrder {
 }
 
 /// The sort key of a response (etcd: `RangeRequest.SortTarget`).
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum SortTarget {
     #[default]
     Key,
@@ -56,7 +56,7 @@ pub enum SortTarget {
 
 /// A read of a key range (etcd: `RangeRequest`). `Default` has no key and is invalid, so start with
 /// [`RangeRequest::for_key`], [`RangeRequest::for_range`] or [`RangeRequest::for_prefix`].
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RangeRequest {
     /// The first key of the range.
     pub key: Vec<u8>,

@@ -49,10 +49,12 @@ use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_exec::dry_run;
 use netpipe_registry::cache::{RecordCache, UsedIpsByNetwork};
 use netpipe_registry::segment::LinkAltnameCache;
-use netpipe_registry::{Registry, migrate};
+use netpipe_registry::snapshot_store::{SnapshotSource, SnapshotStore};
+use netpipe_registry::{Registry, keys, migrate};
 use netpipe_spec::{HexBytes32, StoreId};
 use netpipe_store::Kv;
 use netpipe_store::local::ensure_state_dir;
+use netpipe_sys::snapshot::{self, SnapshotGuard};
 use netpipe_sys::{boot, store_id};
 use shared_config::SharedStoreConfig;
 
@@ -167,6 +169,7 @@ pub struct RecordStore {
     changed_keys: tracked_store::ChangedKeysToRefresh,
     /// The warnings and flags from checking whether the store has lost writes.
     findings: Arc<loss_detection::LossWarningsAndFlags>,
+    snapshot_source: SnapshotSource,
     boot_id: OnceCell<String>,
     store_id: OnceCell<StoreId>,
     /// A cache of the links' alternative names, under which records may be stored.
@@ -184,6 +187,7 @@ impl RecordStore {
             is_full: Cell::new(false),
             changed_keys: tracked_store::ChangedKeysToRefresh::default(),
             findings: Arc::default(),
+            snapshot_source: SnapshotSource::new_unique(),
             boot_id: OnceCell::new(),
             store_id: OnceCell::new(),
             link_names: LinkAltnameCache::default(),
@@ -211,8 +215,9 @@ impl RecordStore {
     /// Returns the newest records that the access mode allows. They may be stale: see
     /// [`StoreAccessMode`].
     pub fn registry(&self) -> Result<Registry<'_>> {
-        let registry =
-            Registry::new(self.kv()?, &self.config.host).with_link_names(&self.link_names);
+        let registry = Registry::new(self.kv()?, &self.config.host)
+            .with_link_names(&self.link_names)
+            .with_snapshot_source(self.snapshot_source);
         // In a fabric, freeing a tenant's address leaves a record of its last owner. Do not track
         // freed addresses during an outage: they are recorded when the changes are replayed.
         let registry = registry
@@ -257,12 +262,34 @@ impl RecordStore {
             (None, None) => self.open_embedded()?,
         };
         self.run_pending_migration(&*kv)?;
+        kv = Box::new(SnapshotStore {
+            kv,
+            host: self.config.host.clone(),
+            source: self.snapshot_source,
+            is_remote: self.is_shared() && !self.is_offline(),
+        });
         // In a dry run, wrap the store so that no write reaches it.
         if dry_run::is_enabled() {
             kv = Box::new(dry_run_store::DryRunStore(kv));
         }
 
         Ok(&**self.kv.get_or_init(|| kv))
+    }
+
+    /// Begins a [snapshot] of the store and the kernel, for work that compares many objects. Does
+    /// nothing in a process that has the records in memory anyway.
+    pub fn take_snapshot(&self) -> Result<SnapshotGuard> {
+        if self.config.cache.is_some() {
+            return Ok(SnapshotGuard::default());
+        }
+
+        // Opening the store takes locks, which would end the snapshot.
+        let kv = self.kv()?;
+        let guard = snapshot::begin();
+        // Any read fetches the records. They must be older than the kernel's tables, or a link that
+        // is created in between would seem lost.
+        kv.get(&keys::host_machine_id_key(&self.config.host))?;
+        Ok(guard)
     }
 
     /// Runs all steps of the migration again, if this request writes to the store itself.

@@ -63,6 +63,19 @@ impl KvCacheEntry {
 }
 
 impl CacheContents {
+    /// Collects the keys of `responses`, as of the oldest one's revision.
+    pub fn from_responses(responses: &[RangeResponse]) -> Self {
+        let revision = responses.iter().map(|response| response.revision).min();
+        let mut contents = Self {
+            entries: BTreeMap::new(),
+            revision: revision.unwrap_or_default(),
+        };
+        for pair in responses.iter().flat_map(|response| &response.kvs) {
+            contents.insert(pair);
+        }
+        contents
+    }
+
     pub fn revision(&self) -> Revision {
         self.revision
     }
@@ -106,7 +119,7 @@ impl CacheContents {
 
     /// Returns whether [`CacheContents::range`] can serve a request: the current revision, in key
     /// order, without revision filters.
-    pub(super) fn supports_request(request: &RangeRequest) -> bool {
+    pub fn supports_request(request: &RangeRequest) -> bool {
         let has_revision_filter = request.min_mod_revision != 0
             || request.max_mod_revision != 0
             || request.min_create_revision != 0
@@ -118,7 +131,7 @@ impl CacheContents {
             && request.sort_order != SortOrder::Descend
     }
 
-    pub(super) fn range(&self, request: &RangeRequest) -> RangeResponse {
+    pub fn range(&self, request: &RangeRequest) -> RangeResponse {
         let range = KeyRange::new(request.key.clone(), request.range_end.clone());
         let count = self.count_keys(&range);
         let max_keys = if request.count_only {
