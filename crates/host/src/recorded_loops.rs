@@ -5,7 +5,7 @@
 
 use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
-use netpipe_plan::loops::{Loop, Path, RecordedPaths, fabric_vlan_of};
+use netpipe_plan::loops::{Loop, Path, RecordedPaths, fabric_vlan_of, has_same_path};
 use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::fabric::{FabricHosts, VtepRecord};
 use netpipe_registry::host_records::KeyValueMap;
@@ -121,7 +121,8 @@ pub(crate) fn check_tunnel(
     before: Option<&TunnelRecord>,
     after: &TunnelRecord,
 ) -> Result<()> {
-    if after.bridge.is_none() || before == Some(after) || !may_have_way_back(ctx)? {
+    let keeps_path = before.is_some_and(|before| has_same_path(before, after));
+    if after.bridge.is_none() || keeps_path || !may_have_way_back(ctx)? {
         return Ok(());
     }
     let mut old_paths = read_tunnels_and_fabric(ctx.records.kv()?)?;

@@ -105,6 +105,10 @@ pub fn check_or_repair_scope(
     {
         ctx.warn(format!("cannot record who carries the VLANs: {error}"));
     }
+    let _snapshot = match scope {
+        ReconcileScope::All | ReconcileScope::Host => Some(ctx.records.take_snapshot()?),
+        ReconcileScope::Target(_) => None,
+    };
     let mut objects = list_objects_in_scope(ctx, scope)?;
     let mut checker = DriftChecker::new(ctx);
 
@@ -187,6 +191,7 @@ pub fn check_or_repair_object(
     if should_repair && is_repairable {
         // The repair changes the host, so whatever the checker has cached becomes outdated.
         checker.clear_cache();
+        netpipe_sys::snapshot::end();
         let result = outcome.object.repair(ctx, &outcome.diff);
         outcome.repair = Some(propagate_interrupt(result)?);
     }

@@ -10,6 +10,7 @@ mod engine;
 mod foreign;
 mod foreign_engines;
 mod foreign_settings;
+mod growth;
 mod host;
 mod inside;
 mod iproute;

@@ -40,9 +40,9 @@ pub struct HostLinksAndNetworks {
 
 impl HostLinksAndNetworks {
     /// Creates a snapshot with the given networks and no cached links.
-    pub fn from_networks(networks: Vec<(NetworkName, NetworkSpec)>) -> Self {
+    pub fn from_networks(networks: Rc<NamedNetworkSpecs>) -> Self {
         Self {
-            networks: networks.into(),
+            networks,
             ..Self::default()
         }
     }

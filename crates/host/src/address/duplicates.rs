@@ -21,7 +21,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::{conflicts, list_segment_address_spaces};
+use super::conflicts;
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_registry::Registry;
@@ -46,31 +46,30 @@ type OwnersBySegment = BTreeMap<Segment, BTreeMap<IpAddr, Vec<AddressRecord>>>;
 pub fn find(ctx: &Context, attachments: &[&AttachmentRecord]) -> Result<Vec<DuplicateAddress>> {
     let registry = ctx.registry()?;
     let segments = collect_local_ip_owners_by_segment(ctx, attachments)?;
-    let networks = registry.readable_networks()?;
+    let networks = registry.shared_networks()?;
+
+    // A segment's addresses can be filed under several names (*address spaces*), such as those of
+    // its networks, so look under each.
+    let spaces_of = |segment| registry.segment_address_spaces(segment, &networks);
+    let segment_spaces = Vec::from_iter(segments.keys().map(spaces_of));
+    let mut lookups = Vec::new();
+    for (local_owners_by_ip, spaces) in segments.values().zip(&segment_spaces) {
+        for ip in local_owners_by_ip.keys() {
+            lookups.extend(spaces.iter().map(|space| (space, *ip)));
+        }
+    }
+    let mut recorded: BTreeMap<_, Vec<AddressRecord>> = BTreeMap::new();
+    for (space, ip, owner) in registry.read_address_owners(lookups.into_iter())? {
+        recorded.entry((space, ip)).or_default().push(owner);
+    }
 
     let mut duplicates = Vec::new();
-    for (segment, local_owners_by_ip) in segments {
-        let extra_network = None;
-        let address_spaces =
-            list_segment_address_spaces(ctx, &networks, Some(&segment), extra_network)?;
-        // Ask the database who else has each local address. A segment's addresses can be filed
-        // under several names (*address spaces*), such as those of its networks, so look under
-        // each.
-        let address_keys = local_owners_by_ip
-            .keys()
-            .flat_map(|ip| address_spaces.iter().map(move |space| (space, *ip)));
-        let mut recorded_owners_by_ip: BTreeMap<IpAddr, Vec<AddressRecord>> = BTreeMap::new();
-        // Although its type is `AddressConflict`, each result is just an address with the record of
-        // its owner (`existing`).
-        for conflict in registry.find_address_owners(address_keys)? {
-            recorded_owners_by_ip
-                .entry(conflict.ip)
-                .or_default()
-                .push(conflict.existing);
-        }
-
-        for (&ip, local_owners) in &local_owners_by_ip {
-            let recorded_owners = recorded_owners_by_ip.remove(&ip).unwrap_or_default();
+    for ((segment, local_owners_by_ip), spaces) in segments.iter().zip(&segment_spaces) {
+        for (&ip, local_owners) in local_owners_by_ip {
+            let entries = spaces
+                .iter()
+                .filter_map(|space| recorded.get(&(space.clone(), ip)));
+            let recorded_owners = Vec::from_iter(entries.flatten().cloned());
             for owners in list_conflicting_pairs(ctx, ip, local_owners, &recorded_owners)? {
                 duplicates.push(DuplicateAddress {
                     segment: segment.clone(),

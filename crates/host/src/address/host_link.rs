@@ -46,7 +46,7 @@ pub fn reclaim_and_check_addresses(
         ctx.records.link_names.insert_link(existing_link);
     }
 
-    let networks = ctx.registry()?.readable_networks()?;
+    let networks = ctx.registry()?.shared_networks()?;
     let extra_network = None;
     let spaces =
         list_segment_address_spaces(ctx, &networks, Some(&link_id.segment()), extra_network)?;

@@ -44,7 +44,7 @@ impl BridgeAndPortMtus {
         let Some(link) = links::find(netlink, name)? else {
             return Ok(None);
         };
-        let tunnels = list_readable_tunnels(ctx)?;
+        let tunnels = list_readable_tunnels(ctx, &link)?;
         let found = if link.is_bridge() {
             let ports = list_ports(netlink, &link)?;
             Some(Self::from_linux_bridge(ctx, link, ports, tunnels)?)
@@ -76,7 +76,7 @@ impl BridgeAndPortMtus {
     /// needless. A tunnel whose link is missing may be overlooked.
     pub fn from_links(ctx: &Context, link: &Link, ports: Vec<Link>) -> Result<Self> {
         let tunnels = if ports.iter().any(is_tunnel_link) {
-            list_readable_tunnels(ctx)?
+            list_readable_tunnels(ctx, link)?
         } else {
             Vec::new()
         };
@@ -90,7 +90,7 @@ impl BridgeAndPortMtus {
         ports: Vec<Link>,
     ) -> Result<Self> {
         let mut bridge =
-            Self::from_linux_bridge(ctx, link.clone(), ports, list_readable_tunnels(ctx)?)?;
+            Self::from_linux_bridge(ctx, link.clone(), ports, list_readable_tunnels(ctx, link)?)?;
         bridge.load_configured_mtu(ctx)?;
         Ok(bridge)
     }
@@ -176,17 +176,6 @@ impl BridgeAndPortMtus {
         is_own: bool,
     ) -> Result<Self> {
         let name: IfName = link.name.parse()?;
-        let is_here = |tunnel: &TunnelRecord| {
-            let bridge = tunnel.bridge.as_ref();
-            bridge.is_some_and(|bridge| {
-                *bridge == name
-                    || link
-                        .altnames
-                        .iter()
-                        .any(|altname| altname == bridge.as_str())
-            })
-        };
-        tunnels.retain(is_here);
         let recorded_links: HashSet<_> = tunnels
             .iter()
             .flat_map(TunnelRecord::per_link_records)
@@ -384,7 +373,7 @@ pub(super) fn read_once_per_command(
     if !ports.iter().all(links::has_owner_mark) {
         probe_segment::note_bridge_ports(ctx, link, &ports)?;
     }
-    let tunnels = list_readable_tunnels(ctx)?;
+    let tunnels = list_readable_tunnels(ctx, link)?;
     let limits = BridgeAndPortMtus::from_links_and_tunnels(ctx, link, ports, tunnels)?
         .to_limits_for_one_link();
     ctx.bridge_mtu_limits
@@ -408,14 +397,17 @@ pub fn reject_wide_port(limits: &MtuLimits, bridge: &IfName, requested: Option<u
     }
 }
 
-/// A tunnel whose record cannot be read still counts with the MTU of its link.
-pub(super) fn list_readable_tunnels(ctx: &Context) -> Result<Vec<TunnelRecord>> {
-    Ok(ctx
-        .registry()?
-        .tunnel_record_results()?
-        .into_iter()
-        .flatten()
-        .collect())
+/// Lists the tunnels that are recorded in `bridge`, under any of its names. A tunnel whose record
+/// cannot be read still counts with the MTU of its link.
+fn list_readable_tunnels(ctx: &Context, bridge: &Link) -> Result<Vec<TunnelRecord>> {
+    let is_here = |tunnel: &&TunnelRecord| {
+        let name = tunnel.bridge.as_ref().map(IfName::as_str);
+        name.is_some_and(|name| {
+            bridge.name == name || bridge.altnames.iter().any(|altname| altname == name)
+        })
+    };
+    let tunnels = ctx.registry()?.shared_tunnels()?;
+    Ok(tunnels.iter().filter(is_here).cloned().collect())
 }
 
 fn is_tunnel_link(port: &Link) -> bool {

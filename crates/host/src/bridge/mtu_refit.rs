@@ -130,9 +130,7 @@ pub fn may_need_refit(ctx: &Context, record: &AttachmentRecord) -> Result<bool> 
     let explains_mtu = |tunnel: &TunnelRecord| {
         tunnel.bridge.as_ref() == Some(&record.link) && tunnel.mtu == record.mtu
     };
-    Ok(!mtu_limits::list_readable_tunnels(ctx)?
-        .iter()
-        .any(explains_mtu))
+    Ok(!ctx.registry()?.shared_tunnels()?.iter().any(explains_mtu))
 }
 
 /// Returns the limits for a router's existing `port`, if it is about to join its bridge or holds it
@@ -323,7 +321,7 @@ pub(crate) fn describe_narrow_tunnel_port(
 /// Returns the tunnels, with their bridges, that hold a bridge down and whose links no repair can
 /// widen.
 pub fn list_rigid_narrow_tunnels(ctx: &Context) -> Result<Vec<(TunnelRecord, IfName)>> {
-    let mut tunnels = mtu_limits::list_readable_tunnels(ctx)?;
+    let mut tunnels = ctx.registry()?.tunnels()?;
     tunnels.retain(|tunnel| !tunnel.ovs && tunnel_to_limit(tunnel).is_rigid);
     if tunnels.is_empty() {
         return Ok(Vec::new());

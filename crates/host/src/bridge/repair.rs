@@ -642,7 +642,7 @@ fn compute_expected_mtu(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<
         return Ok(None);
     }
 
-    let tunnels = ctx.registry()?.tunnels()?;
+    let tunnels = ctx.registry()?.shared_tunnels()?;
     Ok(tunnels
         .iter()
         .filter(|tunnel| tunnel.bridge.as_ref() == Some(name))

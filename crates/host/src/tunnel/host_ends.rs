@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::rc::Rc;
 
 use super::history_file;
 use netpipe_base::Result;
@@ -15,7 +16,7 @@ use netpipe_spec::{TunnelEncapParams, TunnelKind, escape_and_truncate};
 
 #[derive(Default)]
 pub(super) struct Hosts {
-    pub endpoints: BTreeMap<String, HostEndpoints>,
+    pub endpoints: Rc<BTreeMap<String, HostEndpoints>>,
     own_addresses: Vec<IpAddr>,
 }
 
@@ -39,7 +40,7 @@ impl Hosts {
         }
         let own_addresses = links::list_addresses(&mut ctx.open_host_netlink()?)?;
         Ok(Self {
-            endpoints: registry.host_endpoints()?,
+            endpoints: registry.decode_once("host endpoints", || registry.host_endpoints())?,
             own_addresses: own_addresses
                 .iter()
                 .map(|address| address.ip.ip())

@@ -31,12 +31,13 @@ pub fn reject_key_in_use(
     tunnel_record: &TunnelRecord,
     encap: &TunnelEncapParams,
 ) -> Result<()> {
-    let kernel_tunnels = tunnel::list(netlink).or_fail_with(|| "cannot list tunnels".into())?;
-    let records = ctx.registry()?.tunnels()?;
+    let kernel_tunnels =
+        tunnel::list_shared(netlink).or_fail_with(|| "cannot list tunnels".into())?;
+    let records = ctx.registry()?.shared_tunnels()?;
 
     // When a tunnel is being changed, its existing links are no conflict.
     let mut versions = vec![tunnel_record];
-    for stored in &records {
+    for stored in records.iter() {
         if stored.name == tunnel_record.name {
             versions.extend(stored.current_and_replaced());
         }
@@ -45,7 +46,7 @@ pub fn reject_key_in_use(
 
     // Look for a conflicting link in the kernel.
     let link_conflicts = |other: &&KernelTunnel| {
-        !is_link_of_tunnel(&other.link.name) && other.encap.conflicts_with(encap)
+        other.encap.conflicts_with(encap) && !is_link_of_tunnel(&other.link.name)
     };
     if let Some(other) = kernel_tunnels.iter().find(link_conflicts) {
         let (owner_description, hint) = describe_tunnel_owner(ctx, other)?;
@@ -62,9 +63,8 @@ pub fn reject_key_in_use(
         record.name != tunnel_record.name
             && !record.ovs
             && record
-                .per_link_records()
-                .iter()
-                .any(|link| link.encap.conflicts_with(encap))
+                .per_link_encaps()
+                .any(|other| other.conflicts_with(encap))
     };
     match records.iter().find(record_conflicts) {
         None => Ok(()),

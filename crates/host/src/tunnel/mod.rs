@@ -540,9 +540,9 @@ pub fn find(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
 /// Fails if `name` is a secondary link of a tunnel that has one link per peer (a mesh). Such a link
 /// may be changed only by a command that names the whole tunnel.
 pub(crate) fn reject_mesh_peer_link(ctx: &Context, name: &IfName) -> Result<()> {
-    let tunnels = ctx.registry()?.tunnels()?;
+    let tunnels = ctx.registry()?.shared_tunnels()?;
     let mesh_record = tunnels
-        .into_iter()
+        .iter()
         .find(|record| record.name != *name && record.has_link(name.as_str()));
     let Some(TunnelRecord { name: mesh, .. }) = mesh_record else {
         return Ok(());

@@ -261,7 +261,7 @@ fn larger_port_mtu_warning(
         return Ok(None);
     }
     let mtu = record.mtu;
-    let host_links = links::list(netlink)?;
+    let host_links = links::list_shared(netlink)?;
     let Some(bridge) = host_links.iter().find(|link| link.name == name.as_str()) else {
         return Ok(None);
     };

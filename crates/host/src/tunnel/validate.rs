@@ -267,10 +267,10 @@ fn check_bridge(
         reject_isolated_attachments(ctx, bridge_name)?;
     }
 
-    let tunnels = registry.tunnels()?;
     if !has_stp {
         return Ok(None);
     }
+    let tunnels = registry.shared_tunnels()?;
     // With STP, look for another tunnel on the same bridge that carries other VLANs.
     let conflicting_tunnel = tunnels.iter().find(|other| {
         other.name != record.name

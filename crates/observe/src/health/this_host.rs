@@ -106,6 +106,8 @@ pub fn run_all_checks(
         let result = check_records_against_kernel(ctx, reconcile_scope, &findings);
         findings.extend(Finding::from_check_result("records", result));
     }
+    // If the store fails, each check reports that.
+    let _snapshot = has_store.then(|| ctx.records.take_snapshot());
     run_feature_checks(ctx, prerequisites, &mut findings);
 
     // The remaining checks concern the host itself, and run even if other checks have failed.

@@ -77,6 +77,12 @@ pub fn fabric_vlan_of(spec: &NetworkSpec) -> Option<(IfName, VlanId)> {
     place.filter(|_| spec.is_carried_by_fabric())
 }
 
+/// Returns whether two records of one tunnel agree in all that decides where its frames go.
+pub fn has_same_path(a: &TunnelRecord, b: &TunnelRecord) -> bool {
+    (&a.bridge, a.ovs, a.vlan, &a.vlans) == (&b.bridge, b.ovs, b.vlan, &b.vlans)
+        && (&a.encap, &a.peers) == (&b.encap, &b.peers)
+}
+
 impl RecordedPaths {
     /// Adds or replaces a tunnel.
     pub fn set_tunnel(&mut self, record: TunnelRecord) {

@@ -255,7 +255,7 @@ fn move_request_off_pruned_network(
         return Ok(());
     }
 
-    let mut networks = host_records.network_specs();
+    let mut networks = host_records.network_specs().to_vec();
     let current_network =
         network::choose_network_name_by_link_and_vlan(&networks, request, &request.link.name)?;
     // If the request would land in a network that is about to be pruned, choose again among the

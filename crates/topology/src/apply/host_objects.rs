@@ -99,6 +99,9 @@ pub(super) fn apply_network_and_link_sections(
     // Each section is planned only after the previous one has been applied.
     for plan_section in APPLY_ORDER {
         let (tasks, unchanged_count) = plan_section(host_records);
+        if !tasks.is_empty() {
+            netpipe_sys::snapshot::end();
+        }
         report.unchanged += unchanged_count;
         for (change, task) in tasks {
             // If the user has interrupted the command, the remaining changes are only listed, so
@@ -168,24 +171,25 @@ fn plan_networks(
     let planned = items
         .iter()
         .map(|item| networks::plan_network(host_records, item, &mut compared_objects));
-    collect_section_plan(planned, HostObjectTask::Network)
+    collect_section_plan(host_records.ctx, planned, HostObjectTask::Network)
 }
 
 fn plan_bridges(host_records: &HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask> {
     let items = host_records.topology.bridges.iter();
     let planned = items.map(|item| bridges::plan_creation_or_change(host_records, item));
-    collect_section_plan(planned, HostObjectTask::Bridge)
+    collect_section_plan(host_records.ctx, planned, HostObjectTask::Bridge)
 }
 
 fn plan_tunnels(host_records: &HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask> {
     let items = host_records.topology.tunnels.iter();
     let planned = items.map(|item| tunnels::plan_change(host_records, item));
-    collect_section_plan(planned, HostObjectTask::Tunnel)
+    collect_section_plan(host_records.ctx, planned, HostObjectTask::Tunnel)
 }
 
 fn plan_vlans(host_records: &HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask> {
     let items = host_records.topology.vlans.iter();
     collect_section_plan(
+        host_records.ctx,
         items.map(|item| vlans::plan_change(host_records, item)),
         HostObjectTask::Vlan,
     )
@@ -193,10 +197,13 @@ fn plan_vlans(host_records: &HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectT
 
 /// Builds a section's plan from the result for each item, in which `None` means unchanged.
 fn collect_section_plan<T>(
+    ctx: &Context,
     planned: impl ExactSizeIterator<Item = Option<(ResourceChange, Result<T>)>>,
     to_task: fn(Box<T>) -> HostObjectTask,
 ) -> SectionPlan<HostObjectTask> {
     let total = planned.len();
+    // An earlier change may have ended the snapshot. If the store fails, so does each item.
+    let _snapshot = (total > 1).then(|| ctx.records.take_snapshot());
     let tasks: Vec<_> = planned
         .flatten()
         .map(|(change, task)| (change, task.map(Box::new).map(to_task)))

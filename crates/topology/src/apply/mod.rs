@@ -32,6 +32,7 @@ mod ownership;
 mod preflight;
 mod preview;
 mod prune;
+mod read_ahead;
 mod reassigned_ports;
 pub(crate) mod repairs;
 mod snapshot;
@@ -67,6 +68,7 @@ pub fn apply(
     let mut report = ApplyReport::default();
 
     // Prune the objects whose names or addresses a new object may need.
+    let snapshot = ctx.records.take_snapshot()?;
     let mut host_records = HostRecordsSnapshot::read(ctx, topology, options)?;
     resolved.check_networks_unchanged(&host_records)?;
     let to_prune = prune::select_objects_to_prune(&host_records)?;
@@ -80,16 +82,17 @@ pub fn apply(
     let deferred_ports = host_objects::apply_network_and_link_sections(&host_records, &mut report);
     ownership::claim_shared_objects_in_file(&host_records, &mut report);
 
+    // Any change has ended the first snapshot.
+    let later_snapshot = (topology.attachments.len() > 1).then(|| ctx.records.take_snapshot());
     if !report.changes.is_empty() && !topology.attachments.is_empty() {
         // Read the records again: changing a network, bridge or tunnel may have updated its
         // attachments.
-        let current = HostRecordsSnapshot::read(ctx, topology, options)?;
-        host_records.networks = current.networks;
-        host_records.attachments = current.attachments;
+        host_records.read_networks_and_attachments_again()?;
     }
     host_records.are_networks_applied = true;
 
     let mut plans = attachment_plan::plan_attachments(&host_records, &mut report);
+    drop((later_snapshot, snapshot));
     attachment_apply::adopt_guards_of_unchanged(ctx, &mut plans);
     attachment_apply::unpublish_reassigned_ports(ctx, &mut plans);
     attachment_apply::apply_plans(ctx, plans, options, &mut report, progress);
@@ -117,6 +120,7 @@ pub fn plan(
 ) -> Result<ApplyPlan> {
     let topology = resolved.topology();
     let ctx = &context_with_topology_as_owner(ctx, topology, options);
+    let _snapshot = ctx.records.take_snapshot()?;
     let mut plan = preview::build_plan(ctx, topology, options)?;
     plan.prunable = preview::list_prunable_objects(ctx, topology, options, &plan);
     Ok(plan)

@@ -18,7 +18,7 @@ use super::host_objects::{self, HostObjectTask, without_new_warnings};
 use super::snapshot::HostRecordsSnapshot;
 use super::{
     ApplyOptions, ApplyPlan, ApplyReport, ChangeAction, ChangeWithCommands, PruneMode,
-    ResourceKind, bridges, prune,
+    ResourceKind, bridges, prune, read_ahead,
 };
 use netpipe_attach::attach::draft::{
     AttachPointAndMissingRules, AttachmentDraft, HostLinksAndNetworks,
@@ -60,6 +60,7 @@ pub(super) fn build_plan(
     };
 
     // Plan the networks, bridges, VLANs and tunnels.
+    read_ahead::read_owners_of_link_addresses(&host_records);
     for plan_section in host_objects::SECTION_PLANNERS {
         let (tasks, unchanged_count) = plan_section(&host_records);
         plan.unchanged += unchanged_count;
@@ -86,6 +87,7 @@ pub(super) fn build_plan(
     plan.unchanged += report.unchanged;
     ctx.interrupt.fail_if_interrupted()?;
 
+    read_ahead::read_owners_of_attachment_addresses(&host_records, &target_plans);
     for target_plan in target_plans {
         ctx.interrupt.fail_if_interrupted()?;
         plan.changes.extend(dry_run_target_changes(

@@ -9,7 +9,9 @@
 //! that the file omits. If pruning would remove a container's `eth1`, the rest of the dry run must
 //! plan as if that interface and its address were gone.
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
 use super::{ApplyOptions, PruneMode};
 use netpipe_base::Result;
@@ -18,9 +20,10 @@ use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AddressRecord, AttachmentId, AttachmentRecord, NetworkRecord};
+use netpipe_registry::segment::NamedNetworkSpecs;
 use netpipe_registry::tenant_numbers::UsedOrRetiredTenantNumbers;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::{IfName, NetworkName, NetworkSpec, Target, Topology, TopologyName};
+use netpipe_spec::{IfName, NetworkName, Target, Topology, TopologyName};
 
 /// This host's records, against which a topology is compared, together with the topology and the
 /// options.
@@ -47,6 +50,8 @@ pub(super) struct HostRecordsSnapshot<'a> {
     detached: Vec<AttachmentId>,
     /// The file's bridges that do not exist yet.
     missing_bridges: Vec<&'a IfName>,
+    network_specs: Rc<NamedNetworkSpecs>,
+    networks_after_apply: OnceCell<Rc<NamedNetworkSpecs>>,
 }
 
 /// The fields `attachments` and `veth_peers` of a `HostRecordsSnapshot`.
@@ -103,13 +108,19 @@ impl<'a> HostRecordsSnapshot<'a> {
             }
         }
 
+        let networks = registry.network_records()?;
         Ok(Self {
             ctx,
             topology,
             options,
             attachments,
             veth_peers,
-            networks: registry.network_records()?,
+            network_specs: networks
+                .iter()
+                .map(|(name, record)| (name.clone(), record.spec.clone()))
+                .collect(),
+            networks,
+            networks_after_apply: OnceCell::new(),
             // Only a fabric, a group of hosts joined by tunnels, records which tenant numbers are
             // taken.
             tenant_numbers: match ctx.fabric_overlay() {
@@ -129,6 +140,15 @@ impl<'a> HostRecordsSnapshot<'a> {
             detached: Vec::new(),
             missing_bridges,
         })
+    }
+
+    pub fn read_networks_and_attachments_again(&mut self) -> Result<()> {
+        let current = Self::read(self.ctx, self.topology, self.options)?;
+        self.networks = current.networks;
+        self.network_specs = current.network_specs;
+        self.networks_after_apply = current.networks_after_apply;
+        self.attachments = current.attachments;
+        Ok(())
     }
 
     /// Returns whether the file defines this bridge and the bridge does not exist yet.
@@ -161,18 +181,17 @@ impl<'a> HostRecordsSnapshot<'a> {
 
     /// Returns the registered networks, with the file's networks added or replaced. Networks that
     /// pruning removes are still included.
-    pub fn networks_after_apply(&self) -> Vec<(NetworkName, NetworkSpec)> {
-        let mut networks: BTreeMap<_, _> = self.network_specs().into_iter().collect();
-        let declared = self.topology.networks.iter();
-        networks.extend(declared.map(|item| (item.name.clone(), item.request.spec.clone())));
-        networks.into_iter().collect()
+    pub fn networks_after_apply(&self) -> Rc<NamedNetworkSpecs> {
+        Rc::clone(self.networks_after_apply.get_or_init(|| {
+            let mut networks: BTreeMap<_, _> = self.network_specs.iter().cloned().collect();
+            let declared = self.topology.networks.iter();
+            networks.extend(declared.map(|item| (item.name.clone(), item.request.spec.clone())));
+            networks.into_iter().collect()
+        }))
     }
 
-    pub fn network_specs(&self) -> Vec<(NetworkName, NetworkSpec)> {
-        self.networks
-            .iter()
-            .map(|(name, record)| (name.clone(), record.spec.clone()))
-            .collect()
+    pub fn network_specs(&self) -> Rc<NamedNetworkSpecs> {
+        Rc::clone(&self.network_specs)
     }
 
     /// Returns whether applying the file may free an address that currently has an owner.

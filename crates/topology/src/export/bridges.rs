@@ -103,7 +103,7 @@ fn list_gateways_only_for_nat(ctx: &Context, name: &IfName) -> Result<Vec<IpNetw
         .and_then(|record| record.config)
         .map_or_default(|config| config.addresses);
 
-    let networks = registry.networks()?;
+    let networks = registry.shared_networks()?;
     let mut nat_gateways = netpipe_tenants::managed_network::nat_gateways_on_bridge(
         networks.iter().map(|(_, spec)| spec),
         name,

@@ -52,6 +52,7 @@ pub fn host_state_to_topology_yaml(
     ctx: &Context,
     topology_filter: Option<&TopologyName>,
 ) -> Result<YamlOutputNode> {
+    let _snapshot = ctx.records.take_snapshot()?;
     let mut exporter = Exporter {
         ctx,
         topology_filter,

@@ -69,8 +69,11 @@ pub fn resolve_and_validate(
     mut topology: Topology,
     options: &ApplyOptions,
 ) -> Result<Result<ResolvedTopology, FileProblems>> {
-    for item in &mut topology.tunnels {
-        item.spec = netpipe_host::tunnel::hosts::resolve_named_addresses(ctx, &item.spec)?;
+    if !topology.tunnels.is_empty() {
+        let _snapshot = ctx.records.take_snapshot()?;
+        for item in &mut topology.tunnels {
+            item.spec = netpipe_host::tunnel::hosts::resolve_named_addresses(ctx, &item.spec)?;
+        }
     }
     resolve_with_literal_peers(ctx, topology, options)
 }
@@ -152,6 +155,7 @@ fn complete_networks_and_check(
     resolved: &mut ResolvedTopology,
     options: &ApplyOptions,
 ) -> Result<FileProblems> {
+    let _snapshot = ctx.records.take_snapshot()?;
     let topology = &mut resolved.topology;
     let mut problems = FileProblems::default();
     let host_records = HostRecordsSnapshot::read(ctx, topology, options)?;
