@@ -9,6 +9,8 @@
 //! `plan_port_vlans` compares the recorded edits with the kernel. Callers that change anything hold
 //! the bridge's lock.
 
+use std::collections::HashMap;
+
 use super::{bridge_record, host_paths, linux_bridge, vlan_filtering};
 use crate::loop_detection::{self, LoopCheck};
 use netpipe_base::Result;
@@ -56,7 +58,10 @@ pub(crate) fn plan_port_vlans(
 
     let netlink = &mut ctx.open_host_netlink()?;
     let default_pvid = bridge.link.default_pvid;
-    let memberships = vlan_filtering::list_vlan_memberships(netlink)?;
+    let memberships = vlan_filtering::list_vlan_memberships(netlink)?.into_iter();
+    let mut vlans_by_index: HashMap<_, _> = memberships
+        .map(|entry| (entry.index, entry.vlans))
+        .collect();
 
     // The bridge's own interface has VLANs too, like a port.
     let mut needs_filtering = false;
@@ -75,8 +80,7 @@ pub(crate) fn plan_port_vlans(
             None => ports_without_record.push(link.clone()),
         }
 
-        let membership = memberships.iter().find(|entry| entry.index == link.index);
-        let before = membership.map_or_default(|entry| entry.vlans.clone());
+        let before = vlans_by_index.remove(&link.index).unwrap_or_default();
         let edits_to_revert = outdated
             .filter(|(name, _)| **name == port)
             .map(|(_, edits)| edits);

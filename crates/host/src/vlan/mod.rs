@@ -31,6 +31,7 @@ use netpipe_plan::Step;
 use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::keys;
 use netpipe_registry::port::NicPortRecord;
+use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, PortVlans, VlanEdits, VlanId, VlanSet};
@@ -534,8 +535,9 @@ fn require_port_of_given_bridge<'a>(
 /// Fails for an attachment's port: its record defines its VLANs, so a repair would revert any
 /// change.
 fn reject_attachment_port(ctx: &Context, port: &IfName) -> Result<()> {
-    let attachments = ctx.registry()?.attachments()?;
-    let mut records = attachments.records.iter();
+    let filter = AttachmentFilter::HostEnd(port.as_str());
+    let attachments = ctx.registry()?.find_attachments(&[filter])?;
+    let mut records = attachments.iter();
     match records.find(|record| record.host_ifname.as_ref() == Some(port)) {
         None => Ok(()),
         Some(record) => {
