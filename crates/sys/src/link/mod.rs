@@ -17,6 +17,7 @@
 //! `Link::matches_mac_or_owner_mark` tries them in this order.
 
 pub mod addr_gen;
+mod deletion;
 pub mod new_link;
 mod parse;
 
@@ -31,12 +32,13 @@ use netlink_packet_route::link::{
 use nix::errno::Errno;
 use rtnetlink::{LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth};
 
-use crate::netlink::{KernelResult, NetlinkSocket, false_if_not_found};
+use crate::netlink::{KernelResult, NetlinkSocket};
 use netpipe_spec::{
     BridgeOrPortFlag, IfName, Mac, NicSubinterfaceMode, StoreId, VlanId, VlanProtocol,
     link_creation_group_for_owner_mark,
 };
 
+pub use deletion::{delete, delete_batch, delete_by_index, find_unused_group};
 pub(crate) use parse::{IFINFOMSG_BYTES, parse_link_message};
 
 /// A network interface, as the kernel reports it.
@@ -322,10 +324,14 @@ pub struct NewVethParams<'a> {
     pub peer_netns: BorrowedFd<'a>,
 }
 
+/// For each end of a veth pair. With the default number of queues, the kernel waits for an RCU grace
+/// period when it creates the pair.
+pub(crate) const ONE_QUEUE: [LinkAttribute; 2] =
+    [LinkAttribute::NumTxQueues(1), LinkAttribute::NumRxQueues(1)];
+
 /// Creates a veth pair between two namespaces with a single RTM_NEWLINK, which can also set the
 /// local end up and add it to its bridge (`veth_newlink` in drivers/net/veth.c). The peer cannot be
-/// set up in the same message (ENOTCONN). Both ends get one queue, because with the default number
-/// the kernel waits for an RCU grace period.
+/// set up in the same message (ENOTCONN).
 ///
 /// Returns the peer's index if the kernel echoes new links, which it does since Linux 6.2
 /// (`rtnl_newlink_create` in net/core/rtnetlink.c).
@@ -333,13 +339,12 @@ pub fn add_veth(
     netlink: &mut NetlinkSocket,
     veth: &NewVethParams<'_>,
 ) -> KernelResult<Option<u32>> {
-    let one_queue = || [LinkAttribute::NumTxQueues(1), LinkAttribute::NumRxQueues(1)];
     let mut peer = message_builder_for_name(veth.peer_name)
         .mtu(veth.peer_mtu)
         .address(veth.peer_mac.0.to_vec())
         .setns_by_fd(veth.peer_netns.as_raw_fd())
         .build();
-    peer.attributes.extend(one_queue());
+    peer.attributes.extend(ONE_QUEUE);
 
     // The peer's description travels inside the message that creates the local end.
     let mut local_end = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
@@ -357,7 +362,7 @@ pub fn add_veth(
     let mut message = local_end.build();
     // The index 0 lets the kernel choose.
     message.header.index = veth.index.unwrap_or_default();
-    message.attributes.extend(one_queue());
+    message.attributes.extend(ONE_QUEUE);
 
     let mut peer_index = None;
     netlink.create_object_with_echo(&RouteNetlinkMessage::NewLink(message), |echo| {
@@ -536,54 +541,4 @@ pub fn move_to_netns_and_rename(
         .setns_by_fd(netns.as_raw_fd())
         .name(name.as_str());
     send_setlink(netlink, message)
-}
-
-/// Deletes the named link. Returns whether it existed.
-pub fn delete(netlink: &mut NetlinkSocket, name: &IfName) -> KernelResult<bool> {
-    netlink.delete_object(&RouteNetlinkMessage::DelLink(
-        message_builder_for_name(name).build(),
-    ))
-}
-
-/// Deletes the link with this index. Returns whether it existed.
-pub fn delete_by_index(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<bool> {
-    let message = LinkUnspec::new_with_ifindex(index).build();
-    netlink.delete_object(&RouteNetlinkMessage::DelLink(message))
-}
-
-/// Returns an interface group that no link in the namespace is in, for `delete_batch`.
-pub fn find_unused_group(netlink: &mut NetlinkSocket) -> KernelResult<u32> {
-    /// The first interface group to try. It is far above the group numbers that administrators
-    /// usually choose, and is not the default group 0.
-    const FIRST_CANDIDATE_GROUP: u32 = 0x6e70_0000;
-
-    let used: Vec<u32> = list(netlink)?.into_iter().map(|link| link.group).collect();
-    let free = (FIRST_CANDIDATE_GROUP..u32::MAX).find(|group| !used.contains(group));
-    free.ok_or_else(|| Errno::ENOSPC.into())
-}
-
-/// Deletes the named interfaces together, by moving them into `group` and deleting that group. The
-/// kernel then waits for its RCU barrier once, instead of once per link (`rtnl_group_dellink` in
-/// net/core/rtnetlink.c). Missing interfaces are skipped. No other interface may be in `group`.
-pub fn delete_batch(netlink: &mut NetlinkSocket, names: &[IfName], group: u32) -> KernelResult<()> {
-    let mut any_grouped = false;
-    for name in names {
-        let move_to_group = message_builder_for_name(name).link_group(group);
-        let exists = false_if_not_found(send_setlink(netlink, move_to_group))?;
-        if exists {
-            any_grouped = true;
-        }
-    }
-    // If none of the links exists, the group is empty, and there is nothing to delete.
-    if !any_grouped {
-        return Ok(());
-    }
-
-    // A deletion that names a group and no link deletes all links in that group.
-    let message = LinkMessageBuilder::<LinkUnspec>::new()
-        .link_group(group)
-        .build();
-    netlink
-        .delete_object(&RouteNetlinkMessage::DelLink(message))
-        .map(drop)
 }

@@ -28,7 +28,7 @@ pub(super) mod generic;
 mod reply;
 
 use std::ops::Range;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::rc::Rc;
 use std::{fmt, io};
 
@@ -79,7 +79,7 @@ const NLMSG_MIN_TYPE: u16 = 16;
 
 /// A netlink request, with space reserved for the header that is filled in when it is sent.
 pub(super) struct NetlinkRequest {
-    kind: u16,
+    pub(super) kind: u16,
     flags: u16,
     bytes: Vec<u8>,
 }
@@ -100,6 +100,23 @@ impl NetlinkRequest {
             })?;
         Ok(request)
     }
+
+    /// The header's port id stays 0, because the kernel knows the sender from the socket.
+    fn write_header(&mut self, sequence: u32) {
+        let length = self.bytes.len() as u32;
+        self.bytes[LENGTH_FIELD].copy_from_slice(&length.to_ne_bytes());
+        self.bytes[TYPE_FIELD].copy_from_slice(&self.kind.to_ne_bytes());
+        let flags = self.flags | NLM_F_REQUEST;
+        self.bytes[FLAGS_FIELD].copy_from_slice(&flags.to_ne_bytes());
+        self.bytes[SEQUENCE_FIELD].copy_from_slice(&sequence.to_ne_bytes());
+    }
+}
+
+/// Encodes a change whose reply nobody reads.
+pub(super) fn encode_unacknowledged(message: &RouteNetlinkMessage) -> KernelResult<Vec<u8>> {
+    let mut request = NetlinkRequest::from_rtnetlink(message, 0)?;
+    request.write_header(0);
+    Ok(request.bytes)
 }
 
 /// Whether all replies to a request have arrived.
@@ -175,6 +192,10 @@ impl NetlinkSocket {
     /// earlier process.
     pub(super) fn from_fd(fd: OwnedFd) -> KernelResult<Self> {
         Self::connect_to_kernel(fd.into())
+    }
+
+    pub(super) fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
     }
 
     pub(super) fn duplicate_fd(&self) -> KernelResult<OwnedFd> {
@@ -416,16 +437,9 @@ impl NetlinkSocket {
         while self.socket.recv(&mut header, libc::MSG_DONTWAIT).is_ok() {}
     }
 
-    /// Assigns the next sequence number to a request, and writes its header. The header's port id
-    /// stays 0, because the kernel knows the sender from the socket.
     fn assign_sequence_and_header(&mut self, request: &mut NetlinkRequest) {
         self.sequence = self.sequence.wrapping_add(1);
-        let length = request.bytes.len() as u32;
-        request.bytes[LENGTH_FIELD].copy_from_slice(&length.to_ne_bytes());
-        request.bytes[TYPE_FIELD].copy_from_slice(&request.kind.to_ne_bytes());
-        let flags = request.flags | NLM_F_REQUEST;
-        request.bytes[FLAGS_FIELD].copy_from_slice(&flags.to_ne_bytes());
-        request.bytes[SEQUENCE_FIELD].copy_from_slice(&self.sequence.to_ne_bytes());
+        request.write_header(self.sequence);
     }
 
     /// Passes replies to `on_message` until it reports that they are complete. Only replies with a

@@ -75,6 +75,14 @@ impl Netns {
         Self::from_fd_if_netns(fd).ok_or_else(|| not_a_netns_error(name))
     }
 
+    /// Opens the namespace that a socket is in (`sock_ioctl` in net/socket.c).
+    pub(super) fn open_for_socket(socket: BorrowedFd<'_>) -> nix::Result<Self> {
+        // SAFETY: SIOCGSKNS takes no argument, and returns a new descriptor.
+        #[allow(unsafe_code)]
+        let fd = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCGSKNS as libc::Ioctl) };
+        Self::from_fd_unchecked(raw_fd_to_owned(nix::errno::Errno::result(fd)?))
+    }
+
     /// Wraps a namespace descriptor. Returns `None` if it is not a network namespace.
     fn from_fd_if_netns(fd: OwnedFd) -> Option<Self> {
         let kind = namespace_type(fd.as_fd())?;
