@@ -11,6 +11,10 @@
 //!
 //! Source: linux/netfilter/nfnetlink.h, net/netfilter/nfnetlink.c.
 
+use std::cell::Cell;
+use std::os::fd::OwnedFd;
+use std::time::{Duration, Instant};
+
 use libc::NETLINK_NETFILTER;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
 use nix::errno::Errno;
@@ -19,6 +23,7 @@ use super::uapi::*;
 use crate::events::IGNORED_NETLINK_PORT_IDS;
 use crate::netlink::attribute::{AttributeReader, AttributeWriter};
 use crate::netlink::{KernelError, KernelResult, NetlinkRequest, NetlinkSocket};
+use crate::process::close_sockets_in_background;
 
 /// The nf_tables subsystem id, which is the upper byte of every nf_tables message type.
 const NFNL_SUBSYS_NFTABLES: u16 = 10;
@@ -61,6 +66,17 @@ fn build_nft_request(
     NetlinkRequest::new(NFNL_SUBSYS_NFTABLES << 8 | kind, flags, &writer.0)
 }
 
+fn is_deletion(request: &NetlinkRequest) -> bool {
+    [
+        NFT_MSG_DELTABLE,
+        NFT_MSG_DELCHAIN,
+        NFT_MSG_DELRULE,
+        NFT_MSG_DELSETELEM,
+    ]
+    .iter()
+    .any(|kind| request.kind == NFNL_SUBSYS_NFTABLES << 8 | kind)
+}
+
 /// Returns whether the error means that the kernel lacks nf_tables, or netfilter netlink
 /// altogether. A message for a missing subsystem fails with EINVAL (`nfnetlink_rcv_msg`).
 pub(super) fn is_nftables_unsupported(error: &KernelError) -> bool {
@@ -87,9 +103,47 @@ enum BatchMode {
 }
 
 /// A netfilter netlink socket, in the network namespace of the thread that opened it.
-pub(super) struct NfnetlinkSocket(pub(super) NetlinkSocket);
+pub(super) struct NfnetlinkSocket {
+    pub(super) netlink: NetlinkSocket,
+    /// `None` if a table ends with the socket. Declared last, so that it is dropped last.
+    closer: Option<BackgroundCloser>,
+}
+
+/// Until the kernel has freed what a batch has deleted, closing any socket of the namespace waits,
+/// for about 15 ms (`nft_rcv_nl_event` in net/netfilter/nf_tables_api.c).
+const SLOW_CLOSE_PERIOD: Duration = Duration::from_millis(50);
+
+thread_local! {
+    static LAST_DELETION: Cell<Option<Instant>> = const { Cell::new(None) };
+}
+
+#[derive(Default)]
+struct BackgroundCloser(Option<OwnedFd>);
+
+impl Drop for BackgroundCloser {
+    fn drop(&mut self) {
+        close_sockets_in_background(Vec::from_iter(self.0.take()));
+    }
+}
+
+impl Drop for NfnetlinkSocket {
+    fn drop(&mut self) {
+        let last_deletion = LAST_DELETION.get();
+        if last_deletion.is_some_and(|time| time.elapsed() < SLOW_CLOSE_PERIOD) {
+            self.hand_to_closer();
+        }
+    }
+}
 
 impl NfnetlinkSocket {
+    /// Wraps a socket that owns a table, and so must be closed at once.
+    pub(super) fn for_table_owner(netlink: NetlinkSocket) -> Self {
+        Self {
+            netlink,
+            closer: None,
+        }
+    }
+
     pub(super) fn open() -> KernelResult<Self> {
         Self::open_with(AgentRecheck::Trigger)
     }
@@ -102,16 +156,21 @@ impl NfnetlinkSocket {
                 NetlinkSocket::open_in_port_id_range(NETLINK_NETFILTER, IGNORED_NETLINK_PORT_IDS)?
             }
         };
-        Ok(Self(socket))
+        Ok(Self {
+            netlink: socket,
+            closer: Some(BackgroundCloser::default()),
+        })
     }
 
-    /// Closes the socket on another thread, because closing takes about 15 ms after a deletion
-    /// (`nft_rcv_nl_event`).
-    pub(super) fn close_in_background(self) {
-        let thread = std::thread::Builder::new().name("nft-close".into());
-        // If the thread cannot be spawned, the closure is dropped here, which also closes the
-        // socket.
-        let _ = thread.spawn(move || drop(self));
+    /// For a namespace in which another program may just have deleted something.
+    pub(super) fn close_in_background(mut self) {
+        self.hand_to_closer();
+    }
+
+    fn hand_to_closer(&mut self) {
+        if let Some(closer) = &mut self.closer {
+            closer.0 = self.netlink.duplicate_fd().ok();
+        }
     }
 
     /// Dumps nf_tables objects of `family`, which may be `ALL_FAMILIES`. `parse` gets each object's
@@ -125,7 +184,7 @@ impl NfnetlinkSocket {
         parse: impl Fn(u8, AttributeReader<'_>) -> Option<T>,
     ) -> KernelResult<Vec<T>> {
         let request = build_nft_request(kind, NLM_F_DUMP, family, write_attributes);
-        let result = self.0.send_request(request, |reply| {
+        let result = self.netlink.send_request(request, |reply| {
             parse(
                 *reply.first()?,
                 AttributeReader(reply.get(NFGENMSG_BYTES..)?),
@@ -146,7 +205,7 @@ impl NfnetlinkSocket {
         parse: impl Fn(AttributeReader<'_>) -> Option<T>,
     ) -> KernelResult<Option<T>> {
         let request = build_nft_request(kind, 0, family, write_attributes);
-        let result = self.0.send_request(request, |reply| {
+        let result = self.netlink.send_request(request, |reply| {
             parse(AttributeReader(reply.get(NFGENMSG_BYTES..)?))
         });
         match result {
@@ -201,6 +260,11 @@ impl NfnetlinkSocket {
         if mode == BatchMode::Commit {
             batch.push(NetlinkRequest::new(NFNL_MSG_BATCH_END, 0, &header));
         }
-        self.0.send_batch(batch)
+        let has_deletion = batch.iter().any(is_deletion);
+        let outcome = self.netlink.send_batch(batch);
+        if has_deletion {
+            LAST_DELETION.set(Some(Instant::now()));
+        }
+        outcome
     }
 }

@@ -99,7 +99,6 @@ impl OpenNftTable {
     ) -> KernelResult<()> {
         let mut batch = TableBatch::new(self.family, self.name);
         let timeout = Some(lifetime + TIMEOUT_MARGIN);
-        let mut has_deletions = false;
 
         for element in to_delete.iter().chain(to_renew) {
             // An element that is in both lists is renewed.
@@ -111,7 +110,6 @@ impl OpenNftTable {
                     continue;
                 }
                 delete_even_if_expired(&mut batch, element, timeout);
-                has_deletions = true;
             }
             if should_renew {
                 batch.add_elements(from_ref(element), timeout);
@@ -122,11 +120,6 @@ impl OpenNftTable {
             return Ok(());
         }
 
-        let result = batch.commit(&mut self.nf);
-        // After a deletion, closing the socket blocks for about 15 ms.
-        if has_deletions {
-            self.nf.close_in_background();
-        }
-        result
+        batch.commit(&mut self.nf)
     }
 }

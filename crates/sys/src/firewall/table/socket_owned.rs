@@ -39,7 +39,8 @@ impl SocketOwnedTable {
     /// Creates the table `netpipe-PURPOSE` with empty sets, and returns the socket that owns it.
     /// The caller keeps the table alive by holding that socket, and changes it with `from_socket`.
     pub fn create(purpose: &str, sets: &[NftSet], chains: &[NftChain]) -> KernelResult<OwnedFd> {
-        let mut nf = NfnetlinkSocket::open()?;
+        let netlink = NetlinkSocket::open_protocol(libc::NETLINK_NETFILTER)?;
+        let mut nf = NfnetlinkSocket::for_table_owner(netlink);
         let name = table_name(purpose);
 
         let mut batch = TableBatch::new(NftFamily::Inet, &name);
@@ -53,14 +54,16 @@ impl SocketOwnedTable {
             }
         }
 
-        batch.commit(&mut nf).and_then(|()| nf.0.duplicate_fd())
+        batch
+            .commit(&mut nf)
+            .and_then(|()| nf.netlink.duplicate_fd())
     }
 
     /// Wraps the socket that `create` returned for this `purpose`.
     pub fn from_socket(purpose: &str, socket: OwnedFd) -> KernelResult<Self> {
         let name = table_name(purpose);
         NetlinkSocket::from_fd(socket).map(|netlink| Self {
-            nf: NfnetlinkSocket(netlink),
+            nf: NfnetlinkSocket::for_table_owner(netlink),
             name,
         })
     }

@@ -129,12 +129,7 @@ impl NftTablePatch {
             batch.delete_chain(name);
         }
 
-        let result = batch.commit(&mut nf);
-        // Closing the socket is slow after a deletion, so do not wait for it.
-        if self.has_deletions() {
-            nf.close_in_background();
-        }
-        result
+        batch.commit(&mut nf)
     }
 
     /// Adds the conntrack helpers and the sets that a new table's rules refer to.
