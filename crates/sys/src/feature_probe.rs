@@ -1,23 +1,19 @@
 //! Finds out which kinds of link and queueing discipline the kernel supports, by trying them.
 //!
-//! `netpipe doctor` tells the user what will work on this host, such as whether
-//! `netpipe tunnel add vxlan` can succeed. The kernel's version does not answer that, because each
-//! feature can be left out of a build. So `ScratchNetns` creates a link for each
-//! `KernelLinkFeature`, or a queueing discipline for each `QdiscKind`, and deletes it again. The
-//! tests run in a private network namespace, so that the host's own network sees none of them.
-//!
-//! For a feature that is missing, this file also knows the module and the build option to tell the
-//! user about, such as `vxlan` and `CONFIG_VXLAN`.
+//! The kernel's version does not tell, because each feature can be left out of a build. The tests run
+//! in a private network namespace. Their links go with it, which costs the caller no wait.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::OwnedFd;
 
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::link::{IpVlanMode, LinkMessage, MacVlanMode, VlanProtocol};
+use netlink_packet_route::link::{
+    InfoData, InfoKind, InfoVeth, IpVlanMode, LinkMessage, MacVlanMode, VlanProtocol,
+};
 use nix::errno::Errno;
 use rtnetlink::{
-    LinkBridge, LinkDummy, LinkGeneve, LinkGre, LinkGre6, LinkIpVlan, LinkMacVlan, LinkUnspec,
-    LinkVeth, LinkVlan, LinkVxlan,
+    LinkBridge, LinkDummy, LinkGeneve, LinkGre, LinkGre6, LinkIpVlan, LinkMacVlan,
+    LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVlan, LinkVxlan,
 };
 
 use crate::link;
@@ -26,8 +22,8 @@ use crate::netns::Netns;
 use crate::qdisc::{self, NETEM_HANDLE, Netem, TBF_HANDLE, Tbf};
 use netpipe_base::{Result, ResultExt};
 
-const TEST_LINK_NAME: &str = "probe0";
 const PARENT_LINK_NAME: &str = "parent0";
+const PARENT_PEER_NAME: &str = "parent1";
 
 /// An interface index that no link has.
 const NO_LINK: u32 = 0;
@@ -39,6 +35,8 @@ pub struct ScratchNetns {
     /// The index of the veth that is the parent of test links, or `NO_LINK` if it could not be
     /// created.
     parent: u32,
+    /// The index of its peer, the parent of the ipvlan: no link can have both macvlans and ipvlans.
+    ipvlan_parent: u32,
 }
 
 impl ScratchNetns {
@@ -54,43 +52,42 @@ impl ScratchNetns {
 
         // Macvlan, ipvlan and VLAN links need a parent link. If creating the parent fails, their
         // tests will fail too.
-        let parent = create_link(
-            &mut netlink,
-            LinkVeth::new(PARENT_LINK_NAME, "parent1").build(),
-        )
-        .and_then(|()| link::require_index_by_name(&mut netlink, PARENT_LINK_NAME))
-        .unwrap_or(NO_LINK);
-        Ok(Self { netlink, parent })
+        let _ = create_link(&mut netlink, build_veth(PARENT_LINK_NAME, PARENT_PEER_NAME));
+        let [parent, ipvlan_parent] = [PARENT_LINK_NAME, PARENT_PEER_NAME]
+            .map(|name| link::require_index_by_name(&mut netlink, name).unwrap_or(NO_LINK));
+        Ok(Self {
+            netlink,
+            parent,
+            ipvlan_parent,
+        })
     }
 
-    /// Creates a link that needs `feature`, and deletes it again.
+    /// Creates a link that needs `feature`. Each feature can be tried once.
     ///
     /// # Errors
     /// The kernel's error. It is EOPNOTSUPP if the kernel does not know the link kind, or ignored
     /// the VLAN filtering option.
     pub fn try_create_test_link(&mut self, feature: KernelLinkFeature) -> KernelResult<()> {
+        let name = format!("probe{}", feature as u8);
+        let parent = match feature {
+            KernelLinkFeature::Ipvlan => self.ipvlan_parent,
+            _ => self.parent,
+        };
         create_link(
             &mut self.netlink,
-            feature.build_test_link_message(self.parent),
+            feature.build_test_link_message(&name, parent),
         )?;
 
-        // For most features, creating the link is proof enough. The result of a further check is
-        // kept until the link has been deleted, because the next test reuses the link's name.
-        let verification = match feature {
-            KernelLinkFeature::VlanFiltering => self.verify_test_link_filters_vlans(),
+        match feature {
+            KernelLinkFeature::VlanFiltering => self.verify_link_filters_vlans(&name),
             _ => Ok(()),
-        };
-
-        let test_link = LinkUnspec::new_with_name(TEST_LINK_NAME).build();
-        self.netlink
-            .send_change(&RouteNetlinkMessage::DelLink(test_link), 0)?;
-        verification
+        }
     }
 
     /// Reads the VLAN filtering option back, because a kernel without VLAN filtering accepts the
     /// option and ignores it (`br_changelink` in net/bridge/br_netlink.c).
-    fn verify_test_link_filters_vlans(&mut self) -> KernelResult<()> {
-        match link::find(&mut self.netlink, TEST_LINK_NAME)? {
+    fn verify_link_filters_vlans(&mut self, name: &str) -> KernelResult<()> {
+        match link::find(&mut self.netlink, name)? {
             Some(link) if link.vlan_filtering => Ok(()),
             _ => Err(Errno::EOPNOTSUPP.into()),
         }
@@ -124,6 +121,17 @@ impl ScratchNetns {
             }
         }
     }
+}
+
+fn build_veth(name: &str, peer_name: &str) -> LinkMessage {
+    let mut peer = LinkUnspec::new_with_name(peer_name).build();
+    peer.attributes.extend(link::ONE_QUEUE);
+    let mut message = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
+        .name(name)
+        .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer)]))
+        .build();
+    message.attributes.extend(link::ONE_QUEUE);
+    message
 }
 
 fn create_link(netlink: &mut NetlinkSocket, message: LinkMessage) -> KernelResult<()> {
@@ -223,36 +231,32 @@ impl KernelLinkFeature {
     /// Builds the request for a link that tests this feature. GRE tunnels get a remote address,
     /// because without one they could collide with the kernel's fallback tunnel. Geneve always
     /// requires one.
-    fn build_test_link_message(self, parent: u32) -> LinkMessage {
+    fn build_test_link_message(self, name: &str, parent: u32) -> LinkMessage {
         const DUMMY_TUNNEL_REMOTE: Ipv4Addr = Ipv4Addr::LOCALHOST;
         const TEST_VLAN_ID: u16 = 2;
         const TEST_VNI: u32 = 2;
         const VXLAN_PORT: u16 = 4789;
 
         match self {
-            Self::Veth => LinkVeth::new(TEST_LINK_NAME, "probe1").build(),
-            Self::Bridge => LinkBridge::new(TEST_LINK_NAME).build(),
-            Self::VlanFiltering => LinkBridge::new(TEST_LINK_NAME).vlan_filtering(true).build(),
-            Self::Macvlan => LinkMacVlan::new(TEST_LINK_NAME, parent, MacVlanMode::Bridge).build(),
-            Self::Ipvlan => LinkIpVlan::new(TEST_LINK_NAME, parent, IpVlanMode::L2).build(),
-            Self::Vlan => LinkVlan::new(TEST_LINK_NAME, parent, TEST_VLAN_ID).build(),
-            Self::ServiceVlan => LinkVlan::new(TEST_LINK_NAME, parent, TEST_VLAN_ID)
+            Self::Veth => build_veth(name, "peer0"),
+            Self::Bridge => LinkBridge::new(name).build(),
+            Self::VlanFiltering => LinkBridge::new(name).vlan_filtering(true).build(),
+            Self::Macvlan => LinkMacVlan::new(name, parent, MacVlanMode::Bridge).build(),
+            Self::Ipvlan => LinkIpVlan::new(name, parent, IpVlanMode::L2).build(),
+            Self::Vlan => LinkVlan::new(name, parent, TEST_VLAN_ID).build(),
+            Self::ServiceVlan => LinkVlan::new(name, parent, TEST_VLAN_ID)
                 .protocol(VlanProtocol::Ieee8021Ad)
                 .build(),
-            Self::Dummy => LinkDummy::new(TEST_LINK_NAME).build(),
-            Self::Gre => LinkGre::new(TEST_LINK_NAME)
+            Self::Dummy => LinkDummy::new(name).build(),
+            Self::Gre => LinkGre::new(name).remote(DUMMY_TUNNEL_REMOTE).build(),
+            Self::Gretap => LinkGre::new_gretap(name)
                 .remote(DUMMY_TUNNEL_REMOTE)
                 .build(),
-            Self::Gretap => LinkGre::new_gretap(TEST_LINK_NAME)
-                .remote(DUMMY_TUNNEL_REMOTE)
-                .build(),
-            Self::Ip6gretap => LinkGre6::new_gretap6(TEST_LINK_NAME)
+            Self::Ip6gretap => LinkGre6::new_gretap6(name)
                 .remote(Ipv6Addr::LOCALHOST)
                 .build(),
-            Self::Vxlan => LinkVxlan::new(TEST_LINK_NAME, TEST_VNI)
-                .port(VXLAN_PORT)
-                .build(),
-            Self::Geneve => LinkGeneve::new(TEST_LINK_NAME, TEST_VNI)
+            Self::Vxlan => LinkVxlan::new(name, TEST_VNI).port(VXLAN_PORT).build(),
+            Self::Geneve => LinkGeneve::new(name, TEST_VNI)
                 .remote(DUMMY_TUNNEL_REMOTE)
                 .build(),
         }

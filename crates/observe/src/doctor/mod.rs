@@ -12,6 +12,7 @@ mod kernel_features;
 mod settings;
 mod used_features;
 
+use std::panic::resume_unwind;
 use std::path::Path;
 
 use crate::finding::{Finding, FindingCode, FindingStatus};
@@ -44,13 +45,17 @@ pub fn run_all_checks(
         UsedKernelFeatures::default()
     };
 
-    // Check the privileges, the kernel and the settings.
+    // The probes mostly wait for the kernel, so they run beside the report of `netpipe status`.
+    let mut report_ctx = settings.build_context(StoreAccessMode::Report, ctx.interrupt.clone())?;
+    let (probe_findings, health) = std::thread::scope(|scope| {
+        let probes = scope.spawn(|| probe_kernel_features(&used_features));
+        let health = HealthReport::collect_when_settled(options, &mut report_ctx, &paths);
+        let probe_findings = probes.join().unwrap_or_else(|panic| resume_unwind(panic));
+        (probe_findings, health)
+    });
+
     let mut findings = host_kernel::check_process_capabilities();
-    findings.extend(kernel_features::probe_links_and_qdiscs(&used_features));
-    findings.push(kernel_features::probe_required_nftables());
-    let optional_checks = kernel_features::probe_optional_nftables().into_iter();
-    findings
-        .extend(optional_checks.map(|check| check.hidden_unless_used(used_features.has_tenants)));
+    findings.extend(probe_findings);
     findings.extend(host_kernel::check_netns_cookie_and_mount());
     findings.extend(settings::setting_and_permission_findings(
         ctx, options, &file, &paths,
@@ -58,9 +63,7 @@ pub fn run_all_checks(
     findings.extend(host_kernel::forward_policy_info_findings());
 
     // Add the findings of `netpipe status`, without repeating the store's problem.
-    let mut report_ctx = settings.build_context(StoreAccessMode::Report, ctx.interrupt.clone())?;
-    let mut health_findings =
-        HealthReport::collect_when_settled(options, &mut report_ctx, &paths)?.root_causes();
+    let mut health_findings = health?.root_causes();
     health_findings
         .retain(|finding| store_finding.code.is_none() || finding.code != store_finding.code);
     findings.push(store_finding);
@@ -79,4 +82,13 @@ pub fn run_all_checks(
         findings.push(finding);
     }
     Ok(findings)
+}
+
+fn probe_kernel_features(used_features: &UsedKernelFeatures) -> Vec<Finding> {
+    let mut findings = kernel_features::probe_links_and_qdiscs(used_features);
+    findings.push(kernel_features::probe_required_nftables());
+    let optional_checks = kernel_features::probe_optional_nftables().into_iter();
+    findings
+        .extend(optional_checks.map(|check| check.hidden_unless_used(used_features.has_tenants)));
+    findings
 }

@@ -121,14 +121,14 @@ impl NftFeature {
     /// Creates a table that uses this feature. The table is not deleted, so the calling thread must
     /// be in a scratch namespace.
     pub fn create_test_table(self) -> KernelResult<()> {
-        // The table and its one chain are named after the feature's kernel module.
-        let (module_name, _) = self.module_and_kconfig();
+        // Each feature has its own table, because replacing one makes the kernel wait.
+        let (_, name) = self.module_and_kconfig();
         let test = self.test_rule();
         let priority = 0;
         let rule = vec![test.expression];
         let chain = NftChain {
             is_nat: test.is_nat,
-            ..NftChain::new_base(module_name, test.hook, priority, vec![rule])
+            ..NftChain::new_base(name, test.hook, priority, vec![rule])
         };
 
         // Add the two sets that some test rules refer to: a map from a port to an address and port,
@@ -141,7 +141,7 @@ impl NftFeature {
                 NftSet::new(PORT_MAP, &[NftDataType::Port], &address_and_port),
                 NftSet::new_dynamic(CONNECTION_GROUPS, NftDataType::Number),
             ],
-            ..NftTable::new(module_name, no_mark, vec![chain])
+            ..NftTable::new(name, no_mark, vec![chain])
         };
         table.write_requiring_all_features()
     }
