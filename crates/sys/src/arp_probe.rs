@@ -183,17 +183,18 @@ pub fn probe_addresses_for(
 }
 
 /// Sends one probe, and returns the distinct MACs that reply for `ip`; more than one means an
-/// address conflict. Waits for the full `PROBE_TIMEOUT` even after a reply.
+/// address conflict. Waits for `PROBE_TIMEOUT`, or for `wait_after_reply` after the first reply.
 pub fn probe_macs_using_ip(
     ip: IpAddr,
     interface: ProbeSourceInterface,
+    wait_after_reply: Option<Duration>,
     interrupt: &Interrupt,
 ) -> Result<Vec<Mac>> {
     let error_context = || "cannot probe the neighbours".to_owned();
     let query = NeighbourQuery::new_dad_probe(ip);
     let sockets = open_reply_sockets(interface.index, &[query]).or_fail_with(error_context)?;
 
-    let deadline = Instant::now() + PROBE_TIMEOUT;
+    let mut deadline = Instant::now() + PROBE_TIMEOUT;
     let mut macs = Vec::new();
     // One query has one address family, so there is exactly one socket.
     for socket in &sockets {
@@ -209,9 +210,13 @@ pub fn probe_macs_using_ip(
                 .or_fail_with(error_context)?;
             interrupt.fail_if_interrupted()?;
             read_macs_from_queued_replies(socket, ip, &mut macs).or_fail_with(error_context)?;
+            if let Some(wait) = wait_after_reply.filter(|_| !macs.is_empty()) {
+                deadline = deadline.min(Instant::now() + wait);
+            }
         }
     }
 
+    crate::process::close_sockets_in_background(sockets);
     Ok(macs)
 }
 

@@ -4,7 +4,7 @@ use std::net::TcpListener;
 
 use crate::docker::engine::Engine;
 use crate::support::wan::Wan;
-use crate::support::{Container, Host, RunOutput, fixtures, needs};
+use crate::support::{Container, Host, RunOutput, checkout, fixtures, needs};
 
 /// Containers `a` and `b` on one bridge, which is their gateway, and `c` on another one.
 struct Site {
@@ -160,6 +160,28 @@ fn on_one_bridge() {
     );
     a.sh("ip neighbour flush all");
     site.reaches("netns:b");
+}
+
+#[test]
+fn only_a_bridge_without_strangers_shortens_the_wait_for_a_second_owner() {
+    let site = Site::new();
+    // The longest poll that ran out, in milliseconds.
+    let longest_wait = || -> u32 {
+        let program = checkout::netpipe_binary();
+        let line = format!("-e trace=poll {program} trace netns:a netns:b");
+        let calls = site.host.command_as("strace", line).run().status(0).err;
+        let timeouts = calls.lines().filter(|call| call.contains("(Timeout)"));
+        let waits = timeouts.filter_map(|call| call.split(')').next()?.rsplit(' ').next());
+        waits
+            .filter_map(|wait| wait.parse().ok())
+            .max()
+            .unwrap_or(0)
+    };
+    assert!(longest_wait() <= 10);
+
+    site.host
+        .sh("ip link add nic0 up master br0 type veth peer name nic1");
+    assert!(longest_wait() > 10);
 }
 
 #[test]

@@ -27,7 +27,7 @@ use crate::managed_network::TenantAndNatNetworkList;
 use crate::service::AllServicesStatus;
 use crate::tunnels::TunnelAndBridgeSnapshot;
 use netpipe_base::{Result, ShellCommand, command};
-use netpipe_context::Context;
+use netpipe_context::{Context, links};
 use netpipe_plan::router::names::{is_host_member_ifname, parse_router_owner_mark};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{LinkKind, PortVlans, VlanId, escape_and_truncate};
@@ -176,6 +176,35 @@ impl<'a> HostTopology<'a> {
                 record.owner.target.to_string() == endpoint.name || is_in_endpoint_netns(record)
             }
         })
+    }
+
+    /// Returns whether `link` of `endpoint` is on a Linux bridge that leads only to namespaces of this
+    /// host, through ports that delay no frame.
+    pub fn is_segment_local_and_unshaped(
+        &self,
+        endpoint: &TraceEndpointNetns,
+        link: &Link,
+    ) -> bool {
+        let bridge_name = match self.attachment_of_link(endpoint, link) {
+            Some(record) => record.link.as_str(),
+            None if endpoint.is_host => &link.name,
+            None => return false,
+        };
+        let is_bridge = |link: &&Link| link.name == bridge_name && link.is_bridge();
+        let Some(bridge) = self.host_links().find(is_bridge) else {
+            return false;
+        };
+
+        let is_direct = |port: &Link| {
+            port.kind.as_deref() == Some("veth") && links::has_owner_mark(port) && !port.has_qdisc
+        };
+        let is_shaped = |record: &AttachmentRecord| {
+            record.link.as_str() == bridge_name && record.shape.is_some()
+        };
+        let mut ports = self
+            .host_links()
+            .filter(|port| port.master == Some(bridge.index));
+        ports.all(is_direct) && !self.records.iter().any(is_shaped)
     }
 
     /// Returns the host's side of the veth pair `inner`, or `None` if `inner` is no veth or its

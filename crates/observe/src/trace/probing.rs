@@ -19,6 +19,7 @@
 //! router then answers for all neighbours. Start reading at `probe_path_and_explain_loss`.
 
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use super::drop_counters::DropCounters;
 use super::endpoint::{EgressRoute, TraceEndpointNetns};
@@ -30,7 +31,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{LinkKind, Mac};
 use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
 use netpipe_sys::reachability::{self, TcpProbeResult};
-use netpipe_sys::{arp_probe, conntrack, neigh, sysctl};
+use netpipe_sys::{arp_probe, conntrack, neigh, process, sysctl};
 
 /// Sends probes along the path. Returns a blockage that explains why they do not arrive, or `None`
 /// if the path works. `predicted` is the blockage that the configuration predicts.
@@ -362,6 +363,9 @@ fn remote_segment_blockage(walker: &PathWalker<'_>) -> Option<Blockage> {
     Some(Blockage::new(&walker.from.name, reason, hint).with_final_hint())
 }
 
+/// How long to listen for a second owner of an address, if this kernel answers for all neighbours.
+const LOCAL_REPLY_TIMEOUT: Duration = Duration::from_millis(10);
+
 /// Returns the MACs that answer ARP or neighbour discovery for `next_hop`. Returns none if the
 /// route leads to another gateway, or the link has no MAC.
 fn probe_next_hop_macs(
@@ -379,7 +383,11 @@ fn probe_next_hop_macs(
 
     let source = arp_probe::ProbeSourceInterface::new(egress.link.index, mac);
     let interrupt = &walker.ctx.interrupt;
-    let probe = || arp_probe::probe_macs_using_ip(next_hop, source, interrupt);
+    let wait = walker
+        .topology
+        .is_segment_local_and_unshaped(walker.from, &egress.link)
+        .then_some(LOCAL_REPLY_TIMEOUT);
+    let probe = || arp_probe::probe_macs_using_ip(next_hop, source, wait, interrupt);
     walker.from.netns.run_inside(probe)?
 }
 
@@ -398,6 +406,7 @@ fn probe_for_silent_next_hop(
     let interrupt = &walker.ctx.interrupt;
     let probe = || arp_probe::probe_addresses_in_use(source, &[next_hop], interrupt);
     let answers = walker.from.netns.run_inside(probe)??;
+    process::close_sockets_in_background(answers.used_sockets);
     if !answers.responders.is_empty() {
         return Ok(None);
     }
