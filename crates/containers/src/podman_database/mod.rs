@@ -111,6 +111,9 @@ fn is_podman_executable(pid: u32) -> bool {
 /// Returns the storage directories that `callers` would have if they were Podman, provided that a
 /// database there has the container `id`.
 fn find_roots_mentioning(id: &str, callers: &[u32]) -> Option<Vec<PathBuf>> {
+    if !is_full_container_id(id) {
+        return None;
+    }
     let mut roots = Vec::from_iter(callers.iter().copied().flat_map(find_storage_roots));
     roots.dedup();
     let mut search = ContainerSearch {
@@ -118,7 +121,7 @@ fn find_roots_mentioning(id: &str, callers: &[u32]) -> Option<Vec<PathBuf>> {
         ..ContainerSearch::default()
     };
     search.search_all_databases(id);
-    (search.is_mentioned && is_full_container_id(id)).then_some(search.roots)
+    search.is_mentioned.then_some(search.roots)
 }
 
 /// Reads the container with this id from the first Podman storage directory in `roots` that has it.
