@@ -119,6 +119,9 @@ pub struct Context {
     /// The container engines' most recent answers. An engine must not be asked while a container's
     /// lock is held, so code under that lock uses these.
     pub engine_answers: Rc<RefCell<ContainerLookupCache>>,
+    /// Whether the caller removes many tunnels or networks, and itself updates the tunnels' nftables
+    /// table or the engines' files after the last.
+    pub is_bulk_removal: bool,
 }
 
 impl Context {
@@ -142,6 +145,7 @@ impl Context {
             bridge_mtu_limits: Rc::default(),
             bridge_port_samples: port_sample::BridgePortSamples::get_shared_or_new(),
             engine_answers: Rc::default(),
+            is_bulk_removal: false,
         }
     }
 

@@ -122,8 +122,10 @@ fn what_left_the_file_goes_whatever_kills_it() {
         &host,
         "networks: {lab: {subnet: 10.0.0.0/24, bridge: br0}}\nbridges: {br0: {address: \
          10.0.0.1/24}}\nattachments:\n  netns:blue:\n    - {link: \"net:lab\", address: auto, ifname: \
-         eth1}\n    - {link: br0, address: 10.0.1.5/24, ifname: eth2}\n",
+         eth1}\n    - {link: br0, address: 10.0.1.5/24, ifname: eth2}\n  netns:red: \
+         [{link: br0, address: 10.0.1.6/24}]\n",
     );
+    host.add_container("red");
     let before = host.snapshot();
     for nth in 1.. {
         host.netpipe(APPLY).status(0);

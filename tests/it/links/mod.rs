@@ -3,6 +3,7 @@
 mod apply;
 mod bridge_changes;
 mod cgroup;
+mod deletion;
 mod dhcp;
 mod docker_parent;
 mod dummy;

@@ -22,12 +22,13 @@
 //! Detaching something that is not attached succeeds, so that the command can be repeated, unless
 //! the name looks mistyped. Start at `detach_interfaces`.
 
+mod batch;
 pub mod dry_run;
 pub mod select;
 
+pub use batch::detach_from_targets;
 pub use netpipe_context::undo::first_error_with_rest_as_hints;
 
-use crate::change::remove;
 use crate::disconnected::list_dismissed_markers;
 use crate::link::displaced_config::load_shared_sysctl_keys;
 use netpipe_base::{Error, ErrorKind, Result, command, file};
@@ -36,13 +37,10 @@ use netpipe_context::hints::spelling;
 use netpipe_context::locks::TargetLock;
 use netpipe_context::messages::with_error_context;
 use netpipe_context::targets::target_state::{self, TargetPresence, TargetState};
-use netpipe_context::undo::first_failed_step_error;
-use netpipe_exec::Executor;
 use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_plan::{Step, lease, teardown};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{IfName, Target, join_with_commas};
-use netpipe_sys::link;
 use netpipe_tenants::compose_provider;
 
 #[derive(Debug, Default)]
@@ -83,19 +81,27 @@ pub fn detach_interfaces(
     target: &Target,
     selector: &InterfaceSelector,
 ) -> Result<DetachOutcome> {
-    let outcome = with_error_context(&format!("cannot detach `{target}`"), || {
+    let outcome = with_error_context(&format_error_prefix(target), || {
         let selection = select_own_links_and_incoming_veths(ctx, target, selector)?;
         detach_selected_links(ctx, target, selector, selection)
     })?;
 
-    // Now that the locks are released, delete the objects of stopped Compose services that only
-    // this target was still using.
-    if !outcome.removed.is_empty()
-        && let Err(error) = compose_provider::delete_all_stopped_service_leftovers(ctx)
-    {
-        ctx.warn(format!("{error}; `netpipe gc` tries again"));
+    if !outcome.removed.is_empty() {
+        delete_freed_compose_objects(ctx);
     }
     Ok(outcome)
+}
+
+fn format_error_prefix(target: &Target) -> String {
+    format!("cannot detach `{target}`")
+}
+
+/// Deletes the objects of stopped Compose services that only detached targets were still using. No
+/// target may be locked.
+fn delete_freed_compose_objects(ctx: &Context) {
+    if let Err(error) = compose_provider::delete_all_stopped_service_leftovers(ctx) {
+        ctx.warn(format!("{error}; `netpipe gc` tries again"));
+    }
 }
 
 /// Detaches the links of `selection`. If there are none, checks the names for typing mistakes.
@@ -125,12 +131,22 @@ fn detach_selected_links(
         outcome.others = list_target_ifnames(ctx, target)?;
     }
 
-    // If netpipe itself had disconnected the container, a marker file makes `netpipe status` report
-    // that. Delete the markers of the interfaces that the user now wants detached.
-    for marker in list_dismissed_markers(ctx, target, selector.ifname(), &outcome.removed) {
+    delete_dismissed_markers(ctx, target, selector, &outcome.removed)?;
+    Ok(outcome)
+}
+
+/// If netpipe itself had disconnected the container, a marker file makes `netpipe status` report
+/// that. Deletes the markers of the interfaces that the user now wants detached.
+fn delete_dismissed_markers(
+    ctx: &Context,
+    target: &Target,
+    selector: &InterfaceSelector,
+    removed: &[AttachmentRecord],
+) -> Result<()> {
+    for marker in list_dismissed_markers(ctx, target, selector.ifname(), removed) {
         file::remove_if_exists(&marker)?;
     }
-    Ok(outcome)
+    Ok(())
 }
 
 /// Returns the interface names of a target's own attachments, and of the peer ends that other
@@ -313,7 +329,7 @@ fn lock_target_and_detach_links(
         // The lookup has failed with a fatal error, so return that.
         return lookup.map(|_| Vec::new());
     };
-    remove_attachments(ctx, presence, records)
+    batch::remove_attachments(ctx, presence, records)
 }
 
 /// A target's lookup and recorded name, with the locks for a detach.
@@ -350,13 +366,7 @@ pub fn load_and_check_records_to_detach(
     recorded_name: &Target,
     selector: &InterfaceSelector,
 ) -> Result<(Result<ResolvedTarget>, Vec<AttachmentRecord>)> {
-    let records = load_selected_interface_records(ctx, recorded_name, selector)?;
-    // Refuse a record that was written from another host namespace, and a link that an engine
-    // manages, as in a Docker network.
-    for record in &records {
-        target_state::reject_other_host_netns(ctx, record)?;
-        ctx.origin.reject_engine_managed_link(record)?;
-    }
+    let records = load_detachable_records(ctx, recorded_name, selector)?;
 
     // Records of a process or namespace have no container id by which the lookup could be
     // corrected.
@@ -378,6 +388,21 @@ pub fn load_and_check_records_to_detach(
         _ => lookup,
     };
     Ok((corrected_lookup, records))
+}
+
+fn load_detachable_records(
+    ctx: &Context,
+    recorded_name: &Target,
+    selector: &InterfaceSelector,
+) -> Result<Vec<AttachmentRecord>> {
+    let records = load_selected_interface_records(ctx, recorded_name, selector)?;
+    // Refuse a record that was written from another host namespace, and a link that an engine
+    // manages, as in a Docker network.
+    for record in &records {
+        target_state::reject_other_host_netns(ctx, record)?;
+        ctx.origin.reject_engine_managed_link(record)?;
+    }
+    Ok(records)
 }
 
 /// Converts the result of a target lookup to a `TargetPresence`. Returns `None` if the lookup's
@@ -472,82 +497,4 @@ pub fn plan_teardown(
         netns_state,
     ));
     Ok(steps)
-}
-
-/// Detaches the given attachments of one target. The caller holds the target's lock.
-fn remove_attachments(
-    ctx: &Context,
-    presence: TargetPresence<'_>,
-    records: Vec<AttachmentRecord>,
-) -> Result<Vec<AttachmentRecord>> {
-    let mut errors: Vec<Error> = Vec::new();
-    // Check for a signal now: once the records are marked as detaching, the detach runs to
-    // completion.
-    ctx.interrupt.fail_if_interrupted()?;
-    // Delete several links at once, to save time. The loop below does the rest for each of them.
-    let records = if records.len() > 1 {
-        let owners: Vec<_> = records.iter().map(|record| &record.owner).collect();
-        let marked = ctx.registry()?.mark_detaching(&owners)?;
-        if let Err(error) = delete_links_in_batch(ctx, &marked) {
-            errors.push(error);
-        }
-        marked
-    } else {
-        records
-    };
-
-    // Go on after a failure, so that one broken link does not keep the others attached.
-    let mut removed = Vec::new();
-    for record in records {
-        match remove::remove_attachment(ctx, presence, &record) {
-            Ok(()) => removed.push(record),
-            Err(error) => {
-                let owner = &record.owner;
-                errors.push(error.with_prefix(&format!("`{}` is not detached", owner.ifname)));
-            }
-        }
-    }
-
-    if errors.is_empty() {
-        Ok(removed)
-    } else {
-        Err(first_error_with_rest_as_hints(errors))
-    }
-}
-
-/// Deletes the links of many attachments in one operation, so that the kernel's delay of about 20
-/// ms is paid once instead of once per link.
-fn delete_links_in_batch(ctx: &Context, records: &[AttachmentRecord]) -> Result<()> {
-    let mut netlink = ctx.open_host_netlink()?;
-    let mut names = Vec::new();
-    // Skip links with leases: their leases must be released before they are deleted.
-    for record in records
-        .iter()
-        .filter(|record| record.leasing.leases.is_empty())
-    {
-        // Links without a host end are deleted one by one.
-        let Ok((name, mac)) = record.host_end() else {
-            continue;
-        };
-        // Delete the host end only if its MAC, or the alias that netpipe gave it, matches the
-        // record, because another program may have a link of that name by now.
-        let host_end = link::find(&mut netlink, name.as_str());
-        let mark = record.owner_mark();
-        let is_recorded_link = host_end
-            .ok()
-            .flatten()
-            .is_some_and(|link| link.matches_mac_or_owner_mark(Some(mac), Some(&mark)));
-        if is_recorded_link {
-            names.push(name.clone());
-        }
-    }
-
-    if names.is_empty() {
-        return Ok(());
-    }
-    let steps = [Step::DelLinks { names }];
-    first_failed_step_error(
-        // The `None` says that the step runs on the host, without a target.
-        Executor::new(&mut netlink, None, &ctx.interrupt).run_steps_best_effort(&steps),
-    )
 }

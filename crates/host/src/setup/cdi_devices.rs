@@ -72,7 +72,9 @@ pub fn sync_cdi_and_podman_networks(ctx: &Context) -> Result<()> {
 
 /// Works like `sync_cdi_and_podman_networks`, but a failure is only a warning.
 pub fn sync_cdi_and_podman_networks_or_warn(ctx: &Context) {
-    if let Err(error) = sync_cdi_and_podman_networks(ctx) {
+    if !ctx.is_bulk_removal
+        && let Err(error) = sync_cdi_and_podman_networks(ctx)
+    {
         ctx.warn(format!(
             "the CDI devices were not updated: {error}; see `netpipe setup`"
         ));

@@ -31,7 +31,7 @@ use netpipe_context::{Context, links};
 use netpipe_host::bridge::{ovs_bridge, port};
 use netpipe_host::ovs_port_owner;
 use netpipe_host::tunnel as tunnels;
-use netpipe_host::vlan;
+use netpipe_host::{setup, tunnel_firewall, vlan};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, PERMANENT_BRIDGE_OWNER_MARK};
 use netpipe_spec::{AttachRequest, IfName, NetworkName, Target, TopologyName, VlanEdits};
 use netpipe_tenants::compose_provider;
@@ -365,21 +365,25 @@ impl PruneSet {
     /// Removes the pruned attachments and tunnels, and the managed networks that are unused
     /// afterwards.
     pub fn remove_before_apply(&self, ctx: &Context, report: &mut ApplyReport) {
-        for planned in &self.attachments {
-            let result = ctx.run_unless_interrupted(|| {
-                detach::detach_interfaces(ctx, &planned.target, &planned.selector).map(drop)
-            });
+        let planned = self.attachments.iter();
+        let requests = Vec::from_iter(planned.map(|planned| (&planned.target, &planned.selector)));
+        let results = detach::detach_from_targets(ctx, &requests);
+        for (planned, result) in self.attachments.iter().zip(results) {
             let changes = planned.records.iter().map(build_detach_report_entry);
             add_same_result_to_report(changes, result, report);
         }
 
+        let bulk_ctx = context_for_bulk_removal(ctx);
         for name in &self.tunnels {
             let object = NetworkBridgeOrTunnelName::Tunnel(name.clone());
-            let result = self.delete_host_object(ctx, &object);
+            let result = self.delete_host_object(&bulk_ctx, &object);
             report.add_result(
                 build_removal_report_entry(ResourceKind::Tunnel, name),
                 result,
             );
+        }
+        if !self.tunnels.is_empty() {
+            tunnel_firewall::sync_table_or_warn(ctx);
         }
 
         self.remove_networks(ctx, self.early_networks.iter(), report);
@@ -438,13 +442,18 @@ impl PruneSet {
         names: impl Iterator<Item = &'n NetworkName>,
         report: &mut ApplyReport,
     ) {
-        for name in names {
+        let names = Vec::from_iter(names);
+        let bulk_ctx = context_for_bulk_removal(ctx);
+        for &name in &names {
             let object = NetworkBridgeOrTunnelName::Network(name.clone());
-            let result = self.delete_host_object(ctx, &object);
+            let result = self.delete_host_object(&bulk_ctx, &object);
             report.add_result(
                 build_removal_report_entry(ResourceKind::Network, name),
                 result,
             );
+        }
+        if !names.is_empty() {
+            setup::sync_cdi_and_podman_networks_or_warn(ctx);
         }
     }
 
@@ -548,6 +557,12 @@ impl PruneSet {
         }
         removals
     }
+}
+
+fn context_for_bulk_removal(ctx: &Context) -> Context {
+    let mut bulk_ctx = ctx.clone();
+    bulk_ctx.is_bulk_removal = true;
+    bulk_ctx
 }
 
 fn dry_run_network_removal(name: &NetworkName) -> ChangeWithCommands {

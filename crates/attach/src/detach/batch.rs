@@ -1,0 +1,230 @@
+//! Detaches several links, of one target or of many, with one deletion in the kernel.
+//!
+//! All their records are marked first, so that a killed command is finished like a single detach.
+
+use std::collections::BTreeMap;
+
+use super::{
+    InterfaceSelector, delete_dismissed_markers, delete_freed_compose_objects, detach_interfaces,
+    format_error_prefix, load_detachable_records, select_own_links_and_incoming_veths,
+};
+use crate::change::remove;
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_context::locks::TargetLock;
+use netpipe_context::messages::with_error_context;
+use netpipe_context::targets::target_state::TargetPresence;
+use netpipe_context::undo::{first_error_with_rest_as_hints, first_failed_step_error};
+use netpipe_exec::Executor;
+use netpipe_lookup::ResolvedTarget;
+use netpipe_plan::Step;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::{IfName, LinkKind, Mac, Target};
+use netpipe_sys::link;
+
+/// Each target of a batch takes up to three descriptors, of a usual limit of 1024.
+const MAX_TARGETS_PER_BATCH: usize = 128;
+
+type DetachRequest<'a> = (&'a Target, &'a InterfaceSelector);
+
+/// Works like [`detach_interfaces`] for each request, and returns their results in order. After a
+/// signal, no further request is begun.
+pub fn detach_from_targets(ctx: &Context, requests: &[DetachRequest<'_>]) -> Vec<Result<()>> {
+    let mut results = Vec::new();
+    for batch in requests.chunks(MAX_TARGETS_PER_BATCH) {
+        // A request that the batch has not begun runs alone, and then reports its own error.
+        let mut finished = detach_ready_targets(ctx, batch).unwrap_or_default();
+        if !finished.is_empty() {
+            delete_freed_compose_objects(ctx);
+        }
+
+        for (position, (target, selector)) in batch.iter().enumerate() {
+            let detach_alone = || detach_interfaces(ctx, target, selector).map(drop);
+            let result = finished.remove(&position);
+            results.push(result.unwrap_or_else(|| ctx.run_unless_interrupted(detach_alone)));
+        }
+    }
+    results
+}
+
+/// A running, locked target whose selected links can all be deleted in a batch.
+struct ReadyTarget {
+    resolved_target: ResolvedTarget,
+    records: Vec<AttachmentRecord>,
+    _lock: TargetLock,
+}
+
+/// Detaches together the targets that need nothing unusual. Returns their results by position.
+fn detach_ready_targets(
+    ctx: &Context,
+    requests: &[DetachRequest<'_>],
+) -> Result<BTreeMap<usize, Result<()>>> {
+    let mut results = BTreeMap::new();
+    if requests.len() < 2 {
+        return Ok(results);
+    }
+
+    // No engine may be asked once a target is locked.
+    let mut lookups = Vec::new();
+    for (position, request) in requests.iter().enumerate() {
+        ctx.interrupt.fail_if_interrupted()?;
+        if let Ok(Some(lookup)) = resolve_unless_veth_peer(ctx, *request) {
+            lookups.push((position, lookup));
+        }
+    }
+    let mut targets = Vec::new();
+    for (position, (resolved_target, recorded_name)) in lookups {
+        let (_, selector) = requests[position];
+        if let Ok(Some(ready)) = lock_if_ready(ctx, resolved_target, &recorded_name, selector) {
+            targets.push((position, ready));
+        }
+    }
+
+    ctx.interrupt.fail_if_interrupted()?;
+    let records = targets.iter_mut().flat_map(|(_, ready)| &mut ready.records);
+    let records = Vec::from_iter(records);
+    let marked = mark_detaching(ctx, records.iter().map(|record| &**record))?;
+    for record in records {
+        record.detaching = true;
+    }
+
+    let mut deletion = Some(delete_links_in_batch(ctx, &marked));
+    for (position, ready) in targets {
+        let (target, selector) = requests[position];
+        let presence = TargetPresence::Here(&ready.resolved_target);
+        let deletion = deletion.take().unwrap_or(Ok(()));
+        let result = with_error_context(&format_error_prefix(target), || {
+            let removed = finish_removals(ctx, presence, ready.records, deletion)?;
+            delete_dismissed_markers(ctx, target, selector, &removed)
+        });
+        results.insert(position, result);
+    }
+    Ok(results)
+}
+
+/// Returns the target with its recorded name, or `None` if the request selects another target's link.
+fn resolve_unless_veth_peer(
+    ctx: &Context,
+    (target, selector): DetachRequest<'_>,
+) -> Result<Option<(ResolvedTarget, Target)>> {
+    let selection = select_own_links_and_incoming_veths(ctx, target, selector)?;
+    if !selection.incoming_veths.is_empty() {
+        return Ok(None);
+    }
+    let resolved_target = ctx.resolve_target(target, None)?;
+    let recorded_name = ctx.recorded_name_of_resolved(&resolved_target)?;
+    Ok(Some((resolved_target, recorded_name)))
+}
+
+fn lock_if_ready(
+    ctx: &Context,
+    resolved_target: ResolvedTarget,
+    recorded_name: &Target,
+    selector: &InterfaceSelector,
+) -> Result<Option<ReadyTarget>> {
+    // Waiting for one target would keep all the others locked.
+    let Some(lock) = ctx.try_lock_target(recorded_name)? else {
+        return Ok(None);
+    };
+
+    let records = load_detachable_records(ctx, recorded_name, selector)?;
+    let fits_batch = |record: &AttachmentRecord| {
+        record.container == resolved_target.container && batchable_host_end(record).is_some()
+    };
+    let is_ready = !records.is_empty()
+        && records.iter().all(fits_batch)
+        && resolved_target.still_has_same_netns();
+    Ok(is_ready.then_some(ReadyTarget {
+        resolved_target,
+        records,
+        _lock: lock,
+    }))
+}
+
+/// Detaches the given attachments of one target. The caller holds the target's lock.
+pub(super) fn remove_attachments(
+    ctx: &Context,
+    presence: TargetPresence<'_>,
+    records: Vec<AttachmentRecord>,
+) -> Result<Vec<AttachmentRecord>> {
+    // Check for a signal now: once the records are marked as detaching, the detach runs to
+    // completion.
+    ctx.interrupt.fail_if_interrupted()?;
+    if records.len() < 2 {
+        return finish_removals(ctx, presence, records, Ok(()));
+    }
+
+    let marked = mark_detaching(ctx, records.iter())?;
+    let deletion = delete_links_in_batch(ctx, &marked);
+    finish_removals(ctx, presence, marked, deletion)
+}
+
+fn mark_detaching<'r>(
+    ctx: &Context,
+    records: impl Iterator<Item = &'r AttachmentRecord>,
+) -> Result<Vec<AttachmentRecord>> {
+    let owners = Vec::from_iter(records.map(|record| &record.owner));
+    ctx.registry()?.mark_detaching(&owners)
+}
+
+/// Removes what the batch has left of each attachment. Goes on after a failure, including that of
+/// `batch_deletion`, so that one broken link does not keep the others attached.
+fn finish_removals(
+    ctx: &Context,
+    presence: TargetPresence<'_>,
+    records: Vec<AttachmentRecord>,
+    batch_deletion: Result<()>,
+) -> Result<Vec<AttachmentRecord>> {
+    let mut errors = Vec::from_iter(batch_deletion.err());
+    let mut removed = Vec::new();
+    for record in records {
+        match remove::remove_attachment(ctx, presence, &record) {
+            Ok(()) => removed.push(record),
+            Err(error) => {
+                let owner = &record.owner;
+                errors.push(error.with_prefix(&format!("`{}` is not detached", owner.ifname)));
+            }
+        }
+    }
+
+    if errors.is_empty() {
+        Ok(removed)
+    } else {
+        Err(first_error_with_rest_as_hints(errors))
+    }
+}
+
+/// Returns the host's end of a link, unless a lease, a service's backend or a port of Open vSwitch
+/// has to go before it.
+fn batchable_host_end(record: &AttachmentRecord) -> Option<(&IfName, Mac)> {
+    let goes_first = record.leasing.leases.is_empty()
+        && record.backend.is_none()
+        && record.kind != LinkKind::Ovs;
+    record.host_end().ok().filter(|_| goes_first)
+}
+
+fn delete_links_in_batch(ctx: &Context, records: &[AttachmentRecord]) -> Result<()> {
+    let mut netlink = ctx.open_host_netlink()?;
+    let mut names = Vec::new();
+    for record in records {
+        let Some((name, mac)) = batchable_host_end(record) else {
+            continue;
+        };
+        // Another program may have a link of that name by now.
+        let mark = record.owner_mark();
+        if let Ok(Some(link)) = link::find(&mut netlink, name.as_str())
+            && link.matches_mac_or_owner_mark(Some(mac), Some(&mark))
+        {
+            names.push(name.clone());
+        }
+    }
+
+    if names.is_empty() {
+        return Ok(());
+    }
+    let steps = [Step::DelLinks { names }];
+    let no_target = None;
+    first_failed_step_error(
+        Executor::new(&mut netlink, no_target, &ctx.interrupt).run_steps_best_effort(&steps),
+    )
+}

@@ -1,0 +1,126 @@
+//! A command returns when its links are gone, and leaves the kernel's last wait to another process.
+
+use crate::support::{Host, checkout, needs};
+
+fn trace_calls(host: &Host, strace_options: &str, command: &str) -> String {
+    let log = host.directory().join("strace.log");
+    let strace = format!("-f -e trace=execve,sendto,close_range {strace_options}");
+    let program = checkout::netpipe_binary();
+    let line = format!("{strace} -o {} {program} {command}", log.display());
+    host.command_as("strace", line).run().status(0);
+    std::fs::read_to_string(log).unwrap()
+}
+
+/// Counts the deletions of links that a command sends itself, and that its children send.
+fn count_deletions(host: &Host, strace_options: &str, command: &str) -> (usize, usize) {
+    let calls = trace_calls(host, strace_options, command);
+    let main_pid = calls.split(' ').next();
+    // strace cannot name the messages of a socket in another namespace.
+    let is_deletion = |line: &&str| line.contains("RTM_DELLINK") || line.contains("type=0x11 ");
+    let (by_command, by_children): (Vec<_>, Vec<_>) = calls
+        .lines()
+        .filter(is_deletion)
+        .partition(|line| line.split(' ').next() == main_pid);
+    (by_command.len(), by_children.len())
+}
+
+#[test]
+fn a_child_sends_the_deletion_unless_none_can_be_started() {
+    let host = Host::new();
+    let web = host.add_container("web");
+    host.sh("ip link add nic0 up type veth peer name nic1; ip link set nic1 up");
+    host.netpipe("bridge add br0").status(0);
+
+    let without_children = "-e inject=close_range:error=ENOSYS";
+    for (options, senders) in [("", (0, 1)), (without_children, (1, 0))] {
+        for link in ["br0", "macvlan:nic0"] {
+            host.netpipe(format!("attach netns:web {link} 10.0.0.5/24 --no-probe"))
+                .status(0);
+            assert_eq!(count_deletions(&host, options, "detach netns:web"), senders);
+            web.sh("! ip link show eth1");
+        }
+    }
+}
+
+#[test]
+fn names_addresses_and_ports_are_free_for_the_next_command() {
+    if !needs("vxlan") {
+        return;
+    }
+    let host = Host::new();
+    host.add_container("web");
+    host.sh("ip link add nic0 up type veth peer name nic1; ip link set nic1 up");
+    host.sh("ip address add 192.0.2.1/24 dev nic0");
+
+    for _ in 0..2 {
+        for command in [
+            "bridge add br0 --address 10.0.0.1/24",
+            "tunnel add vxlan vx0 --remote 192.0.2.2 --vni 5 --bridge br0",
+            "attach netns:web br0 10.0.0.5/24 --no-probe",
+            "detach netns:web",
+            "tunnel del vx0",
+            "bridge del br0",
+        ] {
+            host.netpipe(command).status(0);
+        }
+        host.sh("! ip link show br0 && ! ip link show vx0");
+    }
+}
+
+#[test]
+fn a_prune_deletes_the_links_of_all_targets_at_once() {
+    let host = Host::new();
+    host.netpipe("bridge add br0").status(0);
+    let mut text = String::from("version: 1\nname: shop\nattachments:\n");
+    let mut containers = Vec::new();
+    for number in 1..=5 {
+        containers.push(host.add_container(&format!("c{number}")));
+        text += &format!("  netns:c{number}: [{{link: br0, address: 10.0.0.{number}/24}}]\n");
+    }
+    let file = host.directory().join("shop.yaml");
+    std::fs::write(&file, text).unwrap();
+    host.netpipe(format!("apply -f {}", file.display()))
+        .status(0);
+    host.netpipe("attach netns:c1 br0 10.0.1.1/24 --ifname kept")
+        .status(0);
+    host.remove_container(containers.pop().unwrap());
+
+    std::fs::write(&file, "version: 1\nname: shop\n").unwrap();
+    let prune = format!("apply --prune -f {}", file.display());
+    // The kernel may not yet have deleted the link of the removed container.
+    let deletions = count_deletions(&host, "", &prune);
+    assert!(matches!(deletions, (0, 1 | 2)), "{deletions:?}");
+
+    for container in &containers {
+        container.sh("! ip link show eth1");
+    }
+    containers[0].sh("ip link show kept");
+    let listed = host.netpipe("list --json").json();
+    assert_eq!(listed.as_array().unwrap().len(), 1);
+}
+
+#[test]
+fn a_prune_updates_the_table_of_tunnels_once() {
+    if !needs("vxlan") {
+        return;
+    }
+    let host = Host::new();
+    host.sh("ip link add nic0 up type veth peer name nic1; ip link set nic1 up");
+    host.sh("ip address add 192.0.2.1/24 dev nic0");
+    let file = host.directory().join("shop.yaml");
+    let write_tunnels = |count: u32| {
+        let mut text = String::from("version: 1\nname: shop\ntunnels:\n");
+        for vni in 1..=count {
+            text += &format!("  vx{vni}: {{kind: vxlan, remote: 192.0.2.2, vni: {vni}}}\n");
+        }
+        std::fs::write(&file, text).unwrap();
+    };
+    let apply = format!("apply --prune -f {}", file.display());
+    write_tunnels(4);
+    host.netpipe(&apply).status(0);
+
+    write_tunnels(1);
+    let calls = trace_calls(&host, "", &apply);
+    assert_eq!(calls.matches("NFNL_MSG_BATCH_BEGIN").count(), 1);
+    host.netpipe("check").status(0);
+}
