@@ -55,7 +55,7 @@ use netpipe_lookup::ovs;
 use netpipe_plan::mtu::MtuLimits;
 use netpipe_plan::router::LocalOverlayConfig;
 use netpipe_registry::Registry;
-use netpipe_spec::{OvsdbRemote, StoreId};
+use netpipe_spec::{IfName, OvsdbRemote, StoreId};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::other_netns;
 use netpipe_sys::ovsdb::OvsdbClient;
@@ -119,9 +119,15 @@ pub struct Context {
     /// The container engines' most recent answers. An engine must not be asked while a container's
     /// lock is held, so code under that lock uses these.
     pub engine_answers: Rc<RefCell<ContainerLookupCache>>,
-    /// Whether the caller removes many tunnels or networks, and itself updates the tunnels' nftables
-    /// table or the engines' files after the last.
-    pub is_bulk_removal: bool,
+    pub bulk_removal: Option<Rc<BulkRemoval>>,
+}
+
+/// The removal of many tunnels, bridges or networks. Its caller does once what each would repeat,
+/// and so updates the tunnels' nftables table and the engines' files after the last.
+#[derive(Debug, Default)]
+pub struct BulkRemoval {
+    /// The links that can all be deleted without cutting the host off.
+    pub dispensable_links: Vec<IfName>,
 }
 
 impl Context {
@@ -145,7 +151,7 @@ impl Context {
             bridge_mtu_limits: Rc::default(),
             bridge_port_samples: port_sample::BridgePortSamples::get_shared_or_new(),
             engine_answers: Rc::default(),
-            is_bulk_removal: false,
+            bulk_removal: None,
         }
     }
 

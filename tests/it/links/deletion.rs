@@ -124,3 +124,26 @@ fn a_prune_updates_the_table_of_tunnels_once() {
     assert_eq!(calls.matches("NFNL_MSG_BATCH_BEGIN").count(), 1);
     host.netpipe("check").status(0);
 }
+
+#[test]
+fn a_prune_keeps_the_tunnel_that_the_host_needs() {
+    if !needs("vxlan") {
+        return;
+    }
+    let host = Host::new();
+    host.sh("ip link add nic0 up type veth peer name nic1; ip link set nic1 up");
+    host.sh("ip address add 192.0.2.1/24 dev nic0");
+    let file = host.directory().join("shop.yaml");
+    let bridges = "version: 1\nname: shop\nbridges: {br0: {address: 10.0.0.1/24}}\n";
+    let tunnels = "tunnels:
+  vx1: {kind: vxlan, remote: 192.0.2.2, vni: 1, bridge: br0}
+  vx2: {kind: vxlan, remote: 192.0.2.2, vni: 2}\n";
+    let apply = format!("apply --prune -f {}", file.display());
+    std::fs::write(&file, [bridges, tunnels].concat()).unwrap();
+    host.netpipe(&apply).status(0);
+    host.sh("ip route add default via 10.0.0.254");
+
+    std::fs::write(&file, bridges).unwrap();
+    assert_ne!(host.netpipe(&apply).code(), Some(0));
+    host.sh("ip link show vx1 && ! ip link show vx2");
+}

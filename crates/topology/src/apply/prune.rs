@@ -27,8 +27,8 @@ use netpipe_attach::attach::compare::keeps_link;
 use netpipe_attach::detach::{self, InterfaceSelector, dry_run};
 use netpipe_attach::stray_links;
 use netpipe_base::{Error, Result, command};
-use netpipe_context::{Context, links};
-use netpipe_host::bridge::{ovs_bridge, port};
+use netpipe_context::{BulkRemoval, Context, links};
+use netpipe_host::bridge::{host_paths, ovs_bridge, port};
 use netpipe_host::ovs_port_owner;
 use netpipe_host::tunnel as tunnels;
 use netpipe_host::{setup, tunnel_firewall, vlan};
@@ -373,7 +373,7 @@ impl PruneSet {
             add_same_result_to_report(changes, result, report);
         }
 
-        let bulk_ctx = context_for_bulk_removal(ctx);
+        let bulk_ctx = context_for_bulk_removal(ctx, &self.tunnels);
         for name in &self.tunnels {
             let object = NetworkBridgeOrTunnelName::Tunnel(name.clone());
             let result = self.delete_host_object(&bulk_ctx, &object);
@@ -407,9 +407,10 @@ impl PruneSet {
             );
         }
 
+        let bulk_ctx = context_for_bulk_removal(ctx, &self.bridges);
         for name in &self.bridges {
             let object = NetworkBridgeOrTunnelName::Bridge(name.clone());
-            let result = self.delete_host_object(ctx, &object);
+            let result = self.delete_host_object(&bulk_ctx, &object);
             report.add_result(
                 build_removal_report_entry(ResourceKind::Bridge, name),
                 result,
@@ -443,7 +444,7 @@ impl PruneSet {
         report: &mut ApplyReport,
     ) {
         let names = Vec::from_iter(names);
-        let bulk_ctx = context_for_bulk_removal(ctx);
+        let bulk_ctx = context_for_bulk_removal(ctx, &[]);
         for &name in &names {
             let object = NetworkBridgeOrTunnelName::Network(name.clone());
             let result = self.delete_host_object(&bulk_ctx, &object);
@@ -559,9 +560,14 @@ impl PruneSet {
     }
 }
 
-fn context_for_bulk_removal(ctx: &Context) -> Context {
+/// If the host needs one of `links`, each removal is checked on its own, and that one is refused.
+fn context_for_bulk_removal(ctx: &Context, links: &[IfName]) -> Context {
+    let mut bulk = BulkRemoval::default();
+    if links.len() > 1 && host_paths::are_links_dispensable(ctx, links) {
+        bulk.dispensable_links = links.to_vec();
+    }
     let mut bulk_ctx = ctx.clone();
-    bulk_ctx.is_bulk_removal = true;
+    bulk_ctx.bulk_removal = Some(bulk.into());
     bulk_ctx
 }
 

@@ -25,8 +25,9 @@ pub(crate) use filtering::{
 use interfaces::InterfaceRole;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_plan::{Step, VlanStep};
+use netpipe_plan::{NetnsSide, Step, TunnelStep, VlanStep};
 use netpipe_registry::port::{MovedNicConfig, NicPortRecord};
+use netpipe_spec::IfName;
 use simulate::{HostAddressOrRoute, HostIpKind, HostNetwork, may_cut_host_off};
 pub(crate) use tunnel_routes::{check_tunnel_routes, skip_routes_that_cut_host_off};
 
@@ -42,7 +43,31 @@ pub fn guard_steps(ctx: &Context, steps: Vec<Step>) -> Result<Vec<Step>> {
 /// Works like [`guard_steps`], for steps that change neither a bridge's MAC nor its NICs.
 pub fn check_steps(ctx: &Context, steps: &[Step]) -> Result<()> {
     tunnel_routes::check_route_steps(ctx, steps)?;
+    if steps.iter().all(|step| is_known_to_be_harmless(ctx, step)) {
+        return Ok(());
+    }
     guard_steps(ctx, steps.to_vec()).map(drop)
+}
+
+/// Returns whether all these links can go without cutting the host off.
+pub fn are_links_dispensable(ctx: &Context, names: &[IfName]) -> bool {
+    let steps = Vec::from_iter(names.iter().map(|name| Step::DelLink {
+        side: NetnsSide::Host,
+        name: name.clone(),
+        mac: None,
+        mark: None,
+    }));
+    guard_steps(ctx, steps).is_ok()
+}
+
+fn is_known_to_be_harmless(ctx: &Context, step: &Step) -> bool {
+    match (step, &ctx.bulk_removal) {
+        (_, None) => false,
+        (Step::DelLink { name, .. } | Step::Tunnel(TunnelStep::Del { name, .. }), Some(bulk)) => {
+            bulk.dispensable_links.contains(name)
+        }
+        _ => !may_cut_host_off(std::slice::from_ref(step)),
+    }
 }
 
 /// Works like [`guard_steps`], for steps that a repair may run. A spare NIC that is up before them hears router
