@@ -296,6 +296,7 @@ pub(super) async fn wait_until_running(
         return Ok(container);
     }
 
+    netpipe_sys::snapshot::end();
     let mut messages = api.stream_events(options).await?;
     loop {
         let message = messages.next().await.ok_or(EngineApiError::NoResponse)??;

@@ -13,7 +13,7 @@
 //! `prune_objects_and_remove_orphans`. In both passes, one object's failure does not stop the
 //! others.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use crate::bridge_defaults::{KernelDefaults, SnoopingAndConntrackObject};
 use crate::kind::ObjectKind;
@@ -105,32 +105,31 @@ pub fn check_or_repair_scope(
     {
         ctx.warn(format!("cannot record who carries the VLANs: {error}"));
     }
-    let _snapshot = match scope {
-        ReconcileScope::All | ReconcileScope::Host => Some(ctx.records.take_snapshot()?),
-        ReconcileScope::Target(_) => None,
+
+    let is_whole_host = !matches!(scope, ReconcileScope::Target(_));
+    let _snapshot = is_whole_host
+        .then(|| ctx.records.take_snapshot())
+        .transpose()?;
+    let mut pass = Pass {
+        ctx,
+        scope,
+        progress: &progress,
+        checker: DriftChecker::new(ctx),
+        outcomes,
     };
-    let mut objects = list_objects_in_scope(ctx, scope)?;
-    let mut checker = DriftChecker::new(ctx);
-
-    // Duplicate addresses are found among the listed attachments, and are checked after them.
-    let records = attachment_records_of(&objects);
-    let conflicts = list_address_conflicts(ctx, scope, &records)?;
-    if matches!(scope, ReconcileScope::All) {
-        // These are all of the host's attachments, which saves the checker a store read per target.
-        checker.records = Some(records.into_iter().cloned().collect());
+    if is_whole_host {
+        pass.check_or_repair_from_snapshot(should_repair)?;
+    } else {
+        pass.check_or_repair_all(should_repair, HashMap::new())?;
     }
-    objects.extend(with_kind(ObjectKind::Records, conflicts));
 
-    let total = objects.len();
-    for (index, ObjectWithKind { kind, object }) in objects.into_iter().enumerate() {
-        ctx.interrupt.fail_if_interrupted()?;
-        progress(index, total);
-        let outcome = check_or_repair_object(ctx, &mut checker, kind, object, should_repair)?;
-        outcomes.push(outcome);
-    }
+    let Pass {
+        mut checker,
+        outcomes,
+        ..
+    } = pass;
     repair_ports_and_bridges_again(ctx, &mut checker, outcomes)?;
-    if !matches!(scope, ReconcileScope::Target(_))
-        && let Some(object) = driver_bridges::DriverBridgesObject::new_if_in_use(ctx)?
+    if is_whole_host && let Some(object) = driver_bridges::DriverBridgesObject::new_if_in_use(ctx)?
     {
         let kind = ObjectKind::Rules;
         let outcome = check_or_repair_object(ctx, &mut checker, kind, object, should_repair)?;
@@ -139,7 +138,7 @@ pub fn check_or_repair_scope(
 
     // The bridges' settings come last, because they depend on the other repairs. A signal is not
     // checked for here: all objects are done, and their outcomes must be reported.
-    if matches!(scope, ReconcileScope::All | ReconcileScope::Host) {
+    if is_whole_host {
         outcomes.extend(check_or_repair_bridge_settings(
             ctx,
             &mut checker,
@@ -159,6 +158,100 @@ pub fn check_or_repair_scope(
         }
     }
     Ok(())
+}
+
+/// Tells an object's outcomes in two passes by its kind and its label.
+type OutcomeKey = (&'static str, String);
+
+/// One pass over the objects of a scope.
+struct Pass<'a> {
+    ctx: &'a Context,
+    scope: ReconcileScope<'a>,
+    progress: &'a dyn Fn(usize, usize),
+    checker: DriftChecker<'a>,
+    outcomes: &'a mut Vec<ObjectReconcileOutcome>,
+}
+
+impl Pass<'_> {
+    /// A snapshot proves only that an object is intact. Its records are older than its links, so the
+    /// work of a concurrent command looks like drift. Drift is therefore looked for again without it.
+    fn check_or_repair_from_snapshot(&mut self, should_repair: bool) -> Result<()> {
+        let mut drifted = HashSet::new();
+        let objects = self.list_objects()?;
+        let total = objects.len();
+        for (index, ObjectWithKind { kind, object }) in objects.into_iter().enumerate() {
+            self.ctx.interrupt.fail_if_interrupted()?;
+            (self.progress)(index, total);
+            let diff = compare_object_with_host(&mut self.checker, &*object)?;
+            if diff.remedy.is_none() {
+                self.outcomes.push(ObjectReconcileOutcome {
+                    kind,
+                    object,
+                    diff,
+                    repair: None,
+                });
+                continue;
+            }
+            drifted.insert((kind.as_str(), object.label()));
+            if should_repair {
+                // A repair may affect intact objects, so all are compared again.
+                self.outcomes.clear();
+                break;
+            }
+        }
+        if drifted.is_empty() {
+            return Ok(());
+        }
+
+        netpipe_sys::snapshot::end();
+        self.checker = DriftChecker::new(self.ctx);
+        let mut intact = HashMap::new();
+        for outcome in self.outcomes.drain(..) {
+            intact.insert((outcome.kind.as_str(), outcome.object.label()), outcome);
+        }
+        intact.retain(|key, _| !drifted.contains(key));
+        self.check_or_repair_all(should_repair, intact)
+    }
+
+    /// Takes over the outcomes of the objects that are known to be `intact`.
+    fn check_or_repair_all(
+        &mut self,
+        should_repair: bool,
+        mut intact: HashMap<OutcomeKey, ObjectReconcileOutcome>,
+    ) -> Result<()> {
+        let objects = self.list_objects()?;
+        let total = objects.len();
+        for (index, ObjectWithKind { kind, object }) in objects.into_iter().enumerate() {
+            self.ctx.interrupt.fail_if_interrupted()?;
+            (self.progress)(index, total);
+            let outcome = match intact.remove(&(kind.as_str(), object.label())) {
+                Some(outcome) => outcome,
+                None => check_or_repair_object(
+                    self.ctx,
+                    &mut self.checker,
+                    kind,
+                    object,
+                    should_repair,
+                )?,
+            };
+            self.outcomes.push(outcome);
+        }
+        Ok(())
+    }
+
+    fn list_objects(&mut self) -> Result<Vec<ObjectWithKind>> {
+        let mut objects = list_objects_in_scope(self.ctx, self.scope)?;
+
+        // Duplicate addresses are found among the listed attachments, and are checked after them.
+        let records = attachment_records_of(&objects);
+        let conflicts = list_address_conflicts(self.ctx, self.scope, &records)?;
+        if matches!(self.scope, ReconcileScope::All) {
+            // These are all of the host's attachments, which saves the checker a store read per target.
+            self.checker.records = Some(records.into_iter().cloned().collect());
+        }
+        objects.extend(with_kind(ObjectKind::Records, conflicts));
+        Ok(objects)
+    }
 }
 
 /// Compares one object, and repairs it if it differs and `should_repair` is set. An unreadable

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use super::wired;
 use crate::checkout::netpipe_binary;
+use crate::support::poll::until;
 use crate::support::{Host, TestEtcd};
 
 /// Writes a file with `count` networks, each with a bridge, a tunnel, and two links in `web`.
@@ -89,5 +90,45 @@ fn more_objects_take_no_more_requests_and_no_more_dumps_of_links() {
     for (before, after) in few.as_flattened().iter().zip(many.as_flattened()) {
         // A request may be repeated. One for each object would make four more.
         assert!((1..=before + 2).contains(after), "{few:?}, then {many:?}");
+    }
+}
+
+#[test]
+fn check_takes_a_concurrent_command_for_no_drift() {
+    let host = Host::new();
+    let _containers = ["web", "db"].map(|name| host.add_container(name));
+    host.netpipe("attach netns:web br0 10.0.0.2/24").status(0);
+    let log = host.directory().join("calls");
+    let trace_check = |options: &str| {
+        let (output, program) = (log.display(), netpipe_binary());
+        let line = format!("-fqq -X raw -e trace=sendto {options} -o {output} {program} check");
+        host.command_as("strace", line)
+    };
+
+    for command in ["attach netns:db br0 10.0.0.3/24", "detach netns:db"] {
+        // The check stops after it has read the records, at its first dump of links.
+        trace_check("").run().status(0);
+        let calls = fs::read_to_string(&log).unwrap();
+        let is_dump = |line: &str| line.contains("nlmsg_type=0x12, nlmsg_flags=0x301");
+        let first_dump = calls.lines().position(is_dump).unwrap() + 1;
+        let stop = format!("-e inject=sendto:signal=STOP:when={first_dump}");
+        let mut check = trace_check(&stop).spawn();
+        let pid = until("the check does not stop", || {
+            let calls = fs::read_to_string(&log).unwrap();
+            let line = calls
+                .lines()
+                .find(|line| line.contains("stopped by SIGSTOP"));
+            line.and_then(|line| line.split(' ').next())
+                .map(str::to_owned)
+                .ok_or(())
+        });
+
+        host.netpipe(command).status(0);
+        // strace counts each thread's calls, so it may stop the check again.
+        let status = until("the check does not end", || {
+            host.try_sh(&format!("kill -CONT {pid}"));
+            check.try_wait().unwrap().ok_or(())
+        });
+        assert!(status.success(), "{command}");
     }
 }
