@@ -247,3 +247,28 @@ fn an_address_that_was_free_seconds_ago_is_only_confirmed() {
     db.run_cli("start");
     assert!(next_wait().contains("length=Full silent=[10.91.0.4]"));
 }
+
+#[test]
+fn each_address_above_a_tunnel_gets_a_full_probe() {
+    let site = Site::new();
+    let filter = format!("info,{}", PROBE_LOG.1);
+    let agent = site.agent_with_env(&[(PROBE_LOG.0, &filter)]);
+    site.host.sh(
+        "ip link add wan up type vxlan id 7 remote 127.0.0.2 dstport 4789
+        ip link add link wan name lan0 up type macvlan mode bridge
+        ip link add br0 up type bridge; ip link set lan0 master br0",
+    );
+    site.network(
+        "-d netpipe -o bridge=br0 --internal --subnet 10.91.0.0/24 --gateway 10.91.0.1 lan",
+    );
+
+    for last in [2, 3] {
+        let container = site.engine.create("--network lan");
+        container.run_cli("start");
+        let wait = agent.wait_for_line(&format!("silent=[10.91.0.{last}"));
+        assert!(
+            wait.contains(&format!("length=Full silent=[10.91.0.{last}]")),
+            "{wait}"
+        );
+    }
+}

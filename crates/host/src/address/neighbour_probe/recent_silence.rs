@@ -14,6 +14,8 @@ use netpipe_base::file::{self, Durability, FileMode};
 use netpipe_context::Context;
 use netpipe_context::address_probes::{EARLY_ANSWER_LIFETIME, ProbeSegment, QueuedAddressProbe};
 use netpipe_sys::link::{self, Link};
+use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
+use netpipe_sys::wiphy::Nl80211Socket;
 
 #[derive(Serialize, Deserialize)]
 struct SilentAddress {
@@ -32,24 +34,40 @@ impl SilentAddress {
 /// another host may have just taken the lowest free address, and its reply would miss a confirmation.
 /// In a VLAN, a probe for a spare address would keep other hosts from taking it.
 pub(super) fn is_kept_for(ctx: &Context, segment: &ProbeSegment) -> bool {
-    let is_wire = |link: &Link| {
-        let kind = link.kind.as_deref();
-        matches!(
-            kind,
-            None | Some("veth" | "vlan" | "macvlan" | "bond" | "team")
-        )
-    };
     if !ctx.probes.is_in_series.get() || segment.vlan.is_some() {
         return false;
     }
-    if !segment.link.is_bridge() {
-        return is_wire(&segment.link);
-    }
+    ctx.open_host_netlink()
+        .is_ok_and(|mut netlink| leads_only_to_wires(&mut netlink, &segment.link) == Ok(true))
+}
 
-    ctx.open_host_netlink().is_ok_and(|mut netlink| {
-        let ports = link::list_bridge_ports(&mut netlink, segment.link.index);
-        ports.is_ok_and(|ports| ports.iter().all(is_wire))
-    })
+/// Returns whether no tunnel or radio, which may delay a reply, lies below the link.
+fn leads_only_to_wires(netlink: &mut NetlinkSocket, link: &Link) -> KernelResult<bool> {
+    let lower_links = match (link.kind.as_deref(), link.peer) {
+        (Some("veth"), _) => return Ok(true),
+        (None, _) => return Ok(!is_wireless(link)?),
+        (Some("bridge" | "bond" | "team"), _) => link::list_bridge_ports(netlink, link.index)?,
+        (Some("vlan" | "macvlan"), Some(parent)) if !link.peer_in_other_netns => {
+            Vec::from_iter(link::get_by_index(netlink, parent)?)
+        }
+        _ => return Ok(false),
+    };
+    for lower_link in &lower_links {
+        if !leads_only_to_wires(netlink, lower_link)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+fn is_wireless(link: &Link) -> KernelResult<bool> {
+    let Some(mut socket) = Nl80211Socket::open()? else {
+        return Ok(false);
+    };
+    let interfaces = socket.list_interfaces()?;
+    Ok(interfaces
+        .iter()
+        .any(|interface| interface.index == link.index))
 }
 
 pub(super) fn covers_all(ctx: &Context, probes: &[QueuedAddressProbe]) -> bool {
