@@ -39,15 +39,6 @@ fn more(options: &[u8]) -> Vec<u8> {
     [valid_lease_options(60), options.to_vec()].concat()
 }
 
-fn times(lease: u32, renew: u32, rebind: u32) -> Vec<u8> {
-    [
-        valid_lease_options(lease),
-        encode_option(58, &renew.to_be_bytes()),
-        encode_option(59, &rebind.to_be_bytes()),
-    ]
-    .concat()
-}
-
 /// As many routes as a message of this server can hold, again and again.
 fn thousands_of_routes() -> Vec<u8> {
     let mut routes = Vec::new();
@@ -134,18 +125,6 @@ const ROWS: &[Row] = &[
         |a| with(a, IP, &valid_lease_options(1)),
         1,
         "too short to renew",
-    ),
-    (
-        "T1 after T2",
-        |a| with(a, IP, &times(60, 50, 20)),
-        1,
-        "renewed after 50 s",
-    ),
-    (
-        "T2 after the end",
-        |a| with(a, IP, &times(60, 20, 90)),
-        1,
-        "rebound after 90 s",
     ),
     (
         "a lease time of three octets",

@@ -139,6 +139,11 @@ impl Acquisition {
                 let (address, server) = (lease.address, lease.server);
                 format!("server {server} gave {address} without offering it")
             }
+            (Answer::Ack(lease), Purpose::Select { address, server })
+                if lease.server != server && lease.address != address =>
+            {
+                format!("server {} answered a request to {server}", lease.server)
+            }
             (Answer::Ack(lease), _) => return Some(lease),
             // Some servers refuse requests that are meant for another one.
             (Answer::Nak { server: Some(id) }, Purpose::Select { server, .. }) if id != server => {

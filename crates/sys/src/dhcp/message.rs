@@ -42,9 +42,6 @@ const MAGIC_COOKIE: [u8; 4] = [99, 130, 83, 99];
 /// The least size that old servers and relays accept (RFC 1542 section 2.1).
 const MIN_MESSAGE_BYTES: usize = 300;
 
-/// The lease time that means for ever (RFC 2131 section 3.3).
-const INFINITE_SECS: u32 = u32::MAX;
-
 /// The classless routes must come before the routers (RFC 3442, "DHCP Client Behavior").
 const PARAMETER_REQUEST_LIST: [u8; 9] = [
     OPTION_SUBNET_MASK,
@@ -204,32 +201,30 @@ impl ServerReply {
     }
 }
 
-/// Fails with the end of a sentence unless 0 < T1 < T2 < lease time. The caller validates the rest.
+/// Returns a lease with 0 < T1 < T2 < lease time, or the end of a sentence. The caller validates the rest.
 fn parse_lease(
     address: Ipv4Addr,
     server: Ipv4Addr,
     options: &ReceivedOptions,
 ) -> Result<Dhcp4Lease, String> {
-    const MIN_RENEWABLE_LEASE_SECS: u32 = 4;
-
     let Some(seconds) = options.be_u32(OPTION_LEASE_TIME) else {
         return Err("without a lease time".into());
     };
-    // The defaults are from RFC 2131 section 4.4.5. An infinite lease may have infinite timers.
+    // The defaults are from RFC 2131 section 4.4.5. They also replace timers that are out of order.
+    let (default_renew, default_rebind) = (seconds / 2, (u64::from(seconds) * 7 / 8) as u32);
     let timer = |code| {
-        let secs = options.be_u32(code)?;
-        let is_infinite = secs == INFINITE_SECS && seconds == INFINITE_SECS;
-        (secs != 0 && !is_infinite).then_some(secs)
+        options
+            .be_u32(code)
+            .filter(|secs| (1..seconds).contains(secs))
     };
-    let renew = timer(OPTION_RENEWAL_TIME).unwrap_or(seconds / 2);
-    let rebind = timer(OPTION_REBINDING_TIME).unwrap_or((u64::from(seconds) * 7 / 8) as u32);
-    if renew == 0 || renew >= rebind || rebind >= seconds {
-        return Err(if seconds < MIN_RENEWABLE_LEASE_SECS {
-            format!("for {seconds} s, which is too short to renew")
-        } else {
-            format!("for {seconds} s, to be renewed after {renew} s and rebound after {rebind} s")
-        });
-    }
+    let given = (
+        timer(OPTION_RENEWAL_TIME).unwrap_or(default_renew),
+        timer(OPTION_REBINDING_TIME).unwrap_or(default_rebind),
+    );
+    let (renew, rebind) = [given, (default_renew, default_rebind)]
+        .into_iter()
+        .find(|&(renew, rebind)| 0 < renew && renew < rebind)
+        .ok_or_else(|| format!("for {seconds} s, which is too short to renew"))?;
 
     let mask = options.first_address(OPTION_SUBNET_MASK);
     Ok(Dhcp4Lease {
@@ -298,14 +293,14 @@ mod tests {
         }
     }
 
-    /// Parses a DHCPACK with the lease time, T1 and T2, as far as they are given.
+    /// Parses a DHCPACK with the lease time, T1, T2 and another lease time, as far as they are given.
     fn parse_ack(times: &[u32]) -> Answer {
         let mut message = encode(Purpose::Discover);
         message[0] = 2;
         message[16..20].copy_from_slice(&[10, 9, 0, 70]);
         message.truncate(240);
         message.extend([53, 1, 5, 54, 4, 10, 9, 0, 1]);
-        for (code, secs) in [51, 58, 59].into_iter().zip(times) {
+        for (code, secs) in [51, 58, 59, 51].into_iter().zip(times) {
             message.extend([code, 4]);
             message.extend(secs.to_be_bytes());
         }
@@ -313,11 +308,15 @@ mod tests {
     }
 
     #[test]
-    fn missing_zero_and_infinite_timers_get_defaults() {
+    fn missing_and_disordered_timers_get_defaults() {
         for (times, expected) in [
             (&[60][..], (30, 52)),
             (&[60, 0, 0], (30, 52)),
             (&[60, 10], (10, 52)),
+            (&[60, 59], (30, 52)),
+            (&[60, 20, 60], (20, 52)),
+            (&[60, 50, 20], (30, 52)),
+            (&[60; 3], (30, 52)),
             (&[u32::MAX; 3], (0x7fff_ffff, 0xdfff_ffff)),
         ] {
             let Answer::Ack(lease) = parse_ack(times) else {
@@ -328,14 +327,18 @@ mod tests {
     }
 
     #[test]
-    fn missing_or_disordered_times_are_described() {
+    fn of_a_repeated_number_the_first_counts() {
+        let Answer::Ack(lease) = parse_ack(&[60, 10, 20, 90]) else {
+            panic!("no lease");
+        };
+        assert_eq!(lease.seconds, 60);
+    }
+
+    #[test]
+    fn a_missing_or_short_lease_time_is_described() {
         for (times, flaw) in [
             (&[][..], "without a lease time"),
             (&[1], "for 1 s, which is too short to renew"),
-            (
-                &[60, 59],
-                "for 60 s, to be renewed after 59 s and rebound after 52 s",
-            ),
         ] {
             let expected = format!("server 10.9.0.1 gave 10.9.0.70 {flaw}");
             assert_eq!(parse_ack(times), Answer::Unusable(expected));

@@ -99,11 +99,19 @@ impl ReceivedOptions {
     }
 
     pub(super) fn be_u16(&self, code: u8) -> Option<u16> {
-        Some(u16::from_be_bytes(self.bytes(code)?.try_into().ok()?))
+        Some(u16::from_be_bytes(self.first_value(code)?))
     }
 
     pub(super) fn be_u32(&self, code: u8) -> Option<u32> {
-        Some(u32::from_be_bytes(self.bytes(code)?.try_into().ok()?))
+        Some(u32::from_be_bytes(self.first_value(code)?))
+    }
+
+    /// Some servers repeat an option of fixed size.
+    fn first_value<const N: usize>(&self, code: u8) -> Option<[u8; N]> {
+        match self.bytes(code)?.as_chunks() {
+            ([first, ..], []) => Some(*first),
+            _ => None,
+        }
     }
 
     /// Some servers end a text with zero bytes (RFC 2132 section 2).

@@ -201,3 +201,16 @@ fn only_complete_silence_lets_the_client_keep_its_lease() {
     );
     assert_eq!(refused.ended_at, 30);
 }
+
+#[test]
+fn only_the_chosen_server_grants_the_lease() {
+    let run = run(request_for(30, None), |message| match message.purpose {
+        DISCOVER => grant(message),
+        _ => {
+            let mut other = lease_from(OTHER_SERVER);
+            other.address = Ipv4Addr::new(10, 9, 0, 99);
+            vec![Answer::Ack(other), Answer::Ack(lease_from(SERVER))]
+        }
+    });
+    assert_eq!(run.outcome, Ok(lease_from(SERVER)));
+}
