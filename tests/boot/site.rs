@@ -58,6 +58,9 @@ fn the_guide_runs_and_hosts_are_added_renumbered_removed_and_rebooted() {
     h2.until(leave);
     assert_gets_no_gre(h2, h1);
 
+    let (_, limit) = find_block_commands(GUIDE, "--rate")[0];
+    h1.run_slow(limit).status(0);
+
     let left = [(1, h1), (3, h3), (4, h4)];
     std::thread::scope(|scope| {
         for (_, host) in left {
@@ -66,6 +69,9 @@ fn the_guide_runs_and_hosts_are_added_renumbered_removed_and_rebooted() {
     });
     assert_witnesses_hear(&left);
     assert_serves(&[h1], h3);
+    for (_, host) in left {
+        assert_only_emca_is_limited(host);
+    }
 
     lead_a_vlan_to_a_machine(&hosts);
     for (_, host) in left {
@@ -197,6 +203,14 @@ fn assert_gets_no_gre(removed: &Machine, member: &Machine) {
         member.sh("timeout 60 tcpdump -c 12 -ni eth0 -Q out proto gre");
         (count() == before).ok_or(before)
     });
+}
+
+/// Claims that two links have the guide's limit: the uplink of emca's router, and its end on the host.
+fn assert_only_emca_is_limited(host: &Machine) {
+    let count = |tc: &str| host.run(&format!("{tc} qdisc | grep -c 'tbf.* 100Mbit'"));
+    count("tc").stdout("1\n");
+    count("tc -n $(ls /run/netns | grep netpipe-emca)").stdout("1\n");
+    count("tc -n $(ls /run/netns | grep netpipe-acme)").stdout("0\n");
 }
 
 fn lead_a_vlan_to_a_machine(hosts: &[Machine; 4]) {
