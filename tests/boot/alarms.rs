@@ -1,6 +1,7 @@
 //! `netpipe status` raises no alarm while ordinary work goes on at the tutorial's site.
 //!
-//! NETPIPE_TEST_SEED gives the order of the work, and NETPIPE_TEST_ROUNDS the least number of runs of `status`.
+//! NETPIPE_TEST_SEED gives the order of the work, and NETPIPE_TEST_ROUNDS the least number of runs of `status`,
+//! which is otherwise 60.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,4 +1,8 @@
 //! A site under load does not notice when the agent, the DNS server or the store restarts, is killed or hangs.
+//!
+//! The upstream DNS server answers every name, so a leaked query shows as a wrong answer. No answer may be wrong, and
+//! no request may fail at a restart or kill. `--nocapture` prints the counts. CI runs a shorter form with longer
+//! timeouts, because other tests share the processors.
 
 mod requests;
 mod scene;

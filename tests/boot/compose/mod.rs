@@ -2,6 +2,10 @@
 //!
 //! `observe.sh` runs one project in three placements and prints what its applications see. [`judge`] compares
 //! that with the page's table of differences, and [`page`] runs the page's commands. They share three machines.
+//!
+//! Each row of the table needs a `differs` and a `workaround` probe, so an undocumented difference or an outdated row
+//! fails. Add a probe to `project/inside.sh` if it runs in a container, and otherwise to `observe.sh`. A probe retries
+//! for two minutes; set `PATIENCE=10` while you debug.
 
 mod judge;
 mod page;

@@ -2,6 +2,11 @@
 //!
 //! The first two hosts have a backend each, from examples/compose/service, and the second has ufw. The third has only
 //! the client.
+//!
+//! A rolling update, a drain and a reboot may lose no request, except at the rebooting host's own port. After a power
+//! cut, requests may fail for 10 seconds. A request is lost if its name does not resolve, connecting takes 5 seconds,
+//! or the answer takes 60: the kernel accepts connections, so a busy machine delays only answers. The agents and Docker
+//! get a higher priority, because all hosts must learn of a stop signal within a second.
 
 pub mod load;
 

@@ -1,4 +1,4 @@
-//! Compose hooks declare what a service has, and after `up` the host is as the file says.
+//! Compose hooks declare what a service has, and after `up` of Compose 2 or 5 the host is as the file says.
 //!
 //! Each test is the function of the same name in a scene of tests/hooks. Its hosts have their own Docker, /etc and agent.
 

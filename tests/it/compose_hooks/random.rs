@@ -1,6 +1,8 @@
 //! Random edits of a Compose file, among random commands. After `up`, the host must equal a fresh one with that file,
 //! and no container outside the project may have changed. tests/hooks/random.sh runs and judges the steps.
 //!
+//! Default interface names, MAC addresses and assigned IP addresses may differ.
+//!
 //! NETPIPE_TEST_SEED gives the first seed, and NETPIPE_TEST_ROUNDS the number of runs, one for each seed.
 //! NETPIPE_TEST_PROGRAM names another netpipe.
 

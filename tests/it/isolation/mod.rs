@@ -1,5 +1,7 @@
 //! Every kind of network and entry point at once: real packets from each party to every other, compared with
 //! table.txt. `NETPIPE_TEST_SEED` selects other entry points and another order.
+//!
+//! The table says which packets must arrive and which may, also without the hosts' firewalls.
 
 mod groups;
 mod party;

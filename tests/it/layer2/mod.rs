@@ -1,6 +1,10 @@
 //! Random bridges, VLANs, tunnels and attachments on three hosts, among reboots, repairs and hosts that
 //! are rebuilt from their exports. After each step, frames must arrive just where [`model`] says.
 //!
+//! A broadcast must arrive once and with the right tag, and packets of the full MTU must pass. Even seeds include
+//! Open vSwitch. With `--all`, the model and the site also run with br_netfilter and Docker's rules, and with
+//! fragments, IPv6 and multicast queries.
+//!
 //! NETPIPE_TEST_SEED gives the first seed, and NETPIPE_TEST_ROUNDS the number of runs, one for each seed.
 //! NETPIPE_TEST_PROGRAM names another netpipe.
 

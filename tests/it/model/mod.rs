@@ -1,6 +1,12 @@
 //! Random commands by every way in, among outside changes, kills and restored backups. After each step,
 //! [`judge`] compares the kernel with what has been promised. A run that fails is shrunk to a few steps.
 //!
+//! Names and addresses are few, so that the steps collide. After each step:
+//! - No address exists twice on a segment or in a tenant, and no published port leads to two.
+//! - A success has had its effect, and no other container has lost an address, segment or port.
+//! - Unless a repair is pending, a failure has changed nothing, and no port or router is left over.
+//! - `check` succeeds only if the kernel has all that was promised, and fails only after damage or a kill.
+//!
 //! NETPIPE_TEST_SEED gives the first seed, and NETPIPE_TEST_ROUNDS the number of runs, one for each seed.
 
 mod choose;

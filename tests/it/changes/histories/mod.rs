@@ -1,6 +1,8 @@
 //! Random histories of commands, files and hooks, with races and kills. Afterwards the host equals a fresh one with
 //! the final settings, no guard has gone unnamed, and `--dry-run` has predicted what happened.
 //!
+//! A model of the three rules in docs/changes.md judges each step, while packets try the guards.
+//!
 //! NETPIPE_TEST_SEED gives the first seed, and NETPIPE_TEST_ROUNDS the number of histories, one for each seed.
 
 mod choose;

@@ -2,6 +2,9 @@
 //! by a snapshot of the kernel and by traffic, which netpipe has no part in, and by `check`. While no agent
 //! repairs it, `status` must name the damage.
 //!
+//! A round damages up to four objects. The agent backs off after ten repairs of one object, so the test restarts it
+//! within seven damages.
+//!
 //! NETPIPE_TEST_SEED repeats the damages of a run, and NETPIPE_TEST_ROUNDS makes it longer.
 
 mod damage;

@@ -2,6 +2,9 @@
 //! the outside is tried and compared with a model, before and after each of some faults.
 //!
 //! `tests/it` runs this with namespaces as containers, and `tests/boot` with Docker and Podman.
+//!
+//! The model shares no code with netpipe. The test retries until all allowed connections pass, but fails at the first
+//! denied message that arrives. A router without rules stops nothing, so after a flush it waits for the repair.
 
 mod draw;
 mod kept;
