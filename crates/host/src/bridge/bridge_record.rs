@@ -39,9 +39,18 @@ pub fn record_then_create<T>(
 ) -> Result<T> {
     let before = find(ctx, &desired.name)?;
     let mut record = clone_or_build_bridge_record(ctx, &desired.name, is_new, before.as_ref());
-    let requested = desired_to_recorded_config(ctx, desired)?;
+    let mut requested = desired_to_recorded_config(ctx, desired)?;
     record.config = Some(match record.config {
         Some(recorded) if !is_new => recorded.merged_with(requested),
+        Some(recorded) if recorded.boot_id == requested.boot_id => {
+            // A killed command may have brought a port up already.
+            let found_down = [recorded.ports_found_down, requested.ports_found_down].concat();
+            requested.ports_found_down = requested.ports.clone();
+            requested
+                .ports_found_down
+                .retain(|port| found_down.contains(port));
+            requested
+        }
         _ => requested,
     });
     write_record_then_apply(ctx, before.as_ref(), &record, create)

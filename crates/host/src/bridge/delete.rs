@@ -6,8 +6,9 @@ use super::{bridge_record, ovs_bridge, port};
 use crate::port_state;
 use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_context::messages::with_error_context;
-use netpipe_context::undo::run_steps_or_roll_back;
+use netpipe_context::undo::{keep_or_roll_back_steps, run_steps_or_roll_back};
 use netpipe_context::{Context, links};
+use netpipe_exec::Executor;
 use netpipe_plan::{NetnsSide, Step};
 use netpipe_registry::record::format_owner_mark;
 use netpipe_spec::{IfName, OWNER_MARK_PREFIX};
@@ -105,6 +106,7 @@ fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
     let mut steps = Vec::from_iter(plan_rule_removal(name)?);
 
     let bridge = find(ctx, name)?;
+    let leaving;
     if let Some(bridge) = &bridge {
         let is_unfinished = linux_bridge::is_half_created(ctx, &bridge.link, name);
         // The bridge may belong to someone else, for example if the user has deleted netpipe's
@@ -116,7 +118,7 @@ fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
         reject_unrecorded_container_ports(ctx, bridge)?;
 
         // Release the remaining ports instead of deleting them: they are not netpipe's.
-        let leaving = Vec::from_iter(
+        leaving = Vec::from_iter(
             bridge
                 .ports
                 .iter()
@@ -126,7 +128,6 @@ fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
             let new_master = None;
             steps.push(Step::new_set_master(port, new_master, Some(name)));
         }
-        steps.extend(port_state::plan_ports_down(ctx, name, &leaving)?);
         steps.push(Step::DelLink {
             side: NetnsSide::Host,
             name: name.clone(),
@@ -134,14 +135,40 @@ fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
             mac: if is_unfinished { bridge.link.mac } else { None },
             mark: bridge.link.alias.clone(),
         });
+    } else {
+        leaving = list_ports_of_lost_bridge(ctx, name)?;
     }
+    let ports_down = port_state::plan_ports_down(ctx, name, &leaving)?;
+    super::host_paths::check_steps(ctx, &[&steps[..], &ports_down].concat())?;
 
-    super::host_paths::check_steps(ctx, &steps)?;
-    let had_record = bridge_record::delete_record_then_bridge(ctx, name, || {
-        run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)
-    })?;
+    // Only the record says which ports were found down, so they go down before it is deleted.
+    let mut host = ctx.open_host_netlink()?;
+    let mut executor = Executor::new(&mut host, None, &ctx.interrupt);
+    let mut had_record = false;
+    let outcome = executor.run_steps(&ports_down).and_then(|()| {
+        had_record =
+            bridge_record::delete_record_then_bridge(ctx, name, || executor.run_steps(&steps))?;
+        Ok(())
+    });
+    keep_or_roll_back_steps(executor, outcome, || Ok(()))?;
     port::delete_nic_port_records_of_bridge(ctx, name)?;
     Ok(had_record || bridge.is_some())
+}
+
+/// Lists the recorded ports that a bridge has left behind when it vanished during this boot.
+fn list_ports_of_lost_bridge(ctx: &Context, bridge: &IfName) -> Result<Vec<IfName>> {
+    let boot_id = ctx.boot_id()?;
+    let config = bridge_record::find(ctx, bridge)?.and_then(|record| record.config);
+    let config = config.filter(|config| config.boot_id == boot_id);
+
+    let mut ports = Vec::new();
+    for port in config.map_or_default(|config| config.ports) {
+        let link = links::find(&mut ctx.open_host_netlink()?, &port)?;
+        if link.is_some_and(|link| link.master.is_none()) {
+            ports.push(port);
+        }
+    }
+    Ok(ports)
 }
 
 /// Deletes the record of a bridge whose name now belongs to a bridge that is not netpipe's.
