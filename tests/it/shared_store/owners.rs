@@ -40,6 +40,8 @@ fn a_bridge_and_a_container_of_two_hosts_never_get_one_address() {
 
     scene.netpipe(2, "host del h1").status(0);
     add(2, 2).status(0);
+    // Without an agent, the tunnel's peer goes only with a repair.
+    scene.netpipe(2, "check --repair").status(0);
     scene.netpipe(2, "check").status(0);
 }
 
