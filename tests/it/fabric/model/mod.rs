@@ -1,5 +1,8 @@
 //! Seeded commands and faults on a fabric of three to five hosts, judged by the packets between its containers.
 //! A run that fails is shrunk to a few steps. docs/design/testing.md has the rules and the variables.
+//!
+//! All tenants have the same small subnets. Each container keeps sending to every address ever used, and looking up
+//! its tenant's names. Each datagram names its sender, so the test trusts no address.
 
 mod beacons;
 mod causes;
