@@ -187,7 +187,8 @@ pub fn send_release(
 /// Sends a DHCPDECLINE, which reports that the leased address is already in use (RFC 2131 section
 /// 4.4.4), so that the server offers a different address.
 pub fn send_decline(client_config: &Dhcp4ClientConfig, lease: &Dhcp4Lease) -> Result<()> {
-    let (address, server) = (lease.address, lease.server);
+    let address = lease.address;
+    let server = lease.server;
     send_once(
         client_config,
         FramePath::BROADCAST,

@@ -129,14 +129,16 @@ impl Acquisition {
 
         let problem = match (reply.answer, self.message.purpose) {
             (Answer::Offer(offer), Purpose::Discover) => {
-                let (address, server) = (offer.address, offer.server);
+                let address = offer.address;
+                let server = offer.server;
                 self.begin(Purpose::Select { address, server }, now);
                 self.restart_at = Some(now + SELECTING_TIMEOUT);
                 format!("server {server} offered {address}, and did not confirm it")
             }
             (Answer::Offer(_), _) => return None,
             (Answer::Ack(lease), Purpose::Discover) => {
-                let (address, server) = (lease.address, lease.server);
+                let address = lease.address;
+                let server = lease.server;
                 format!("server {server} gave {address} without offering it")
             }
             (Answer::Ack(lease), Purpose::Select { address, server })

@@ -211,7 +211,8 @@ fn parse_lease(
         return Err("without a lease time".into());
     };
     // The defaults are from RFC 2131 section 4.4.5. They also replace timers that are out of order.
-    let (default_renew, default_rebind) = (seconds / 2, (u64::from(seconds) * 7 / 8) as u32);
+    let default_renew = seconds / 2;
+    let default_rebind = (u64::from(seconds) * 7 / 8) as u32;
     let timer = |code| {
         options
             .be_u32(code)
@@ -260,13 +261,15 @@ mod tests {
             id: "web".parse().unwrap(),
             hostname: Some("web".into()),
         };
-        let (xid, secs) = (7, 0);
+        let xid = 7;
+        let secs = 0;
         ClientMessage { purpose, xid, secs }.encode(&client_config)
     }
 
     #[test]
     fn each_message_has_the_fields_of_rfc_2131_table_5() {
-        let (address, server) = (Ipv4Addr::new(10, 9, 0, 70), Ipv4Addr::new(10, 9, 0, 1));
+        let address = Ipv4Addr::new(10, 9, 0, 70);
+        let server = Ipv4Addr::new(10, 9, 0, 1);
         let rows: [(Purpose, u8, bool, &[u8]); 6] = [
             (Purpose::Discover, 1, false, &[12, 55]),
             (

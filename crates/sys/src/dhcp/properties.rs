@@ -62,7 +62,8 @@ fn client_requests_round_trip() {
             id: DhcpClientId::from_opaque_bytes(&generator.gen_vec(200, ValueGenerator::gen_byte)),
             hostname: generator.gen_option(|generator| generator.gen_string(253, "a-.")),
         };
-        let (address, server) = (generator.gen_ipv4(), generator.gen_ipv4());
+        let address = generator.gen_ipv4();
+        let server = generator.gen_ipv4();
         let message = ClientMessage {
             purpose: Purpose::Select { address, server },
             xid: generator.gen_u32(),
