@@ -77,13 +77,16 @@ each_container_of_a_service_is_attached() {
   is_well
 }
 
-# Each wait notes its silent addresses with one time: those of the three replicas, and 15 for later hooks.
+# All three addresses are probed before the first replica announces its own.
 replicas_in_a_lan_share_one_probe() {
   create_host
   here sh -c 'ip link add br0 up type bridge && ip link add up0 up master br0 type veth peer name far0 && ip link set far0 up'
+  here setsid -f sh -c 'exec timeout 300 tcpdump -Z root --immediate-mode -tlni far0 arp >/run/arp 2>&1 </dev/null'
+  here timeout 60 sh -c 'until grep -qs listening /run/arp; do sleep 0.1; done'
   services=web=3 up 'attach web br0 auto --subnet 10.0.0.0/24'
   gets shop-web-3 'br0 10.0.0.[123]/24'
-  shows '^18 1$' here jq -r '"\(length) \(map(.time) | unique | length)"' /var/lib/netpipe/silent-addresses.json
+  here timeout 60 sh -c 'until grep -q "tell 10" /run/arp; do sleep 0.1; done'
+  shows '^3$' here sh -c 'sed "/tell 10/q" /run/arp | grep -o "10.0.0.[123] tell 0.0.0.0" | sort -u | wc -l'
 }
 
 a_static_address_serves_one_container() {

@@ -9,7 +9,7 @@
 //! releases the locks. The caller then sends the scheduled probes, stores their answers here, and
 //! plans again, this time with the real answer.
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ use netpipe_sys::link::Link;
 use netpipe_sys::lock::PidFileLock;
 
 /// How long the result of a probe counts for a request that came after it.
-pub const EARLY_ANSWER_LIFETIME: Duration = Duration::from_secs(5);
+const EARLY_ANSWER_LIFETIME: Duration = Duration::from_secs(5);
 
 /// The layer 2 segment that a probe is sent into.
 #[derive(Debug, Clone)]
@@ -83,9 +83,6 @@ pub struct ProbeResultsAndQueue {
     pub early_answers: RefCell<BTreeMap<AddressOnSegment, EarlyAnswer>>,
     /// The addresses to probe along with any others, so that all share one wait.
     pub expected: RefCell<Vec<ExpectedAddresses>>,
-    /// Whether this request is one of a series that its sender makes one at a time, as Docker and
-    /// Compose do.
-    pub is_in_series: Cell<bool>,
     /// The locks that keep other processes from choosing the addresses that this one probes. `None`
     /// unless an attach is running, so a dry run takes none.
     pub address_locks: RefCell<Option<BTreeMap<AddressOnSegment, PidFileLock>>>,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::support::fixtures::create_lan;
 use crate::support::{Host, RunOutput, TestCommand, needs};
 
-/// Has netpipe log each wait, with its length and the addresses that were silent.
+/// Has netpipe log each wait, with the addresses that were silent.
 pub const PROBE_LOG: (&str, &str) = ("NETPIPE_LOG", "netpipe_host::address=debug");
 
 const CONTAINERS: [&str; 4] = ["a", "b", "c", "d"];
@@ -46,10 +46,10 @@ fn attach_line(name: &str, address: &str) -> String {
     format!("attach netns:{name} macvlan:eth0 {address} --network lan -i eth1\n")
 }
 
-/// Returns the silent addresses of each wait that had any, which are the waits of full length.
+/// Returns the silent addresses of each wait that had any.
 fn list_waits(run: &RunOutput) -> Vec<Vec<&str>> {
     let lists = run.err.lines().filter_map(|line| {
-        let (_, rest) = line.split_once("length=Full silent=[")?;
+        let (_, rest) = line.split_once("silent=[")?;
         Some(rest.split_once(']')?.0).filter(|list| !list.is_empty())
     });
     lists.map(|list| list.split(", ").collect()).collect()

@@ -1,7 +1,5 @@
 //! Docker's own networks with addresses of netpipe's (`--ipam-driver netpipe`).
 
-use std::time::SystemTime;
-
 use super::engine::{Container, Engine, PrivateEngine, skip_unless_docker_28};
 use crate::commands::probe_waits::PROBE_LOG;
 use crate::dhcp::server::LoggingProcess;
@@ -207,7 +205,7 @@ fn a_kept_address_is_probed_again() {
 }
 
 #[test]
-fn an_address_that_was_free_seconds_ago_is_only_confirmed() {
+fn each_start_in_a_lan_gets_a_probe_of_its_own() {
     let site = Site::new();
     let filter = format!("info,{}", PROBE_LOG.1);
     let agent = site.agent_with_env(&[(PROBE_LOG.0, &filter)]);
@@ -217,58 +215,14 @@ fn an_address_that_was_free_seconds_ago_is_only_confirmed() {
     lan.sh("ip link set eth0 up");
     site.network("-d netpipe -o parent=eth0 --subnet 10.91.0.0/24 --gateway 10.91.0.1 lan");
     let [web, db] = [(); 2].map(|()| site.engine.create("--network lan"));
-    let next_wait = || agent.wait_for_line("waited for probes");
-    let notes = site.host.state_dir().join("silent-addresses.json");
-    let date_notes = |time: SystemTime| {
-        let mut stored: Vec<serde_json::Value> =
-            serde_json::from_slice(&std::fs::read(&notes).unwrap()).unwrap();
-        for note in &mut stored {
-            note["time"] = serde_json::json!(time);
-        }
-        std::fs::write(&notes, serde_json::to_vec(&stored).unwrap()).unwrap();
-    };
 
     web.run_cli("start");
-    assert!(next_wait().contains("length=Full silent=[10.91.0.2, 10.91.0.3, 10.91.0.4, "));
+    agent.wait_for_line("silent=[10.91.0.2]");
     lan.sh("ip address add 10.91.0.3/24 dev eth0");
-    date_notes(SystemTime::now());
     db.run_cli("start");
-    assert!(next_wait().contains("length=Confirmation silent=[]"));
-    assert!(next_wait().contains("length=Confirmation silent=[10.91.0.4]"));
+    agent.wait_for_line("silent=[10.91.0.4]");
     assert_eq!(site.address(&db), "10.91.0.4/24");
 
-    // Only the release of the address can note it again.
-    std::fs::remove_file(&notes).unwrap();
     db.run_cli("restart -t 2");
-    assert!(next_wait().contains("length=Confirmation silent=[10.91.0.4]"));
-
-    db.run_cli("stop -t 2");
-    date_notes(SystemTime::UNIX_EPOCH);
-    db.run_cli("start");
-    assert!(next_wait().contains("length=Full silent=[10.91.0.4]"));
-}
-
-#[test]
-fn each_address_above_a_tunnel_gets_a_full_probe() {
-    let site = Site::new();
-    let filter = format!("info,{}", PROBE_LOG.1);
-    let agent = site.agent_with_env(&[(PROBE_LOG.0, &filter)]);
-    site.host.sh(
-        "ip link add wan up type vxlan id 7 remote 127.0.0.2 dstport 4789
-        ip link add link wan name lan0 up type macvlan mode bridge
-        ip link add br0 up type bridge; ip link set lan0 master br0",
-    );
-    site.network(
-        "-d netpipe -o bridge=br0 --internal --subnet 10.91.0.0/24 --gateway 10.91.0.1 lan",
-    );
-
-    for last in [2, 3] {
-        let container = site.engine.create("--network lan");
-        container.run_cli("start");
-        let wait = agent.wait_for_line(&format!("silent=[10.91.0.{last}"));
-        assert!(
-            wait.contains(&format!("length=Full silent=[10.91.0.{last}]")),
-            "{wait}"
-        );
-    }
+    agent.wait_for_line("silent=[10.91.0.4]");
 }

@@ -34,8 +34,7 @@ impl SharedProbes {
                 .into_iter()
                 .filter(|request| may_need_probe(request)),
         );
-        let min_count = if ctx.probes.is_in_series.get() { 1 } else { 2 };
-        if requests.len() >= min_count
+        if requests.len() > 1
             && let Err(error) = expect_addresses(ctx, &requests)
         {
             tracing::debug!(%error, "cannot predict the addresses");

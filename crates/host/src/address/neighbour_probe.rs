@@ -15,10 +15,8 @@
 //!    again, and this time finds the answer.
 
 pub mod ahead;
-mod recent_silence;
 mod send;
 
-pub use recent_silence::note_released_address;
 pub use send::send_queued_address_probes;
 
 use std::net::IpAddr;

@@ -158,8 +158,6 @@ fn handle_container_request(
     let may_create_network = true;
     let pool = pending::resolve_or_create_pool_network(ctx, pool, may_create_network)?;
 
-    // Docker asks for a network's next address only after this one.
-    ctx.probes.is_in_series.set(true);
     let address = allocate_container_address(driver, ctx, &pool, requester, is_retry)?;
     lock_ignoring_poison(&driver.recent_allocations).push((pool.network, address.ip()));
     Ok(address)
@@ -672,42 +670,13 @@ pub fn handle_release_address(driver: &DockerDriver, request: &IpamAddressReques
             result => result?,
         };
         let reservations = address_owner::list_pool_reservations(ctx, &pool)?;
-        let Some(reservation) = reservations.iter().find(|reservation| reservation.ip == ip) else {
-            return Ok(());
-        };
-        // A starting Docker releases the addresses of containers that may have ended long ago.
-        if reservation.holder.in_use && driver.api_responds.load(Ordering::Relaxed) {
-            // Without the note, the next start merely takes a full probe.
-            let _ = note_released_address(ctx, reservation);
+        match reservations.iter().find(|reservation| reservation.ip == ip) {
+            Some(reservation) => reservation.retain_for_restart_or_free(ctx),
+            None => Ok(()),
         }
-        reservation.retain_for_restart_or_free(ctx)
     });
     // Docker does not repeat a failed release, so the daemon is asked to clean up later.
     released.inspect_err(|_| (driver.queue_cleanup)(DockerCleanupTask::Addresses))
-}
-
-fn note_released_address(ctx: &Context, reservation: &ContainerIpReservation) -> Result<()> {
-    let ContainerIpReservation {
-        network,
-        ip,
-        holder,
-    } = reservation;
-    let spec = ipam::get_network_spec_or_fail(ctx, network)?;
-    if spec.is_routed() {
-        return Ok(());
-    }
-
-    let note = holder.to_note(&ctx.host);
-    let link = find_bridge_of_network_containing_ip(ctx, network, &spec, *ip)?;
-    ctx.probes.is_in_series.set(true);
-    container_addresses::ContainerAddressRequest::new_on_link(
-        ctx,
-        network,
-        &spec,
-        &note,
-        link.as_ref(),
-    )?
-    .note_released_address(*ip)
 }
 
 #[cfg(test)]

@@ -193,16 +193,13 @@ impl<'a> ContainerAddressRequest<'a> {
         self.probe_for_duplicates(&mut host, &query)
     }
 
-    /// Notes that a container has had `ip` until now, which shortens a probe in the next seconds.
-    pub fn note_released_address(&self, ip: IpAddr) -> Result<()> {
-        for segment in self.list_probe_segments(&mut self.ctx.open_host_netlink()?)? {
-            neighbour_probe::note_released_address(self.ctx, &segment, ip);
-        }
-        Ok(())
-    }
-
-    /// Lists the segments on which an unknown machine can be.
-    fn list_probe_segments(&self, host: &mut NetlinkSocket) -> Result<Vec<ProbeSegment>> {
+    /// Fails if another machine on the segment uses one of the addresses in `query`. Does nothing
+    /// if no unknown machine can be there.
+    fn probe_for_duplicates(
+        &self,
+        host: &mut NetlinkSocket,
+        query: &AddressConflictQuery<'_>,
+    ) -> Result<()> {
         let mut probe_segments = Vec::new();
         if let Some(link) = &self.host_link
             && neighbour_probe::may_reach_unrecorded_hosts(self.ctx, host, link)?
@@ -214,16 +211,6 @@ impl<'a> ContainerAddressRequest<'a> {
                 probe_segments.extend(find_segment_to_probe(self.ctx, host, &link, segment.vlan)?);
             }
         }
-        Ok(probe_segments)
-    }
-
-    /// Fails if another machine on the segment uses one of the addresses in `query`.
-    fn probe_for_duplicates(
-        &self,
-        host: &mut NetlinkSocket,
-        query: &AddressConflictQuery<'_>,
-    ) -> Result<()> {
-        let probe_segments = self.list_probe_segments(host)?;
         if probe_segments.is_empty() {
             return Ok(());
         }
@@ -254,14 +241,6 @@ impl<'a> ContainerAddressRequest<'a> {
         let mut excluded_ips = excluded_ips.to_vec();
         excluded_ips.extend(self.list_host_and_gateway_ips()?);
         let other_spaces = self.merge_other_spaces(other_spaces);
-
-        if self.ctx.probes.is_in_series.get()
-            && let [segment] = &self.list_probe_segments(&mut self.ctx.open_host_netlink()?)?[..]
-        {
-            let pool = self.build_pool(&excluded_ips, &other_spaces)?;
-            // A full pool is dealt with below.
-            let _ = neighbour_probe::ahead::expect_free_addresses(self.ctx, segment, &pool, 1);
-        }
 
         // Choose free addresses and try to reserve them. Retry with other addresses after a
         // conflict.
@@ -314,19 +293,6 @@ impl<'a> ContainerAddressRequest<'a> {
         merged
     }
 
-    fn build_pool<'p>(
-        &'p self,
-        excluded_ips: &'p [IpAddr],
-        other_spaces: &'p [NetworkName],
-    ) -> Result<AddressPool<'p>> {
-        Ok(AddressPool {
-            sibling_spaces: other_spaces,
-            // A restored store may have lost the records of containers with low addresses.
-            from_top: self.ctx.records.is_awaiting_hosts_after_restore()?,
-            ..AddressPool::new(self.name, self.spec, excluded_ips)
-        })
-    }
-
     /// Chooses a free address in each subnet. The more races this request has lost, the more
     /// addresses the choice is spread over.
     fn choose_free_addresses(
@@ -336,7 +302,12 @@ impl<'a> ContainerAddressRequest<'a> {
         lost_races: u32,
     ) -> Result<Vec<IpNetwork>> {
         let ctx = self.ctx;
-        let pool = self.build_pool(excluded_ips, other_spaces)?;
+        let pool = AddressPool {
+            sibling_spaces: other_spaces,
+            // A restored store may have lost the records of containers with low addresses.
+            from_top: ctx.records.is_awaiting_hosts_after_restore()?,
+            ..AddressPool::new(self.name, self.spec, excluded_ips)
+        };
         let services_to_keep = [];
         // If the network is full, remove its unused services to free their addresses, and search
         // again.

@@ -453,8 +453,6 @@ impl LockedProjectHooks {
     /// was done to each.
     fn apply_hook_to_all_targets(&mut self, position: usize) -> Result<Vec<AttachOrShapeOutcome>> {
         let targets = self.select_targets_and_trim_links(position)?;
-        // Compose runs the next service's hook only after this one.
-        self.ctx.probes.is_in_series.set(true);
         let _shared_probes = self.expect_probes(position, &targets.selected);
         let mut outcomes = Vec::new();
         for target in &targets.selected {

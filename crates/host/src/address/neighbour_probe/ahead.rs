@@ -6,7 +6,6 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::recent_silence;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::address_probes::{ExpectedAddresses, ProbeSegment};
@@ -16,21 +15,13 @@ use netpipe_sys::lock;
 /// How many free addresses may be passed over, because a machine answers or a process probes them.
 const MAX_SKIPPED_ADDRESSES: usize = 256;
 
-/// How many addresses a request of a series probes for those that follow it.
-const SERIES_SPARE_ADDRESSES: usize = 15;
-
-/// Lets the next probe also cover what `request_count` requests will take from the pool.
+/// Lets the next probe also cover what `count` requests will take from the pool.
 pub fn expect_free_addresses(
     ctx: &Context,
     segment: &ProbeSegment,
     pool: &AddressPool<'_>,
-    request_count: usize,
+    count: usize,
 ) -> Result<()> {
-    let mut count = request_count;
-    if recent_silence::is_kept_for(ctx, segment) {
-        count += SERIES_SPARE_ADDRESSES;
-    }
-
     for free in pool.list_free_addresses(&ctx.registry()?, count + MAX_SKIPPED_ADDRESSES)? {
         ctx.probes.expected.borrow_mut().push(ExpectedAddresses {
             segment: segment.clone(),

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use super::{is_probed_from_ports, recent_silence, wait_for_link};
+use super::{is_probed_from_ports, wait_for_link};
 use crate::address::probe_segment::{VlanOutlet, list_vlan_outlets};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
@@ -54,35 +54,18 @@ pub fn send_queued_address_probes(ctx: &Context) -> Result<bool> {
     }
 
     let expected = ctx.probes.expected.borrow();
-    let length = if recent_silence::covers_all(ctx, &scheduled) {
-        ProbeLength::Confirmation
-    } else {
-        add_expected_addresses(ctx, &expected, &mut by_segment);
-        ProbeLength::Full
-    };
+    add_expected_addresses(ctx, &expected, &mut by_segment);
 
-    let probes = run_side_by_side(ctx, by_segment.into_values(), length)?;
+    let probes = run_side_by_side(ctx, by_segment.into_values())?;
     let silent = Vec::from_iter(probes.iter().flat_map(SegmentProbe::list_silent));
-    tracing::debug!(?length, ?silent, "waited for probes");
+    tracing::debug!(?silent, "waited for probes");
     for probe in &probes {
         probe.store_answers(ctx);
-        if length == ProbeLength::Full {
-            recent_silence::note_silence(ctx, probe.segment, probe.list_silent());
-        } else {
-            recent_silence::forget(ctx, probe.segment, probe.list_used());
-        }
     }
     if let Some(first) = scheduled.first() {
         reject_too_many_answers(ctx, &first.segment)?;
     }
     Ok(true)
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ProbeLength {
-    Full,
-    /// The addresses were free seconds ago, so only a machine that has just taken one can answer.
-    Confirmation,
 }
 
 fn add_expected_addresses<'a>(
@@ -109,7 +92,6 @@ fn add_expected_addresses<'a>(
 fn run_side_by_side<'a>(
     ctx: &Context,
     probes: impl Iterator<Item = SegmentProbe<'a>>,
-    length: ProbeLength,
 ) -> Result<Vec<SegmentProbe<'a>>> {
     let mut netlink = ctx.open_host_netlink()?;
     let routes = route::list_main_table(&mut netlink).unwrap_or_default();
@@ -125,7 +107,7 @@ fn run_side_by_side<'a>(
     let interrupt = &ctx.interrupt;
     let results: Vec<Result<()>> = std::thread::scope(|scope| {
         let threads = Vec::from_iter(prepared.iter_mut().map(|(probe, sender)| {
-            let run = move || probe.run(sender, length, interrupt);
+            let run = move || probe.run(sender, interrupt);
             std::thread::Builder::new().spawn_scoped(scope, run)
         }));
         let results = threads.into_iter().map(|thread| {
@@ -199,15 +181,8 @@ impl<'a> SegmentProbe<'a> {
         Vec::from_iter(ips)
     }
 
-    fn run(
-        &mut self,
-        sender: &ProbeSender,
-        length: ProbeLength,
-        interrupt: &Interrupt,
-    ) -> Result<()> {
-        if length == ProbeLength::Full {
-            self.skip_promptly_answered_candidates(sender, interrupt)?;
-        }
+    fn run(&mut self, sender: &ProbeSender, interrupt: &Interrupt) -> Result<()> {
+        self.skip_promptly_answered_candidates(sender, interrupt)?;
         let ips = self.list_unanswered(0);
         if ips.is_empty() {
             return Ok(());
@@ -215,14 +190,13 @@ impl<'a> SegmentProbe<'a> {
 
         // The router is known to exist, so its reply proves that probes get through. If nothing
         // answers, the probe is repeated, since a switch takes a while to enable a port.
-        let (timeout, router) = match (length, sender) {
-            (ProbeLength::Confirmation, _) => (PROMPT_REPLY_TIMEOUT, None),
-            (ProbeLength::Full, ProbeSender::Link { router, .. }) => (PROBE_TIMEOUT, *router),
-            (ProbeLength::Full, ProbeSender::Vlan(_)) => (PROBE_TIMEOUT, None),
+        let router = match sender {
+            ProbeSender::Link { router, .. } => *router,
+            ProbeSender::Vlan(_) => None,
         };
         let probed_ips = Vec::from_iter(ips.iter().copied().chain(router));
         for _ in 0..MAX_PROBE_ROUNDS {
-            let has_replies = self.ask(sender, &probed_ips, timeout, interrupt)?;
+            let has_replies = self.ask(sender, &probed_ips, PROBE_TIMEOUT, interrupt)?;
             if has_replies || router.is_none() {
                 break;
             }
@@ -283,11 +257,6 @@ impl<'a> SegmentProbe<'a> {
     fn list_silent(&self) -> Vec<IpAddr> {
         let silent = self.answers.iter().filter(|(_, owner)| owner.is_none());
         silent.map(|(ip, _)| *ip).collect()
-    }
-
-    fn list_used(&self) -> Vec<IpAddr> {
-        let used = self.answers.iter().filter(|(_, owner)| owner.is_some());
-        used.map(|(ip, _)| *ip).collect()
     }
 
     fn store_answers(&self, ctx: &Context) {
