@@ -1,18 +1,9 @@
-//! What the DNS server knows about a container on this host that sends it a query.
+//! What the DNS server knows about a container on this host that sends it a query: its attachments
+//! (`links`), its upstream servers, and its *foreign* subnets, those of networks that are not
+//! netpipe's.
 //!
-//! The right answer depends on who asks. Suppose that `web` is in netpipe's network `shop`, and
-//! also in an ordinary Docker network. It should resolve the names of `shop`, and still those that
-//! only Docker's own DNS server knows. So the server keeps three things about each container:
-//!
-//! - Its *attachments*, the interfaces in netpipe's networks, which are also called links here.
-//! - Its *upstreams*: Docker's server, or those from `--dns`, which have to be queried from inside
-//!   the container's network namespace.
-//! - Its *foreign* subnets, those of the networks that are not netpipe's.
-//!
-//! A container is identified by the cookie of its network namespace, the kernel's unique number for
-//! it, so containers that share a namespace count as one. Its attachments may belong to several
-//! engines, and to several *tenants*, which are isolated groups of networks. Start at
-//! `ContainerDnsAttachments`.
+//! A container is identified by its netns cookie, so containers that share a namespace count as
+//! one. Its attachments may belong to several engines and tenants.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -35,18 +26,15 @@ pub struct DnsAttachment {
     pub(super) target: Target,
     pub(super) tenant: Option<TenantName>,
     pub(super) network: Option<NetworkName>,
-    /// The Compose project of the attachment's container, if any.
     pub(super) project: Option<String>,
     /// The container engine's name for the network. `None` if no engine has connected the
     /// attachment.
     pub(super) engine_network_name: Option<String>,
     /// The host's link that the attachment is on, which need not be a bridge.
     pub(super) bridge: IfName,
-    /// The layer 2 segment that the attachment is in.
     pub(super) segment: Option<SegmentId>,
     pub(super) addresses: Vec<IpNetwork>,
     gateways: Vec<IpAddr>,
-    /// Whether the attachment requests addresses by DHCP.
     has_leases: bool,
     /// The container's ID, if Podman or a CNI runtime has connected it.
     pub(super) plugin_id: Option<String>,
@@ -67,9 +55,7 @@ pub struct DnsAttachment {
     /// Where to forward the container's queries for names that netpipe does not serve. `None` if
     /// the record names no DNS server of the container or its engine.
     forward: Option<ForwardingTarget>,
-    /// The DNS servers that the container was given with `--dns`.
     servers: Vec<IpAddr>,
-    /// The DNS servers that the attachment has inherited from its network.
     pub(super) network_servers: Vec<IpAddr>,
     /// The attachment's namespace, if the record has a path to it.
     netns: Option<ServersQueriedInsideNetns>,
@@ -96,7 +82,6 @@ impl PartialEq for ForeignSubnetCache {
 
 impl Eq for ForeignSubnetCache {}
 
-/// Where to forward a container's queries for names that netpipe does not serve.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum ForwardingTarget {
     /// DNS servers that are queried from inside the container's namespace.
@@ -204,7 +189,6 @@ impl DnsAttachment {
     }
 }
 
-/// Returns the IPv4 addresses in this thread's network namespace, each with its interface's name.
 fn list_ipv4_addresses_with_ifname() -> Vec<(IpNetwork, String)> {
     let to_address_and_ifname = |interface: InterfaceAddress| {
         let ip = interface.address?.as_sockaddr_in()?.ip();
@@ -224,7 +208,6 @@ fn list_ipv4_addresses_with_ifname() -> Vec<(IpNetwork, String)> {
 pub struct AttachmentsByNetns(MultiMap<u64, Arc<DnsAttachment>>);
 
 impl AttachmentsByNetns {
-    /// Adds or removes, as `edit` says, the attachment that `record` describes.
     pub fn add_or_remove_record(&mut self, edit: MapEditKind, record: &AttachmentRecord) {
         self.add_or_remove_attachment(
             edit,
@@ -398,7 +381,6 @@ impl ContainerDnsAttachments {
         };
 
         let mut cache = lock_ignoring_poison(&link.foreign_subnets.0);
-        // Drop an expired entry, so that the subnets are read again.
         cache.take_if(|(time, _)| time.elapsed() > FOREIGN_SUBNET_CACHE_TTL);
         let (_, subnets) =
             cache.get_or_insert_with(|| (Instant::now(), self.read_foreign_docker_subnets()));
@@ -423,8 +405,6 @@ impl ContainerDnsAttachments {
     /// Returns the container's `--dns` servers, to be queried from its namespace without going
     /// through Docker's DNS server.
     pub fn custom_dns_upstreams(&self) -> Option<ServersQueriedInsideNetns> {
-        // Take the first attachment with recorded upstreams, and keep its namespace but substitute
-        // the `--dns` servers.
         let (upstreams, servers) = self.links.iter().find_map(|link| match &link.forward {
             Some(ForwardingTarget::Servers(upstreams)) => Some((upstreams, &link.servers)),
             _ => None,

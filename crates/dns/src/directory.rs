@@ -1,9 +1,7 @@
 //! Keeps a separate table of DNS names for each tenant, and one for the networks without a tenant.
 //!
-//! Tenants are isolated groups of networks. Two of them may each have a `db`, even at the same
-//! address, and neither may learn of the other's. So a query is answered from the table of its
-//! client's tenant. The tables are built from the records of networks, services and attachments,
-//! and can be updated one record at a time as containers come and go.
+//! Two tenants may each have a `db`, even at the same address, and neither may learn of the
+//! other's. So a query is answered from the table of its client's tenant.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,15 +17,12 @@ use netpipe_spec::{NetworkName, NetworkSpec, TenantName};
 
 #[derive(Debug, Default)]
 pub struct NameTablesByTenant {
-    /// The names in the networks that have no tenant.
     pub without_tenant: NameTable,
     tenants: BTreeMap<TenantName, NameTable>,
-    /// The hosts whose service backends are left out of answers.
     pub excluded_hosts: ExcludedBackendHosts,
 }
 
 impl NameTablesByTenant {
-    /// Reads all networks, services and attachments of the store.
     pub fn read(ctx: &Context) -> Result<Self> {
         let mut tables = Self::default();
         let registry = ctx.registry()?;
@@ -77,7 +72,6 @@ impl NameTablesByTenant {
         })
     }
 
-    /// Returns the gateway addresses at which a tenant's router receives DNS queries.
     pub fn tenant_gateways(&self, tenant: &TenantName) -> Vec<IpAddr> {
         self.tenants
             .get(tenant)

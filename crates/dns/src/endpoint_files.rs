@@ -1,12 +1,8 @@
-//! Files through which netpipe's Docker driver tells the DNS server about a container that is just
-//! starting.
+//! Files through which netpipe's Docker driver tells the DNS server about a starting container.
 //!
-//! With `docker run --network shop`, the program may look up a name in its first millisecond. An
-//! attachment's record names its container only once the container runs, which is too late for that
-//! query. So while Docker connects the container, the driver writes a file for the *endpoint*,
-//! Docker's term for the container's interface. The file gets the path of the network namespace
-//! (Docker's *sandbox*) first, and then the attachment and the DNS settings. The driver also reads
-//! these files in its own later calls.
+//! A program may look up a name in its first millisecond, but a record names its container only
+//! once that runs. So the driver writes a file for each endpoint: first the sandbox's path, then
+//! the attachment and the DNS settings. The driver also reads these files in its later calls.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -21,17 +17,15 @@ use netpipe_sys::netns::Netns;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct EndpointStateFile {
-    /// The path of the sandbox's network namespace.
     pub path: PathBuf,
-    /// The cookie of that namespace.
     pub cookie: u64,
     /// The endpoint's attachment and the container's DNS settings. `None` until
     /// [`DockerEndpointFiles::write_attachment`] is called.
     pub link: Option<(AttachmentRecord, Option<ContainerDnsNamesAndServers>)>,
 }
 
-/// The directory of state files that record the sandbox (network namespace) of each Docker
-/// endpoint. Files are used so that the state survives a restart of the driver or the DNS server.
+/// The endpoints' state is kept in files so that it survives a restart of the driver or the DNS
+/// server.
 pub struct DockerEndpointFiles {
     directory: PathBuf,
     state_dir: PathBuf,
@@ -84,7 +78,6 @@ impl DockerEndpointFiles {
         }
     }
 
-    /// Returns the path of an endpoint's network namespace.
     pub fn read_netns_path(&self, endpoint: &str) -> Option<PathBuf> {
         Some(self.read(endpoint)?.path)
     }
@@ -110,7 +103,6 @@ impl DockerEndpointFiles {
         }
     }
 
-    /// Deletes an endpoint's state file and, if there was one, notifies the DNS server.
     pub fn remove(&self, endpoint: &str) {
         let Some(path) = self.file_path(endpoint) else {
             return;

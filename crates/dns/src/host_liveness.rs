@@ -1,10 +1,8 @@
 //! Decides which of the hosts that share a store count as dead.
 //!
-//! Each host's agent (netpipe's daemon) keeps a key in the store under a lease, so the key of `h2`
-//! disappears when `h2` loses power. But it also disappears when that agent merely restarts, so a
-//! host gets a grace period. And when the store itself has trouble, all leases may expire together.
-//! So missing keys prove nothing unless this host's own key is there, and has been for a whole
-//! grace period.
+//! A host's agent keeps a key in the store under a lease. The key also disappears when the agent
+//! merely restarts, so a host gets a grace period. When the store has trouble, all leases may
+//! expire together, so missing keys prove nothing until this host's own has lasted that long.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -17,15 +15,13 @@ const AGENT_ABSENCE_GRACE_PERIOD: Duration = Duration::from_secs(4);
 pub struct HostLiveness {
     /// The name of this host.
     host: String,
-    /// The hosts whose agent currently holds its leased key in the store, which shows that it is
-    /// running.
+    /// The hosts whose agent currently holds its leased key.
     agents: BTreeSet<String>,
     /// The hosts whose agent's key has recently disappeared, each with the time of the
     /// disappearance.
     absent_since: BTreeMap<String, Instant>,
-    /// When this host's own agent key appeared in the store. `None` while that key is missing.
-    /// Other hosts' missing keys then prove nothing, because the store is probably not shared or
-    /// has let all leases expire.
+    /// When this host's own agent key appeared in the store. `None` while that key is missing, as
+    /// when the store is not shared or has let all leases expire.
     own_key_since: Option<Instant>,
 }
 
@@ -37,7 +33,6 @@ impl HostLiveness {
         }
     }
 
-    /// Records that the key of a host's agent has appeared or disappeared.
     pub fn set_agent_present(&mut self, host: &str, has_key: bool, now: Instant) {
         if host == self.host {
             self.own_key_since = has_key.then(|| self.own_key_since.unwrap_or(now));
@@ -52,7 +47,6 @@ impl HostLiveness {
         }
     }
 
-    /// Replaces the set of hosts whose agent has a key.
     pub fn set_present_agents(&mut self, hosts: &BTreeSet<String>, now: Instant) {
         for host in self.agents.clone().symmetric_difference(hosts) {
             self.set_agent_present(host, hosts.contains(host), now);

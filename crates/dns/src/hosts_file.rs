@@ -1,9 +1,8 @@
 //! Reads and caches the names in the host's `/etc/hosts`, see hosts(5).
 //!
-//! A container has an `/etc/hosts` of its own, so it would not know a name such as `nas` that the
-//! administrator has entered on the host. netpipe's DNS server therefore answers from the host's
-//! file too. Lines such as `127.0.0.1 localhost` are skipped, because in a container that address
-//! would mean the container itself.
+//! A container has an `/etc/hosts` of its own, so the DNS server answers from the host's too. Lines
+//! such as `127.0.0.1 localhost` are skipped, because in a container that address would mean the
+//! container itself.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -13,8 +12,7 @@ use std::os::unix::fs::MetadataExt as _;
 
 const HOSTS_FILE: &str = "/etc/hosts";
 
-/// The maximum number of bytes read from /etc/hosts. Ad-blocking lists make the file several
-/// megabytes large.
+/// Ad-blocking lists make /etc/hosts several megabytes large.
 const MAX_FILE_BYTES: u64 = 64 << 20;
 
 /// The device, inode, size, and ctime in seconds and nanoseconds of a file.
@@ -30,7 +28,6 @@ pub struct HostsFileCache {
 }
 
 impl HostsFileCache {
-    /// Rereads /etc/hosts if it has changed since the last read.
     pub fn reload_if_changed(&mut self) {
         let version = fs::metadata(HOSTS_FILE).ok().map(|meta| {
             (

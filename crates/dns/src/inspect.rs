@@ -8,7 +8,6 @@ use crate::resource_record::{TYPE_A, TYPE_AAAA, TYPE_PTR};
 use netpipe_exec::dns::resolv_conf::INTERNAL_DOMAIN;
 use netpipe_host::dns::server::build_probe_query;
 
-/// The kind of record that a query asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DnsQueryKind {
     Ipv4,
@@ -31,7 +30,6 @@ pub fn classify_query_by_record_type(query: &DnsMessage<'_>) -> DnsQueryKind {
     }
 }
 
-/// Returns whether a query is the probe that detects netpipe's DNS server.
 pub fn is_netpipe_detection_query(query_bytes: &[u8]) -> bool {
     query_bytes == build_probe_query()
 }
@@ -57,7 +55,6 @@ pub fn strip_netpipe_domain(name: &str) -> Option<&str> {
     bare_name.strip_suffix('.')
 }
 
-/// Parses the address from a name under `in-addr.arpa` or `ip6.arpa`.
 pub(super) fn parse_reverse_dns_name(name: &str) -> Option<IpAddr> {
     const IPV6_HEX_DIGITS: usize = 32;
 

@@ -1,11 +1,8 @@
 //! Tracks the containers that Docker is just starting, so that the DNS server can answer their very
 //! first query.
 //!
-//! The server normally learns of a container from its attachment's record, but that record names
-//! the container only once it runs. Before that, netpipe's Docker driver writes a state file for
-//! each *endpoint*, Docker's term for a container's interface, that has *joined* a container. This
-//! module keeps those endpoints in memory, adds them to what the records say, and tells the server
-//! which container has changed. A container is identified by the cookie of its network namespace.
+//! A record names its container only once that runs. Until then, the endpoints from
+//! `endpoint_files` are kept here and added to what the records say.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -21,21 +18,16 @@ use crate::netns_upstreams::ServersQueriedInsideNetns;
 use netpipe_base::lock_ignoring_poison;
 use netpipe_registry::record::AttachmentRecord;
 
-/// The maximum number of stopped containers that are remembered.
 pub(crate) const MAX_REMEMBERED_STOPPED: usize = 256;
 
-/// A message to the DNS server that a container's attachments have changed.
 pub struct ContainerChangeNotice {
-    /// The cookie of the container's network namespace.
     pub cookie: u64,
     /// Receives whether netpipe's DNS server now listens in the container. `None` if no reply is
     /// needed.
     pub reply: Option<oneshot::Sender<bool>>,
 }
 
-/// An endpoint that Docker has moved into a container.
 struct JoinedEndpoint {
-    /// The cookie of the container's network namespace.
     cookie: u64,
     attachment: Arc<DnsAttachment>,
 }
@@ -53,7 +45,6 @@ struct JoinedEndpointsState {
 }
 
 impl JoinedEndpointsState {
-    /// Forgets an endpoint if it is joined, and tells the DNS server.
     fn remove_endpoint(&mut self, id: &str) {
         let Some(JoinedEndpoint { cookie, attachment }) = self.endpoints.remove(id) else {
             return;
@@ -138,8 +129,6 @@ impl JoinedDockerEndpoints {
         remembered.unwrap_or(record.netns_cookie)
     }
 
-    /// Returns the attachments of the container with this netns `cookie`: those in `recorded`, and
-    /// the endpoints that Docker has just connected and that have no record yet.
     pub fn merged_container_view(
         &self,
         recorded: &AttachmentsByNetns,

@@ -3,9 +3,9 @@
 //!
 //! After `netpipe attach web br0 10.0.0.5/24`, other containers can resolve `web`, or `web.br0`
 //! with the name of its network. The names come from netpipe's records, so all hosts that share a
-//! store serve the same ones. Each tenant, an isolated group of networks, has a separate set of
-//! names, and all networks without a tenant share one set. Queries for other names are forwarded,
-//! for example to the container engine's server or to the host's.
+//! store serve the same ones. Each tenant has a separate set of names, and all networks without a
+//! tenant share one set. Queries for other names are forwarded, for example to the container
+//! engine's server or to the host's.
 //!
 //! Start reading at the `server` module, and at `name_table::NameTable` for the names.
 

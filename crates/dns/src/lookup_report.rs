@@ -16,7 +16,6 @@ use netpipe_spec::{DnsAlias, TenantName};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientResolvedAndRefusedNames {
     pub tenant: TenantName,
-    /// The attachment's own addresses.
     pub clients: Vec<IpAddr>,
     /// The names that were refused and that the outbound list still does not allow, each with its
     /// number of queries.

@@ -1,14 +1,9 @@
 //! Remembers who has had each DNS name, so that the name does not lead to a stranger while its
 //! container is stopped.
 //!
-//! Suppose that the Compose projects `staging` and `production` each have a `db`, in two networks
-//! of one tenant. A name that the client's own network lacks is looked up in the tenant's other
-//! networks. So when the `db` of `staging` stops and its record goes, its clients would silently
-//! connect to the production database.
-//!
-//! To prevent that, a history keeps the *owners* that each name has had in each network. An owner
-//! is a Compose project, or else a single container, identified by its host and name. The history
-//! is saved in a file. It is bounded, and the lines of owners without containers are evicted first.
+//! A name that the client's own network lacks is looked up in the tenant's other networks. So when
+//! the `db` of the project `staging` stops, its clients would silently connect to that of
+//! `production`. A bounded history in a file therefore keeps each name's *owners* per network.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -33,8 +28,7 @@ const PROJECT_CLAIM_TTL: Duration = Duration::from_mins(15);
 #[derive(Default, Clone)]
 pub struct NameOwnerHistory(Arc<Mutex<NameOwnerState>>);
 
-/// The history of name owners, and the sets of owners that still have containers. The lines of
-/// those owners are evicted only at the history's hard limit.
+/// The lines of owners that still have containers are evicted only at the history's hard limit.
 #[derive(Default)]
 struct NameOwnerState {
     lines: PersistentLineSet,
@@ -55,7 +49,6 @@ impl NameOwnerState {
     }
 }
 
-/// Returns how the history's lines for a name start. The rest of a line is `NETWORK OWNER`.
 fn line_prefix(tenant: &str, name: &str) -> String {
     format!("{tenant}/{name} ")
 }
@@ -65,7 +58,6 @@ fn owner_in_line(line: &str) -> &str {
     line.trim_end().splitn(3, ' ').nth(2).unwrap_or_default()
 }
 
-/// Returns the names of an attachment that the history records when it is added or removed.
 fn names_to_record(edit: MapEditKind, record: &AttachmentRecord) -> Vec<String> {
     let mut names = Vec::from_iter(record.dns_names());
     names.retain(|name| Some(name.as_str()) != record.short_container_id());

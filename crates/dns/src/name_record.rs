@@ -1,9 +1,6 @@
-//! The record that maps one DNS name to one address.
-//!
-//! A container `shop-db-1` with the alias `db`, and with an IPv4 and an IPv6 address, has a record
-//! for each pair of name and address. `netpipe dns` lists these records. The fields that are not
-//! serialized help the server to choose among several records of one name, depending on which
-//! client asks.
+//! The record that maps one DNS name to one address of a container or a service. `netpipe dns`
+//! lists these records. The fields that are not serialized help the server to choose among several
+//! records of one name, depending on which client asks.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -15,7 +12,6 @@ use crate::segment_id::SegmentId;
 use netpipe_registry::service::ServiceId;
 use netpipe_spec::{NetworkName, TenantName};
 
-/// One address of a container or a service, with one of its names.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct NameRecord {
     pub name: String,
@@ -69,7 +65,6 @@ impl NameRecord {
     }
 }
 
-/// Identifies the interface that has an address, and its container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct InterfaceHashesAndMetric {
     /// The hash of the container's host and target.

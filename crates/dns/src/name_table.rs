@@ -1,19 +1,8 @@
 //! The DNS names of one tenant's containers, indexed by name and by address.
 //!
-//! A lookup is more than a map access, because a name can have several addresses and not all of
-//! them are of use to the client. Suppose that `web` is in the networks `front` and `back` of a
-//! *tenant*, an isolated group of networks. `NameTable::find`, the place to start reading, then
-//! answers like this:
-//!
-//! - A client in `back` gets only the address in `back`.
-//! - A client in a third network gets the address of the interface that has the default route of
-//!   `web`, because the tenant's router would drop a reply that leaves through the other one.
-//! - A query for `web.front` selects a network explicitly.
-//! - If `web` is also a *service*, a load-balanced address for several containers, the service
-//!   takes precedence.
-//!
-//! Outside tenants, two layer 2 *segments*, such as two VLANs of a bridge, may use the same
-//! addresses. `local_clients` finds the container behind a query's source address.
+//! A name can have several addresses, and not all of them are of use to the client:
+//! `NameTable::find` chooses. Outside tenants, two segments, such as two VLANs of a bridge, may use
+//! the same addresses.
 
 mod local_clients;
 
@@ -35,9 +24,7 @@ use local_clients::LocalClient;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec, TenantName};
 
-/// The name under which Docker lets containers reach their host.
 const DOCKER_HOST_DNS_NAME: &str = "host.docker.internal";
-/// The name under which Podman lets containers reach their host.
 const PODMAN_HOST_DNS_NAME: &str = "host.containers.internal";
 
 /// The hash of a container's host and target.
@@ -54,11 +41,9 @@ pub(super) fn hash_to_u64(value: impl Hash) -> u64 {
 #[derive(Debug, Default)]
 pub struct NameTable {
     tenant: Option<TenantName>,
-    /// The tenant's networks.
     pub(super) networks: BTreeMap<NetworkName, NetworkSpec>,
     pub(super) services: ServiceNameTable,
-    /// The name records of each container, by the hash of its host and target. Only filled for a
-    /// tenant.
+    /// Only filled for a tenant.
     by_container: MultiMap<ContainerHash, Arc<NameRecord>>,
     /// For each container, the hashes of the interfaces whose default route a later attachment has
     /// replaced.
@@ -117,7 +102,6 @@ impl NameTable {
             && self.services.is_empty()
     }
 
-    /// Returns the tenant's network that contains `address`.
     pub fn network_containing(&self, address: IpAddr) -> Option<&NetworkSpec> {
         self.networks
             .values()
@@ -152,8 +136,6 @@ impl NameTable {
         }
     }
 
-    /// Adds or removes a record for each pair of one of the interface's addresses and one of its
-    /// names.
     fn add_or_remove_interface_names(
         &mut self,
         edit: MapEditKind,
@@ -219,7 +201,6 @@ impl NameTable {
         }
     }
 
-    /// Adds one record to each index, or removes it.
     pub(super) fn add_or_remove_record(&mut self, edit: MapEditKind, record: NameRecord) {
         let record = Arc::new(record);
         if self.tenant.is_some() {
@@ -433,8 +414,6 @@ impl NameTable {
             .map(Arc::as_ref)
             .collect();
 
-        // Choose the best interface by `InterfaceRank`. An interface whose default route a later
-        // attachment has replaced counts as having none.
         let displaced = self.displaced.0.get(&container);
         let best_record = records.iter().min_by_key(|record| {
             let is_in_client_network =
@@ -466,8 +445,6 @@ impl NameTable {
     /// Returns the records of `name` in `network`, which is an engine's name for a network or else
     /// netpipe's name.
     fn find_in_network(&self, name: &str, network: &str) -> Option<Vec<&NameRecord>> {
-        // First take `network` as an engine's name, and translate it to the netpipe networks behind
-        // it.
         let netpipe_names = self.networks_by_engine_name.0.get(network);
         let is_named_by_engine =
             |candidate: &String| netpipe_names.is_some_and(|names| names.contains(candidate));

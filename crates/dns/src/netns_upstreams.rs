@@ -1,12 +1,8 @@
 //! The DNS servers that netpipe has to query from inside a container's network namespace.
 //!
-//! When netpipe's server does not know a name, it forwards the query to an *upstream*. Docker's own
-//! server, which knows the containers of Docker's networks, listens at `127.0.0.11` inside each
-//! container, so it can only be reached from there. Podman's server, and those that the user has
-//! given with `--dns`, are queried from the container too.
-//!
-//! A namespace is found by a path such as `/proc/1234/ns/net`, which may later lead somewhere else.
-//! So the namespace's cookie is checked each time it is entered.
+//! Docker's server listens at `127.0.0.11` inside each container. Podman's server and `--dns`
+//! servers are queried from the container too. A path such as `/proc/1234/ns/net` may later lead
+//! somewhere else, so the namespace's cookie is checked each time it is entered.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -27,10 +23,8 @@ use netpipe_sys::procfile;
 /// The maximum number of bytes read from a container's /proc/net/udp, enough for 8,000 sockets.
 const MAX_PROC_NET_UDP_BYTES: u64 = 1 << 20;
 
-/// A container's network namespace, and the DNS servers to query from inside it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServersQueriedInsideNetns {
-    /// The path of the namespace.
     pub(super) path: PathBuf,
     /// The cookie that the namespace at `path` must have.
     pub(super) cookie: u64,
@@ -63,7 +57,6 @@ impl ServersQueriedInsideNetns {
         (!servers.is_empty()).then(|| Self::new(path, cookie, servers.clone()))
     }
 
-    /// Returns the attachment's namespace, without servers, if the record has a path to it.
     pub(super) fn for_recorded_netns(record: &AttachmentRecord) -> Option<Self> {
         let target = record.sandbox.as_ref().unwrap_or(&record.owner.target);
         Some(Self::new(
@@ -125,7 +118,6 @@ impl ServersQueriedInsideNetns {
     }
 }
 
-/// Returns the address of Podman's DNS server if the resolv.conf lists it.
 pub fn find_podman_dns_server(conf: &ResolvConf) -> Option<IpAddr> {
     if !conf.lists_podman_dns_server() {
         return None;
@@ -152,9 +144,7 @@ fn is_docker_dns_listening(pid: u32) -> bool {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EngineDnsServerLocator {
     file: ResolvConfLocation,
-    /// The container's ID.
     id: String,
-    /// The cookie of the container's network namespace.
     cookie: u64,
     /// Caches the engine's server once it has been looked up. The lookup may be slow, because the
     /// container controls the size of its resolv.conf and of its socket list.
@@ -166,7 +156,6 @@ enum ResolvConfLocation {
     /// The directory in which the engine stores its containers' metadata. The path of the
     /// resolv.conf is read from that metadata.
     InEngineMetadata(PathBuf),
-    /// The path of the resolv.conf, from the attachment's record.
     InRecord(PathBuf),
 }
 

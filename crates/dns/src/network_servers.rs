@@ -7,10 +7,9 @@ use std::net::IpAddr;
 
 use crate::netns_upstreams::ServersQueriedInsideNetns;
 
-/// The servers of one of a client's networks.
 pub struct ListedNetworkServers {
     pub servers: Vec<IpAddr>,
-    /// Those that only the client is sure to reach.
+    /// The servers that only the client is sure to reach.
     pub near: Vec<IpAddr>,
     pub is_in_tenant: bool,
 }

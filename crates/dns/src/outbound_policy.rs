@@ -1,14 +1,8 @@
 //! Decides which external names a container may resolve, given its outbound access lists.
 //!
-//! A container with the label `netpipe.out: api.example.com:443` may connect to that server and
-//! nowhere else. If it could still look up any name, it could leak data in the queries themselves.
-//! So `api.example.com` resolves, and `evil.example` does not. With `lan` in the list, a name also
-//! resolves if all its addresses turn out to be in the LAN.
-//!
-//! A container may have several interfaces, called attachments or links, each with its own list or
-//! none. A name resolves if the list of any link that leads outside allows it. The policy also notes whether
-//! the container's tenant has an *exit*, a fixed link or address for its outbound traffic, which
-//! the queries have to take too. Start at `OutboundDnsPolicy`.
+//! A container that could look up any name could leak data in the queries themselves. So a name
+//! resolves only if the list of an attachment that leads outside allows it. Queries also have to
+//! take the exit of the container's tenant, if that has one.
 
 use std::net::IpAddr;
 
@@ -20,7 +14,6 @@ use netpipe_spec::access::{DomainPattern, OutboundDestination};
 use netpipe_spec::{OutboundList, TenantName};
 use netpipe_tenants::access::desired::{AllowedDnsAnswer, ResolvedIpOrCnameTarget};
 
-/// The outbound access lists of all attachments of a container.
 #[derive(Debug, Clone, Default)]
 pub struct OutboundDnsPolicy {
     pub attachments: Vec<AttachmentWithOutboundList>,
@@ -29,8 +22,7 @@ pub struct OutboundDnsPolicy {
     has_open_link: bool,
     /// Whether a label or an option has set a list, which then binds such an attachment too.
     has_own_list: bool,
-    /// The tenant whose exit (its address or link for outbound traffic) the container's queries
-    /// must take, if any.
+    /// The tenant whose exit the container's queries must take.
     pub exit_tenant: Option<TenantName>,
 }
 
@@ -89,7 +81,6 @@ impl OutboundDnsPolicy {
             }));
     }
 
-    /// Returns the policy that an attachment had before it was removed.
     pub fn for_removed_attachment(
         directory: &NameTablesByTenant,
         record: &AttachmentRecord,
@@ -209,10 +200,8 @@ pub enum NamePolicyVerdict {
 #[derive(Debug, Clone)]
 pub struct AttachmentWithOutboundList {
     pub tenant: TenantName,
-    /// The attachment's own addresses.
     pub clients: Vec<IpAddr>,
     pub list: OutboundList,
-    /// Whether the attachment's network is internal, without access to the outside.
     is_internal: bool,
     /// Without a record, a client can choose any number of addresses, so none may cost memory.
     pub has_record: bool,

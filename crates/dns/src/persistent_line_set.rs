@@ -1,9 +1,8 @@
 //! A bounded set of lines that is kept in a file, so that it survives a restart of the DNS server.
 //!
-//! The server remembers names that containers have had, and a busy host may see new ones all the
-//! time. A new line is simply appended to the file. Evicting an old line changes only the set in
-//! memory, and the file is rewritten once most of its lines are evicted. The file is plain text, so
-//! that an administrator can delete a line, and damage costs only the lines that it touches.
+//! Evicting a line changes only the set in memory, and the file is rewritten once most of its lines
+//! are evicted. The file is plain text, so that an administrator can delete a line, and damage
+//! costs only the lines that it touches.
 
 use std::fs;
 use std::io::Write as _;
@@ -92,8 +91,6 @@ impl PersistentLineSet {
         }
     }
 
-    /// Appends `line` to the file, or rewrites the file from memory if most of its lines are
-    /// evicted.
     fn append_or_compact_file(&mut self, line: &str) -> Result<()> {
         self.lines_in_file += 1;
         let is_mostly_evicted = self.lines_in_file > 2 * self.lines.len().max(SOFT_MAX_LINES);
@@ -104,7 +101,6 @@ impl PersistentLineSet {
         }
     }
 
-    /// Replaces the file with the lines in memory, oldest first.
     fn rewrite_file(&mut self) -> Result<()> {
         let newest_first = Vec::from_iter(self.lines.iter().map(|(line, ())| line.as_str()));
         let text: String = newest_first.into_iter().rev().collect();
@@ -117,7 +113,6 @@ impl PersistentLineSet {
         )
     }
 
-    /// Appends `line` to the file, after ending a torn last line.
     fn append_to_file(&self, line: &str) -> Result<()> {
         let text = format!("{}{line}", if self.is_torn { "\n" } else { "" });
         private_open_options()

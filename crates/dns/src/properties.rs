@@ -84,8 +84,6 @@ fn randomise_case(name: &str, generator: &mut ValueGenerator<'_>) -> String {
     name.chars().map(random_case).collect()
 }
 
-/// A response has all addresses of the name, however the name is capitalised, or is marked as
-/// truncated.
 #[test]
 fn known_name_gets_all_addresses_or_is_truncated() {
     let names = sample_name_table();
@@ -114,12 +112,10 @@ fn known_name_gets_all_addresses_or_is_truncated() {
 
         let expected_count: usize = if kind == TYPE::A { count.into() } else { 0 };
         let is_truncated = response.has_flags(PacketFlag::TRUNCATION);
-        // The response is marked as truncated exactly if it lacks some addresses.
         assert!(
             response.answers.len() <= expected_count
                 && is_truncated == (response.answers.len() < expected_count)
         );
-        // A truncated response has no room for another record.
         assert!(!is_truncated || bytes.len() + A_RECORD_BYTES > max_response_size(&query, by_tcp));
         for record in &response.answers {
             let RData::A(A { address }) = record.rdata else {
@@ -157,7 +153,6 @@ fn damaged_query_is_answered_or_forwarded() {
                 | AnswerOrForwardDecision::AfterDocker(bytes)
                 | AnswerOrForwardDecision::UnlessDocker(bytes, _) => bytes,
             };
-            // Only a query gets a response, which fits into UDP and starts with the query's ID.
             assert!(is_query && bytes.len() <= MAX_EDNS_UDP_BYTES && bytes[..2] == query[..2]);
             assert_eq!(
                 answer_for_sample_client(&names, &bytes, false),
@@ -174,7 +169,6 @@ fn damaged_query_is_answered_or_forwarded() {
     );
 }
 
-/// Generates an upstream server's response to `query`, with records in all sections.
 fn generate_upstream_response(query: &Packet<'_>, generator: &mut ValueGenerator<'_>) -> Vec<u8> {
     let long = "x".repeat(200);
     let mut packet = Packet::new_reply(query.id());
@@ -196,7 +190,6 @@ fn generate_upstream_response(query: &Packet<'_>, generator: &mut ValueGenerator
     packet.build_bytes_vec_compressed().unwrap()
 }
 
-/// A forwarded response is complete, or is cut between records and marked as truncated.
 #[test]
 fn forwarded_response_is_whole_or_marked_truncated() {
     netpipe_fuzz::fuzz_generated(200, &|generator| {
@@ -220,7 +213,6 @@ fn forwarded_response_is_whole_or_marked_truncated() {
     });
 }
 
-/// Only a response to the question that was sent is relayed, and in a size that the client accepts.
 #[test]
 fn only_a_response_matching_the_query_is_relayed() {
     let query = generate_query("a.test", TYPE::A, &mut ValueGenerator::default());
@@ -233,7 +225,6 @@ fn only_a_response_matching_the_query_is_relayed() {
         let Some((_, accepted)) = message.validate_response(received) else {
             return;
         };
-        // An accepted message is a response with the query's ID, which is its first two bytes.
         assert!(received[..2] == sent[..2] && has_response_flag(received));
         let adapted = message.adapt_response_to_query(&accepted, false).unwrap();
         assert!(adapted.len() <= MAX_PLAIN_UDP_BYTES);

@@ -1,17 +1,7 @@
 //! A bounded history of the names that one container's interface has looked up.
 //!
-//! `netpipe denied` uses it to show which names an outbound access list has refused, and to suggest
-//! entries for that list. Names make better entries than addresses, so the history also notes which
-//! name each answered address came from.
-//!
-//! Resolvers make that noisy. With the search domain `corp.lan`, a lookup of `a.test` may also
-//! produce a query for `a.test.corp.lan`, an *expansion* that nobody wants in a list. Such pairs
-//! arrive close together, so each query is compared with the recent ones:
-//!
-//! - `a.test`, then `a.test.corp.lan`: the expansion is not recorded.
-//! - `a.test.corp.lan`, then `a.test`: the expansion was recorded, and is removed again.
-//! - A refused name without a dot, such as `nas`, in either order: the list needs the expansion,
-//!   `nas.corp.lan`, so that is kept instead of the short name.
+//! `netpipe denied` shows the refused names, and suggests entries for the outbound list. Names make
+//! better entries than addresses, so the history also notes which name each address came from.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -23,12 +13,10 @@ use netpipe_spec::{DnsAlias, OutboundList};
 
 /// The maximum number of refused names that are kept per attachment, as docs/access.md states.
 const MAX_REFUSED_NAMES: usize = 256;
-/// The maximum number of resolved addresses that are kept per attachment.
 const MAX_RESOLVED_ADDRESSES: usize = 1024;
 
 /// How many recent queries are kept to recognise a resolver's search list.
 const MAX_RECENT_QUERIES: usize = 16;
-/// How long a query counts as recent.
 const SEARCH_LIST_DETECTION_WINDOW: Duration = Duration::from_secs(2);
 
 /// The history of one interface. Each map has a size limit, so that a container cannot fill the
@@ -95,15 +83,14 @@ fn is_search_domain_expansion(
 impl DnsQueryHistory {
     /// Records a query for the lower-case `name`.
     ///
-    /// Resolvers try their search domains before or after the name itself, and those expanded names
-    /// are left out, because nobody wants them in an access list.
+    /// Resolvers try their search domains before or after the name itself. Those expanded names are
+    /// left out, because nobody wants them in an access list.
     pub fn record_query(
         &mut self,
         name: &str,
         is_refused: bool,
         host_search_domains: &dyn Fn() -> Vec<String>,
     ) {
-        // A query for `_http._tcp.a.test` counts as one for `a.test`.
         let name = strip_srv_prefix(name);
         self.recent
             .retain(|query| query.time.elapsed() < SEARCH_LIST_DETECTION_WINDOW);
@@ -114,9 +101,8 @@ impl DnsQueryHistory {
             is_refused_bare_name: is_refused && !name.contains('.'),
         };
         let is_needless_expansion = self.match_with_recent_queries(&query, host_search_domains);
-        // Count a refusal unless the name is just a recent name with a search domain appended. A
-        // name without a dot, such as `nas`, is not counted either, because a list needs the full
-        // name, such as `nas.corp.lan`.
+        // A name without a dot, such as `nas`, is not counted, because a list needs the full name,
+        // such as `nas.corp.lan`.
         if is_refused && !is_needless_expansion && !query.is_refused_bare_name {
             self.count_refusal(name);
         }
@@ -142,8 +128,6 @@ impl DnsQueryHistory {
     ) -> bool {
         let mut is_needless_expansion = false;
         for earlier in &self.recent {
-            // The two names may have arrived in either order. Work out which is the expansion, and
-            // skip unrelated queries.
             let query_is_expansion =
                 is_search_domain_expansion(&query.name, &earlier.name, host_search_domains);
             let (expansion, short) = if query_is_expansion {
@@ -169,7 +153,6 @@ impl DnsQueryHistory {
         is_needless_expansion
     }
 
-    /// Counts a refused query for `name`, unless no access list could contain that name.
     fn count_refusal(&mut self, name: &str) {
         if let Some(name) = parse_as_access_list_domain(name) {
             let count = self.refused.remove(&name).unwrap_or_default();

@@ -1,12 +1,8 @@
 //! A quota of permits, for example for connections, that no client can use up at the expense of
 //! others.
 //!
-//! All containers on a host share one DNS server. If that server simply refused TCP connections
-//! above a limit, one container could open that many, leave them idle, and lock everyone else out.
-//! So a new request always gets a permit, and an old one is evicted to make room. If the client is
-//! at the per-client limit, it loses its own oldest permit. If all permits are taken, the client
-//! with the most permits loses its oldest. A client that holds idle permits, under one identity or
-//! many, therefore blocks no other client.
+//! A request always gets a permit. A client at its own limit loses its oldest one; if all are
+//! taken, the client with the most does. So idle permits, under one identity or many, block nobody.
 
 use netpipe_base::lock_ignoring_poison;
 use std::cmp::Reverse;
@@ -38,7 +34,6 @@ pub struct QuotaPermit<K: Hash + Eq + Copy> {
     client: K,
     /// The permit's sequence number; an older permit has a lower one.
     number: u64,
-    /// Completes when the permit is evicted.
     evicted: oneshot::Receiver<()>,
     /// The permit's share of the total capacity. `None` while `acquire` waits for it.
     capacity_share: Option<OwnedSemaphorePermit>,
@@ -58,13 +53,11 @@ impl<K: Hash + Eq + Copy> ActivePermits<K> {
         }
     }
 
-    /// Returns the client and the sequence number of its oldest permit.
     fn oldest_permit_of_client(&self, client: K) -> Option<(K, u64)> {
         Some((client, *self.by_client.get(&client)?.keys().next()?))
     }
 
-    /// Returns the client with the most permits, and the sequence number of its oldest permit. In a
-    /// tie, the client with the oldest permit is chosen.
+    /// In a tie, the client with the oldest permit is chosen.
     fn oldest_permit_of_busiest_client(&self) -> Option<(K, u64)> {
         let (client, _) = self
             .by_client
@@ -75,8 +68,6 @@ impl<K: Hash + Eq + Copy> ActivePermits<K> {
 }
 
 impl<K: Hash + Eq + Copy> PerClientQuota<K> {
-    /// Creates a quota with at most `per_client` permits for each client, and `total` permits
-    /// overall.
     pub fn new(per_client: usize, total: usize) -> Self {
         let total = total.max(1);
         let active = ActivePermits {

@@ -1,19 +1,9 @@
 //! Keeps containers' names from being forwarded to public DNS servers while netpipe has no address
-//! for them.
+//! for them: whoever owns the public `db.shop` would get the connections of a stopped `db`'s
+//! clients.
 //!
-//! The container `db` in the network `shop` is also called `db.shop`, and `.shop` is a public
-//! top-level domain. When the container stops, its clients keep asking. If those queries were
-//! forwarded, whoever owns the public `db.shop` would get the clients' connections.
-//!
-//! So some names are *reserved*, and are not forwarded:
-//!
-//! - A name that netpipe has answered once. It is remembered in a file.
-//! - In a *tenant*, an isolated group of networks, a name such as `tasks.app`, which lists the
-//!   containers behind the service `app`. It is reserved even before its first answer.
-//! - Either of those with a search domain appended, such as `db.shop.corp.example`.
-//!
-//! Start at `NeverForwardedNames::is_reserved_for_client`. A *view* is the set of name tables that
-//! one client may see, and `search_domains` returns the DNS search domains.
+//! A name is *reserved* once netpipe has answered it, and in a tenant `tasks.SERVICE` is even
+//! before. So is either of those with a search domain appended.
 
 use std::path::PathBuf;
 
@@ -37,8 +27,6 @@ fn is_search_domain(domain: &str, search_domains: &dyn Fn() -> Vec<String>) -> b
         .any(|search_domain| search_domain == domain)
 }
 
-/// Returns whether all but the first label of `name` is a private TLD or one of the
-/// `search_domains`.
 fn is_in_local_domain(name: &str, search_domains: &dyn Fn() -> Vec<String>) -> bool {
     let domain = name.split_once('.').map_or("", |(_, domain)| domain);
     is_word_in_tld_list(PRIVATE_TLDS, domain) || is_search_domain(domain, search_domains)
@@ -100,8 +88,6 @@ impl NeverForwardedNames {
                     self.answered
                         .add(format_tenant_and_name_line(names, &qualified));
                 }
-                // Keep the file within its size limit. No line is protected as in use, so the
-                // oldest ones go.
                 let is_in_use = |_: &str| false;
                 self.answered.evict_oldest_unused(is_in_use);
             }
@@ -142,7 +128,6 @@ impl NeverForwardedNames {
         false
     }
 
-    /// Returns whether exactly `name` is reserved in one of the tables that the client sees.
     fn is_reserved_in_view(
         &self,
         view: &NamesVisibleToClient<'_>,

@@ -24,7 +24,6 @@ pub(super) const CLASS_IN: u16 = 1;
 pub(super) const QNAME_POINTER: &[u8] = &[0xc0, message::HEADER_BYTES as u8];
 pub(super) const ROOT_NAME: &[u8] = &[0];
 
-/// The type and the encoded data (RDATA) of a record.
 pub(super) struct TypeAndRdata {
     record_type: u16,
     data: Vec<u8>,
@@ -54,7 +53,6 @@ pub(super) fn build_ptr_rdata(name: &str, network: Option<&str>) -> Option<TypeA
     Some(TypeAndRdata::new(TYPE_PTR, message::encode_name(name)?))
 }
 
-/// Encodes those `records` that a query of type `qtype` asks for, under the query's name.
 pub(super) fn encode_records_of_type(
     records: &[TypeAndRdata],
     qtype: u16,

@@ -1,22 +1,8 @@
 //! Answers a DNS query from netpipe's own names, or decides that it has to be forwarded.
 //!
-//! Suppose that a container asks for `db`. It may also be in an ordinary Docker network with a `db`
-//! of its own, so knowing the name is not always the end. The result is an
-//! `AnswerOrForwardDecision`:
-//!
-//! - `Forward`: netpipe knows no `db`.
-//! - `Answer`: netpipe knows `db`, and Docker has nothing better.
-//! - `AfterDocker`: netpipe's `db` is in another network than the client, so any answer from
-//!   Docker's DNS server wins.
-//! - `UnlessDocker`: Docker's answer wins only if it is in a network that Docker searches first.
-//!
-//! Which names a client sees at all depends on its *tenant*, an isolated group of networks.
-//!
-//! Each name is served both *bare* (`db`) and in *netpipe's domain* (`db.netpipe.internal`), from
-//! which nothing is forwarded. `tasks.api` resolves to the containers behind the load-balanced
-//! service `api`. The *probe* is a special query by which netpipe recognises its own server.
-//!
-//! Start at `answer_from_local_names`. The other response builders follow it.
+//! Each name is served both *bare* (`db`) and in netpipe's domain (`db.netpipe.internal`), from
+//! which nothing is forwarded. A client may also be in an ordinary Docker network with a `db` of
+//! its own, so knowing the name does not always settle the answer.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
@@ -45,12 +31,9 @@ const EDNS_OPTION_EXTENDED_ERROR: u16 = 15;
 /// The extended DNS error code "Prohibited" (RFC 8914).
 const EXTENDED_ERROR_PROHIBITED: u16 = 18;
 
-/// The header flags of a response that needs none beyond the usual ones.
 const NO_EXTRA_FLAGS: u16 = 0;
-/// An empty section of a response.
 const NO_RECORDS: &[Vec<u8>] = &[];
 
-/// How to handle a query.
 #[derive(Debug, PartialEq, Eq)]
 pub enum AnswerOrForwardDecision {
     /// Send this answer, without asking any other server.
@@ -67,7 +50,6 @@ pub enum AnswerOrForwardDecision {
     Nothing,
 }
 
-/// The client's address, the server's address and the transport of a DNS query.
 #[derive(Debug, Clone, Copy)]
 pub struct QueryAddressesAndTransport {
     pub address: IpAddr,
@@ -106,7 +88,6 @@ pub fn answer_from_local_names(
     }
 }
 
-/// Rejects a query of which only the header, with these `flags`, can be read.
 fn reject_unparsable_query(query_bytes: &[u8], flags: u16) -> AnswerOrForwardDecision {
     let code = if is_standard_query(flags) {
         rcode::FORMERR
@@ -125,13 +106,12 @@ fn find_rejection_rcode(query: &DnsMessage<'_>, flags: u16) -> Option<u16> {
         return Some(code);
     }
 
-    // Refuse zone transfers, which take many messages, and classes other than IN.
+    // A zone transfer would take many messages.
     let is_zone_transfer = matches!(query.qtype(), TYPE_IXFR | TYPE_AXFR);
     let is_class_in = matches!(query.qclass(), CLASS_IN | ANY_TYPE_OR_CLASS);
     (is_zone_transfer || !is_class_in).then_some(rcode::REFUSED)
 }
 
-/// Returns whether a header's `flags` have the opcode QUERY, which is zero.
 fn is_standard_query(flags: u16) -> bool {
     flags & flag::OPCODE_MASK == 0
 }
@@ -160,7 +140,6 @@ fn answer_name_in_netpipe_domain(
     ))
 }
 
-/// Decides how to handle a query for a `name` outside netpipe's domain.
 fn answer_or_forward_name(
     view: &NamesVisibleToClient<'_>,
     query: &DnsMessage<'_>,
@@ -189,7 +168,6 @@ fn answer_or_forward_name(
     }
 }
 
-/// Answers with the records that were `found`, and says whether Docker's server may override them.
 fn answer_known_name(
     view: &NamesVisibleToClient<'_>,
     query: &DnsMessage<'_>,
@@ -233,7 +211,6 @@ fn answer_no_such_name(query: &DnsMessage<'_>) -> AnswerOrForwardDecision {
     ))
 }
 
-/// Sends `response`, or nothing if no response could be built.
 fn answer_if_built(response: Option<Vec<u8>>) -> AnswerOrForwardDecision {
     match response {
         Some(response) => AnswerOrForwardDecision::Answer(response),
@@ -241,7 +218,6 @@ fn answer_if_built(response: Option<Vec<u8>>) -> AnswerOrForwardDecision {
     }
 }
 
-/// All local records of a name, ready to be encoded.
 struct FoundRecords {
     records: Vec<TypeAndRdata>,
     /// Whether the name belongs to containers in other networks than the client's.
@@ -254,7 +230,6 @@ struct FoundRecords {
 }
 
 impl FoundRecords {
-    /// Wraps `records` that no answer from Docker overrides.
     fn uncontested(records: Vec<TypeAndRdata>) -> Self {
         Self {
             records,
@@ -264,7 +239,6 @@ impl FoundRecords {
         }
     }
 
-    /// Returns whether any answer from Docker's DNS server takes precedence over these records.
     fn yields_to_docker(&self, view: &NamesVisibleToClient<'_>) -> bool {
         self.engine_may_shadow && view.has_engine_or_custom_dns()
     }
@@ -297,7 +271,6 @@ fn find_local_records(
     })
 }
 
-/// Looks `name` up as a container or service, or else as `tasks.SERVICE`.
 fn find_shuffled_address_records(
     view: &NamesVisibleToClient<'_>,
     name: &str,
@@ -382,7 +355,6 @@ fn append_prohibited_option(response: &mut Vec<u8>) {
     response.extend(EXTENDED_ERROR_PROHIBITED.to_be_bytes());
 }
 
-/// Builds an NXDOMAIN response that caches keep only briefly.
 pub fn build_short_lived_nxdomain_response(query: &DnsMessage<'_>) -> Vec<u8> {
     build_negative_response(query, rcode::NXDOMAIN, SHORT_TTL_SECS)
 }
@@ -394,7 +366,6 @@ pub fn build_servfail_response(query_bytes: &[u8]) -> Option<Vec<u8>> {
     Some(build_error_response(&query, rcode::SERVFAIL))
 }
 
-/// Builds a response that has the response code `code`, and no records.
 fn build_error_response(query: &DnsMessage<'_>, code: u16) -> Vec<u8> {
     query.build_response(code, NO_EXTRA_FLAGS, NO_RECORDS, NO_RECORDS)
 }
@@ -469,12 +440,10 @@ mod tests {
         assert_eq!((option.code, &*option.data), (15, &[0, 18][..]));
     }
 
-    /// Returns a response's code, as far as the header holds it.
     fn header_rcode(response: &[u8]) -> u8 {
         response[3] & 0x0f
     }
 
-    /// The offset of the header's byte that holds the opcode.
     const OPCODE_BYTE: usize = 2;
 
     /// The offsets of the low bytes of the header's record counts.
@@ -657,7 +626,6 @@ mod tests {
         };
         assert_eq!(Packet::parse(&response).unwrap().answers.len(), 1);
 
-        // A response is not treated as a query.
         assert_eq!(
             answer_from_table(&names, &response, sample_client(false)),
             AnswerOrForwardDecision::Nothing

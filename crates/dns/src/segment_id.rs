@@ -1,23 +1,18 @@
 //! Distinguishes layer 2 segments that use the same subnet, so that a DNS client is not given an
 //! address that it cannot reach.
 //!
-//! Suppose that VLAN 10 and VLAN 20 of `br0` both use `10.0.0.0/24`, and that `db` is in VLAN 20. A
-//! client in VLAN 10 would take the address of `db` for a neighbour's, and reach nobody or the
-//! wrong container. The name of the netpipe network does not always reveal that. Docker requests a
-//! network's subnet before it tells netpipe the link, so two VLANs with the same subnet may share
-//! one netpipe network.
+//! The name of the netpipe network does not always tell the segment. Docker requests a network's
+//! subnet before it tells netpipe the link, so two VLANs with the same subnet may share one netpipe
+//! network.
 
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::segment::Segment;
 use netpipe_spec::NetworkName;
 
-/// The segment (link and VLAN) and network of an *attachment*, an interface that netpipe has given
-/// to a container.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SegmentId {
     pub segment: Segment,
     network: NetworkName,
-    /// Whether Docker created the attachment, through netpipe's network driver.
     is_docker_endpoint: bool,
 }
 

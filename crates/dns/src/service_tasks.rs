@@ -1,13 +1,8 @@
 //! Resolves `tasks.NAME` to the addresses of the healthy containers behind a service.
 //!
-//! The name `api` resolves to the single address of the service `api`, and the kernel balances each
-//! new connection across the service's containers, its *backends*. A reverse proxy keeps its
-//! connections open, so it does better by balancing the requests itself. It asks for `tasks.api`,
-//! and gets each backend's own address.
-//!
-//! The answer leaves out the backends on hosts that are drained for maintenance or unreachable. If
-//! this host is in no *fabric*, a set of hosts whose networks are joined by tunnels, it leaves out
-//! all other hosts.
+//! The kernel balances only new connections to a service's address. A reverse proxy keeps its
+//! connections open, so it does better by balancing the requests itself. The answer leaves out the
+//! backends on drained or unreachable hosts, and outside a fabric those on all other hosts.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -60,7 +55,6 @@ impl ExcludedBackendHosts {
         Some(backends.collect())
     }
 
-    /// Returns whether `host` is drained, or is another host while this one is in no fabric.
     fn excludes(&self, host: &str) -> bool {
         self.drained.contains(host) || self.is_unconnected(host)
     }

@@ -1,9 +1,5 @@
-//! The DNS names of one tenant's services.
-//!
-//! Containers with the label `netpipe.service: api` are the *backends* of the service `api`, which
-//! has an address of its own. The name `api` resolves to that address, and takes precedence over
-//! any container or alias called `api`. This table also keeps the addresses of the healthy
-//! backends, which are the answer to `tasks.api`.
+//! The DNS names of one tenant's services, and their healthy backends for `tasks.NAME`. A service's
+//! name takes precedence over any container or alias of that name.
 
 use std::net::IpAddr;
 
@@ -92,8 +88,6 @@ impl ServiceNameTable {
         Some(records.as_slice())
     }
 
-    /// Returns whether the service `name` has its address, or a backend, in a network that
-    /// `network_matches` accepts.
     pub(super) fn is_service_in_network(
         &self,
         name: &str,
@@ -108,7 +102,6 @@ impl ServiceNameTable {
     }
 }
 
-/// Builds the answer to `tasks.NAME` for one address of a backend of the service `name`.
 fn tasks_name_record(
     backend: &AttachmentRecord,
     name: &str,

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use nix::time::{ClockId, clock_gettime};
 
-/// A value is cached for this many times the CPU time that it took to compute.
 const TTL_TO_COMPUTE_TIME_RATIO: u32 = 50;
 
 /// A cached value and its expiry time. A value that is cheap to compute is at most a few

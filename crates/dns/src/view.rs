@@ -1,21 +1,8 @@
-//! Resolves names from the point of view of one client, because the same name can mean different
-//! containers to different clients.
+//! Resolves names from the point of view of one client, with one *scope* for each of its networks.
 //!
-//! Suppose that `web` is in the networks `front` and `back`, and asks for `db`. The search has two
-//! rounds:
-//!
-//! - Its own networks, in the order that Docker would use. The first that has a `db` wins.
-//! - The networks to which it can be routed, such as the other networks of its *tenant*, an
-//!   isolated group of networks. If the client's own network or Compose project has had a `db`
-//!   before, only containers of the same *owner* count: the same Compose project, or else the same
-//!   container. A stopped `db` is thus not replaced by a stranger's.
-//!
-//! Other tenants' names stay invisible. A *view* has one *scope* for each of the client's networks.
-//!
-//! The *engine* that runs the container may have a DNS server of its own, as Docker does, which
-//! knows the *foreign* networks, those that are not netpipe's. So a match also says whether that
-//! server might know a closer container. An *attachment* is a container's connection to one
-//! network. Start at `NamesVisibleToClient::find`.
+//! The client's own networks are searched first, in Docker's order, and then those to which it can
+//! be routed. Other tenants' names stay invisible. The engine's DNS server knows networks that are
+//! not netpipe's, so a match also says whether that server might know a closer container.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -47,7 +34,6 @@ pub struct NamesVisibleToClient<'v> {
     owners: Option<&'v NameOwnerHistory>,
 }
 
-/// The names that a client can see through one of its networks.
 struct NetworkScope<'v> {
     names: &'v NameTable,
     /// An address, with a prefix length, that identifies the client's network in `names`. In a
@@ -58,7 +44,6 @@ struct NetworkScope<'v> {
     /// Whether the network is in a tenant, or the host is in its subnet and may route for it. The
     /// client then also sees the other networks in `names`.
     is_routed: bool,
-    /// Whether the network has no access to the outside.
     is_internal: bool,
 }
 
@@ -73,14 +58,12 @@ struct SearchOrder<'v> {
     network: Option<&'v NetworkName>,
 }
 
-/// The record that an address resolves to for one client.
 struct ReverseMatch<'v> {
     record: &'v NameRecord,
     /// The client's attachment to the record's network. `None` if the client is not in it.
     attachment: Option<&'v DnsAttachment>,
 }
 
-/// The records that a name resolves to for one client.
 pub(super) struct MatchingNameRecords<'v> {
     pub(super) records: Vec<&'v NameRecord>,
     /// Whether the engine's DNS server may know a closer container of this name, whose answer this
@@ -111,7 +94,6 @@ impl<'v> NamesVisibleToClient<'v> {
         }
     }
 
-    /// Returns the names visible to a container on this host.
     pub fn for_container(
         tables: &'v NameTablesByTenant,
         container: &'v ContainerDnsAttachments,
@@ -159,8 +141,6 @@ impl<'v> NamesVisibleToClient<'v> {
     pub(super) fn find(&self, name: &str) -> Option<MatchingNameRecords<'v>> {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
 
-        // First round: the client's own networks. The second round, below, runs only if none of
-        // them has the name.
         let in_own_networks = self
             .scopes
             .iter()
@@ -186,7 +166,6 @@ impl<'v> NamesVisibleToClient<'v> {
     ) -> Option<MatchingNameRecords<'v>> {
         let mut records = scope.names.find(name, Some(scope.address_in_network))?;
         let owners = self.owner_hashes_for_name(name);
-        // If the name has no known owner, any container may answer to it.
         records.retain(|record| owners.is_empty() || owners.contains(&record.interface.owner));
         let records = scope.filter_visible_records(records)?;
 
@@ -294,7 +273,6 @@ impl<'v> NamesVisibleToClient<'v> {
         Some(&named.addresses)
     }
 
-    /// Returns whether the client has networks and all of them are internal.
     pub fn has_only_internal_networks(&self) -> bool {
         !self.scopes.is_empty() && self.scopes.iter().all(|scope| scope.is_internal)
     }
@@ -338,7 +316,6 @@ impl<'v> NamesVisibleToClient<'v> {
         })
     }
 
-    /// Returns the name table of each of the client's networks.
     pub(super) fn name_tables(&self) -> impl Iterator<Item = &'v NameTable> {
         self.scopes.iter().map(|scope| scope.names)
     }
@@ -370,7 +347,6 @@ impl<'v> NamesVisibleToClient<'v> {
             .map(|scope| scope.address_in_network.ip())
     }
 
-    /// Returns whether the client's engine has a DNS server, or the client has `--dns` servers.
     pub(super) fn has_engine_or_custom_dns(&self) -> bool {
         self.container
             .is_some_and(|container| container.netns_upstreams().is_some())
@@ -426,7 +402,6 @@ impl MatchingNameRecords<'_> {
 }
 
 impl<'v> NetworkScope<'v> {
-    /// Returns the scope of the routed network that contains `address_in_network`.
     fn containing(names: &'v NameTable, address_in_network: IpNetwork) -> Self {
         let network = names.network_containing(address_in_network.ip());
         Self {
@@ -473,8 +448,6 @@ impl<'v> NetworkScope<'v> {
     /// Returns the Compose projects and containers that have had `name` in this network, or in the
     /// client's Compose project.
     fn find_owners_of_name(&self, history: &NameOwnerHistory, name: &str) -> Vec<String> {
-        // Find the client's network: that of its attachment, or else the one whose subnet contains
-        // its address.
         let client_ip = self.address_in_network.ip();
         let attachment = self
             .attachment
@@ -495,7 +468,6 @@ impl<'v> NetworkScope<'v> {
         history.find_owners_of_name(name, self.names.tenant(), network.as_str(), project)
     }
 
-    /// Looks up the lower-case `name` among the services, and then in the client's own network.
     fn find_in_own_network(&self, name: &str) -> Option<MatchingNameRecords<'v>> {
         // A service is visible in all networks of its tenant, and takes precedence over any answer
         // from Docker.
@@ -540,7 +512,6 @@ impl<'v> NetworkScope<'v> {
                 attachment: self.attachment,
             });
         }
-        // A record in another network is visible only if the client can be routed there.
         self.is_routed.then_some(ReverseMatch {
             record,
             attachment: None,
@@ -564,8 +535,6 @@ impl<'v> NetworkScope<'v> {
     }
 }
 
-/// Returns the address at which netpipe's DNS server listens on the attachment's bridge and in its
-/// subnet, if there is one.
 fn find_listen_address(names: &NameTable, attachment: &DnsAttachment) -> Option<IpNetwork> {
     for (bridge, listen_address) in &names.servers {
         let is_in_subnet = |address: &IpNetwork| listen_address.contains(address.ip());
@@ -582,7 +551,6 @@ fn is_dual_stack_docker_endpoint(attachment: &DnsAttachment) -> bool {
         && attachment.addresses.iter().any(IpNetwork::is_ipv6)
 }
 
-/// Returns the first candidate that is preferred, or the first candidate if none is.
 fn first_preferred_or_first<T>(
     candidates: impl Iterator<Item = T>,
     is_preferred: impl Fn(&T) -> bool,

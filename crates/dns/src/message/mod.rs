@@ -1,25 +1,11 @@
 //! Parses and builds the framing of DNS messages (RFC 1035 section 4.1).
 //!
-//! netpipe's DNS server forwards most queries, and has little reason to look inside the responses.
-//! It must check that a response belongs to its query, judge whether another server should be
-//! asked, and cut the response to the size that the client accepts. So a `DnsMessage` merely notes
-//! where each record begins and ends in the original bytes. Record data is never changed, so
-//! unknown record types pass through like any other.
-//!
-//! A message has these parts, in order:
-//!
-//! - A header, with the ID, the flags and the size of each section.
-//! - The question: a name (`qname`), a type (`qtype`) and a class (`qclass`).
-//! - The answer, authority and additional sections, each a list of records. With EDNS, the
-//!   additional section has an *OPT record*, which says how large a UDP message may be.
-//!
-//! A name in *wire format* is a series of labels, each after its length, and ends with a zero byte.
-//! Instead of that byte, a *compression pointer* may refer to the rest of the name elsewhere in the
-//! message.
+//! Most queries are forwarded, and their responses only need to be matched, judged and cut to size.
+//! So a `DnsMessage` merely notes where each record begins and ends in the original bytes. Record
+//! data is never changed, so unknown record types pass through like any other.
 
 use std::ops::Range;
 
-/// The length of a DNS header, in bytes.
 pub(super) const HEADER_BYTES: usize = 12;
 /// The offsets of the header's fields (RFC 1035 section 4.1.1).
 const ID_OFFSET: usize = 0;
@@ -40,7 +26,6 @@ const RECORD_DATA_LENGTH_OFFSET: usize = 8;
 
 /// The lowest first byte of a compression pointer (RFC 1035 section 4.1.4).
 const MIN_POINTER_BYTE: usize = 0xc0;
-/// The bits of a compression pointer that hold the offset of its target.
 const POINTER_TARGET_MASK: u16 = 0x3fff;
 
 /// The maximum size of a query, and of a response over UDP with EDNS (RFC 6891 section 6.2.5).
@@ -68,9 +53,7 @@ const OPT_DATA_LENGTH_OFFSET: usize = 9;
 /// The "DNSSEC OK" bit in the first byte of an OPT record's flags.
 const DNSSEC_OK_BIT: u8 = 0x80;
 
-/// The type of a CNAME (alias) record.
 const TYPE_CNAME: u16 = 5;
-/// The maximum length of a CNAME chain that is followed.
 const MAX_CNAME_CHAIN: usize = 32;
 
 const TYPE_MX: u16 = 15;
@@ -94,7 +77,6 @@ pub(super) mod flag {
     pub const RCODE_MASK: u16 = 0x000f;
 }
 
-/// Response codes.
 pub(super) mod rcode {
     pub const NOERROR: u16 = 0;
     pub const FORMERR: u16 = 1;
@@ -114,7 +96,6 @@ enum Section {
 
 const SECTIONS: [Section; 3] = [Section::Answer, Section::Authority, Section::Additional];
 
-/// A record's section and type, and the position of the whole record in the message.
 #[derive(Debug)]
 struct ResourceRecordSpan {
     section: Section,
@@ -122,7 +103,6 @@ struct ResourceRecordSpan {
     span: Range<usize>,
 }
 
-/// A resource record whose owner name has been decompressed.
 struct DecodedRecord {
     /// The owner name, in wire format and in lower case.
     owner: Vec<u8>,
@@ -135,7 +115,6 @@ struct DecodedRecord {
 #[derive(Debug)]
 pub struct DnsMessage<'m> {
     bytes: &'m [u8],
-    /// The byte offset at which the question section ends.
     question_end: usize,
     records: Vec<ResourceRecordSpan>,
     /// Whether the message contains all the records that its header counts.
@@ -171,7 +150,6 @@ pub(super) fn read_header_flags(bytes: &[u8]) -> Option<u16> {
     read_u16(bytes, FLAGS_OFFSET)
 }
 
-/// Whether a name may end in a compression pointer.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Compression {
     Allowed,
@@ -220,8 +198,6 @@ fn decompress_name(bytes: &[u8], start: usize) -> Option<Vec<u8>> {
 /// dot, because the text would then denote a different name.
 fn wire_name_to_text(mut rest: &[u8]) -> Option<String> {
     let mut labels = Vec::new();
-    // Each round takes one length byte and the label after it. The final zero byte does not match,
-    // and ends the loop.
     while let [length @ 1..=u8::MAX, tail @ ..] = rest {
         let (label, after_label) = tail.split_at_checked(usize::from(*length))?;
         labels.push(
@@ -257,7 +233,6 @@ fn encode_header(id: u16, flags: u16, counts: [usize; 4]) -> Vec<u8> {
     words.flat_map(u16::to_be_bytes).collect()
 }
 
-/// Returns the header flags of a response with `code` to a query with `query_flags`.
 fn response_flags(query_flags: u16, code: u16) -> u16 {
     let copied_from_query = flag::OPCODE_MASK | flag::RECURSION_DESIRED | flag::CHECKING_DISABLED;
     flag::RESPONSE
@@ -313,8 +288,7 @@ impl<'m> DnsMessage<'m> {
         for (section, count_offset) in SECTIONS.into_iter().zip(RECORD_COUNT_OFFSETS) {
             for _ in 0..read_u16(self.bytes, count_offset)? {
                 let start = self.end_offset();
-                // A record is its name, then the fixed fields (type, class, TTL and data length),
-                // then the data.
+                // The fixed fields are the type, the class, the TTL and the data length.
                 let fixed_fields_start = find_name_end(self.bytes, start, Compression::Allowed)?;
                 let data_length =
                     read_u16(self.bytes, fixed_fields_start + RECORD_DATA_LENGTH_OFFSET)?;
@@ -332,8 +306,6 @@ impl<'m> DnsMessage<'m> {
         Some(())
     }
 
-    /// Returns the offset just after the last parsed record, or after the question if there is
-    /// none.
     fn end_offset(&self) -> usize {
         self.records
             .last()
@@ -362,7 +334,6 @@ impl<'m> DnsMessage<'m> {
         self.flags() & flags != 0
     }
 
-    /// Returns the offset at which the question's name ends and its type begins.
     fn qname_end(&self) -> usize {
         self.question_end - QUESTION_FIXED_BYTES
     }
@@ -402,7 +373,6 @@ impl<'m> DnsMessage<'m> {
         let answers = self.decode_records_in(Section::Answer);
         let additional = self.decode_records_in(Section::Additional);
 
-        // Follow the aliases to the final name, and find the hosts that its records point to.
         let qname = self.qname_bytes().to_ascii_lowercase();
         let cname_chain = self.follow_cnames(&qname, &answers);
         let final_name = cname_chain.last().unwrap_or(&qname);
@@ -417,7 +387,6 @@ impl<'m> DnsMessage<'m> {
             .chain(target_records)
             .filter(|record| record.kind == kind)
             .filter_map(|record| self.bytes.get(record.data.clone()));
-        // Convert the names to text. An empty one is the root name, which denotes no host.
         let names = cname_chain
             .iter()
             .chain(&targets)
@@ -426,7 +395,6 @@ impl<'m> DnsMessage<'m> {
         (names.collect(), data.collect())
     }
 
-    /// Decodes the records in `section` that have the question's class. Skips malformed records.
     fn decode_records_in(&self, section: Section) -> Vec<DecodedRecord> {
         let decode = |record: &ResourceRecordSpan| {
             let fixed_fields_start =
@@ -447,7 +415,6 @@ impl<'m> DnsMessage<'m> {
             .collect()
     }
 
-    /// Returns the names to which the CNAME records in `answers` lead from `start`, in order.
     fn follow_cnames(&self, start: &[u8], answers: &[DecodedRecord]) -> Vec<Vec<u8>> {
         let mut chain: Vec<Vec<u8>> = Vec::new();
         while chain.len() < MAX_CNAME_CHAIN {
@@ -498,7 +465,6 @@ impl<'m> DnsMessage<'m> {
         // A valid OPT record belongs to the root name, which is a single zero byte.
         let mut bare: [u8; EMPTY_OPT_RECORD_BYTES] =
             *self.opt_records().find(|opt| opt[0] == 0)?.first_chunk()?;
-        // Set the data length to zero, to match the missing options.
         bare[OPT_DATA_LENGTH_OFFSET..].fill(0);
         Some(bare)
     }
@@ -576,7 +542,6 @@ impl<'m> DnsMessage<'m> {
     /// with its quality.
     pub fn validate_response(&self, received: &[u8]) -> Option<(UpstreamResponseQuality, Vec<u8>)> {
         let flags = read_header_flags(received)?;
-        // A response to a standard query has the response flag and opcode 0.
         let is_query_response = flags & flag::RESPONSE != 0 && flags & flag::OPCODE_MASK == 0;
         if !is_query_response || read_u16(received, ID_OFFSET)? != self.id() {
             return None;
@@ -603,8 +568,6 @@ impl<'m> DnsMessage<'m> {
             && (self.qtype(), self.qclass()) == (other.qtype(), other.qclass())
     }
 
-    /// Judges this message as an upstream server's response, from its response code, flags and
-    /// answer section.
     pub fn classify_response(&self) -> UpstreamResponseQuality {
         let has_records_in = |section| self.records.iter().any(|record| record.section == section);
         match self.flags() & flag::RCODE_MASK {

@@ -45,7 +45,6 @@ fn only_records_that_the_question_leads_to_are_answers() {
 
     assert_eq!(addresses, [[192, 0, 2, 1]]);
     assert!(names.len() == 1 && names[0].starts_with("edge."));
-    // A pointer that points to itself is rejected.
     assert_eq!(super::decompress_name(&[0xc0, 0], 0), None);
 }
 
@@ -100,7 +99,6 @@ fn only_the_answer_to_the_question_is_accepted() {
         assert_eq!(changed(offset, bits), None, "{offset}");
     }
 
-    // A response that lacks its last byte counts as truncated.
     let verdict = |received: &[u8]| sent.validate_response(received).map(|(verdict, _)| verdict);
     assert_eq!(
         verdict(&valid[..valid.len() - 1]),

@@ -30,14 +30,12 @@ pub enum ClientQuotaKey {
     Unknown,
 }
 
-/// An attachment of this host, as a DNS client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LocalClient {
     link: IfName,
     /// Whether the attachment is in a VLAN of its link.
     is_tagged: bool,
     quota_key: ClientQuotaKey,
-    /// Whether the attachment is in an engine's internal network.
     is_internal: bool,
     /// The cookie of the container's network namespace. `None` until Docker has reported it.
     cookie: Option<u64>,
@@ -58,7 +56,6 @@ fn engine_and_netpipe_network_names(record: &AttachmentRecord) -> Option<(String
 }
 
 impl NameTable {
-    /// Adds or removes an attachment of this host as a DNS client.
     pub(super) fn add_or_remove_local_client(
         &mut self,
         edit: MapEditKind,
@@ -76,7 +73,6 @@ impl NameTable {
         let engine_network = record.engine_network.as_ref();
         let client = LocalClient {
             link: record.link.clone(),
-            // A segment with a VLAN ID means that the attachment's frames are tagged on its link.
             is_tagged: segment.is_some_and(|id| id.segment.vlan.is_some()),
             quota_key: ClientQuotaKey::Container(hash_to_u64((&self.tenant, &record.owner.target))),
             is_internal: engine_network.is_some_and(|network| network.internal),
@@ -110,12 +106,9 @@ impl NameTable {
             .get(&address)?
             .iter()
             .filter(|client| self.tenant.is_some() || reaches_server(client));
-        // Prefer a client outside any VLAN, and then one that an engine has connected.
         candidates.max_by_key(|client| (!client.is_tagged, client.endpoint.is_some()))
     }
 
-    /// Returns the quota to which a query from `address` counts. See `ClientQuotaKey` for the
-    /// cases.
     pub fn quota_key_for(&self, address: IpAddr) -> ClientQuotaKey {
         if self
             .servers
@@ -133,13 +126,11 @@ impl NameTable {
         }
     }
 
-    /// Returns whether the local attachment with `address` is in an engine's internal network.
     pub fn is_client_on_internal_network(&self, address: IpAddr) -> bool {
         self.local_client_by_address(address)
             .is_some_and(|client| client.is_internal)
     }
 
-    /// Returns the tenant's local attachment that has `address`.
     pub(crate) fn local_attachment_by_address(&self, address: IpAddr) -> Option<&DnsAttachment> {
         self.local_client_by_address(address)?.attachment.as_deref()
     }

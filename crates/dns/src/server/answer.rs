@@ -1,24 +1,8 @@
 //! Takes one DNS query from its arrival to its answer. Start at `DnsServer::answer_query`.
 //!
-//! The first question is who asks, because a client sees only the names of its own *tenant*, an
-//! isolated group of networks. Then the name is looked up, and is one of three kinds:
-//!
-//! - One of netpipe's own names, such as `db`. It is answered, though Docker's server sometimes
-//!   gets a say.
-//! - A *reserved* name, such as `db.shop` after its container has stopped. A public server must not
-//!   answer in its place.
-//! - Any other name, such as `example.com`. It is looked up in the host's `/etc/hosts`, or
-//!   forwarded to upstream servers.
-//!
-//! Forwarding depends on the client too. An *outbound list*, such as
-//! `netpipe.out: api.example.com:443`, limits the names that a container may resolve. If the tenant
-//! has an *exit*, its own address or link for outbound traffic, the query has to leave that way.
-//! And an upstream server may be netpipe itself, or pass queries to it, so that a forwarded query
-//! comes in again, *looped back*.
-//!
-//! All these decisions are made under the lock of the names, in two steps. The name yields an
-//! `AnswerOrForwardDecision`, and the client's outbound lists and exit turn that into a
-//! `QueryAction`. The action, which may wait for other servers, is carried out without that lock.
+//! Under the lock of the names, the name yields an `AnswerOrForwardDecision`, and the client's
+//! outbound lists and exit turn that into a `QueryAction`. The action, which may wait for other
+//! servers, is carried out without that lock.
 
 use std::net::IpAddr;
 
@@ -40,13 +24,9 @@ use crate::{
 use netpipe_base::lock_ignoring_poison;
 use netpipe_spec::TenantName;
 
-/// What remains to be done for a query. Unlike the `AnswerOrForwardDecision` from which it is
-/// derived, an action takes the client's outbound lists into account, and has the route to the
-/// client's upstream servers.
+/// What remains to be done for a query, once the client's outbound lists have been applied.
 enum QueryAction {
-    /// Send this answer, without asking any other server.
     Send(Vec<u8>),
-    /// Forward the query.
     Forward {
         route: ClientUpstreamRoute,
         /// The answer to send if the engine's DNS server does not know the name.
@@ -58,23 +38,18 @@ enum QueryAction {
         local_answer: Vec<u8>,
         subnets: Vec<IpNetwork>,
     },
-    /// Forward the query if the client's outbound lists allow the name.
     CheckOutboundLists(OutboundFilteredQuery),
 }
 
 /// A query, and what the server knows about its client while it holds the lock of the names.
 struct LocalLookup<'a> {
     query_bytes: &'a [u8],
-    /// Where the query came from and arrived, as the socket reports it.
     client_info: QueryAddressesAndTransport,
-    /// Who is behind that address, as far as netpipe's records tell.
     client: &'a IdentifiedClient,
     state: &'a CachedNamesAndAttachments,
-    /// The tenant in which the query was received, if any.
     tenant: Option<&'a TenantName>,
     /// All names of `tenant`, or of the networks without a tenant.
     names: &'a NameTable,
-    /// The names that the client may see.
     view: NamesVisibleToClient<'a>,
 }
 
@@ -106,7 +81,6 @@ impl DnsServer {
         let answer = self
             .run_query_action(action, query_bytes, client_info)
             .await;
-        // If no server has answered, say so, which spares the client a timeout.
         answer.or_else(|| crate::build_servfail_response(query_bytes))
     }
 
@@ -130,8 +104,7 @@ impl DnsServer {
             .await
     }
 
-    /// Looks the query up in netpipe's own names, and decides what remains to be done. Returns
-    /// `None` if the query gets no response.
+    /// Returns `None` if the query gets no response.
     fn choose_query_action(
         &self,
         query_bytes: &[u8],
@@ -187,7 +160,6 @@ impl DnsServer {
         limit_docker_to_client_subnets(decision, lookup)
     }
 
-    /// Decides how to handle a `name` that netpipe's own names do not answer.
     fn forward_unless_reserved(
         &self,
         lookup: &LocalLookup<'_>,
@@ -324,7 +296,6 @@ impl DnsServer {
         Some(QueryAction::CheckOutboundLists(filtered))
     }
 
-    /// Determines the upstream servers that may be asked on behalf of the client.
     fn build_upstream_route(
         &self,
         lookup: &LocalLookup<'_>,
@@ -399,8 +370,6 @@ impl DnsServer {
         container: Option<&ContainerDnsAttachments>,
     ) -> ClientUpstreamRoute {
         let router = lock_ignoring_poison(&self.routers).get(tenant).cloned();
-        // Keep the container's own `--dns` servers. The host's servers stay usable only if they can
-        // be queried from the tenant's router.
         ClientUpstreamRoute {
             netns_upstreams: container.and_then(ContainerDnsAttachments::custom_dns_upstreams),
             server: None,
@@ -456,16 +425,12 @@ impl DnsServer {
         route: &ClientUpstreamRoute,
         local_answer: Option<Vec<u8>>,
     ) -> Option<Vec<u8>> {
-        // Find an answer that needs no public server: netpipe's own, or else one from the host's
-        // `/etc/hosts`.
         let fallback_answer = if local_answer.is_none() && route.uses_host_servers {
             self.answer_from_hosts_file(query, client_info)
         } else {
             local_answer
         };
 
-        // If there is a local or `/etc/hosts` answer, ask only Docker's server, which may override
-        // it. Otherwise, forward the query upstream.
         let upstream_answer = if fallback_answer.is_some() {
             self.forwarder.query_docker_dns(query, route).await
         } else {
@@ -474,7 +439,6 @@ impl DnsServer {
         adapt_to_client(upstream_answer, query, client_info).or(fallback_answer)
     }
 
-    /// Returns the answer from the host's /etc/hosts, or `None` if that file has none.
     fn answer_from_hosts_file(
         &self,
         query: &DnsMessage<'_>,
@@ -487,7 +451,6 @@ impl DnsServer {
 }
 
 impl QueryAction {
-    /// Returns whether the client's outbound lists refuse the name.
     fn is_refusal(&self) -> bool {
         match self {
             Self::CheckOutboundLists(filtered) => filtered.verdict == NamePolicyVerdict::No,
@@ -496,16 +459,13 @@ impl QueryAction {
     }
 }
 
-/// The sender of a query.
 struct IdentifiedClient {
-    /// The quota towards which the client's queries count.
     quota_key: ClientQuotaKey,
     /// The client's attachments, if it is a container on this host.
     container: Option<ContainerDnsAttachments>,
 }
 
 impl IdentifiedClient {
-    /// Identifies the client by the container in which `listener` is, or else by its `address`.
     fn find(
         state: &CachedNamesAndAttachments,
         names: &NameTable,
@@ -526,7 +486,6 @@ impl IdentifiedClient {
         }
     }
 
-    /// Returns the outbound lists and the exit that apply to the client.
     fn outbound_policy(
         &self,
         state: &CachedNamesAndAttachments,
@@ -539,7 +498,6 @@ impl IdentifiedClient {
         }
     }
 
-    /// Returns the names that the client may see.
     fn visible_names<'a>(
         &'a self,
         state: &'a CachedNamesAndAttachments,
@@ -557,7 +515,6 @@ impl IdentifiedClient {
     }
 }
 
-/// Returns the attachments of the container on this host that has `address` in `tenant`.
 fn find_container_by_address(
     state: &CachedNamesAndAttachments,
     names: &NameTable,
@@ -566,7 +523,6 @@ fn find_container_by_address(
 ) -> Option<ContainerDnsAttachments> {
     let cookie = names.netns_cookie_by_address(address, &state.joined)?;
     let container = state.container_by_netns_cookie(cookie);
-    // The namespace counts as the client only if it really has this address in this tenant.
     if !container.has_address(tenant, address) {
         return None;
     }

@@ -27,13 +27,10 @@ use netpipe_store::CacheContents;
 #[derive(Default)]
 pub struct CachedNamesAndAttachments {
     pub(super) names: NameTablesByTenant,
-    /// Which hosts have a running agent, netpipe's daemon.
     pub liveness: HostLiveness,
-    /// This host's attachments, by the cookie of their container's network namespace.
     pub containers: AttachmentsByNetns,
     /// The endpoints that Docker has connected, which may not have a record yet.
     pub joined: JoinedDockerEndpoints,
-    /// Who has had which name, which is remembered beyond the owner's attachments.
     pub owners: NameOwnerHistory,
     /// The last owner of each freed tenant address on this host. Kept because a short-lived
     /// container has often exited before `netpipe denied` is run.
@@ -49,7 +46,6 @@ pub struct CachedNamesAndAttachments {
     /// Whether the networks, services and other hosts' names have been loaded, from the store or
     /// from the disk.
     pub has_networks: bool,
-    /// Notified when this host's attachments have changed.
     pub local_attachments_changed: Arc<Notify>,
     /// The tenants whose networks have changed since `NameCache::take_changed_tenants`.
     pub(super) changed_tenants: BTreeSet<TenantName>,
@@ -84,8 +80,6 @@ impl CachedNamesAndAttachments {
         }
     }
 
-    /// Returns a container's attachments: those that have a record, and those that Docker has only
-    /// just connected.
     pub fn container_by_netns_cookie(&self, cookie: u64) -> ContainerDnsAttachments {
         self.joined.merged_container_view(&self.containers, cookie)
     }
@@ -99,14 +93,12 @@ impl CachedNamesAndAttachments {
         )
     }
 
-    /// Adds a store record that was not known before.
     pub(super) fn add_store_record(&mut self, key: &[u8], value: &[u8]) {
         let no_previous_value = None;
         let change = RecordChange::new(&self.host, key, no_previous_value, Some(value));
         self.apply_record_change(key, &change);
     }
 
-    /// Updates the names for one changed record. Records that do not affect DNS are ignored.
     pub(super) fn apply_record_change(&mut self, key: &[u8], change: &RecordChange<'_>) {
         match change {
             RecordChange::OwnAttachment(record) => self.apply_local_attachment_change(key, record),
@@ -240,7 +232,6 @@ impl CachedNamesAndAttachments {
         }
     }
 
-    /// Replaces this host's attachments with the raw `records`.
     pub(super) fn replace_local_attachments(&mut self, records: &BTreeMap<Vec<u8>, Vec<u8>>) {
         let removed = self
             .local_records
@@ -260,7 +251,6 @@ impl CachedNamesAndAttachments {
     /// Replaces all records with the cache's `contents`. The new state is built before the write
     /// lock is taken, so that queries do not wait.
     pub(super) fn replace_all_records(locked_state: &RwLock<Self>, contents: &CacheContents) {
-        // The slow part, indexing every record, comes first and holds no write lock.
         let mut new_state = Self::new_with_owner_history(locked_state);
         new_state.add_listed_records(contents);
         let agents_prefix = keys::running_agents_prefix();
@@ -268,7 +258,6 @@ impl CachedNamesAndAttachments {
             .iter_prefix(&agents_prefix)
             .filter_map(|(key, _)| keys::parse_agent_key_host(key));
 
-        // Under the lock, take over what the records do not hold, and swap the states.
         let mut state = write_lock(locked_state);
         new_state.carry_over_from(&mut state);
         new_state
@@ -301,7 +290,6 @@ impl CachedNamesAndAttachments {
         new_state
     }
 
-    /// Adds the networks, services, drained hosts and attachments in `contents`.
     fn add_listed_records(&mut self, contents: &CacheContents) {
         self.has_networks = true;
         for prefix in [
@@ -326,7 +314,6 @@ impl CachedNamesAndAttachments {
         self.joined = old.joined.clone();
     }
 
-    /// Reports the tenants of `old`, and the containers of both states, as changed.
     fn report_everything_changed(&mut self, old: &Self) {
         let old_tenants = old.all_name_tables().filter_map(NameTable::tenant);
         self.changed_tenants.extend(old_tenants.cloned());
@@ -339,7 +326,6 @@ impl CachedNamesAndAttachments {
     }
 }
 
-/// Returns the edits that apply a changed record: remove the old value, then add the new value.
 fn remove_old_then_add_new_edits<'v, T>(
     record: &'v RecordBeforeAndAfter<'_, T>,
 ) -> impl Iterator<Item = (MapEditKind, &'v T)> {

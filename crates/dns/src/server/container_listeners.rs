@@ -1,21 +1,7 @@
 //! Puts netpipe's DNS server in the place of Docker's, at `127.0.0.11` inside each container.
 //!
-//! A container from `docker run --network shop` sends its queries to Docker's embedded server,
-//! which knows nothing of the containers on other hosts. So netpipe enters the container's network
-//! namespace, binds sockets there, and adds an nftables table that *diverts* the queries to them.
-//! Whatever arrives on such a socket must come from that container, which is known here by its
-//! *cookie*, the kernel's ID for its namespace. A socket also keeps the namespace alive, so it is
-//! closed as soon as the container's process exits or its last link is removed.
-//!
-//! While netpipe's server is down, a container would turn to its *fallbacks*. Their "no such name"
-//! would be final, whereas a client retries after a timeout. So netpipe disables both kinds, and
-//! `server.fallbacks` tracks that across restarts:
-//!
-//! - Docker's server is *blocked* with a firewall rule.
-//! - The other servers in the container's `resolv.conf` are *hidden*.
-//!
-//! A *change notice* names a container whose links have changed, and asks for its listener to be
-//! brought up to date. Start at `maintain_listeners`.
+//! Whatever arrives on a socket that is bound there comes from that container. A socket keeps the
+//! namespace alive, so it is closed as soon as the container's process exits or its last link goes.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -50,14 +36,11 @@ use netpipe_sys::watch;
 const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(4);
 const MAX_RETRIES: u32 = 11;
 
-/// The address at which netpipe listens inside a container.
 const LISTEN_ADDRESS: SocketAddr = SocketAddr::new(DOCKER_DNS_IP, NETPIPE_DNS_PORT);
 
-/// Everything that serves DNS inside one container: the diverting table, and the tasks that answer.
 struct ContainerListener {
     divert_table: DivertTable,
     handle: ListenerHandle,
-    /// The PID of the container's process whose exit is being watched, if any.
     watched_pid: Option<u32>,
 }
 
@@ -77,6 +60,11 @@ impl DivertTable {
 }
 
 /// The listeners inside containers, by netns cookie.
+///
+/// While netpipe's server is down, a container would turn to its fallbacks. Their "no such name"
+/// would be final, whereas a client retries after a timeout. So Docker's server is blocked with a
+/// firewall rule, and the other servers in the container's `resolv.conf` are hidden.
+/// `DnsServer::fallbacks` tracks that across restarts.
 #[derive(Default)]
 pub(super) struct ContainerListeners {
     active: BTreeMap<u64, ContainerListener>,
@@ -93,29 +81,24 @@ impl Drop for ContainerListeners {
     }
 }
 
-/// One attempt to act on a change notice.
 struct Attempt {
     notice: ContainerChangeNotice,
     /// Zero for the first attempt.
     retry_count: u32,
 }
 
-/// What remains to be done for a container after an attempt.
 enum FollowUp {
     Nothing,
     /// Check the container again once the networks have been loaded.
     Postpone,
-    /// Try again after a delay.
     Retry,
 }
 
-/// Whether netpipe's DNS server listens inside a container.
 enum ListenerState {
     Listening,
     NotListening,
 }
 
-/// Starts and stops the listeners inside containers as change notices arrive.
 pub(super) async fn maintain_listeners(
     server: &Arc<DnsServer>,
     listeners: &mut ContainerListeners,
@@ -129,8 +112,6 @@ pub(super) async fn maintain_listeners(
         requeue_postponed_if_networks_loaded(server, &mut postponed);
         remove_pending_nat_rules(server, listeners, &notices).await;
 
-        // Take the next new notice, or the next retry whose delay has passed. End when the channel
-        // is closed and no retry is left.
         let attempt = tokio::select! {
             Some(notice) = notices.recv() => Attempt { notice, retry_count: 0 },
             Some(Ok(retry)) = retries.join_next() => retry,
@@ -149,7 +130,6 @@ pub(super) async fn maintain_listeners(
     }
 }
 
-/// Sends a new change notice for each postponed container, once the networks have been loaded.
 fn requeue_postponed_if_networks_loaded(server: &DnsServer, postponed: &mut Vec<u64>) {
     if !server.names.read_lock().has_networks {
         return;
@@ -176,7 +156,6 @@ async fn remove_pending_nat_rules(
     }
 }
 
-/// Sleeps for the delay that follows `retry_count` retries, and returns the next attempt.
 async fn wait_for_next_attempt(cookie: u64, retry_count: u32) -> Attempt {
     tokio::time::sleep(INITIAL_RETRY_DELAY * (1 << retry_count)).await;
     Attempt {
@@ -188,7 +167,6 @@ async fn wait_for_next_attempt(cookie: u64, retry_count: u32) -> Attempt {
     }
 }
 
-/// Brings a container's listener and resolv.conf up to date, and replies to the notice.
 async fn handle_notice(
     server: &Arc<DnsServer>,
     listeners: &mut ContainerListeners,
@@ -260,7 +238,6 @@ fn needs_retry(result: &Result<ListenerState>, container: &ContainerDnsAttachmen
     }
 }
 
-/// Raises or clears a container's warning. After an `error`, also unblocks Docker's DNS server.
 fn report_final_outcome(
     server: &DnsServer,
     cookie: u64,
@@ -328,7 +305,6 @@ async fn start_or_stop_listener(
 
 /// Returns whether the container's namespace can still be entered at its path.
 fn netns_exists(upstream: &ServersQueriedInsideNetns) -> bool {
-    // Enter the namespace and do nothing there, just to see whether entering works.
     let do_nothing = || ();
     upstream.run_in_netns(do_nothing).is_some()
 }
@@ -353,8 +329,6 @@ async fn ensure_listener(
         }
     };
 
-    // Watch the container's process, unless an earlier notice has already set up a watch for the
-    // same PID.
     let pid = upstream.pid();
     if let Some(pidfd) = pidfd
         && listener.watched_pid != pid
@@ -375,7 +349,6 @@ async fn ensure_listener(
     Ok(ListenerState::Listening)
 }
 
-/// Adds a task to `listener` that sends a change notice when the process of `pidfd` exits.
 fn notify_on_process_exit(
     server: &DnsServer,
     listener: &mut ContainerListener,
@@ -425,7 +398,6 @@ async fn listen_and_divert_docker_dns(
     }))
 }
 
-/// The descriptors that must be opened inside a container's namespace.
 struct ListenerDescriptors {
     sockets: UdpAndTcpSockets,
     divert_table: DivertTable,
@@ -461,7 +433,6 @@ fn open_descriptors(
     })
 }
 
-/// Stops listening in a container, and unblocks Docker's DNS server there.
 async fn stop_listener(
     server: &DnsServer,
     listeners: &mut ContainerListeners,
@@ -488,8 +459,6 @@ async fn stop_listener(
     Ok(())
 }
 
-/// Returns the prefix of the names under which systemd's file descriptor store keeps a container's
-/// descriptors.
 fn stored_fd_prefix(cookie: u64) -> String {
     format!("c{cookie:x}/")
 }

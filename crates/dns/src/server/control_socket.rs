@@ -1,14 +1,6 @@
-//! The Unix socket on which netpipe's commands and its daemon, the *agent*, talk to the DNS server.
-//!
-//! The server learns most things by following the records, but sometimes another process has to
-//! know that it has caught up. When Docker starts a container, for example, netpipe's driver
-//! announces the *endpoint* (the container's link), and learns from the reply whether the server
-//! now listens inside that container. Other requests fetch the names that containers have looked
-//! up, prepare for a new *outbound list* (which limits the names and addresses that a container may
-//! reach), or stop the server.
-//!
-//! Each connection carries one JSON request and at most one reply. A container is identified by its
-//! *cookie*, the kernel's ID for its network namespace. Start at `handle_connection`.
+//! The Unix socket on which netpipe's commands and the agent talk to the DNS server, for example to
+//! learn that it has caught up with the records. Each connection carries one JSON request and at
+//! most one reply.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt as _;
@@ -26,16 +18,13 @@ use super::DnsServer;
 use crate::{DockerEndpointFiles, JoinedDockerEndpoints};
 use netpipe_context::agent::{self, DnsControlRequest};
 
-/// The time limit for reading a control request and writing its response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The delay after a failed `accept`, which usually means that file descriptors have run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The maximum size of a control request, in bytes.
 const MAX_REQUEST_BYTES: u64 = 16 << 10;
 
-/// Binds the control socket, with permissions that let only its owner use it.
 pub(super) fn bind(path: &Path) -> io::Result<OwnedFd> {
     let _ = fs::remove_file(path);
     let listener = UnixListener::bind(path)?;
@@ -43,7 +32,6 @@ pub(super) fn bind(path: &Path) -> io::Result<OwnedFd> {
     Ok(listener.into_std()?.into())
 }
 
-/// Accepts connections forever, and handles each in a task of its own.
 pub(super) async fn serve(server: &Arc<DnsServer>, listener: UnixListener) {
     loop {
         match listener.accept().await {
@@ -56,11 +44,8 @@ pub(super) async fn serve(server: &Arc<DnsServer>, listener: UnixListener) {
     }
 }
 
-/// How a connection ends after its request was carried out.
 enum Reply {
-    /// Send these bytes, and close the connection.
     Send(Vec<u8>),
-    /// Close the connection without sending anything.
     Close,
     /// Keep the connection open until the process exits, which is what the client waits for.
     CloseAtExit,
@@ -72,7 +57,6 @@ impl Reply {
     }
 }
 
-/// Reads one request from `stream`, carries it out, and replies.
 async fn handle_connection(server: Arc<DnsServer>, mut stream: UnixStream) -> io::Result<()> {
     let mut request_bytes = Vec::new();
     (&mut stream)
@@ -100,7 +84,6 @@ async fn run_request(server: &DnsServer, request: DnsControlRequest) -> io::Resu
         DnsControlRequest::Lookups => list_looked_up_names(server),
         DnsControlRequest::Ended => list_last_owners_of_freed_addresses(server),
         DnsControlRequest::Warnings => Reply::json(&agent::list_active_warnings()),
-        // Report the program and settings with which the server was started.
         DnsControlRequest::Identity => Ok(Reply::Send(server.identity.clone())),
         // `clients` are about to get the outbound list `list`. Add the addresses that they have
         // already resolved, and that the list allows, to the tenant's firewall.
@@ -117,7 +100,6 @@ async fn run_request(server: &DnsServer, request: DnsControlRequest) -> io::Resu
             }
             Ok(Reply::Close)
         }
-        // Reload one container, and report whether the server now listens inside it.
         DnsControlRequest::Follow(cookie) => {
             let is_listening = endpoints.request_container_listener(cookie).await;
             Reply::json(&is_listening)
@@ -130,7 +112,6 @@ async fn run_request(server: &DnsServer, request: DnsControlRequest) -> io::Resu
             reload_all_containers(server, &endpoints);
             Ok(Reply::Close)
         }
-        // Note that a Compose project has this service, whose container may not have started yet.
         DnsControlRequest::Claim(project, service) => {
             let state = server.names.read_lock();
             state
@@ -147,7 +128,6 @@ async fn run_request(server: &DnsServer, request: DnsControlRequest) -> io::Resu
     }
 }
 
-/// Returns whether the server must catch up with the store before it carries out `request`.
 fn needs_latest_records(request: &DnsControlRequest) -> bool {
     matches!(
         request,
@@ -158,13 +138,11 @@ fn needs_latest_records(request: &DnsControlRequest) -> bool {
     )
 }
 
-/// Replies with the names that containers have looked up, both resolved and refused.
 fn list_looked_up_names(server: &DnsServer) -> io::Result<Reply> {
     let state = server.names.read_lock();
     Reply::json(&server.histories.list_resolved_and_refused_names(&state))
 }
 
-/// Replies with the attachment record that last had each freed tenant address on this host.
 fn list_last_owners_of_freed_addresses(server: &DnsServer) -> io::Result<Reply> {
     let state = server.names.read_lock();
     let records = state.last_owners.iter().map(|(_address, record)| record);

@@ -1,25 +1,8 @@
-//! Forwards the DNS queries that netpipe cannot answer itself, such as one for `example.com`, to
-//! upstream servers.
+//! Forwards the DNS queries that netpipe cannot answer itself: first to the *netns servers* (the
+//! engine's or `--dns`, queried from inside the client's namespace), then to the host's servers.
 //!
-//! There are two groups of upstream servers, which are tried in this order:
-//!
-//! - The *netns servers* are queried from inside the client's network namespace. They are the DNS
-//!   server of its container engine, usually Docker's, or its `--dns` servers.
-//! - The *host's servers* are those in the host's resolv.conf.
-//!
-//! A client waits no longer for netpipe than the host would wait for one server, so the servers
-//! cannot simply be asked one after the other. Each gets a head start of up to a second, and then
-//! the next is asked too. A later server's "no such name" is held back for a while, because a slow
-//! first server may be the only one that knows the name. `attempt` runs that race.
-//!
-//! An upstream server may pass the query straight back to netpipe. Each query is therefore sent
-//! with a new random ID. One that comes in with that ID and the same question has *looped back*,
-//! and does not go to the same servers again.
-//!
-//! A client may be in a *tenant*, an isolated group of networks with a network namespace as its
-//! router. If the tenant has an *exit*, a link such as a VPN or a source address that its outbound
-//! traffic must use, the host's servers are queried from that router. Start at
-//! `DnsForwarder::forward`.
+//! An upstream server may pass a query back to netpipe. Each is therefore sent with a new random
+//! ID. One that comes in with that ID and question has *looped back*, and skips the same servers.
 
 mod attempt;
 
@@ -70,18 +53,11 @@ pub struct ClientUpstreamRoute {
     /// The servers of the client's network, which stand in for the host's.
     pub network_upstreams: Option<NetworkUpstreams>,
     /// The tenant's router, from whose namespace the host's DNS servers are queried. `Some` only if
-    /// the client's tenant has an exit, such as a VPN, for its outbound traffic.
+    /// the tenant has an exit.
     pub router: Option<ServersQueriedInsideNetns>,
 }
 
-/// Sends queries to upstream servers. It has three entry points:
-///
-/// - `forward` asks all servers that the client may use, for a name that netpipe does not know.
-/// - `query_docker_dns` asks just the netns servers, whose answer beats netpipe's own.
-/// - `query_docker_dns_within_subnets` does the same, but accepts only an address in certain
-///   subnets.
 pub struct DnsForwarder {
-    /// Limits the sockets that each client's queries have open to upstream servers.
     sockets: PerClientQuota<ClientQuotaKey>,
     in_flight: InFlightQueryMap,
     unresponsive: UnresponsiveServers,
@@ -96,8 +72,6 @@ impl DnsForwarder {
         }
     }
 
-    /// Returns the best response of the netns servers and, if the client may use them, of the
-    /// host's servers.
     pub async fn forward(
         &self,
         query: &DnsMessage<'_>,
@@ -150,7 +124,6 @@ impl DnsForwarder {
         route: &ClientUpstreamRoute,
     ) -> Option<Vec<u8>> {
         let lookup = async {
-            // There is no copy if the client's query has type A already.
             let type_a_copy = crate::copy_as_type_a_query(query);
             let a_query = DnsMessage::parse(type_a_copy.as_deref().unwrap_or(query.bytes()))?;
             let (_quality, a_answer) = self.query_netns_servers(&a_query, route).await?;
@@ -197,7 +170,6 @@ impl DnsForwarder {
             .any(|pending| predicate(pending) && pending.id == query.id())
     }
 
-    /// Forwards `query` to the netns servers only.
     async fn query_netns_servers(
         &self,
         query: &DnsMessage<'_>,
@@ -218,7 +190,6 @@ impl DnsForwarder {
         let waiter = self.join_or_add_in_flight_query(query, route, selection)?;
         let in_flight_query = &waiter.query;
         let send_query = || self.query_upstreams(query, route, in_flight_query);
-        // The first waiter sends the query. Any other waiter gets a copy of the same response.
         in_flight_query
             .response
             .get_or_init(send_query)
@@ -269,8 +240,6 @@ impl DnsForwarder {
         })
     }
 
-    /// Sends `query` to the upstream servers that `in_flight_query` selects, and returns the best
-    /// response.
     async fn query_upstreams(
         &self,
         query: &DnsMessage<'_>,
@@ -311,7 +280,6 @@ impl DnsForwarder {
     }
 }
 
-/// Returns the host's resolver options with the network's servers.
 fn read_config_for_network(network: &NetworkUpstreams, has_exit: bool) -> UpstreamDnsConfig {
     let addresses = network.servers.iter();
     let mut config = UpstreamDnsConfig {
@@ -337,7 +305,6 @@ fn deadline_before_client_timeout(options: &UpstreamDnsConfig) -> Instant {
     Instant::now() + options.timeout * 9 / 10
 }
 
-/// Which groups of upstream servers get a query.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct ServerSelection {
     has_netns_servers: bool,

@@ -1,13 +1,8 @@
 //! The DNS server's sockets on the host, for the containers on bridges.
 //!
-//! If `br0` has the address `10.0.0.254`, its containers send their queries to port 53 there. But
-//! dnsmasq or Pi-hole may want that port too. So netpipe listens on a port of its own, and an
-//! nftables table redirects the queries of netpipe's containers to it. Other machines still reach
-//! whatever listens on port 53. If the redirect is not available, netpipe listens on port 53
-//! itself. Start at `HostListeners::set_listen_addresses`.
-//!
-//! The sockets are also kept in systemd's file descriptor store, from which a restarted server
-//! inherits them.
+//! dnsmasq or Pi-hole may want port 53 too. So netpipe listens on a port of its own, to which an
+//! nftables table redirects only its containers' queries. If the redirect is not available, netpipe
+//! listens on port 53 itself.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -35,17 +30,14 @@ struct BridgeListener {
     handle: ListenerHandle,
 }
 
-/// The server's listeners on the host's bridges, and the table that redirects queries to them.
 #[derive(Default)]
 pub(super) struct HostListeners {
     /// The running listeners, by the host's address on the bridge.
     active: HashMap<IpNetwork, BridgeListener>,
-    /// A warning for each address on which the last attempt to listen has failed.
     failures: Vec<UnrepairedProblemReport>,
     /// The nftables table that redirects port 53. `None` while the server listens on no address, or
     /// if the kernel does not support the table.
     redirect: Option<DnsRedirectTable>,
-    /// Whether the last update of the redirect table has failed.
     is_redirect_outdated: bool,
 }
 
@@ -56,7 +48,6 @@ impl HostListeners {
         !self.failures.is_empty() || self.is_redirect_outdated
     }
 
-    /// Listens on exactly `addresses`, starting and stopping listeners as needed.
     pub(super) async fn set_listen_addresses(
         &mut self,
         server: &Arc<DnsServer>,
@@ -87,7 +78,6 @@ impl HostListeners {
         }
     }
 
-    /// Stops the listeners whose address is not in `addresses`.
     async fn stop_listeners_except(&mut self, addresses: &[IpNetwork]) {
         let obsolete: Vec<_> = self
             .active
@@ -129,8 +119,6 @@ impl HostListeners {
         started
     }
 
-    /// Listens on netpipe's own port if queries can be redirected and that port can be bound, and
-    /// otherwise on port 53.
     fn start_listener(
         &self,
         server: &Arc<DnsServer>,
@@ -150,8 +138,6 @@ impl HostListeners {
         Ok(BridgeListener { port, handle })
     }
 
-    /// Writes netpipe's listen addresses, and the addresses of the containers that query them, into
-    /// the redirect table.
     pub(super) fn update_redirect_table(&mut self, server: &DnsServer) {
         let Some(redirect) = &mut self.redirect else {
             return;

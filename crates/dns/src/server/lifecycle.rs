@@ -1,13 +1,8 @@
-//! Decides when the DNS server's process should exit, and shows the watchdog that it is alive until
-//! then.
+//! Decides when the DNS server should exit, and shows the watchdog that it is alive until then.
 //!
-//! The server has to outlive the *agent*, netpipe's daemon, because running containers still need
-//! their names. As a systemd service, it just keeps running. Otherwise nobody would stop it, so it
-//! exits once the host has neither an agent nor containers. It also exits if the state directory is
-//! removed.
-//!
-//! The agent and the DNS server each hold a lock file with their PID in the state directory, which
-//! is how they find each other.
+//! The server has to outlive the agent, because running containers still need their names. Unless
+//! it is a systemd service, nobody would stop it, so it exits once the host has neither an agent
+//! nor containers. It also exits if the state directory is removed.
 
 use std::future::pending;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -62,7 +57,6 @@ pub(super) async fn wait_until_readable(fd: Option<OwnedFd>) {
     }
 }
 
-/// Returns once the server should exit, as `is_server_unneeded` decides.
 pub(super) async fn wait_until_server_unneeded(server: &DnsServer) {
     let state_dir = &server.settings.state_dir;
     let is_systemd_service = std::env::var_os("NOTIFY_SOCKET").is_some();
@@ -77,7 +71,6 @@ pub(super) async fn wait_until_server_unneeded(server: &DnsServer) {
             return;
         }
 
-        // While an agent runs, check again only when it has exited.
         if let Some(agent_pidfd) = agent_pid.and_then(|pid| watch::open_pidfd(pid).ok()) {
             drop(lock_changes);
             wait_until_readable(Some(agent_pidfd)).await;

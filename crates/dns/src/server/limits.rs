@@ -17,15 +17,12 @@ const MAX_TOTAL_QUERIES: usize = 8192;
 const MAX_TCP_CONNECTIONS_PER_CLIENT: usize = 256;
 const MAX_TOTAL_TCP_CONNECTIONS: usize = 1024;
 
-/// TCP connections from clients may use an eighth of the limit on open files.
 const TCP_CONNECTION_FD_DIVISOR: u64 = 8;
-/// Sockets to upstream servers may use a quarter of the limit on open files.
 const UPSTREAM_SOCKET_FD_DIVISOR: u64 = 4;
 
 /// How many queries of one client are started before the other clients get their turn.
 const QUERIES_PER_CLIENT_BATCH: usize = 16;
 
-/// Raises this process's limit on open files, and returns that limit divided by `parts`.
 fn raise_and_divide_fd_limit(parts: u64) -> usize {
     usize::try_from(procfile::raise_fd_limit() / parts).unwrap_or(usize::MAX)
 }
@@ -82,7 +79,6 @@ impl<T> FairDatagramQueue<T> {
         }
     }
 
-    /// Removes and returns the next batch of datagrams from each client's queue.
     pub fn pop_batch(&mut self) -> Vec<(ClientQuotaKey, T)> {
         let mut batch = Vec::new();
         for (client, queue) in &mut self.by_client {

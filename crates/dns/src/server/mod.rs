@@ -4,24 +4,8 @@
 //! names keep resolving while that daemon or the store is down. For the same reason, a server that
 //! restarts hands its sockets to its successor, and queries wait in the kernel meanwhile.
 //!
-//! It has to listen wherever containers expect a DNS server:
-//!
-//! - For a container on a bridge, at the bridge's address on the host (`host_listeners`).
-//! - For a *tenant*, an isolated group of networks, at the gateway inside the tenant's router
-//!   namespace (`router_listeners`).
-//! - For Docker's containers, at `127.0.0.11` inside their own namespace (`container_listeners`).
-//!
-//! The other modules are:
-//!
-//! - `sockets`, `serve` and `limits` receive queries, and `answer` decides how to answer each.
-//! - `cached_names` has netpipe's own names, and `name_cache` keeps them in step with the *store*,
-//!   netpipe's key-value database.
-//! - `forward` and `upstream_query` resolve all other names.
-//! - `restricted_query`, `resolved_ips_writer` and `query_histories` handle the containers whose
-//!   outbound traffic is limited by an access list.
-//! - `resolv_conf_sync` updates containers' resolv.conf files when a listen address changes.
-//! - `control_socket` takes requests from commands and from the *agent*, netpipe's daemon on each
-//!   host. `lifecycle` decides when the server is no longer needed.
+//! It listens wherever containers expect a DNS server: on a bridge's address (`host_listeners`), in
+//! a tenant's router (`router_listeners`), and inside Docker's containers (`container_listeners`).
 
 mod answer;
 mod cached_names;
@@ -86,15 +70,11 @@ const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 const MAX_BLOCKING_THREADS: usize = 4;
 
-/// The state that all of the server's tasks share.
 struct DnsServer {
     settings: ResolvedHostOptions,
     names: NameCache,
-    /// Limits how many queries each client has in progress.
     query_quota: PerClientQuota<crate::ClientQuotaKey>,
-    /// Limits how many TCP connections each client has open.
     connection_quota: PerClientQuota<crate::ClientQuotaKey>,
-    /// The host's /etc/hosts.
     hosts: std::sync::Mutex<crate::HostsFileCache>,
     forwarder: DnsForwarder,
     /// The namespace of each tenant's router in which the server listens.
@@ -105,7 +85,6 @@ struct DnsServer {
     /// The names that must not be forwarded to public servers.
     reserved: std::sync::Mutex<NeverForwardedNames>,
     resolv_conf_updater: std::sync::Mutex<ResolvConfUpdater>,
-    /// The response to the `Identity` control request.
     identity: Vec<u8>,
     /// The channel for the control requests that end the process: stop, restart and retire.
     shutdown_requests: mpsc::Sender<DnsControlRequest>,
@@ -119,7 +98,6 @@ struct DnsServer {
     histories: DnsQueryHistories,
 }
 
-/// Why the server shuts down.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ShutdownReason {
     /// The server exits, and leaves the containers to another netpipe DNS server.
@@ -130,11 +108,9 @@ enum ShutdownReason {
     Retire,
 }
 
-/// The result of an update of the listeners on the bridges.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ListenOutcome {
     Complete,
-    /// Something has failed that may work later.
     NeedsRetry,
 }
 
@@ -150,13 +126,12 @@ pub fn run_dns_server(
     let fallbacks = FallbackDnsBlockSymlinkDir::new(&state_dir);
     fallbacks.create_state_dir()?;
 
-    // Open the sockets. Tokio's sockets must be created inside the runtime.
+    // Tokio's sockets must be created inside the runtime.
     let runtime = build_runtime()?;
     let link_monitor = LinkMonitor::subscribe_with_addresses().or_fail_with(failure_message)?;
     let runtime_guard = runtime.enter();
     let (control_listener, _stored_fd_guard) = open_control_socket(&state_dir)?;
 
-    // Load the names, and keep them up to date with the store and the host's links.
     let endpoints = load_docker_endpoints(&state_dir);
     let (shutdown_sender, mut shutdown_requests) = mpsc::channel(1);
     let (bridge_change_sender, bridge_changes) = mpsc::channel(1);
@@ -165,7 +140,6 @@ pub fn run_dns_server(
     let names = start_name_cache(&mut settings, &ctx, endpoints, bridge_change_sender.clone())?;
     spawn_link_change_forwarder(link_monitor, bridge_change_sender);
 
-    // Build the server, and run it until it is asked to stop or is no longer needed.
     let server = Arc::new(DnsServer::new(
         settings,
         names,
@@ -193,9 +167,7 @@ fn failure_message() -> String {
     "cannot serve DNS".to_owned()
 }
 
-/// Takes the lock that allows only one DNS server per state directory.
 fn acquire_server_lock(state_dir: &Path) -> Result<lock::PidFileLock> {
-    // The lock is identified by its class alone, so the name is empty.
     let pid_lock = lock::try_acquire_pid_lock(state_dir, agent::DNS_LOCK, "")?;
     pid_lock.ok_or_else(|| {
         Error::conflict("another netpipe DNS server is already running on this host")
@@ -220,7 +192,6 @@ fn open_control_socket(state_dir: &Path) -> Result<(UnixListener, fd_store::Stor
     Ok((listener, stored_fd_guard))
 }
 
-/// Loads the endpoints that Docker has connected so far, from their state files.
 fn load_docker_endpoints(state_dir: &Path) -> JoinedDockerEndpoints {
     let endpoints = JoinedDockerEndpoints::default();
     let files = DockerEndpointFiles::new(state_dir);
@@ -253,7 +224,6 @@ fn start_name_cache(
     ))
 }
 
-/// Returns a descriptor that becomes readable when a termination signal arrives.
 fn clone_signal_fd(interrupt: &Interrupt) -> Option<OwnedFd> {
     let socket = interrupt.wakeup_socket()?.try_clone().ok()?;
     Some(socket.into())
@@ -269,11 +239,9 @@ fn die_if_signal_received(interrupt: &Interrupt) {
     }
 }
 
-/// Starts a thread that sends a notification whenever the host's links or addresses change.
 fn spawn_link_change_forwarder(link_monitor: LinkMonitor, bridges_changed: mpsc::Sender<()>) {
     std::thread::spawn(move || {
         let no_interrupt = Interrupt::default();
-        // `None` means that the wait has no time limit.
         while link_monitor.wait_for_change(&no_interrupt, None).is_ok() {
             if bridges_changed.is_closed() {
                 break;
@@ -312,7 +280,6 @@ impl DnsServer {
         }
     }
 
-    /// Runs the listeners and the control socket until `shutdown` completes, and then shuts down.
     async fn serve_until_shutdown(
         self: &Arc<Self>,
         shutdown: impl Future<Output = ShutdownReason>,
@@ -355,8 +322,6 @@ impl DnsServer {
         Err(Error::failed("the DNS server no longer receives changes"))
     }
 
-    /// Waits for a control request that ends the process, for a signal, or until the server is no
-    /// longer needed.
     async fn wait_for_shutdown(
         &self,
         requests: &mut mpsc::Receiver<DnsControlRequest>,
@@ -374,12 +339,6 @@ impl DnsServer {
         }
     }
 
-    /// Shuts the server down. The reason decides what is left for the containers:
-    ///
-    /// - `Stop`: the sockets stay open for the next server.
-    /// - `Restart`: the same, and the program is executed again. If that works, this does not
-    ///   return.
-    /// - `Retire`: no server follows, so the containers go back to their engines' DNS servers.
     async fn shut_down(
         &self,
         reason: ShutdownReason,
@@ -398,15 +357,12 @@ impl DnsServer {
 
     /// Finishes the queries that have been read, and keeps the sockets open for the next server.
     async fn prepare_handover(&self) {
-        // Each unanswered query holds a receiver of this channel, so the channel closes when the
-        // last one is answered.
         self.is_shutting_down.send_replace(true);
         let all_queries_answered = self.is_shutting_down.closed();
         let _ = tokio::time::timeout(SHUTDOWN_GRACE_PERIOD, all_queries_answered).await;
         fd_store::disable_fd_removal_on_drop();
     }
 
-    /// Stops listening on the host, and returns the containers to their engines' DNS servers.
     async fn retire(&self, listeners: &Mutex<HostListeners>) {
         // Yielding lets the runtime drop the aborted tasks that own the sockets.
         let mut listeners = listeners.lock().await;
@@ -418,7 +374,6 @@ impl DnsServer {
         let _ = std::fs::remove_dir_all(endpoints_dir);
     }
 
-    /// Updates the listeners whenever the bridges' addresses change, and retries after failures.
     async fn relisten_on_bridge_changes(
         self: &Arc<Self>,
         listeners: &Mutex<HostListeners>,
@@ -427,7 +382,6 @@ impl DnsServer {
     ) {
         loop {
             let needs_retry = last_outcome == ListenOutcome::NeedsRetry;
-            // Wait for a change or, after a failure, for the time to retry.
             tokio::select! {
                 change = bridge_changes.recv() => if change.is_none() { return },
                 () = tokio::time::sleep(LISTEN_RETRY_INTERVAL), if needs_retry => {}
@@ -440,7 +394,6 @@ impl DnsServer {
         }
     }
 
-    /// Updates the listeners to the bridges' current addresses.
     async fn listen_on_bridges(
         self: &Arc<Self>,
         listeners: &Mutex<HostListeners>,
@@ -460,7 +413,6 @@ impl DnsServer {
             .iter()
             .map(|(_bridge, address)| *address)
             .collect();
-        // Tell the name tables the new addresses, and then open and close the sockets to match.
         self.names.set_listen_addresses(bridge_addresses.clone());
         self.names.reload_local_copy_if_offline().await;
         let mut listeners = listeners.lock().await;
@@ -482,7 +434,6 @@ impl DnsServer {
         }
     }
 
-    /// Returns the addresses on which the server should listen on the host, each with its bridge.
     async fn read_bridge_addresses(&self) -> Result<Vec<(IfName, IpNetwork)>> {
         // While the cache has no records yet, the store may be unreachable, so the addresses are
         // read without waiting for it. A timeout of zero selects the host's local copy of the
@@ -504,7 +455,6 @@ impl DnsServer {
         }
     }
 
-    /// Updates the resolv.conf of this host's containers to the current listen addresses.
     fn update_resolv_confs(&self) {
         let mut updater = lock_ignoring_poison(&self.resolv_conf_updater);
 

@@ -1,24 +1,8 @@
 //! Keeps the DNS server's names in step with netpipe's records, even while the store is down.
 //!
-//! The names come from the records in the *store*, netpipe's key-value database: mainly those of
-//! *attachments*, the network interfaces that netpipe has given to containers. Asking the store for
-//! each query would be too slow, so `cached_names` keeps the names in memory, by *tenant* (an
-//! isolated group of networks), and they are updated as records change. But a container may send
-//! its first query before the news of its own record has arrived. A query from an unknown client
-//! therefore waits briefly for newer records.
-//!
-//! Start at `NameCache::subscribe_to_records`. The records are read from one of two sources:
-//!
-//! - The *record cache* follows the store with a watch, and may lag behind it. A *sync* waits until
-//!   the cache has caught up.
-//! - The *local copy* is on this host's disk. While a shared store is unreachable, this host's
-//!   containers are recorded there, so its attachments are *reloaded* from that copy.
-//!
-//! Callers have three ways to get fresher names, from the cheapest to the freshest:
-//!
-//! - `reload_local_copy_if_offline`, for every query, does not wait for the store.
-//! - `refresh`, for an unknown client or a refused name, is a brief, rate-limited sync.
-//! - `wait_for_latest_records`, for a record that has just been written, forces a sync.
+//! The *record cache* follows the store with a watch; a *sync* waits until it has caught up. While
+//! a shared store is unreachable, this host's attachments are reloaded from the *local copy* on
+//! disk. A container's first query may precede its record, so an unknown client waits briefly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -64,7 +48,6 @@ const FORCE_READ: Duration = Duration::ZERO;
 
 const INITIAL_LOAD_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Keeps the DNS server's names up to date, and shares them between its tasks.
 pub struct NameCache {
     names: Arc<RwLock<CachedNamesAndAttachments>>,
     pub cache: RecordCache,
@@ -77,7 +60,6 @@ pub struct NameCache {
     outage_checked: Mutex<Instant>,
 }
 
-/// Where this host's attachments currently come from.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LocalAttachmentSource {
     RecordCache,
@@ -147,8 +129,6 @@ impl NameCache {
     /// records saved on disk instead.
     pub async fn wait_for_initial_load(&self) {
         let began = Instant::now();
-        // Poll until the networks have arrived, or the cache knows that the store is unreachable.
-        // If that takes long, try the local copy in between.
         while !self.read_lock().has_networks && !self.cache.is_disconnected() {
             tokio::time::sleep(INITIAL_LOAD_POLL_INTERVAL).await;
             if began.elapsed() > QUERY_STORE_SYNC_TIMEOUT {
@@ -172,7 +152,7 @@ impl NameCache {
     }
 
     /// Reloads this host's names: from the local copy while the store is unreachable, and from the
-    /// cache otherwise.
+    /// cache otherwise. Does not wait for the store, so it can be called for every query.
     pub async fn reload_local_copy_if_offline(&self) {
         self.reload_local_attachments(LOCAL_COPY_READ_INTERVAL)
             .await;
@@ -196,8 +176,6 @@ impl NameCache {
 
         let mut source = self.local_source.lock().await;
         let is_store_usable = self.cache.is_current() && !self.cache.is_store_unresponsive();
-        // The store works, so the cache is the source. If the local copy was in use until now,
-        // switch back.
         if is_store_usable {
             if *source != LocalAttachmentSource::RecordCache {
                 *source = LocalAttachmentSource::RecordCache;
@@ -206,8 +184,6 @@ impl NameCache {
             return;
         }
 
-        // The store is unavailable. Read the local copy at the start of the outage, and afterwards
-        // whenever the last read is too old.
         let needs_read = match *source {
             LocalAttachmentSource::RecordCache => true,
             LocalAttachmentSource::LocalCopy { read_at } => read_at + max_age < requested_at,
@@ -236,7 +212,6 @@ impl NameCache {
         self.cache.set_store_unresponsive(has_outage);
     }
 
-    /// Replaces this host's attachments with those in the record cache, when an outage has ended.
     fn load_local_attachments_from_cache(&self) {
         self.cache.read_contents(|contents| {
             let mut state = write_lock(&self.names);
@@ -301,7 +276,6 @@ impl NameCache {
         quota_key().is_some_and(|key| key != ClientQuotaKey::Unknown)
     }
 
-    /// Syncs the names with the store, unless that has just been done.
     pub async fn refresh(&self) {
         self.sync_with_store(MIN_REFRESH_INTERVAL, QUERY_STORE_SYNC_TIMEOUT)
             .await;

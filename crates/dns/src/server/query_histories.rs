@@ -1,16 +1,7 @@
-//! Records what the containers with an outbound access list have looked up.
+//! Records what each attachment with an outbound access list has looked up: for `netpipe denied`,
+//! and so that a changed list can at once allow the addresses of earlier answers.
 //!
-//! Such a list, like `netpipe.out: api.example.com:443`, limits the destinations that a container
-//! may reach. The history has two uses. `netpipe denied` shows the names that were refused. And
-//! when a list is changed to allow a name that the container has resolved already, the addresses
-//! from that earlier answer can be allowed at once.
-//!
-//! There is one history for each *attachment*, a network interface of a container, and it is found
-//! by the tenant (an isolated group of networks) and the addresses. It outlives its container, so
-//! that a short job can still be examined. But addresses are reused, and the next container must
-//! not be blamed for the lookups of the last. So each history notes its container's *netns cookie*,
-//! the kernel's ID for its network namespace. Start at
-//! `DnsQueryHistories::update_client_histories`.
+//! A history outlives its container, so that a short job can still be examined.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -29,13 +20,11 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{OutboundList, TenantName};
 use netpipe_tenants::access::desired::{AllowedDnsAnswer, ResolvedIpOrCnameTarget};
 
-/// The query history of each attachment.
 #[derive(Default)]
 pub(super) struct DnsQueryHistories {
     by_attachment: Mutex<BTreeMap<AttachmentKey, OwnedHistory>>,
 }
 
-/// Identifies an attachment by its tenant and its addresses.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct AttachmentKey {
     tenant: TenantName,
@@ -52,7 +41,6 @@ struct OwnedHistory {
 }
 
 impl DnsQueryHistories {
-    /// Records a query for `name` in the history of each attachment in `policy`.
     pub(super) fn record_query(
         &self,
         state: &CachedNamesAndAttachments,
@@ -65,7 +53,6 @@ impl DnsQueryHistories {
         });
     }
 
-    /// Applies `edit` to the history of each attachment in `policy`.
     pub(super) fn update_client_histories(
         &self,
         state: &CachedNamesAndAttachments,
@@ -136,7 +123,6 @@ impl DnsQueryHistories {
 }
 
 impl AttachmentKey {
-    /// Returns the netns cookie of the container that has the attachment's first address now.
     fn find_current_owner_cookie(&self, state: &CachedNamesAndAttachments) -> Option<u64> {
         let names = state.names_for_tenant(Some(&self.tenant))?;
         names.netns_cookie_by_address(*self.addresses.first()?, &state.joined)
@@ -167,14 +153,10 @@ impl AttachmentKey {
 }
 
 impl OwnedHistory {
-    /// Returns whether the history's container is known, and is not the one with the netns
-    /// `cookie`.
     fn is_known_to_differ_from(&self, cookie: Option<u64>) -> bool {
         self.owner_cookie.is_some() && self.owner_cookie != cookie
     }
 
-    /// Returns whether the history's container has the attachment's addresses, or was the last to
-    /// have them.
     fn belongs_to_latest_owner(
         &self,
         state: &CachedNamesAndAttachments,
@@ -193,7 +175,6 @@ impl OwnedHistory {
     }
 }
 
-/// Returns the entries with which `list` would allow the addresses that `history` has resolved.
 fn build_allowed_answers(
     key: &AttachmentKey,
     history: &DnsQueryHistory,

@@ -1,15 +1,8 @@
 //! Keeps containers' `resolv.conf` files up to date when the host's address on a bridge changes.
 //!
-//! Suppose that `br0` is in a LAN, where the host has `192.0.2.10`. netpipe's DNS server listens
-//! there, on a *listen address*, and netpipe has added the line `nameserver 192.0.2.10`, its
-//! *entry*, to each container's file. If DHCP now gives the host `192.0.2.11`, those containers
-//! would lose their DNS. So the entries are rewritten. While the host has no address in the subnet
-//! at all, an entry is taken out and remembered, to be put back later.
-//!
-//! Podman writes the line itself, so in its files a former listen address is simply replaced. The
-//! containers of a *tenant*, an isolated group of networks, are not affected, because they query
-//! their router instead of the host. A container is identified by its *netns cookie*, the kernel's
-//! ID for its network namespace. Start at `ResolvConfUpdater::update_container_files`.
+//! netpipe's `nameserver` line, its *entry*, is rewritten. While the host has no address in the
+//! subnet at all, the entry is taken out and remembered. Podman writes the line itself, so there a
+//! former address is simply replaced. Tenants' containers query their router, and are unaffected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -79,7 +72,6 @@ impl ResolvConfUpdater {
         restored_cookies
     }
 
-    /// Stores the current listen addresses, and notes which earlier ones are gone.
     fn remember_listen_addresses(&mut self, addresses: &BridgeListenAddresses) {
         let previous = self.last_addresses.replace(addresses.to_vec());
         for (_bridge, address) in previous.unwrap_or_default() {
@@ -89,7 +81,6 @@ impl ResolvConfUpdater {
             .retain(|ip| !is_listen_address(addresses, *ip));
     }
 
-    /// Drops the `removed_entries` of the containers that no longer exist.
     fn forget_removed_containers(&mut self, containers: &[(u64, ContainerDnsAttachments)]) {
         let exists = |cookie: u64| containers.iter().any(|(other, _)| *other == cookie);
         self.removed_entries.retain(|cookie, _| exists(*cookie));
@@ -164,7 +155,6 @@ impl ResolvConfUpdater {
     }
 }
 
-/// Returns the path of the container's resolv.conf, if it is a running Podman container.
 fn find_podman_file(container: &ContainerDnsAttachments) -> Option<PathBuf> {
     let container_id = container
         .links
@@ -179,7 +169,6 @@ fn is_listen_address(addresses: &BridgeListenAddresses, ip: IpAddr) -> bool {
         .any(|(_bridge, address)| address.ip() == ip)
 }
 
-/// Returns whether the container has links in the subnet of `ip`, and none of them is in a tenant.
 fn is_on_subnet_outside_tenants(container: &ContainerDnsAttachments, ip: IpAddr) -> bool {
     let mut is_on_subnet = false;
     for link in &container.links {
@@ -193,8 +182,6 @@ fn is_on_subnet_outside_tenants(container: &ContainerDnsAttachments, ip: IpAddr)
     is_on_subnet
 }
 
-/// Returns the first listen address that is on one of the container's bridges, and in the
-/// container's subnet there.
 fn find_reachable_listen_ip(
     addresses: &BridgeListenAddresses,
     container: &ContainerDnsAttachments,
@@ -211,8 +198,6 @@ fn find_reachable_listen_ip(
     None
 }
 
-/// Replaces each `nameserver` line that has one of the `former` addresses with a line for
-/// `nameserver`.
 fn replace_nameservers_in_text(
     text: &str,
     former: &BTreeSet<IpAddr>,

@@ -1,13 +1,8 @@
-//! Opens a tenant's firewall for the addresses in a DNS answer, before the container gets that
-//! answer.
+//! Adds the addresses in a DNS answer to an nftables set in the tenant's router, before the
+//! container gets that answer.
 //!
-//! A container with the label `netpipe.out: api.example.com:443` may connect to whatever that name
-//! resolves to. Its router, the network namespace that enforces the label, knows only addresses. So
-//! the DNS server adds each answered address to an nftables set there.
-//!
-//! A name behind a CDN, or a wildcard domain, can yield new addresses without end. The number of
-//! addresses is therefore limited for each client and domain, and the oldest are removed first, so
-//! that one container cannot push out another's.
+//! A CDN or a wildcard domain can yield new addresses without end. Their number is limited for each
+//! client and domain, oldest out first, so that one container cannot push out another's.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -75,7 +70,6 @@ impl ResolvedIpsLru {
 
 struct WriterState {
     settings: ResolvedHostOptions,
-    /// The store's ID. `None` until the first answer needs it.
     store: Option<StoreId>,
     lru: ResolvedIpsLru,
 }

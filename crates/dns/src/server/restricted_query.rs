@@ -1,22 +1,8 @@
-//! Answers a query for an external name from a container whose outbound traffic is limited by an
-//! access list.
+//! Answers a query for an external name from a container with an outbound access list.
 //!
-//! Suppose that a container has the label `netpipe.out: api.example.com:443`. A query for
-//! `evil.example` is refused without asking any server. A query for `api.example.com` is resolved,
-//! and the answer's addresses are added to an nftables set in the container's router, which
-//! enforces the list. Only then does the container get the answer, so its first packet already
-//! passes.
-//!
-//! There are three less direct cases:
-//!
-//! - If that answer says that the name is a CNAME for `edge.cdn.example`, the container may go on
-//!   to ask for that name. Such a *referral* is remembered, and is allowed too.
-//! - With `lan` in the list, an unlisted name is resolved first, and refused unless its addresses
-//!   are in the LAN.
-//! - A list in *watch mode* logs names instead of refusing them.
-//!
-//! Each *attachment*, or network interface of the container, has a list of its own. Start at
-//! `DnsServer::resolve_and_allow_ips`.
+//! The container gets the answer only once its addresses are in the router's nftables set, so the
+//! first packet already passes. A name to which an allowed answer points, such as a CNAME's target,
+//! is a *referral*, and is allowed too.
 
 use std::net::IpAddr;
 
@@ -41,11 +27,8 @@ pub(super) struct OutboundFilteredQuery {
     /// The queried name in lower case. Empty if the name is not plain text, in which case no list
     /// can contain it.
     name: String,
-    /// Whether the lists allow the name (`Yes`), refuse it (`No`), or allow it only if it resolves
-    /// to LAN addresses (`InLan`). Does not yet take into account that an earlier answer, such as a
-    /// CNAME, may have allowed the name.
+    /// The lists' verdict, before referrals are taken into account.
     pub(super) verdict: NamePolicyVerdict,
-    /// The upstream routes to try, in order.
     routes: Vec<ClientUpstreamRoute>,
 }
 
@@ -74,8 +57,6 @@ fn choose_routes(
     usual_route: ClientUpstreamRoute,
     container: Option<&ContainerDnsAttachments>,
 ) -> Vec<ClientUpstreamRoute> {
-    // The route without Docker's DNS server keeps the host's servers and the container's own
-    // `--dns` servers.
     let route_without_docker = ClientUpstreamRoute {
         netns_upstreams: container.and_then(ContainerDnsAttachments::custom_dns_upstreams),
         ..usual_route.clone()
@@ -123,8 +104,7 @@ impl DnsServer {
         client_info: QueryAddressesAndTransport,
     ) -> Option<Vec<u8>> {
         let query_kind = crate::classify_query_by_record_type(query);
-        // First decide whether the name may be resolved at all. A name to which an allowed answer
-        // has pointed, such as a CNAME's target, is allowed even if no list has it.
+        // A referral is allowed even if no list has the name.
         let allowing_by_list = self
             .find_allowing_domains(&filtered_query.policy, &filtered_query.name)
             .await;
@@ -138,8 +118,6 @@ impl DnsServer {
             return Some(self.refuse_query(filtered_query, query, refusal));
         }
 
-        // Resolve the name. If it was allowed just on the chance of being in the LAN, check its
-        // addresses now.
         let answer = self
             .resolve_by_first_working_route(filtered_query, query, client_info)
             .await?;
@@ -166,7 +144,6 @@ impl DnsServer {
         Some(answer)
     }
 
-    /// Returns, for each of the client's lists, the domains by which it allows `name`.
     async fn find_allowing_domains<'p>(
         &self,
         policy: &'p OutboundDnsPolicy,
@@ -203,7 +180,6 @@ impl DnsServer {
         allowing
     }
 
-    /// Records the query in the client's history, and returns the response that refuses it.
     fn refuse_query(
         &self,
         filtered: &OutboundFilteredQuery,
@@ -236,7 +212,6 @@ impl DnsServer {
         Some(())
     }
 
-    /// Records the query and its answer in the client's history.
     fn record_answered_query(
         &self,
         filtered: &OutboundFilteredQuery,
@@ -281,7 +256,6 @@ impl DnsServer {
     }
 }
 
-/// How a query is refused.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Refusal {
     /// The response is NXDOMAIN, and the client's history lists the name as refused.
@@ -304,7 +278,6 @@ impl Refusal {
     }
 }
 
-/// The domains by which one attachment's list allows the queried name.
 struct AllowingDomains<'p> {
     attachment: &'p AttachmentWithOutboundList,
     /// The domains that match the name, or whose earlier answers have referred the client to it.
@@ -313,7 +286,6 @@ struct AllowingDomains<'p> {
     has_referral: bool,
 }
 
-/// The parts of an upstream server's answer that the client may use next.
 struct AnswerContents {
     addresses: Vec<IpAddr>,
     /// The names to which the answer's CNAME, SRV, MX and similar records point.
@@ -334,7 +306,6 @@ impl AnswerContents {
         !self.addresses.is_empty() && !are_all_lan_addresses(&self.addresses)
     }
 
-    /// Lists the addresses that the client may now reach, and the names that it may now resolve.
     fn list_permissions(&self) -> Vec<ResolvedIpOrCnameTarget> {
         let addresses = self
             .addresses
@@ -363,8 +334,6 @@ fn refusal_before_resolving(
     }
 }
 
-/// Returns whether a query asks for addresses, which may turn out to be in the LAN, or for the name
-/// of a LAN address.
 fn may_concern_lan_address(query_kind: DnsQueryKind) -> bool {
     match query_kind {
         DnsQueryKind::Ipv4 | DnsQueryKind::Ipv6 => true,
@@ -373,13 +342,11 @@ fn may_concern_lan_address(query_kind: DnsQueryKind) -> bool {
     }
 }
 
-/// Returns whether all of the addresses count as `lan` in an access list.
 fn are_all_lan_addresses(addresses: &[IpAddr]) -> bool {
     addresses.iter().copied().all(is_private_address)
 }
 
-/// Returns whether a response is a real answer rather than a server's failure. NXDOMAIN counts as a
-/// real answer.
+/// NXDOMAIN is no failure.
 fn is_non_failure_response(answer: &[u8]) -> bool {
     DnsMessage::parse(answer)
         .is_some_and(|answer| answer.classify_response() > UpstreamResponseQuality::Failed)

@@ -1,14 +1,9 @@
 //! The DNS server's sockets in tenants' routers, on port 53 of each gateway.
 //!
-//! A *tenant* is an isolated group of networks, whose gateways are in its *router*, a named network
-//! namespace. Two tenants may both have the gateway `10.1.0.1` and a client at `10.1.0.5`, so
-//! addresses do not tell who asks. The server therefore binds its sockets inside each router, and
-//! the socket on which a query arrives identifies the tenant.
-//!
-//! Other processes create and remove the routers, so the server watches `/run/netns` as well as the
+//! Tenants' addresses may overlap, so the socket on which a query arrives identifies the tenant.
+//! Other processes create and remove the routers, so `/run/netns` is watched as well as the
 //! records. A socket keeps its namespace alive, so it is closed as soon as the router's name is
-//! removed. An event only causes work for the tenant that it concerns. Start at
-//! `maintain_listeners`.
+//! removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -46,7 +41,6 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The start of the names that `stored_socket_name` builds.
 const STORED_SOCKET_NAME_PREFIX: &str = "r";
 
-/// The listeners in all routers on this host.
 #[derive(Default)]
 struct RouterListeners {
     active: BTreeMap<TenantName, RouterListener>,
@@ -62,25 +56,20 @@ struct RouterListener {
     gateways: BTreeMap<IpAddr, ListenerHandle>,
 }
 
-/// The tenants whose listeners may be out of date.
 struct PendingTenants {
     tenants: BTreeSet<TenantName>,
     /// How long to wait before the next attempt, if nothing changes in the meantime.
     retry_delay: Duration,
 }
 
-/// Why `maintain_listeners` has woken up.
 enum WakeReason {
-    /// The networks of some tenants have changed. The server's name cache records which.
     TenantsChanged,
-    /// /run/netns has changed, which affects the routers of these tenants.
     RoutersChanged(Vec<TenantName>),
     /// Events from /run/netns were lost, or the directory was removed.
     WatchBroken,
     RetryDue,
 }
 
-/// Keeps the listeners up to date as routers are created, removed and recreated.
 pub(super) async fn maintain_listeners(server: &Arc<DnsServer>) {
     let tenants_changed = Arc::clone(&server.names.read_lock().tenants_changed);
     let mut routers = RouterListeners::default();
@@ -89,8 +78,6 @@ pub(super) async fn maintain_listeners(server: &Arc<DnsServer>) {
         retry_delay: INITIAL_RETRY_DELAY,
     };
 
-    // Each round first updates the tenants that may be out of date, and then sleeps until there is
-    // a reason to look again.
     loop {
         pending
             .tenants
@@ -103,7 +90,6 @@ pub(super) async fn maintain_listeners(server: &Arc<DnsServer>) {
         }
 
         let reason = wait_for_work(&tenants_changed, routers.watch.as_ref(), &pending).await;
-        // Back off while retries keep failing, and start over after any real change.
         pending.retry_delay = match reason {
             WakeReason::RetryDue => MAX_RETRY_DELAY.min(pending.retry_delay * 2),
             _ => INITIAL_RETRY_DELAY,
@@ -120,7 +106,6 @@ pub(super) async fn maintain_listeners(server: &Arc<DnsServer>) {
     }
 }
 
-/// Waits for a change to the networks or the namespaces, or for the next retry.
 async fn wait_for_work(
     tenants_changed: &Notify,
     watch: Option<&NetnsDirWatcher>,
@@ -129,7 +114,6 @@ async fn wait_for_work(
     let netns_dir_changed = async {
         match watch {
             Some(watch) => watch.wait_for_change().await,
-            // Without a watch, this branch never completes.
             None => std::future::pending().await,
         }
     };
@@ -214,7 +198,6 @@ impl RouterListeners {
     }
 }
 
-/// Raises the warning about the tenant's router if `outcome` is an error, and clears it otherwise.
 fn raise_or_clear_warning(tenant: &TenantName, outcome: &Result<()>) {
     let name = format!("router of {tenant}");
     let failure = outcome.as_ref().err();
@@ -271,8 +254,6 @@ impl RouterListener {
     }
 }
 
-/// Binds port 53 of `gateway` inside the router, or takes the sockets over from the previous
-/// server, and starts answering there.
 fn listen_on_router_gateway(
     server: &Arc<DnsServer>,
     tenant: &TenantName,
@@ -299,12 +280,10 @@ fn stored_socket_name(netns: &Netns, gateway: IpAddr) -> Result<String> {
     Ok(format!("r{:x}/{gateway}", netns.cookie()?))
 }
 
-/// Watches /run/netns for namespaces that are created or removed.
 struct NetnsDirWatcher {
     /// The ID of netpipe's record store, which is part of each router's namespace name.
     store: StoreId,
     inotify: Inotify,
-    /// A duplicate of the inotify descriptor, through which Tokio reports that events are waiting.
     readable: AsyncFd<OwnedFd>,
 }
 
@@ -333,7 +312,6 @@ impl NetnsDirWatcher {
             let Ok(mut ready) = self.readable.readable().await else {
                 return WakeReason::WatchBroken;
             };
-            // If there is nothing to read after all, tell Tokio so and wait again.
             let Ok(events) = self.inotify.read_events() else {
                 ready.clear_ready();
                 continue;
@@ -349,7 +327,6 @@ impl NetnsDirWatcher {
                 return WakeReason::WatchBroken;
             }
 
-            // Ignore the namespaces that are not routers of this store's tenants.
             let tenants = events
                 .iter()
                 .filter_map(|event| event.name.as_ref()?.to_str())

@@ -1,18 +1,8 @@
-//! Receives DNS queries over UDP and TCP, and sends the responses. Start at
-//! `DnsServer::spawn_listener`.
+//! Receives DNS queries over UDP and TCP, and sends the responses.
 //!
-//! A *listener* is a UDP socket and a TCP socket on one address: on the host, in a container, or in
-//! the network namespace (the *router*) of a tenant, an isolated group of networks. Each query is
-//! answered in a task of its own, so one that waits for a slow upstream server holds up no other.
-//!
-//! Many containers share the server, and any of them may flood it. Three things keep that from
-//! hurting the others:
-//!
-//! - Datagrams are moved quickly from the kernel's buffer into the *backlog*, which has a queue per
-//!   client, and the clients take turns.
-//! - Each query and each connection holds a *permit* from a per-client quota. A *quota key* says
-//!   which client that is.
-//! - A full quota *evicts* an old permit, which cancels that permit's work.
+//! Each query is answered in a task of its own, so a slow upstream server holds up no other. Any
+//! container may flood the server, so clients take turns in the datagram backlog, and each query
+//! and connection holds a permit from a per-client quota, whose eviction cancels the work.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
@@ -58,25 +48,21 @@ const UDP_RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 /// unread.
 const TCP_SEND_BUFFER_BYTES: usize = 32 << 10;
 
-/// The `SO_LINGER` value with which closing a socket resets its connection.
 const RESET_ON_CLOSE: linger = linger {
     l_onoff: 1,
     l_linger: 0,
 };
 
-/// The `SO_LINGER` value with which closing a socket ends its connection in the orderly way.
 const ORDERLY_CLOSE: linger = linger {
     l_onoff: 0,
     l_linger: 0,
 };
 
-/// The network namespace and the address in which a socket listens.
 pub(super) struct ListenerNetnsAndAddress {
     pub(super) netns: ListenerNetns,
     pub(super) address: IpNetwork,
 }
 
-/// The network namespace of a listening socket.
 pub(super) enum ListenerNetns {
     Host,
     Router(TenantName),
@@ -107,11 +93,9 @@ pub(super) struct ListenerHandle {
 /// A query that has arrived by UDP, and waits for its client's turn.
 struct UdpQuery {
     from: SocketAddr,
-    /// The whole DNS message, as it was received.
     question: Vec<u8>,
 }
 
-/// The client of one TCP connection, with the listener that accepted it.
 #[derive(Clone)]
 struct TcpClient {
     addresses: QueryAddressesAndTransport,
@@ -120,7 +104,6 @@ struct TcpClient {
 }
 
 impl DnsServer {
-    /// Starts a task that answers the queries on `sockets`. `listener` says where they are bound.
     pub(super) fn spawn_listener(
         self: &Arc<Self>,
         sockets: UdpAndTcpSockets,
@@ -143,7 +126,6 @@ impl DnsServer {
         })
     }
 
-    /// Answers UDP queries until the server shuts down, taking the clients in turn.
     async fn serve_udp(
         self: &Arc<Self>,
         socket: Arc<UdpSocket>,
@@ -154,7 +136,6 @@ impl DnsServer {
         let mut backlog = FairDatagramQueue::<UdpQuery>::new();
         let mut tasks = JoinSet::<()>::new();
         loop {
-            // Sleep only if no query is left over from the last round.
             if backlog.is_empty() {
                 let readable = await_while_reaping_tasks(&mut tasks, socket.readable()).await;
                 if readable.is_err() {
@@ -198,7 +179,6 @@ impl DnsServer {
         ControlFlow::Continue(())
     }
 
-    /// Moves the waiting datagrams of allowed clients from the socket into `backlog`.
     fn read_datagrams(
         &self,
         socket: &UdpSocket,
@@ -215,8 +195,6 @@ impl DnsServer {
                 Err(_) => continue,
             };
             if let Some(quota_key) = self.quota_key_if_client_allowed(listener, from.ip()) {
-                // The query is passed as a closure, so that its bytes are copied only if the
-                // backlog takes it.
                 backlog.push(quota_key, || UdpQuery {
                     from,
                     question: buffer[..length].to_vec(),
@@ -225,7 +203,6 @@ impl DnsServer {
         }
     }
 
-    /// Adds a task to `tasks` that answers `query` and sends the response on `socket`.
     fn spawn_udp_answer(
         self: &Arc<Self>,
         tasks: &mut JoinSet<()>,
@@ -261,7 +238,6 @@ impl DnsServer {
         });
     }
 
-    /// Accepts TCP connections until the server shuts down, and serves each in its own task.
     async fn serve_tcp(
         self: &Arc<Self>,
         socket: TcpListener,
@@ -345,8 +321,6 @@ impl DnsServer {
         client: TcpClient,
         responses: mpsc::Sender<Vec<u8>>,
     ) {
-        // Each pending query holds one slot. When all are taken, reading pauses until an answer
-        // frees one.
         let pipeline_slots = Arc::new(Semaphore::new(MAX_PIPELINED_QUERIES));
         while let Ok(slot) = Arc::clone(&pipeline_slots).acquire_owned().await {
             let Ok(query_bytes) = read_next_tcp_query(&mut reader).await else {
@@ -366,7 +340,6 @@ impl DnsServer {
         }
     }
 
-    /// Answers one query of a TCP client, and queues the response for writing.
     async fn answer_tcp_query(
         &self,
         query_bytes: &[u8],
@@ -420,13 +393,11 @@ fn enlarge_receive_buffer(socket: &UdpSocket) {
     }
 }
 
-/// Reads one query. Fails if it does not arrive within `TCP_IDLE_TIMEOUT`.
 async fn read_next_tcp_query(reader: &mut ReadHalf<'_>) -> io::Result<Vec<u8>> {
     let read_query = read_tcp_message(reader, MAX_EDNS_UDP_BYTES);
     timeout(TCP_IDLE_TIMEOUT, read_query).await?
 }
 
-/// Writes each response until the channel closes. Fails if the client stops reading.
 async fn write_tcp_responses(
     writer: &mut WriteHalf<'_>,
     responses: &mut mpsc::Receiver<Vec<u8>>,

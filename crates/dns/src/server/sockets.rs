@@ -44,7 +44,6 @@ impl UdpAndTcpSockets {
         })
     }
 
-    /// Converts the sockets for use with this thread's Tokio runtime.
     pub(super) fn into_tokio_sockets(
         self,
     ) -> io::Result<(UdpSocket, TcpListener, [StoredFdGuard; 2])> {

@@ -1,12 +1,5 @@
-//! Sends one query to one upstream DNS server, when a container asks for a name that netpipe does
-//! not know.
-//!
-//! The exchange goes much as in libc: UDP first, repeated as often as the host's `resolv.conf`
-//! says, and TCP if the response is truncated. A server that does not understand EDNS is asked
-//! again without it.
-//!
-//! The server may be reachable only from another network namespace, as Docker's is at `127.0.0.11`
-//! inside the container. The socket is then created in that namespace.
+//! Sends one query to one upstream DNS server, much as libc does: UDP first, repeated as often as
+//! the host's `resolv.conf` says, and TCP if the response is truncated.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -30,7 +23,6 @@ const MIN_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// the client can still use the truncated response.
 const TCP_FALLBACK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// An upstream server's response, with its quality.
 pub type UpstreamResponse = (UpstreamResponseQuality, Vec<u8>);
 
 #[derive(Clone, Copy)]

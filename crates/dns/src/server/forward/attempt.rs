@@ -14,7 +14,6 @@ use crate::server::upstream_query::{UpstreamResponse, UpstreamServer};
 use crate::{ClientQuotaKey, DnsMessage, UpstreamDnsConfig, UpstreamResponseQuality};
 use netpipe_base::lock_ignoring_poison;
 
-/// The maximum time to wait for one upstream server before also querying the next.
 const MAX_DELAY_BEFORE_NEXT_SERVER: Duration = Duration::from_secs(1);
 
 /// How long an upstream server counts as unresponsive after a timeout. During that time, the next
@@ -30,7 +29,6 @@ pub(super) struct UnresponsiveServers {
 }
 
 impl UnresponsiveServers {
-    /// Removes all expired marks, and returns whether `server` is still marked.
     fn expire_and_check(&self, server: UpstreamServer<'_>) -> bool {
         let mut marked_at = lock_ignoring_poison(&self.marked_at);
         marked_at.retain(|_, since| since.elapsed() < UNRESPONSIVE_MARK_TTL);
@@ -53,7 +51,6 @@ impl UnresponsiveServers {
     }
 }
 
-/// The state for forwarding one query through a list of upstream servers.
 pub(super) struct ForwardingAttempt<'r> {
     pub(super) forwarder: &'r DnsForwarder,
     pub(super) quota_key: ClientQuotaKey,
@@ -69,7 +66,6 @@ pub(super) struct ForwardingAttempt<'r> {
     pub(super) uses_exit: bool,
 }
 
-/// How long to wait for one upstream server.
 struct ServerWaits {
     /// The time after which the next server is queried too.
     head_start: Duration,
@@ -77,7 +73,6 @@ struct ServerWaits {
     deadline: Instant,
 }
 
-/// Which of two overlapping lookups has ended first, with its result.
 enum RaceWinner {
     FirstServer(Option<UpstreamResponse>),
     LaterServers(Option<UpstreamResponse>),
@@ -113,9 +108,6 @@ impl ForwardingAttempt<'_> {
                 },
             };
 
-            // A definitive response from the first server ends the lookup. After a failure, the
-            // later servers are awaited. If those have finished first, the first server may still
-            // be worth waiting for.
             match winner {
                 RaceWinner::FirstServer(response) if is_definitive_response(response.as_ref()) => {
                     response
@@ -131,8 +123,6 @@ impl ForwardingAttempt<'_> {
         })
     }
 
-    /// Chooses how long to wait for `server`. A server that probably will not answer gets only a
-    /// short head start, and is not waited for once a later server has responded.
     fn choose_waits(&self, server: UpstreamServer<'_>) -> ServerWaits {
         // A server is cut off if queries to it are probably dropped: any server behind a tenant's
         // exit, or a netns server while Docker cannot reach its own upstream.
@@ -161,8 +151,6 @@ impl ForwardingAttempt<'_> {
         deadline: Instant,
         later_response: Option<UpstreamResponse>,
     ) -> Option<UpstreamResponse> {
-        // If a later server has found the name, use its response at once. If none has responded at
-        // all, wait for the running query, because nothing else can answer.
         if has_found_name(later_response.as_ref()) {
             return later_response;
         }
@@ -242,8 +230,6 @@ fn is_definitive_response(response: Option<&UpstreamResponse>) -> bool {
     quality_of(response) >= Some(UpstreamResponseQuality::Absent)
 }
 
-/// Returns the earlier server's response, unless it is inconclusive and the later server's response
-/// is better.
 fn choose_better_response(
     earlier: Option<UpstreamResponse>,
     later: Option<UpstreamResponse>,
