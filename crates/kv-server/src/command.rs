@@ -1,13 +1,6 @@
 //! The commands that the members of a cluster replicate, and their results.
 //!
-//! Each `netpipe kv serve` process, called a *member*, has its own copy of the data. The copies
-//! stay the same because every change is first written to the Raft log, which all members then
-//! apply in the same order.
-//!
-//! When `alice` runs `netpipe kv put greeting hello`, the log gets a `RaftCommand` with her
-//! identity and a `StateMachineOperation::Txn` that contains the put. Applying the command gives an
-//! `ApplyOutcome`: the store's *revision*, which is a counter of the changes to keys, plus an
-//! `ApplyResponse` or an error.
+//! Every change is first written to the Raft log, which all members then apply in the same order.
 
 use std::fmt;
 use std::sync::Arc;
@@ -25,7 +18,6 @@ pub struct RaftCommand {
     pub change: Arc<StateMachineOperation>,
 }
 
-/// The change that a command makes to the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StateMachineOperation {
     /// A put, a delete or a transaction.
@@ -39,7 +31,6 @@ pub enum StateMachineOperation {
         /// The lease's time to live, in seconds.
         ttl: i64,
     },
-    /// Ends a lease and deletes the keys that are attached to it.
     LeaseRevoke(LeaseId),
     Auth(AuthCommand),
     /// Lists, raises or clears alarms, such as the alarm for a full database.
@@ -91,10 +82,8 @@ impl ApplyOutcome {
     }
 }
 
-/// The data that a successful command returns.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ApplyResponse {
-    /// The command succeeded and returns no data.
     Done,
     Txn(TxnResponse),
     Lease(LeaseGrant),

@@ -1,13 +1,8 @@
 //! Extra threads on which `netpipe kv serve` serves client connections.
 //!
-//! The server runs Raft on a single thread, which also serves the first few clients. With many
-//! clients that thread would be the bottleneck, so further connections can be given to the threads
-//! that are started here. A machine with four processors gets three of them, and a machine with one
-//! processor gets none.
-//!
-//! Each thread has its own Tokio runtime, so a connection's tasks stay on one thread. In exchange,
-//! a request that needs Raft must go to the Raft thread and back. Those two wake-ups cost little
-//! under load, when both threads are already awake.
+//! Raft's thread serves the first few clients, but would be the bottleneck with many. Each extra
+//! thread has its own Tokio runtime, so a request that needs Raft must go to the Raft thread and
+//! back. Those two wake-ups cost little under load, when both threads are already awake.
 
 use std::thread::JoinHandle;
 
@@ -30,7 +25,6 @@ struct ConnectionThread {
 }
 
 impl ConnectionThreads {
-    /// Starts one thread for each processor after the first, up to `MAX_THREADS`.
     pub fn start() -> Result<Self> {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let thread_count = (processors - 1).min(MAX_THREADS);

@@ -1,11 +1,7 @@
 //! The errors that `netpipe kv serve` returns to its clients.
 //!
-//! The server stands in for etcd, and etcd's client libraries recognise an error by its gRPC code
-//! and its exact text. A client that reads a revision whose history has been discarded, for
-//! example, expects the code `OutOfRange` with the text `etcdserver: mvcc: required revision has
-//! been compacted`. `EtcdError` therefore has a variant for each of etcd's fixed errors, and
-//! `Other` for the rest. The conversions at the end of the file turn netpipe's own errors into that
-//! form.
+//! etcd's client libraries recognise an error by its gRPC code and its exact text. `EtcdError`
+//! therefore has a variant for each of etcd's fixed errors, and `Other` for the rest.
 
 use std::fmt;
 
@@ -15,10 +11,8 @@ use tonic::{Code, Status};
 use netpipe_base::Error;
 use netpipe_store::KvError;
 
-/// A result whose error is returned to the client in etcd's format.
 pub type EtcdResult<T = ()> = Result<T, EtcdError>;
 
-/// Declares the errors that have a fixed code and text.
 macro_rules! define_etcd_errors {
     ($($name:ident, $code:ident, $text:literal;)*) => {
         /// An error that a member returns to a client. The codes and messages match etcd 3.5's
@@ -144,7 +138,6 @@ define_etcd_errors! {
 }
 
 impl EtcdError {
-    /// Creates an error whose code and message are not in etcd's error table.
     pub fn new(code: Code, text: impl Into<String>) -> Self {
         Self::Other {
             code: code.into(),

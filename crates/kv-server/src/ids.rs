@@ -1,19 +1,14 @@
-//! Computes the ids of a cluster and of its members, the `netpipe kv serve` processes.
+//! Computes the ids of a cluster and of its members.
 //!
-//! When three members found a cluster, they must agree on everybody's id before they have talked to
-//! each other. So an id is a hash of flags that all of them were given: the member's peer URLs, and
-//! the token from `--initial-cluster-token`. The URL `http://localhost:2380` and the token
-//! `etcd-cluster` give `8e9e05c52164694d`. The cluster's id is in turn a hash of the founding
-//! members' ids.
-//!
-//! The derivation is etcd's (`server/etcdserver/api/membership/member.go`, `cluster.go`).
+//! The founders must agree on everybody's id before they have talked to each other, so an id is a
+//! hash of flags that all of them were given. The derivation is etcd's
+//! (`server/etcdserver/api/membership/member.go`, `cluster.go`).
 
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use super::MemberId;
 use netpipe_base::since_epoch;
 
-/// Derives the id of a founding member from its peer URLs and the cluster token.
 pub(super) fn derive_initial_member_id<'a>(
     urls: impl IntoIterator<Item = &'a str>,
     token: &str,
@@ -32,7 +27,6 @@ pub(super) fn generate_added_member_id<'a>(
     hash_member_id(urls, token, &since_epoch().as_nanos().to_string())
 }
 
-/// Derives a cluster's id from the ids of its founding members, in any order.
 pub(super) fn hash_member_ids_to_cluster_id(members: impl IntoIterator<Item = MemberId>) -> u64 {
     let mut ids: Vec<MemberId> = members.into_iter().collect();
     ids.sort_unstable();
@@ -47,7 +41,6 @@ fn hash_member_id<'a>(urls: impl IntoIterator<Item = &'a str>, token: &str, time
     sha1_prefix_u64(input.as_bytes())
 }
 
-/// Returns the first eight bytes of the SHA-1 of `bytes`, as a big-endian number.
 fn sha1_prefix_u64(bytes: &[u8]) -> u64 {
     let hash = digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes);
     let prefix = hash.as_ref().first_chunk().copied().unwrap_or_default();

@@ -14,7 +14,6 @@ pub struct RaftMember {
     /// The member's name. For a member that was added later or found through DNS, it is empty until
     /// the member has started.
     pub name: String,
-    /// The URLs at which other members reach this member.
     pub peer_urls: Vec<String>,
     /// The URLs at which clients reach this member; empty until the member has started.
     pub client_urls: Vec<String>,

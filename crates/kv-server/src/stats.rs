@@ -1,11 +1,7 @@
 //! Counters and latency histograms for the metrics of `netpipe kv serve`.
 //!
-//! The measurements are taken in many places, such as the Raft log and the gRPC services, and are
-//! read when a monitoring system fetches `/metrics`. They are therefore process-wide statics,
-//! mostly atomics that any thread can update without a lock.
-//!
-//! The histograms are cumulative, as Prometheus expects. With the bounds 1 ms, 2 ms and 4 ms, a
-//! duration of 2 ms is counted in both the second and the third bucket.
+//! They are process-wide statics, because the measurements are taken in many places. The histograms
+//! are cumulative, as Prometheus expects.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -15,7 +11,6 @@ use std::time::Duration;
 use crate::MemberId;
 use netpipe_store::OpResponse;
 
-/// A counter that any thread may update.
 pub struct AtomicCounter(AtomicU64);
 
 impl AtomicCounter {
@@ -35,14 +30,12 @@ impl AtomicCounter {
         self.0.load(Relaxed)
     }
 
-    /// Increments the counter, and returns a guard that decrements it when dropped.
     pub fn increment_until_drop(&'static self) -> DecrementOnDrop {
         self.add(1);
         DecrementOnDrop(self)
     }
 }
 
-/// A guard that takes back one increment of a counter when it is dropped.
 pub struct DecrementOnDrop(&'static AtomicCounter);
 
 impl Drop for DecrementOnDrop {
@@ -51,14 +44,12 @@ impl Drop for DecrementOnDrop {
     }
 }
 
-/// The largest number of buckets that a histogram can have.
 const MAX_BUCKETS: usize = 16;
 /// The number of buckets for disk latencies, whose bounds go from 1 ms to about 8 s.
 const DISK_LATENCY_BUCKETS: usize = 14;
 
 /// A cumulative histogram of durations. Each bucket's upper bound is twice the previous bound.
 pub struct LatencyHistogram {
-    /// The upper bound of the first bucket.
     first_bound: Duration,
     bucket_count: usize,
     /// For each bucket, the number of durations up to its upper bound.
@@ -90,7 +81,6 @@ impl LatencyHistogram {
         self.total_nanoseconds.fetch_add(nanoseconds, Relaxed);
     }
 
-    /// Returns the upper bound and the counter of each bucket in use.
     fn buckets(&self) -> impl Iterator<Item = (Duration, &AtomicU64)> {
         let bounds = (0..).map(|nth| self.first_bound * (1 << nth));
         bounds.zip(&self.counts).take(self.bucket_count)
@@ -109,7 +99,6 @@ impl LatencyHistogram {
     }
 }
 
-/// The current values of a `LatencyHistogram`.
 pub struct HistogramSnapshot {
     /// Each bucket's upper bound in seconds, with the number of durations up to that bound.
     pub buckets: Vec<(f64, u64)>,
@@ -117,10 +106,8 @@ pub struct HistogramSnapshot {
     pub total_count: u64,
 }
 
-/// The time taken to sync the Raft log to disk.
 pub static LOG_SYNC_LATENCY: LatencyHistogram =
     LatencyHistogram::new(Duration::from_millis(1), DISK_LATENCY_BUCKETS);
-/// The time taken to commit the state machine's database to disk.
 pub static DB_COMMIT_LATENCY: LatencyHistogram =
     LatencyHistogram::new(Duration::from_millis(1), DISK_LATENCY_BUCKETS);
 
@@ -143,7 +130,6 @@ pub fn count_txn_and_its_ops(responses: &[OpResponse]) {
     }
 }
 
-/// Increments the counter of each operation, also in nested transactions.
 fn increment_op_counters(responses: &[OpResponse]) {
     for response in responses {
         match response {
@@ -155,7 +141,6 @@ fn increment_op_counters(responses: &[OpResponse]) {
     }
 }
 
-/// Returns the number of puts, deletes and ranges, including those in nested transactions.
 fn count_ops(responses: &[OpResponse]) -> usize {
     responses
         .iter()

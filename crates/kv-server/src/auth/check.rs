@@ -1,15 +1,8 @@
 //! Decides whether a user may make a request, once `netpipe kv auth enable` has been run.
 //!
-//! Suppose that `alice` has a role that may read the keys under `app/`. She may get or watch
-//! `app/port`, but may not put it, and may not get a range that reaches beyond `app/`. A user with
-//! the role `root` is an administrator and may access every key.
-//!
-//! A change is checked when it is applied from the Raft log. Users and roles may have changed since
-//! the request arrived. To notice that, a request's identity carries the *auth revision*, a counter
-//! of such changes, at which the user was authenticated.
-//!
-//! Every check passes while authentication is off. The rules follow etcd's
-//! `server/etcdserver/apply_auth.go` and `server/auth/range_perm_cache.go`.
+//! A change is checked when it is applied from the Raft log, because users and roles may have
+//! changed since the request arrived. Every check passes while authentication is off. The rules
+//! follow etcd's `server/etcdserver/apply_auth.go` and `server/auth/range_perm_cache.go`.
 
 use super::command::{Permission, PermissionType, UserIdentity};
 use super::state::AuthState;
@@ -67,7 +60,6 @@ impl AuthState {
         Ok(())
     }
 
-    /// Checks that `identity` has `access` to every key in the range. A watch needs read access.
     pub fn check_range(
         &self,
         identity: &UserIdentity,
@@ -218,7 +210,6 @@ impl AuthState {
         self.check_keys(identity, keys, PermissionType::Read)
     }
 
-    /// Checks that `identity` has `access` to each of `keys`. An administrator always passes.
     fn check_keys(
         &self,
         identity: &UserIdentity,

@@ -1,12 +1,4 @@
 //! The commands that change users, roles and tokens, as stored in the Raft log.
-//!
-//! A command such as `netpipe kv auth enable` has to take effect on every server of the cluster. So
-//! the server (*member*) that receives it writes an `AuthCommand` to the replicated log, together
-//! with the `UserIdentity` of the sender, and each member applies it from there.
-//!
-//! The *auth revision* counts the changes of users and roles, starting at 1. If `alice` was
-//! authenticated at revision 7 and a role changes before her put is applied, the members see that 7
-//! is out of date and refuse the put.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,9 +1,4 @@
 //! Extracts the credentials that a client presents with a request to `netpipe kv serve`.
-//!
-//! A client can identify itself with a token that it got for its password, as in the header
-//! `authorization: Bearer abc.1`, or with a TLS client certificate whose common name is the user's
-//! name. This file collects both. `AuthStore::identify_user` later verifies the token and decides
-//! which of the two counts.
 
 use tonic::metadata::MetadataMap;
 
@@ -46,7 +41,6 @@ fn read_token(metadata: &MetadataMap) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// Returns the token and the common name of a request with the metadata `fields`.
     fn parse_credentials(
         fields: &[(&'static str, &str)],
         name: Option<&str>,

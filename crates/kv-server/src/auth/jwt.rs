@@ -1,13 +1,8 @@
 //! Issues and verifies JSON Web Tokens, for `netpipe kv serve --auth-token jwt,…`.
 //!
-//! A client that has sent the right password gets a token for its later requests. By default that
-//! is a random string, which has to be announced to all servers (*members*) of the cluster through
-//! the Raft log. A JWT needs no announcement: it names its user and its expiry, and any member that
-//! has the key can verify it.
-//!
-//! A token is `HEADER.CLAIMS.SIGNATURE`, each part in base64url. The claims look like
-//! `{"username":"alice","revision":3,"exp":1800000000}`, where `revision` is the *auth revision*, a
-//! counter of the changes to users and roles. See RFC 7519, and etcd's `server/auth/jwt.go`.
+//! Unlike a simple token, a JWT need not go through the Raft log: any member that has the key can
+//! verify it. Its claims look like `{"username":"alice","revision":3,"exp":1800000000}`. See RFC
+//! 7519, and etcd's `server/auth/jwt.go`.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +23,6 @@ use netpipe_base::{Error, Result, ResultExt as _, duration, escape_and_truncate,
 /// How long a JWT is valid by default (etcd: `DefaultTTL`).
 const DEFAULT_JWT_TTL: Duration = Duration::from_secs(300);
 
-/// Signs and verifies JWTs with the key from `--auth-token`.
 #[derive(Debug)]
 pub struct JwtTokenProvider {
     /// The signing algorithm's JWT name, such as `RS256`.
@@ -37,7 +31,6 @@ pub struct JwtTokenProvider {
     ttl: Duration,
 }
 
-/// The first part of a token: its signing method.
 #[derive(Serialize, Deserialize)]
 struct JwtHeader<'a> {
     alg: &'a str,
@@ -62,7 +55,6 @@ struct JwtClaims {
 }
 
 impl JwtClaims {
-    /// Returns whether the token has been issued, has become valid, and has not expired at `now`.
     fn is_valid_at(&self, now: f64) -> bool {
         self.iat.is_none_or(|issued| issued <= now)
             && self.nbf.is_none_or(|start| start <= now)
@@ -113,7 +105,6 @@ impl JwtTokenProvider {
         })
     }
 
-    /// Issues a token for `user`, whose password was checked at the auth revision `revision`.
     pub fn sign(&self, user: &str, revision: u64) -> EtcdResult<String> {
         let header = JwtHeader {
             alg: &self.method,
@@ -155,7 +146,6 @@ impl JwtTokenProvider {
         Some(identity)
     }
 
-    /// Returns the claims of a token of the form `HEADER.CLAIMS.SIGNATURE`, if this key signed it.
     fn read_signed_claims(&self, token: &str) -> Option<JwtClaims> {
         let (signing_input, signature_part) = token.rsplit_once('.')?;
         let (header_part, claims_part) = signing_input.split_once('.')?;
@@ -242,7 +232,6 @@ mod tests {
         assert_eq!(sign_and_verify("1m", "alice", 3), Some(("alice".into(), 3)));
         assert_eq!(sign_and_verify("0s", "alice", 3), None);
         assert_eq!(sign_and_verify("1m", "", 3), None);
-        // A token cannot claim the server's internal identity, whose revision is `u64::MAX`.
         assert_eq!(sign_and_verify("1m", "alice", u64::MAX), None);
     }
 }

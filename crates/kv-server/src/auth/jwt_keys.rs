@@ -1,17 +1,8 @@
 //! Loads the keys with which `netpipe kv serve` signs and verifies JSON Web Tokens.
 //!
-//! The user chooses them with a flag such as `--auth-token jwt,sign-method=RS256,priv-key=jwt.key`.
-//! The algorithms are those of RFC 7518, section 3, except `ES512` and `none`. The keys can be
-//! given in these ways:
-//!
-//! - For an `HS…` method, `priv-key` is one shared secret.
-//! - For any other method, `priv-key` is a PEM private key, from which the public key is derived.
-//! - With `pub-key` as well, the two keys must match.
-//! - With just `pub-key`, the server can verify tokens but not issue them.
-//!
-//! The `ring` crate does the cryptography, but takes public keys and SEC1 private keys as raw
-//! bytes. The second half of the file extracts those bytes from the ASN.1 structures. Start at
-//! `JwtKey::new`.
+//! The algorithms are those of RFC 7518, section 3, except `ES512` and `none`. `ring` takes public
+//! keys and SEC1 private keys as raw bytes, so those are extracted from their ASN.1 structures
+//! here.
 
 use ring::hmac;
 use ring::rand::SystemRandom;
@@ -29,10 +20,8 @@ const RSA_KEY_OID: &[u64] = &[1, 2, 840, 113_549, 1, 1, 1];
 /// The OID `id-ecPublicKey` (RFC 5480, section 2.1.1).
 const EC_KEY_OID: &[u64] = &[1, 2, 840, 10_045, 2, 1];
 
-/// A signing key, bound to one algorithm.
 #[derive(Debug)]
 pub(super) enum JwtKey {
-    /// An HMAC secret, used both to sign and to verify.
     Shared(hmac::Key),
     /// A private key (`None` if this member only verifies tokens) and its public key.
     Pair(Option<JwtPrivateKey>, UnparsedPublicKey<Vec<u8>>),
@@ -45,7 +34,6 @@ pub(super) enum JwtPrivateKey {
     Ecdsa(Box<EcdsaKeyPair>),
 }
 
-/// The signing and verification algorithms of a key pair.
 enum SignatureAlgorithm {
     Rsa {
         signing: &'static dyn signature::RsaEncoding,
@@ -108,7 +96,6 @@ impl JwtKey {
 }
 
 impl JwtPrivateKey {
-    /// Returns the bytes of the public key that belongs to this key.
     fn derive_public_key(&self) -> Vec<u8> {
         match self {
             Self::Rsa(_, pair) => pair.public_key().as_ref().to_vec(),
@@ -118,7 +105,6 @@ impl JwtPrivateKey {
 }
 
 impl SignatureAlgorithm {
-    /// Looks up a key pair algorithm by its JWT name, such as `RS256`.
     fn from_method(method: &str) -> Result<Self> {
         let algorithm = match method {
             "RS256" => Self::Rsa {
@@ -182,7 +168,6 @@ impl SignatureAlgorithm {
         Ok(JwtKey::Pair(Some(private_key), verifier))
     }
 
-    /// Binds the bytes of a public key to this algorithm.
     fn build_verifier(&self, public_key: Vec<u8>) -> UnparsedPublicKey<Vec<u8>> {
         match *self {
             Self::Rsa { verification, .. } => UnparsedPublicKey::new(verification, public_key),
@@ -205,7 +190,6 @@ impl SignatureAlgorithm {
         }
     }
 
-    /// Parses a PEM private key. Fails for a key of another type than this algorithm needs.
     fn parse_private_key(&self, pem: &[u8]) -> Result<JwtPrivateKey> {
         let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| invalid_private_key_error())?;
         match *self {
@@ -276,7 +260,6 @@ fn parse_public_key_info(pem: &[u8]) -> Option<PublicKeyInfo> {
     yasna::parse_der(&der, read_public_key_info).ok()
 }
 
-/// Reads the ASN.1 structure that `PublicKeyInfo` describes.
 fn read_public_key_info(reader: BERReader<'_, '_>) -> ASN1Result<PublicKeyInfo> {
     reader.read_sequence(|fields| {
         let algorithm = read_algorithm_oid(fields.next())?;

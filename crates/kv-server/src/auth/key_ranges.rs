@@ -1,12 +1,5 @@
-//! The ranges of keys that a user may read or write: all permissions of all roles, merged.
-//!
-//! Suppose that one of a user's roles permits the keys from `a` up to `c`, and another those from
-//! `c` up to `e`. A request for `b` up to `d` fits neither permission, yet the user may access
-//! every key in it. So the permissions are merged first, here into `a` up to `e`, and a request is
-//! allowed if a single merged interval contains it.
-//!
-//! etcd gives a range as `key` and `range_end`. An empty `range_end` means the single key `key`,
-//! `"\0"` means all keys from `key` on, and any other value is the first key after the range.
+//! The ranges of keys that a user may read or write. The permissions of all roles are merged,
+//! because a request may span several of them.
 
 use std::cmp::Ordering;
 
@@ -29,7 +22,6 @@ impl KeyRangeSet {
         let mut merged: Vec<Interval> = Vec::new();
         for (start, end) in sorted {
             match merged.last_mut() {
-                // The interval overlaps or touches the previous one, so extend the previous one.
                 Some((_, previous_end)) if start <= *previous_end => {
                     if end > *previous_end {
                         *previous_end = end;
@@ -75,7 +67,6 @@ fn key_range_to_interval(key: &[u8], range_end: &[u8]) -> Interval {
     (KeyBound(key.to_vec()), end)
 }
 
-/// The start or end of an interval: a key, or `INFINITY`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct KeyBound(Vec<u8>);
 
@@ -137,7 +128,6 @@ mod tests {
         assert!(!set.contains_range(b"a", b"b"));
         assert!(!set.contains_range(b"a\0", b""));
         assert!(!set.contains_range(b"aa", b""));
-        // Two adjacent keys merge into one range.
         assert!(build_range_set(&[("a", ""), ("a\0", "")]).contains_range(b"a", b"a\0\0"));
     }
 

@@ -1,26 +1,11 @@
 //! A cluster's users, roles, permissions and tokens, compatible with etcd's.
 //!
-//! After `netpipe kv auth enable`, clients have to say who they are. A user such as `alice` sends
-//! her password once and gets a token, which she presents with later requests to any member, that
-//! is, any `netpipe kv serve` process of the cluster. Her roles decide which keys she may read and
-//! write.
+//! The users and roles are in `AuthState`, which is changed by `AuthCommand`s from the Raft log.
+//! Its *auth revision* counts those changes. A request's identity carries the revision at which it
+//! was authenticated, so that an outdated one is refused.
 //!
-//! All members must agree on the users and roles. These are therefore kept in `AuthState`, which is
-//! changed by `AuthCommand`s from the Raft log. Its *auth revision* is a counter of those changes.
-//! `AuthStore` holds that state in a member's memory, together with the *simple tokens*, which are
-//! random strings rather than signed JWTs.
-//!
-//! # Use by the state machine
-//!
-//! - It loads the state at startup and from snapshots ([`AuthStore::replace_state`]).
-//! - It applies auth commands ([`AuthStore::apply`]), and writes the returned rows to its database.
-//! - It checks every other command before applying it ([`AuthState::check_change`]).
-//! - It reports its progress ([`AuthStore::set_applied_index`]).
-//!
-//! # Use by the gRPC services
-//!
-//! A service identifies the client ([`AuthStore::identify_user`]) and puts the [`UserIdentity`]
-//! into the command. For the following requests, the service runs the checks itself:
+//! The state machine checks each command ([`AuthState::check_change`]). For the following requests,
+//! the gRPC service runs the checks itself:
 //!
 //! | request | check |
 //! |---|---|
@@ -98,7 +83,6 @@ impl Default for MemberAuthConfig {
     }
 }
 
-/// A member's users, roles and tokens.
 #[derive(Debug)]
 pub struct AuthStore {
     /// A copy of `state.enabled`, so that requests need no lock while authentication is off.
@@ -106,11 +90,9 @@ pub struct AuthStore {
     state: RwLock<AuthState>,
     tokens: Mutex<SimpleTokens>,
     signer: Option<Arc<JwtTokenProvider>>,
-    /// The log index of the last applied command.
     applied_index: watch::Sender<u64>,
     passwords: PasswordHasher,
     client_cert_auth: bool,
-    /// How long a request waits for its token to be replicated to this member.
     token_timeout: Duration,
 }
 
@@ -163,7 +145,6 @@ impl AuthStore {
         drop(state);
         self.enabled.store(enabled, Ordering::Release);
 
-        // Update the simple tokens, which are kept only in memory.
         match command {
             AuthCommand::Authenticate { user, .. } => {
                 if let Some(token) = &result.token {
@@ -224,7 +205,6 @@ impl AuthStore {
         Ok(self.current_identity_of(user))
     }
 
-    /// Returns the identity of `user` as authenticated at the current auth revision.
     fn current_identity_of(&self, user: String) -> UserIdentity {
         UserIdentity {
             user,

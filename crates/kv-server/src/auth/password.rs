@@ -1,8 +1,6 @@
 //! Hashes and verifies the passwords of the users of `netpipe kv serve`, with bcrypt.
 //!
-//! bcrypt is slow on purpose. If it ran on a thread that serves requests, each login would stall
-//! the other clients on that thread. The work is therefore done on Tokio's blocking threads, and a
-//! semaphore limits how many passwords are processed at once.
+//! bcrypt is slow on purpose, so it runs on blocking threads, where it stalls no other client.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -22,13 +20,10 @@ const BCRYPT_COST_RANGE: std::ops::RangeInclusive<u32> = 4..=31;
 #[derive(Debug)]
 pub(super) struct PasswordHasher {
     cost: u32,
-    /// Limits the number of concurrent hash computations.
     permits: Arc<Semaphore>,
 }
 
 impl PasswordHasher {
-    /// Creates a hasher with the bcrypt cost `cost`, or with the default cost if `cost` is out of
-    /// range.
     pub(super) fn new(cost: u32) -> Self {
         let cpus = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
         let cost = if BCRYPT_COST_RANGE.contains(&cost) {

@@ -1,11 +1,7 @@
 //! Encodes a cluster's users and roles as key-value rows, and decodes them again.
 //!
-//! `netpipe kv serve` checks permissions against `AuthState` in memory, but the users must also
-//! survive a restart and be included in snapshots. So each change yields rows for the server's
-//! database. The user `alice` is stored under `user/alice`, and the role `reader` under
-//! `role/reader`, with etcd's `authpb` messages as values. One more row, `settings`, says whether
-//! authentication is on, and holds the *auth revision*, a counter of the changes to users and
-//! roles.
+//! The user `alice` is stored under `user/alice`, and the role `reader` under `role/reader`, with
+//! etcd's `authpb` messages as values.
 
 use prost::Message;
 
@@ -16,9 +12,7 @@ use netpipe_store::{KvError, damaged_store_error};
 
 /// The key of the row that holds the enabled flag and the auth revision.
 pub const SETTINGS_KEY: &[u8] = b"settings";
-/// The prefix of a user's key; the name follows.
 pub const USER_KEY_PREFIX: &[u8] = b"user/";
-/// The prefix of a role's key; the name follows.
 pub const ROLE_KEY_PREFIX: &[u8] = b"role/";
 
 impl AuthState {

@@ -1,12 +1,9 @@
-//! The tokens that `netpipe kv serve` gives to clients that log in, unless it is set up for JWTs.
+//! *Simple tokens*: random strings that say nothing about their user. A login is replicated through
+//! the Raft log, and every member remembers the token in memory (etcd:
+//! `server/auth/simple_token.go`).
 //!
-//! A *simple token* is a random string that says nothing about its user. The login is therefore
-//! replicated through the Raft log, and every server of the cluster remembers in memory whose token
-//! it is. Each use renews the token (etcd: `server/auth/simple_token.go`).
-//!
-//! A token such as `qYhWcTzKpLmNaBdE.17` consists of random letters, and the log index at which it
-//! was issued. A server that has applied the log up to 15 can tell from the 17 that it should wait
-//! for the token rather than refuse it.
+//! A token such as `qYhWcTzKpLmNaBdE.17` ends in the log index at which it was issued, so that a
+//! member that lags behind can wait for the token rather than refuse it.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -28,7 +25,6 @@ const UNBIASED_BYTE_LIMIT: usize = 4 * TOKEN_ALPHABET.len();
 /// The maximum number of tokens checked for expiry each time a token is added.
 const MAX_TOKENS_PER_SWEEP: usize = 64;
 
-/// The simple tokens that this server knows.
 #[derive(Debug)]
 pub(super) struct SimpleTokens {
     ttl: Duration,
@@ -84,7 +80,6 @@ impl SimpleTokens {
                 return;
             };
             match self.users.get(&token) {
-                // The token is still valid, so it goes to the back of the queue for a later sweep.
                 Some((_, expiry)) if *expiry > now => self.order.push_back(token),
                 Some(_) => {
                     self.users.remove(&token);
@@ -96,7 +91,6 @@ impl SimpleTokens {
     }
 }
 
-/// Generates the random letters with which a token starts.
 pub fn generate_token_prefix() -> Result<String> {
     let provider: CryptoProvider = crypto_provider();
     let mut prefix = String::with_capacity(TOKEN_PREFIX_LEN);

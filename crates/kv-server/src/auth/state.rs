@@ -1,21 +1,8 @@
-//! The replicated users and roles, and how commands such as `netpipe kv auth enable` change them.
+//! The replicated users and roles, and how an `AuthCommand` changes them.
 //!
-//! A user has roles, and a role has permissions for ranges of keys. Every server of the cluster
-//! applies the same `AuthCommand`s from the Raft log to its `AuthState`, so all reach the same
-//! result.
-//!
-//! Suppose that the role `reader` is granted to `alice`. The command is validated first, so that a
-//! rejected command changes nothing. Then `finish_change` merges the permissions of her roles for
-//! quick lookup, and increments the *auth revision*, the counter by which requests that were
-//! authenticated before the change are recognised.
-//!
-//! Nothing here writes to the database. A command that succeeds returns an
-//! `IssuedTokenAndAuthRowUpdates`, which is one of three kinds:
-//! - A login has a token and no rows.
-//! - A change, such as the grant above, has the rows that the caller has to write.
-//! - A command with nothing to do, such as the same grant again, has neither: `NO_CHANGE`.
-//!
-//! The rules and the order of the errors follow etcd's `server/auth/store.go`.
+//! A command is validated first, so that a rejected one changes nothing. Nothing here writes to the
+//! database: the caller writes the returned rows. The rules and the order of the errors follow
+//! etcd's `server/auth/store.go`.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -52,14 +39,12 @@ impl AuthUser {
     }
 }
 
-/// The permissions of a user, merged from the user's roles.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct UserPermittedRanges {
     pub(super) read: KeyRangeSet,
     pub(super) write: KeyRangeSet,
 }
 
-/// The users, the roles, and whether authentication is enabled.
 #[derive(Debug, PartialEq, Eq)]
 pub struct AuthState {
     pub(super) enabled: bool,
@@ -73,8 +58,7 @@ pub struct AuthState {
 }
 
 impl Default for AuthState {
-    /// Returns a state with no users and authentication off. As in etcd, the auth revision starts
-    /// at 1.
+    /// As in etcd, the auth revision starts at 1.
     fn default() -> Self {
         Self {
             enabled: false,
@@ -86,13 +70,11 @@ impl Default for AuthState {
     }
 }
 
-/// The result of a command that has no effect.
 const NO_CHANGE: IssuedTokenAndAuthRowUpdates = IssuedTokenAndAuthRowUpdates {
     token: None,
     rows: Vec::new(),
 };
 
-/// The users and roles whose database rows a command has changed.
 #[derive(Default)]
 struct ChangedNames<'a> {
     users: &'a [&'a str],
@@ -100,16 +82,12 @@ struct ChangedNames<'a> {
 }
 
 impl AuthState {
-    /// Applies `command`, which `identity` requested and which is at `index` in the log. A rejected
-    /// command changes nothing.
     pub fn apply(
         &mut self,
         index: u64,
         identity: &UserIdentity,
         command: &AuthCommand,
     ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
-        // Anybody may log in, but the other commands are for administrators. While authentication
-        // is off, `check_admin` lets everybody pass.
         if !matches!(command, AuthCommand::Authenticate { .. }) {
             self.check_admin(identity)?;
         }
@@ -166,8 +144,6 @@ impl AuthState {
             return NO_CHANGE;
         }
         self.enabled = false;
-        // No user or role has changed, but the auth revision advances and the settings row is
-        // rewritten.
         self.finish_change(&ChangedNames::default())
     }
 
@@ -294,7 +270,6 @@ impl AuthState {
         }))
     }
 
-    /// Deletes `role`, and takes it away from the users who have it.
     fn delete_role(&mut self, role: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         // Deleting the role `root` would take it from every administrator.
         if self.enabled && role == ROOT_NAME {
@@ -317,7 +292,6 @@ impl AuthState {
         }))
     }
 
-    /// Gives `role` access to a range of keys, within the limit of `MAX_ROLE_PERMISSION_BYTES`.
     fn grant_permission(
         &mut self,
         role: &str,
@@ -335,7 +309,6 @@ impl AuthState {
             return Err(EtcdError::RequestTooLarge);
         }
 
-        // Granting the same range again replaces its access, as from read-only to read-write.
         let existing = permissions.iter_mut().find(|granted| {
             granted.key == permission.key && granted.range_end == permission.range_end
         });
@@ -383,8 +356,6 @@ impl AuthState {
             .collect()
     }
 
-    /// Calls `finish_change` after a change of the permissions of `role`.
-    ///
     /// The role's users get new permitted ranges. Their rows are not rewritten, because a user's
     /// row has just the names of the user's roles.
     fn finish_role_change(&mut self, role: &str) -> IssuedTokenAndAuthRowUpdates {
@@ -397,7 +368,6 @@ impl AuthState {
         })
     }
 
-    /// Calls `finish_change` after one user was added, changed or deleted.
     fn finish_user_change(&mut self, user: &str) -> IssuedTokenAndAuthRowUpdates {
         self.finish_change(&ChangedNames {
             users: &[user],
@@ -429,7 +399,6 @@ impl AuthState {
         }
     }
 
-    /// Recomputes the user's entry in `permitted_ranges`, or removes it if the user was deleted.
     pub(super) fn rebuild_user_permissions(&mut self, name: &str) {
         let Some(user) = self.users.get(name) else {
             self.permitted_ranges.remove(name);
@@ -443,8 +412,6 @@ impl AuthState {
         self.permitted_ranges.insert(name.to_owned(), ranges);
     }
 
-    /// Returns the union of the key ranges that the user's roles permit. A permission counts only
-    /// if `allows` returns true for its access type.
     fn merge_permitted_ranges(
         &self,
         user: &AuthUser,

@@ -1,12 +1,6 @@
 //! The certificate authority (CA) with which `netpipe kv certs` signs a cluster's certificates.
 //!
-//! The first run in a directory creates the CA as `ca.crt` and `ca.key`. Later runs, which renew
-//! certificates or add a user, load those files, so that hosts that already trust `ca.crt` accept
-//! the new certificates too.
-//!
-//! When a CA is loaded, its issuer fields are rebuilt from its common name rather than copied from
-//! the certificate. For a CA from another tool the result may be wrong, so each new certificate is
-//! verified against `ca.crt` before it is returned.
+//! An existing CA is reused, so that hosts that already trust `ca.crt` accept new certificates too.
 
 use std::time::Duration;
 
@@ -35,7 +29,6 @@ const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(60 * 60);
 
 const CA_FILE_STEM: &str = "ca";
 
-/// Makes the certificate valid until `days` from now, with a start that is backdated by an hour.
 /// Returns the last day of validity, such as `2027-11-23`.
 pub(super) fn set_cert_validity_period(params: &mut CertificateParams, days: u32) -> String {
     let now = since_epoch();
@@ -53,7 +46,6 @@ pub(super) struct ClusterCa {
 }
 
 impl ClusterCa {
-    /// Loads the CA from `directory`, or creates it if neither its certificate nor its key exists.
     pub(super) fn load_or_create(directory: &CertDirectory) -> Result<(Self, CertSummary)> {
         let cert_path = directory.cert_path(CA_FILE_STEM);
         let key_path = directory.key_path(CA_FILE_STEM);
@@ -152,7 +144,6 @@ impl ClusterCa {
         Ok(certificate)
     }
 
-    /// Checks that `certificate` verifies against this CA when it is used as a client certificate.
     fn verify_issued_cert(
         &self,
         certificate: &CertificateDer<'_>,

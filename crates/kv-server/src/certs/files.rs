@@ -37,7 +37,6 @@ impl CertDirectory {
         file::write_atomically(&path, pem.as_bytes(), FileMode::Public, Durability::Synced)
     }
 
-    /// Writes a key with mode 0600, replacing any existing key.
     pub(super) fn write_key(&self, name: &str, pem: &str) -> Result<()> {
         let path = self.key_path(name);
         file::write_atomically(&path, pem.as_bytes(), FileMode::Private, Durability::Synced)

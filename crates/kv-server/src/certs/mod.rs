@@ -1,18 +1,8 @@
 //! Creates the TLS certificates of a cluster, for `netpipe kv certs`.
 //!
-//! `netpipe kv certs tls --host 10.0.0.1 --host 10.0.0.2` fills the directory `tls` with a
-//! certificate authority (CA) and three certificates that the CA signs, the *leaves*:
-//! - `server.crt`, which the cluster's servers, called *members*, present to clients.
-//! - `peer.crt`, which the members present to each other.
-//! - `client.crt`, which identifies the administrator `root`.
-//!
-//! A certificate for a further user, such as `client-alice.crt`, can be added later.
-//!
-//! Only their owner can read the keys. The CA is created once and never replaced: renewed
-//! certificates come from that CA, so that clients need no new files.
-//!
-//! Start at `create_certificates`. `ensure_self_signed` serves `--auto-tls`, which works without a
-//! CA.
+//! The directory gets a certificate authority (CA) and the *leaves* that it signs: `server.crt` for
+//! clients, `peer.crt` for other members, and `client.crt` for the administrator. The CA is never
+//! replaced: renewed certificates come from it, so that clients need no new files.
 
 mod authority;
 mod files;
@@ -41,7 +31,6 @@ const MAX_COMMON_NAME_LEN: usize = 64;
 
 #[derive(Debug, Clone)]
 pub struct CertGenerationOptions {
-    /// The directory for the certificates; created if missing.
     pub directory: PathBuf,
     /// The members' host names and IP addresses. `localhost`, 127.0.0.1 and ::1 are always added.
     pub hosts: Vec<String>,
@@ -50,7 +39,6 @@ pub struct CertGenerationOptions {
     pub users: Vec<String>,
     /// The validity of the new certificates, in days. A new CA has its own, fixed validity.
     pub days: u32,
-    /// Whether to overwrite existing certificates.
     pub force: bool,
 }
 
@@ -63,7 +51,6 @@ pub enum CertPurpose {
     Client,
 }
 
-/// A certificate and its files, as reported to the user.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CertSummary {
     pub purpose: CertPurpose,
@@ -78,13 +65,11 @@ pub struct CertSummary {
 }
 
 impl CertGenerationOptions {
-    /// Returns whether the members' own certificates are requested, instead of those of `users`.
     fn requests_member_certs(&self) -> bool {
         self.users.is_empty()
     }
 }
 
-/// A certificate that the CA is to sign.
 struct LeafCertSpec {
     purpose: CertPurpose,
     /// The name of the certificate's files, without the extension.
@@ -95,12 +80,7 @@ struct LeafCertSpec {
 /// Creates the requested certificates, and the CA if there is none. Returns the CA, followed by the
 /// new certificates.
 ///
-/// # Errors
-///
-/// Fails if a host, a user name or the number of days is invalid, if the CA in the directory is
-/// incomplete or its signatures do not verify, or if a file cannot be written. If a certificate
-/// already exists, fails before creating anything unless `force` is set; renewing the server and
-/// peer certificates also requires `hosts`.
+/// If a certificate already exists, fails before creating anything unless `force` is set.
 pub fn create_certificates(options: &CertGenerationOptions) -> Result<Vec<CertSummary>> {
     // The options are validated first, so that a mistyped host or user name leaves no files behind.
     let alt_names = build_subject_alt_names(&options.hosts)?;
@@ -108,7 +88,6 @@ pub fn create_certificates(options: &CertGenerationOptions) -> Result<Vec<CertSu
     check_validity_days(options.days)?;
 
     let directory = CertDirectory::open_or_create(&options.directory)?;
-    // If any of the files already exists, this run is a renewal, which requires `--force`.
     if let Some(path) = find_existing_file(&directory, &leaves) {
         check_overwrite_allowed(options, &path)?;
     }
@@ -154,7 +133,6 @@ pub fn ensure_self_signed(
     Ok((cert_path, key_path))
 }
 
-/// Fails unless `days` is at least 1 and at most the validity of a new CA.
 fn check_validity_days(days: u32) -> Result<()> {
     let max_days = authority::CA_VALIDITY_DAYS;
     if !(1..=max_days).contains(&days) {
@@ -165,7 +143,6 @@ fn check_validity_days(days: u32) -> Result<()> {
     Ok(())
 }
 
-/// Returns the first certificate or key file of `leaves` that already exists.
 fn find_existing_file(directory: &CertDirectory, leaves: &[LeafCertSpec]) -> Option<PathBuf> {
     leaves
         .iter()
@@ -189,7 +166,6 @@ fn check_overwrite_allowed(options: &CertGenerationOptions, path: &Path) -> Resu
             .with_hint("pass --force to renew it with the same CA"));
     }
 
-    // Without `--host`, the new certificates would be valid only for the loopback names.
     if options.requests_member_certs() && options.hosts.is_empty() {
         return Err(Error::usage(format!(
             "{path} exists, and a new one would be only for this host"
@@ -199,7 +175,6 @@ fn check_overwrite_allowed(options: &CertGenerationOptions, path: &Path) -> Resu
     Ok(())
 }
 
-/// Lists the certificates that `options` requests.
 fn build_leaf_specs(options: &CertGenerationOptions) -> Result<Vec<LeafCertSpec>> {
     if options.requests_member_certs() {
         return Ok(build_member_leaf_specs());
@@ -211,7 +186,6 @@ fn build_leaf_specs(options: &CertGenerationOptions) -> Result<Vec<LeafCertSpec>
         .collect()
 }
 
-/// Lists the server and peer certificates, and the client certificate for `root`.
 fn build_member_leaf_specs() -> Vec<LeafCertSpec> {
     let leaf = |purpose, file_stem: &str, common_name: &str| LeafCertSpec {
         purpose,
@@ -261,8 +235,6 @@ fn build_subject_alt_names(hosts: &[String]) -> Result<Vec<SanType>> {
     names.push(SanType::IpAddress(Ipv4Addr::LOCALHOST.into()));
     names.push(SanType::IpAddress(Ipv6Addr::LOCALHOST.into()));
 
-    // `hosts` may repeat a name, or include a loopback name. The first occurrence of each name
-    // stays.
     let mut unique: Vec<SanType> = Vec::new();
     for san in names {
         if !unique.contains(&san) {
@@ -291,7 +263,6 @@ fn parse_dns_name(host: &str) -> Result<rcgen::string::Ia5String> {
 }
 
 impl LeafCertSpec {
-    /// Generates a key, has the CA sign a certificate for it, and writes both files.
     fn issue_and_write(
         &self,
         directory: &CertDirectory,
@@ -322,7 +293,6 @@ impl LeafCertSpec {
         })
     }
 
-    /// Returns the certificate's subject and key usages. A client certificate omits `alt_names`.
     fn build_params(&self, alt_names: &[SanType]) -> CertificateParams {
         let mut params = CertificateParams::default();
         params.distinguished_name = build_distinguished_name(&self.common_name);
@@ -353,7 +323,6 @@ impl LeafCertSpec {
     }
 }
 
-/// Returns a certificate subject that consists of the common name `name`.
 fn build_distinguished_name(name: &str) -> DistinguishedName {
     let mut distinguished_name = DistinguishedName::new();
     distinguished_name.push(DnType::CommonName, name);

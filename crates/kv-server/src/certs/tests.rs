@@ -31,7 +31,6 @@ fn read_file(directory: &Path, file: &str) -> Vec<u8> {
     std::fs::read(directory.join(file)).unwrap()
 }
 
-/// Runs `openssl verify` on `cert`, against the `ca.crt` in its directory.
 fn verify_with_openssl(cert: &Path, extra_args: &[&str]) -> (bool, String) {
     let ca = cert.with_file_name("ca.crt");
     let ca = ca.to_str().unwrap();
@@ -271,7 +270,6 @@ fn only_a_whole_ca_of_netpipe_is_used() {
         assert!(read_file(directory, "server.crt") == before);
     };
 
-    // Replace the CA's key with the key of another CA.
     std::fs::copy(other_root.path().join("ca.key"), directory.join("ca.key")).unwrap();
     assert_rejected("is not the key of");
     std::fs::remove_file(directory.join("ca.key")).unwrap();

@@ -1,20 +1,8 @@
 //! Lets the servers of a new cluster find each other without `--initial-cluster`.
 //!
-//! Each founding *member* (a `netpipe kv serve` process) needs the URLs of all the others, which
-//! the user may not know in advance. So the user runs `netpipe kv discovery new --size 3` against a
-//! store that already runs, the *discovery store*, and passes the printed value to each member as
-//! `--discovery`. A member writes a registration such as `a=https://10.0.0.1:2380` to that store,
-//! and waits until there are three. The three oldest registrations are the founders, so all members
-//! arrive at the same list (etcd 3.6: `v3discovery`).
-//!
-//! The *token* is the name of the new cluster in the discovery store. The flags offer three ways to
-//! find the founders, of which the first that is given applies:
-//! - `--discovery <URLS>/<TOKEN>` names the discovery store and the token in one value.
-//! - `--discovery-endpoints` and `--discovery-token` name them separately.
-//! - `--discovery-srv <DOMAIN>` takes the list from DNS SRV records, and nobody registers.
-//!
-//! Discovery is skipped once a member has been bootstrapped, because its data directory then names
-//! its cluster. Start at `register_and_discover_members`.
+//! Each founder writes a registration such as `a=https://10.0.0.1:2380` to a store that already
+//! runs, the *discovery store*. The oldest registrations are the founders, so all members arrive at
+//! the same list (etcd 3.6: `v3discovery`). Without such a store, `--discovery-srv` reads DNS.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -34,29 +22,24 @@ use netpipe_store::types::prefix_range_end;
 use netpipe_store::{Kv as _, RangeRequest, RangeResponse, SortOrder, SortTarget};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// For each member's name, the URLs at which the other members reach that member.
 type PeerUrlsByName = BTreeMap<String, Vec<MemberUrl>>;
 
-/// Returns the key prefix under which the members of the cluster `token` register.
 pub fn cluster_key_prefix(token: &str) -> String {
     format!("/_etcd/registry/{token}")
 }
 
-/// Returns the key that holds the number of founding members of the cluster `token`.
 pub fn cluster_size_key(token: &str) -> String {
     format!("{}/_config/size", cluster_key_prefix(token))
 }
 
 const MAX_TOKEN_LEN: usize = 64;
 
-/// The delay before retrying when the discovery store is unreachable.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a watch on the discovery store may be silent before it is reopened. A store member that
 /// has no leader sends nothing, and reopening may reach a different member.
 const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Where the members of a new cluster register.
 struct DiscoveryStore {
     client_config: KvClientConfig,
     /// The name of the new cluster in the discovery store.
@@ -127,7 +110,6 @@ impl RawFlagValueParser<'_> {
         }))
     }
 
-    /// Returns how to connect and authenticate to the discovery store at `urls`.
     fn parse_discovery_client_config(&self, urls: &str) -> Result<KvClientConfig> {
         let mut client_config = KvClientConfig::parse_endpoints(urls)?;
         client_config.tls.ca = self.parse_path("discovery-cacert");
@@ -175,7 +157,6 @@ impl RawFlagValueParser<'_> {
             return Ok(cluster);
         }
 
-        // No record matched this member. The error lists the URLs that DNS does have.
         let urls: Vec<_> = cluster
             .values()
             .flatten()
@@ -194,7 +175,6 @@ fn is_valid_token(token: &str) -> bool {
     (1..=MAX_TOKEN_LEN).contains(&token.len()) && token.chars().all(is_allowed)
 }
 
-/// A client for one cluster's keys in the discovery store.
 struct ClusterDiscoveryClient {
     client_config: KvClientConfig,
     kv: EtcdKv,
@@ -222,8 +202,6 @@ impl ClusterDiscoveryClient {
         })
     }
 
-    /// Registers this member in the discovery store, and waits until all founding members have
-    /// registered.
     fn register_and_wait_for_members(
         &self,
         name: &str,
@@ -279,8 +257,6 @@ impl ClusterDiscoveryClient {
         size: usize,
     ) -> Result<PeerUrlsByName> {
         loop {
-            // Each round reads the whole list again. The founders so far are the oldest
-            // registrations, up to `size` of them.
             let response = self.list_registrations(prefix)?;
             let founders = &response.kvs[..size.min(response.kvs.len())];
 
@@ -352,17 +328,14 @@ impl ClusterDiscoveryClient {
     }
 }
 
-/// How a watch on the discovery store ended.
 #[derive(PartialEq, Eq)]
 enum WatchOutcome {
     Changed,
-    /// Nothing changed within `WATCH_IDLE_TIMEOUT`.
     Idle,
     /// The watch could not be opened, broke, or was cancelled.
     Failed,
 }
 
-/// Waits for a change under `prefix` after `revision`.
 async fn wait_for_prefix_event(
     connection: &EtcdConnection,
     prefix: &str,

@@ -1,10 +1,7 @@
 //! Parses etcd's YAML configuration file, for `netpipe kv serve --config-file`.
 //!
-//! The file is translated into the flags that it stands for, so that the rest of the server has one
-//! form of configuration to deal with. Most keys are simply flag names: `name: a` means `--name a`.
-//! The TLS settings are in two nested sections, where `cert-file` under `peer-transport-security`
-//! means `--peer-cert-file`. A YAML list such as `[x, y]` becomes the value `x,y`. The format is
-//! defined by etcd's `server/embed/config.go`.
+//! The file is translated into the flags that it stands for, so that the server has one form of
+//! configuration. The format is defined by etcd's `server/embed/config.go`.
 
 use saphyr_parser::{Event, Parser};
 
@@ -25,7 +22,6 @@ const DURATION_KEYS: [&str; 7] = [
     "corrupt-check-time",
 ];
 
-/// Returns the flags that the configuration file `text` sets. Fails on an unknown key.
 pub fn parse_etcd_yaml_to_flags(text: &str) -> Result<RawFlags> {
     // Skip a byte-order mark, which is not part of the YAML document.
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
@@ -83,7 +79,6 @@ impl ConfigFileParser {
         Ok(())
     }
 
-    /// Handles a list item, a key's value, or a key.
     fn handle_scalar(&mut self, text: &str) -> Result<()> {
         if let Some(list) = &mut self.list {
             list.push(text.to_owned());
@@ -95,7 +90,6 @@ impl ConfigFileParser {
         Ok(())
     }
 
-    /// Stores `value` under the flag that corresponds to the YAML key just parsed (`self.key`).
     fn set_flag_value(&mut self, value: &str) -> Result<()> {
         let key = self.key.take().unwrap_or_default();
         let section = self.sections.last().map_or("", String::as_str);

@@ -1,14 +1,7 @@
 //! Parses the flag values of `netpipe kv serve` into typed settings.
 //!
-//! The flags arrive as a map of strings, whether they came from the command line or from a
-//! configuration file. The map is keyed by etcd's flag names without the leading dashes, which is
-//! what a parameter called `name` means here. So `parse_duration("corrupt-check-time")` looks that
-//! flag up, falls back on its default if it is unset or empty, and fails with a message that names
-//! the flag.
-//!
-//! A few defaults depend on the *profile*, which says whether the server runs as netpipe or as a
-//! stand-in for etcd. Without `--name`, for example, the server is named after the host as netpipe,
-//! and `default` as etcd.
+//! A parameter called `name` is etcd's flag name without the leading dashes. A flag that is unset
+//! or empty has its default.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -23,7 +16,6 @@ use crate::tls::TlsVersionsAndCiphers;
 use netpipe_base::{Error, Result, duration, escape_and_truncate};
 use netpipe_store::server_flags;
 
-/// Parses flag values, using the flag's default where no value was set.
 pub(super) struct RawFlagValueParser<'a> {
     pub(super) flags: &'a RawFlags,
 }
@@ -143,7 +135,6 @@ impl RawFlagValueParser<'_> {
         }
     }
 
-    /// Returns `--log-level` as a `tracing` filter, for `MemberConfig::log_level`.
     pub(super) fn log_level(&self) -> Result<Option<&'static str>> {
         let filter = match self.explicit_value("log-level").unwrap_or("warn") {
             "debug" => "debug",
@@ -253,7 +244,6 @@ impl RawFlagValueParser<'_> {
         }
     }
 
-    /// Returns the URLs in the flag `name`, or the listen URLs if the flag is not set.
     pub(super) fn advertised_urls(
         &self,
         name: &str,

@@ -1,17 +1,7 @@
-//! Turns the flags of `netpipe kv serve` into a validated `MemberConfig`.
+//! Turns the flags of `netpipe kv serve`, which are etcd's, into a validated `MemberConfig`.
 //!
-//! The command runs a *member*, one server process of an etcd-compatible cluster, and takes etcd's
-//! flags. A member serves the etcd API on its client URLs, such as `https://10.0.0.1:2379`, and
-//! talks to the other members on its peer URLs, such as `https://10.0.0.1:2380`. For both kinds, it
-//! *listens* on one list of URLs and *advertises* another, at which others are to reach it. The
+//! For both clients and peers, a member *listens* on one list of URLs and *advertises* another. The
 //! server can also run "as etcd", with etcd's defaults and log format.
-//!
-//! Start at `MemberConfig::load_and_discover`. Parsing has three steps, followed by `validate`:
-//! - `LocalMember::parse` reads the member's own name, directory and URLs, which the next step
-//!   needs.
-//! - `find_initial_cluster` finds the cluster's founding members, either in `--initial-cluster` or
-//!   through *discovery*, which asks DNS or a store that already runs.
-//! - `parse_remaining_flags` reads everything else.
 
 mod discovery;
 pub mod file;
@@ -34,13 +24,9 @@ use super::tls::TlsVersionsAndCiphers;
 use flag_parser::RawFlagValueParser;
 use netpipe_base::{Error, Result, ResultExt as _};
 
-/// Selects the defaults for flags that are not set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FlagDefaultsProfile {
-    /// Flags that are not set take etcd's defaults.
     Etcd,
-    /// Flags that are not set take netpipe's defaults, based on the host's name and state
-    /// directory.
     Netpipe { host: String, state_dir: PathBuf },
 }
 
@@ -62,7 +48,6 @@ pub enum InitialClusterState {
     Existing,
 }
 
-/// Which old revisions of the keys the store discards by itself, which etcd calls compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AutoCompactionPolicy {
     Off,
@@ -72,7 +57,6 @@ pub enum AutoCompactionPolicy {
     Revisions(i64),
 }
 
-/// The TLS files and requirements for either client or peer connections.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MemberTlsConfig {
     pub cert: Option<PathBuf>,
@@ -81,7 +65,6 @@ pub struct MemberTlsConfig {
     pub client_cert: Option<PathBuf>,
     pub client_key: Option<PathBuf>,
     pub ca: Option<PathBuf>,
-    /// The certificate revocation list.
     pub crl: Option<PathBuf>,
     /// Whether `--client-cert-auth` (for peers, `--peer-client-cert-auth`) is set.
     pub client_auth: bool,
@@ -99,7 +82,6 @@ pub struct MemberTlsConfig {
 #[derive(Debug, Clone)]
 pub struct MemberConfig {
     pub name: String,
-    /// The directory of this member's database.
     pub data_dir: PathBuf,
     /// The Raft log's directory (`--wal-dir`); `None` keeps the log in `data_dir`.
     pub log_dir: Option<PathBuf>,
@@ -116,7 +98,6 @@ pub struct MemberConfig {
     pub advertise_client: Vec<MemberUrl>,
     pub listen_peer: Vec<MemberUrl>,
     pub advertise_peer: Vec<MemberUrl>,
-    /// Further URLs on which the member serves its metrics.
     pub listen_metrics: Vec<MemberUrl>,
 
     /// The peer URLs of the cluster's initial members, by member name.
@@ -126,7 +107,6 @@ pub struct MemberConfig {
     pub discovered_by_srv: bool,
     /// The initial cluster token, from which the member and cluster ids are derived.
     pub token: String,
-    /// Whether this member founds a new cluster or joins a running cluster.
     pub bootstrap: InitialClusterState,
 
     /// Whether the member may listen on non-loopback addresses without TLS.
@@ -188,7 +168,6 @@ pub struct MemberConfig {
     /// The maximum TCP segment size in bytes; 0 for no limit.
     pub max_segment: u32,
 
-    /// The log level, as a `tracing` filter name such as `warn` or `off`.
     pub log_level: Option<&'static str>,
     /// Whether the server runs as etcd, with etcd's defaults and log format.
     pub as_etcd: bool,
@@ -224,8 +203,6 @@ impl MemberConfig {
         }
     }
 
-    /// Runs the three steps of parsing on `flags`, which come from the command line or a
-    /// configuration file, and validates the result.
     fn parse_flags_and_discover(flags: &RawFlags, profile: &FlagDefaultsProfile) -> Result<Self> {
         let parser = RawFlagValueParser { flags };
         let local_member = LocalMember::parse(&parser, profile)?;
@@ -233,7 +210,6 @@ impl MemberConfig {
         Self::parse_remaining_flags(&parser, profile, local_member, initial_cluster)?.validate()
     }
 
-    /// Completes the configuration with the flags that discovery does not need.
     fn parse_remaining_flags(
         parser: &RawFlagValueParser<'_>,
         profile: &FlagDefaultsProfile,
@@ -325,7 +301,6 @@ impl MemberConfig {
         }
     }
 
-    /// Rejects values that parse but are out of range, or that do not fit each other.
     fn validate(self) -> Result<Self> {
         let heartbeat_ms = self.heartbeat_interval.as_millis();
         let election_ms = self.election_timeout.as_millis();
@@ -360,7 +335,6 @@ impl MemberConfig {
     }
 }
 
-/// Reads etcd's YAML configuration file, and returns the equivalent flags.
 fn read_config_file(path: &str) -> Result<RawFlags> {
     let read_error = || format!("cannot read `{path}`");
     let bytes = netpipe_base::file::read_first_bytes(path, file::MAX_CONFIG_FILE_BYTES)
@@ -369,7 +343,6 @@ fn read_config_file(path: &str) -> Result<RawFlags> {
 
     let mut flags =
         file::parse_etcd_yaml_to_flags(&text).map_err(|error| error.with_prefix(&read_error()))?;
-    // A configuration file cannot refer to another configuration file.
     flags.remove("config-file");
     Ok(flags)
 }
@@ -393,8 +366,6 @@ impl LocalMember {
         let client_tls = parser.parse_tls_config(CLIENT_TLS_FLAG_PREFIX, self_signed_days)?;
         let peer_tls = parser.parse_tls_config(PEER_TLS_FLAG_PREFIX, self_signed_days)?;
 
-        // The listen URLs and the name come before the advertised URLs and the data directory,
-        // whose defaults are derived from them.
         let listen_client =
             parser.parse_client_urls("listen-client-urls", client_tls.is_enabled())?;
         let listen_peer = parser.parse_urls("listen-peer-urls", peer_tls.is_enabled())?;
@@ -445,7 +416,6 @@ fn fill_in_zero_ports(urls: &mut [MemberUrl], listen_urls: &[MemberUrl]) {
 }
 
 impl MemberTlsConfig {
-    /// Returns whether a certificate is configured, or a self-signed certificate will be created.
     pub fn is_enabled(&self) -> bool {
         self.cert.is_some() || self.self_signed_days.is_some()
     }

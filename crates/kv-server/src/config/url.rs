@@ -1,9 +1,4 @@
 //! The URLs on which `netpipe kv serve` listens, and which it advertises to others.
-//!
-//! They come from flags such as `--listen-client https://10.0.0.1:2379`, which take comma-separated
-//! lists. The scheme says whether TLS is used, and a bare `10.0.0.1:2379` gets a default scheme
-//! from the caller. Clients can also be served on a Unix socket, as in `unix:///run/etcd.sock`. A
-//! *member* is one such server in a cluster.
 
 use std::fmt;
 use std::path::Path;
@@ -22,7 +17,6 @@ pub struct MemberUrl {
     pub port: u16,
 }
 
-/// The scheme of a Unix socket's URL.
 const UNIX_SCHEME: &str = "unix://";
 
 /// The maximum length of a Unix socket's path (unix(7)).
@@ -48,7 +42,6 @@ impl MemberUrl {
         }
     }
 
-    /// Returns whether the host is `localhost` or a loopback address.
     pub fn is_loopback(&self) -> bool {
         self.host == "localhost"
             || self
@@ -127,7 +120,6 @@ pub fn parse_tcp_and_unix_urls(text: &str, tls_by_default: bool) -> Result<Vec<M
     Ok(urls)
 }
 
-/// Parses a URL that starts with `unix://`.
 fn parse_socket_url(url: &str) -> Result<MemberUrl, Error> {
     let path = url.get(UNIX_SCHEME.len()..).unwrap_or_default();
     let is_valid_path = path.starts_with('/')

@@ -1,21 +1,8 @@
 //! Assigns new records to positions in the Raft log's files, and writes them in batches.
 //!
-//! `netpipe kv serve` has to sync each log entry to disk before acknowledging it. Syncs are slow,
-//! so records are collected in memory and written together. A record is thus in one of three
-//! stages, each of which reaches up to a position in the log:
-//! - *Queued*, up to `end_position`: `queue_record` has given the record its place, but its bytes
-//!   are still in memory.
-//! - *Written*, up to `written_position`: the record is in its file, but a power cut may lose it.
-//! - *Durable*, up to `durable_position`: the file has been synced.
-//!
-//! `take_batch` hands over everything queued so far. `LogWriteBatch::write` then does the I/O
-//! without needing the `Appender`, so that more records can be queued meanwhile, and `mark_written`
-//! notes the result.
-//!
-//! Each file of the log, called a *segment*, has a fixed size. When a record does not fit in the
-//! current segment, the log continues in a *spare*, a file that was allocated in advance. One batch
-//! can therefore span both: the old segment is synced first, then the spare is written and synced,
-//! and finally renamed, say from `spare-3` to `0000000002.log`.
+//! A record is *queued* in memory, then *written*, then *durable*. A batch is written without the
+//! `Appender`, so that more records can be queued meanwhile. One batch can span two segments: the
+//! old one is synced first, then the spare is written and synced, and finally renamed.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -49,19 +36,16 @@ struct SegmentWrite {
     spare_name: Option<String>,
 }
 
-/// Queues records for appending to the log.
 #[derive(Debug)]
 pub(super) struct Appender {
     /// The log's segments by number, including `current`.
     segments: BTreeMap<u32, Arc<LogSegment>>,
-    /// The segment to which records are being appended.
     current: Arc<LogSegment>,
     /// The offset of the next record in the current segment.
     tail: u64,
     pub(super) spares: Vec<PreallocatedSegment>,
     /// The records that wait for the next batch, as one write per segment, oldest first.
     queue: Vec<SegmentWrite>,
-    /// The checksum of the last record written.
     last_checksum: u64,
     /// The log position up to which all records are synced.
     pub(super) durable_position: LogPosition,
@@ -71,7 +55,6 @@ pub(super) struct Appender {
     segment_size: u64,
 }
 
-/// The queued records that one flush writes.
 #[derive(Debug)]
 pub(super) struct LogWriteBatch {
     writes: Vec<SegmentWrite>,
@@ -116,7 +99,6 @@ impl Appender {
         kind: LogRecordKind,
         record_lens: impl IntoIterator<Item = usize>,
     ) -> Option<u64> {
-        // This is a dry run on copies of the sizes, so the appender does not change.
         let mut free_bytes = self.free_bytes_in_current_segment();
         let mut spare_sizes: Vec<u64> = self.spares.iter().map(|spare| spare.size).collect();
 
@@ -124,8 +106,6 @@ impl Appender {
             let record_bytes = len as u64;
             let needed_bytes = record_bytes + segment_tail_reserve_bytes(kind);
 
-            // If the record does not fit, count it against a preallocated spare segment, as
-            // `queue_record` would.
             if free_bytes < needed_bytes {
                 let min_size = SEGMENT_OVERHEAD_BYTES + needed_bytes;
                 let Some(index) = spare_sizes.iter().position(|size| *size >= min_size) else {
@@ -166,14 +146,12 @@ impl Appender {
         self.current.size.saturating_sub(self.tail)
     }
 
-    /// Returns the buffer of the current segment's queued write, which is created if needed.
     fn ensure_write_buffer(&mut self) -> &mut Vec<u8> {
         self.queue_write_for_current_segment();
         let last = self.queue.len() - 1;
         &mut self.queue[last].bytes
     }
 
-    /// Queues an empty write for the current segment, unless the queue already ends with one for it.
     fn queue_write_for_current_segment(&mut self) {
         let is_queued = self
             .queue
@@ -241,7 +219,6 @@ impl Appender {
         self.queue.iter().any(SegmentWrite::starts_new_segment)
     }
 
-    /// Removes all queued records from the queue, and returns them as a batch for writing.
     pub(super) fn take_batch(&mut self) -> LogWriteBatch {
         LogWriteBatch {
             writes: std::mem::take(&mut self.queue),
@@ -251,7 +228,6 @@ impl Appender {
         }
     }
 
-    /// Records that `batch` has been written, and that it is durable if `synced`.
     pub(super) fn mark_written(&mut self, batch: &LogWriteBatch, synced: bool) {
         self.last_checksum = batch.last_checksum;
         self.written_position = batch.end_position;
@@ -264,8 +240,6 @@ impl Appender {
     /// is `None`.
     pub(super) fn take_segments_before(&mut self, oldest: Option<u32>) -> Vec<Arc<LogSegment>> {
         let oldest = oldest.unwrap_or(self.current.number);
-        // `split_off` returns the segments to keep and leaves the older ones in the map, so the two
-        // sets are then swapped.
         let kept = self.segments.split_off(&oldest);
         std::mem::replace(&mut self.segments, kept)
             .into_values()
@@ -276,19 +250,16 @@ impl Appender {
         self.segments.get(&number).cloned()
     }
 
-    /// Returns the log position of the next record.
     pub(super) fn end_position(&self) -> LogPosition {
         pack_segment_and_offset(self.current.number, self.tail)
     }
 
-    /// Returns the number of segments, and the total bytes of the segments and spares.
     pub(super) fn segment_count_and_bytes(&self) -> (usize, u64) {
         let segments = self.segments.values().map(|segment| segment.size);
         let spares = self.spares.iter().map(|spare| spare.size);
         (self.segments.len(), segments.chain(spares).sum())
     }
 
-    /// Returns the bytes still free in the current segment and the spares.
     pub(super) fn free_bytes(&self) -> u64 {
         let spares = self.spares.iter().map(|spare| spare.size);
         self.free_bytes_in_current_segment() + spares.sum::<u64>()
@@ -340,7 +311,6 @@ impl LogWriteBatch {
         Ok(())
     }
 
-    /// Returns whether the batch starts a new segment, and so must be synced.
     pub(super) fn has_new_segment(&self) -> bool {
         self.writes.iter().any(SegmentWrite::starts_new_segment)
     }
@@ -406,7 +376,6 @@ impl SegmentWrite {
         let mut offset = self.offset;
         let mut rest = self.bytes.as_mut_slice();
 
-        // The records lie back to back, and each one's header gives its length.
         while !rest.is_empty() {
             // The seed ties the checksum to this segment and offset, so that leftovers from an
             // earlier use of the file do not pass as records.

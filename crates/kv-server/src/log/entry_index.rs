@@ -1,13 +1,5 @@
 //! The in-memory index of the Raft log's entries: each entry's location on disk, and a cache of the
 //! newest entries.
-//!
-//! Raft asks for entries by their *index*, a consecutive number, for example to send them to a
-//! server that lags behind. Suppose that the log has the entries 100 to 199, of which the last 20
-//! are cached. A request for 170 to 189 is then answered with ten *locations*, which the caller
-//! reads from disk, and ten entries from the cache.
-//!
-//! A location is the log file (*segment*), offset and length of an entry's record. A *position* is
-//! a segment number and an offset packed into a `u64`, so that later records compare greater.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -17,7 +9,6 @@ use openraft::entry::RaftEntry;
 use super::record::pack_segment_and_offset;
 use super::{Entry, LogId};
 
-/// The location of an entry's record on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RecordLocation {
     pub(super) segment: u32,
@@ -197,7 +188,6 @@ impl EntryIndex {
     ) -> (Vec<RecordLocation>, Vec<Entry>) {
         let slots = self.find_slots(range, limit);
 
-        // Entries before `first_cached` are only on disk.
         let uncached_count = self.uncached_count();
         let first_cached = uncached_count.clamp(slots.start, slots.end);
         let on_disk = self.locations.range(slots.start..first_cached);
@@ -232,8 +222,6 @@ impl EntryIndex {
         usize::try_from(index - self.first_index).unwrap_or(usize::MAX)
     }
 
-    /// Counts the records in `self.locations[slots]`, in order, until their total size would exceed
-    /// `limit` bytes.
     fn count_within_limit(&self, slots: Range<usize>, limit: u64) -> usize {
         let mut bytes = 0;
         let mut count = 0;

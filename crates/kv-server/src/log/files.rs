@@ -1,10 +1,7 @@
 //! The directory in which `netpipe kv serve` keeps its Raft log.
 //!
-//! The log has to survive full disks and power cuts, which are hard to arrange on a real disk. It
-//! therefore reaches its files through the trait `LogFileSystem`, so that tests can substitute a
-//! file system that fails, loses or tears writes. `LogDirectory` is the real implementation. It
-//! locks the directory, so that a second server that is started with the same data directory fails
-//! instead of writing to the same log.
+//! Full disks and power cuts are hard to arrange on a real disk, so the log reaches its files
+//! through `LogFileSystem`, and tests substitute one that fails, loses or tears writes.
 
 use std::fmt::Debug;
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -19,10 +16,8 @@ use netpipe_store::local::disk::StorageFile;
 /// A directory of files. Creating, renaming or removing a file survives a power cut only once
 /// [`LogFileSystem::sync`] has returned.
 pub trait LogFileSystem: Debug + Send + Sync + 'static {
-    /// Returns the names of all files, in any order.
     fn list_file_names(&self) -> io::Result<Vec<String>>;
 
-    /// Opens an existing file for reading and writing.
     fn open(&self, name: &str) -> io::Result<Box<dyn StorageFile>>;
 
     /// Creates an empty file, replacing any existing file of that name.
@@ -33,7 +28,6 @@ pub trait LogFileSystem: Debug + Send + Sync + 'static {
 
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// Syncs the directory, so that its current file names survive a power cut.
     fn sync(&self) -> io::Result<()>;
 
     /// Returns a file's path, for messages.

@@ -1,25 +1,8 @@
 //! Decides when, and on which thread, the Raft log's queued records are written and synced.
 //!
-//! `netpipe kv serve` may acknowledge a write only once it is on disk. With one client, the sync
-//! should start at once. With a hundred clients, it should not be repeated a hundred times. So
-//! changes are queued as records, and a *flush* writes the whole queue with one sync. Appends that
-//! arrive during a sync share the next one.
-//!
-//! Handing a sync to another thread takes 160–250 µs, about as long as the sync itself (110–300
-//! µs), but syncing on the Raft thread delays incoming requests. So `schedule_flush` only spawns a
-//! task, which first yields to all runnable tasks. If few entries are then queued and the disk is
-//! fast, the task syncs inline. Otherwise a blocking thread flushes until the queue is empty.
-//!
-//! Only one flush runs at a time. Two flags of `RaftLogState` say where it stands:
-//!
-//! - Idle, with neither flag set: `schedule_flush` starts a flush.
-//! - `flush_scheduled`: a task is about to flush, and will take along any record queued until then.
-//! - `flushing`: a batch is being written. A record queued meanwhile sets `dirty`, which makes the
-//!   flush go round again.
-//!
-//! The *commit hint*, a record with the committed index, is not urgent and schedules no flush.
-//! While it is `commit_hint_pending`, any flush includes it. If none comes, a timer
-//! (`commit_hint_timer_running`) goes straight from idle to `flushing`.
+//! A *flush* writes the whole queue with one sync; appends that arrive meanwhile share the next.
+//! Only one flush runs at a time. The commit hint is not urgent: the next flush or a timer takes
+//! it.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -38,19 +21,20 @@ use super::{RaftLog, RaftLogInner, TypeConfig};
 use crate::stats;
 
 /// The maximum number of queued entries that the Raft thread syncs itself.
+///
+/// Handing a sync to another thread takes 160–250 µs, about as long as the sync itself (110–300
+/// µs), but syncing on the Raft thread delays incoming requests.
 const MAX_INLINE_SYNC_ENTRIES: u64 = 4;
 /// The average sync time above which syncs move to a blocking thread, so that they do not delay
 /// other requests.
 const MAX_INLINE_SYNC_LATENCY: Duration = Duration::from_micros(700);
-/// The delay before the commit hint (a record with the committed index) is written. A process
-/// killed in that time loses the hint.
+/// The delay before the commit hint is written. A process killed in that time loses the hint.
 const COMMIT_HINT_DELAY: Duration = Duration::from_millis(20);
 /// An upper bound on the size of any record other than an entry.
 const MAX_NON_ENTRY_RECORD_BYTES: usize = 256;
 /// The number of records for which `update_and_schedule_flush` makes room before a change.
 const MAX_RECORDS_PER_CHANGE: usize = 2;
 
-/// Whether a flush must sync.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SyncPolicy {
     Always,
@@ -59,7 +43,6 @@ enum SyncPolicy {
     IfNeeded,
 }
 
-/// What is left to do after a flush.
 #[derive(PartialEq, Eq)]
 enum FlushOutcome {
     /// More records were queued meanwhile. `flushing` stays set, so the caller must flush again.
@@ -76,8 +59,6 @@ impl RaftLog {
         change: impl FnOnce(&mut RaftLogState) -> io::Result<()>,
     ) -> io::Result<()> {
         let (sender, receiver) = TypeConfig::oneshot();
-        // A *waiter* is a callback that learns the result of the flush that writes the records
-        // queued so far. This waiter passes the result on to `receiver`.
         self.update_and_schedule_flush(|state| {
             change(state)?;
             state.waiters.push(IOFlushed::signal(sender));
@@ -113,7 +94,6 @@ impl RaftLog {
 }
 
 impl RaftLogInner {
-    /// Locks the state once the log has room for records of `kind` with the lengths `record_lens`.
     pub(super) async fn lock_state_with_room_for(
         self: &Arc<Self>,
         kind: LogRecordKind,
@@ -130,12 +110,10 @@ impl RaftLogInner {
                 }
             };
 
-            // The records do not fit. Allocate a segment without holding the lock, and try again.
             self.preallocate_with_retries(needed_size).await?;
         }
     }
 
-    /// Schedules a flush of the queued records, unless a flush is already scheduled or running.
     pub(super) fn schedule_flush(self: &Arc<Self>) {
         {
             let mut state = self.lock_state();
@@ -151,16 +129,12 @@ impl RaftLogInner {
                     log: self.clone(),
                     action: Self::flush_all_blocking,
                 };
-                // Dropping the join handle leaves the task running.
                 drop(handle.spawn(yield_then_flush(flush_guard)));
             }
-            // There is no Tokio runtime, or the log is configured not to use one, so the calling
-            // thread flushes.
             _ => self.flush_all_blocking(),
         }
     }
 
-    /// Returns whether flushing inline is cheaper than handing the flush to another thread.
     fn can_flush_inline(&self) -> bool {
         let state = self.lock_state();
         // A batch that starts a new segment file takes several syncs, so it is slow even on a fast
@@ -180,8 +154,6 @@ impl RaftLogInner {
         }
 
         while self.flush_once(SyncPolicy::Always) == FlushOutcome::MoreQueued {}
-        // With the queue empty, start recycling old segment files and allocating the next one, if
-        // either is due.
         self.schedule_segment_maintenance();
     }
 
@@ -208,7 +180,6 @@ impl RaftLogInner {
         }
     }
 
-    /// Writes the records of `flush`, times the sync if there is one, and marks them as written.
     fn write_batch(&self, flush: &mut FlushBatchWithWaiters, policy: SyncPolicy) -> io::Result<()> {
         let sync = policy == SyncPolicy::Always || flush.needs_sync();
         let start = Instant::now();
@@ -246,7 +217,6 @@ impl RaftLogInner {
     /// after a failed write is rolled back.
     fn reload_last_log_id(&self) {
         let state = self.lock_state();
-        // The log has entries, but the id of the last one is unknown.
         let is_missing = state.entries.last_log_id().is_none() && state.entries.len() > 0;
         if !is_missing {
             return;
@@ -284,8 +254,6 @@ impl RaftLogInner {
         io::Error::new(kind, text)
     }
 
-    /// Starts a timer that writes the commit hint (a record with the committed index), unless
-    /// another flush writes the hint first.
     pub(super) fn schedule_commit_hint(self: &Arc<Self>) {
         // In inline mode there are no timers, so the hint waits for the next flush or for the log
         // to close.
@@ -299,13 +267,10 @@ impl RaftLogInner {
 
         match Handle::try_current() {
             Ok(handle) => drop(handle.spawn(write_commit_hint_after_delay(Arc::downgrade(self)))),
-            // Without a Tokio runtime no timer can start, so the flag is cleared again.
             Err(_) => self.lock_state().commit_hint_timer_running = false,
         }
     }
 
-    /// Writes the commit hint, the record with the committed index, if it is still pending.
-    ///
     /// `Break` means that the timer is done. `Continue` means that another flush is running or
     /// scheduled, so the timer must try again later.
     fn try_write_commit_hint(self: &Arc<Self>) -> ControlFlow<()> {
@@ -343,7 +308,6 @@ pub(super) struct RunOnDrop {
 }
 
 impl RunOnDrop {
-    /// Runs the action now.
     pub(super) fn run(self) {
         drop(self);
     }
@@ -385,7 +349,6 @@ async fn write_commit_hint_after_delay(log: Weak<RaftLogInner>) {
 }
 
 impl Drop for RaftLogInner {
-    /// Writes any queued records and the commit hint, and fails the remaining waiters.
     fn drop(&mut self) {
         let has_unwritten = {
             let state = self.lock_state();

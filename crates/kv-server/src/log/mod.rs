@@ -1,42 +1,10 @@
-//! The on-disk Raft log: the entries and votes that a server of a cluster must make durable before
-//! it acknowledges them.
+//! The on-disk Raft log: the entries and votes that a member must make durable before it
+//! acknowledges them.
 //!
-//! When a client runs `netpipe kv put greeting hello`, the openraft library turns the put into a
-//! log entry, and waits until a majority of the servers (*members*) have it on disk. This module is
-//! that disk storage. Start at `RaftLog::open`.
-//!
-//! Everything that openraft asks for is appended as a *record*. Records are in the order in which
-//! openraft requested them, so a vote is never reordered with entries. The kinds of record are:
-//! - An *entry* is one step of the cluster's history, such as the put above.
-//! - A *vote* names the member that this one supports as leader.
-//! - A *truncation* drops the newest entries, as when a new leader overrules them.
-//! - A *purge* drops the oldest entries, which a snapshot has made unnecessary.
-//! - A *commit hint* notes how far the log is committed, that is, safely stored on a majority.
-//! - A *metadata* record starts each file, and has the log's state other than its entries.
-//!
-//! The records fill files called *segments*, such as `0000000001.log`, and a segment's number and
-//! an offset in it are packed into a `u64` *position*. The next file is allocated ahead of time, as
-//! a *spare*.
-//!
-//! # Modules
-//!
-//! - `storage` implements openraft's traits.
-//! - `appender` assigns records to segments, and `flush` writes and syncs them.
-//! - `entry_index` locates each entry and caches the newest, and `read` loads the rest.
-//! - `preallocation` creates and deletes segments.
-//! - `recover` replays the records at startup.
-//! - `record`, `segment` and `files` define what is on disk.
-//!
-//! # Recovery
-//!
-//! Recovery stops at the first invalid record, and must tell an interrupted last write from
-//! corruption. For this, each record stores how far the log was synced when it was written:
-//!
-//! - If a later record says that the invalid record had been synced, the disk has lost
-//!   acknowledged data. Opening fails and reports the location.
-//! - Otherwise the tail was never synced or acknowledged, and is discarded.
-//!
-//! So that the newest entries have such a later record too, a commit hint follows them after 20 ms.
+//! Everything that openraft asks for is appended as a *record*, in the order of the requests, so a
+//! vote is never reordered with entries. The records fill files called *segments*. The next file is
+//! allocated ahead of time, as a *spare*. A *position* is a segment's number and an offset in a
+//! `u64`. The *commit hint* is a record with the committed index.
 
 pub mod files;
 
@@ -73,7 +41,6 @@ type Vote = VoteOf<TypeConfig>;
 #[derive(Debug, Clone)]
 pub struct RaftLog(Arc<RaftLogInner>);
 
-/// The open log, which the clones of a `RaftLog` and their background tasks share.
 #[derive(Debug)]
 struct RaftLogInner {
     state: Mutex<RaftLogState>,
@@ -82,7 +49,6 @@ struct RaftLogInner {
 }
 
 impl RaftLog {
-    /// Opens the log in `dir`, and creates the directory if it is missing.
     pub fn open(dir: &Path) -> netpipe_base::Result<Self> {
         Self::open_with_settings(
             Arc::new(LogDirectory::create_and_lock(dir)?),
@@ -90,7 +56,6 @@ impl RaftLog {
         )
     }
 
-    /// Opens the log on the file system `files`, with custom sizes.
     pub fn open_with_settings(
         files: Arc<dyn LogFileSystem>,
         settings: RaftLogSizeConfig,
@@ -119,8 +84,6 @@ impl RaftLog {
             None => {}
         }
 
-        // The log has no owner yet. The owner is part of the metadata, so a new metadata record
-        // stores it.
         let write_and_sync = self.update_and_sync(|state| {
             state.metadata.owner = Some(owner);
             let metadata = state.metadata.with_new_salt();
@@ -131,8 +94,6 @@ impl RaftLog {
             .or_fail_with(|| format!("cannot write the Raft log `{}`", self.path()))
     }
 
-    /// Returns the error for a log whose `recorded` owner is not the member that is starting, as
-    /// when a server is given another member's data directory.
     fn wrong_owner_error(
         &self,
         recorded: ClusterAndMemberId,
@@ -193,7 +154,6 @@ impl RaftLog {
         self.0.lock_state().stopped = true;
     }
 
-    /// Returns the log directory's path, for messages.
     fn path(&self) -> String {
         // The path of a file with an empty name is the directory's, with a trailing slash.
         let with_slash = self.0.files.path("");
@@ -241,14 +201,12 @@ impl Default for RaftLogSizeConfig {
     }
 }
 
-/// The log's current size and health, as `RaftLog::status` reports them.
 #[derive(Debug, Clone, Default)]
 pub struct RaftLogDiskUsageAndErrors {
     pub entries: usize,
     pub segments: usize,
     /// The size of all segments on disk in bytes, including spare segments.
     pub bytes: u64,
-    /// Statistics of the syncs since the log was opened.
     pub syncs: FsyncStats,
     /// Why the last allocation of a segment file failed, usually because the disk is full; `None`
     /// again once a spare segment file is added. While this is set, the current segment still
@@ -291,7 +249,6 @@ struct LogMetadata {
 }
 
 impl LogMetadata {
-    /// Returns a copy with a new random salt.
     fn with_new_salt(&self) -> Self {
         Self {
             salt: segment::random_salt(),

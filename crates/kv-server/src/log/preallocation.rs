@@ -1,13 +1,8 @@
-//! Creates and removes the Raft log's files, called *segments*, in the background.
+//! Creates and removes the Raft log's segments in the background.
 //!
-//! A segment is allocated at its full size before use, which is too slow to do while a client of
-//! `netpipe kv serve` waits. So once the current segment is over half full, the next file is
-//! prepared as a *spare*, with a name such as `spare-3`. A write waits for an allocation when no
-//! spare is ready, as on a full disk.
-//!
-//! At the other end of the log, Raft *purges* entries that it no longer needs. A segment that has
-//! nothing but purged entries is *retired*. As soon as the purge is on disk, that file is deleted,
-//! or renamed to serve as the next spare. Start at `schedule_segment_maintenance`.
+//! Allocating a segment is too slow to do while a client waits, so a spare is prepared in advance.
+//! A segment with nothing but purged entries is *retired*. As soon as the purge is on disk, that
+//! file is deleted, or renamed to serve as the next spare.
 
 use std::io;
 use std::sync::Arc;
@@ -85,8 +80,6 @@ impl RaftLogInner {
         }
     }
 
-    /// Starts a background task that deletes or recycles purged segments and allocates the next
-    /// file, if either is due.
     pub(super) fn schedule_segment_maintenance(self: &Arc<Self>) {
         {
             let mut state = self.lock_state();
@@ -109,8 +102,6 @@ impl RaftLogInner {
         }
     }
 
-    /// Deletes or recycles the segments that are no longer needed, and allocates a spare if one is
-    /// due.
     fn maintain_segments(self: &Arc<Self>) {
         self.remove_retired_segments();
         self.preallocate_spare_if_needed();
@@ -182,7 +173,6 @@ impl RaftLogInner {
         self.files.sync()
     }
 
-    /// Renames a retired segment's file to `spare_name`, and adds it to the spares.
     fn recycle_segment(&self, segment: LogSegment, spare_name: String) -> io::Result<()> {
         let LogSegment {
             number, size, disk, ..
@@ -209,7 +199,6 @@ impl RaftLogInner {
 }
 
 impl RaftLogState {
-    /// Reserves an unused file name for a spare.
     pub(super) fn next_spare_name(&mut self) -> String {
         self.last_spare_number += 1;
         preallocated_file_name(self.last_spare_number)

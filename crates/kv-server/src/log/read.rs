@@ -1,11 +1,7 @@
-//! Reads entries from the Raft log: the newest from the cache, and the others from the log's files,
-//! called *segments*.
+//! Reads entries from the Raft log: the newest from the cache, and the others from the segments.
 //!
-//! `netpipe kv serve` needs older entries when it applies the log again after a restart, or when
-//! another server of the cluster has fallen behind. That can be thousands of small records, so
-//! neighbouring records are grouped into *spans* of up to 256 KiB, and each span is loaded with one
-//! read. The log's lock is released before the disk is touched, so that new entries can be appended
-//! meanwhile.
+//! A restart or a lagging member may need thousands of small records, so neighbours are loaded with
+//! one read. The log's lock is released first, so that entries can be appended meanwhile.
 
 use std::io;
 use std::ops::Range;
@@ -33,7 +29,6 @@ impl RaftLogInner {
     pub(super) fn read_entries(&self, range: &Range<u64>, limit: u64) -> io::Result<Vec<Entry>> {
         let state = self.lock_state();
         let (locations, mut cached) = state.entries.lookup_range(range, limit);
-        // No entry has to come from disk.
         if locations.is_empty() {
             return Ok(cached);
         }
@@ -65,7 +60,6 @@ impl RaftLogInner {
     }
 }
 
-/// Groups nearby locations in a segment into spans, each of which takes one read.
 fn group_into_read_spans(
     locations: &[RecordLocation],
     find_segment: impl Fn(u32) -> Option<Arc<LogSegment>>,
@@ -89,20 +83,17 @@ fn group_into_read_spans(
     Ok(spans)
 }
 
-/// Returns the number of bytes from the start of the record `first` to the end of `last`.
 fn span_len(first: RecordLocation, last: RecordLocation) -> u32 {
     last.offset - first.offset + last.len
 }
 
 impl SegmentReadSpan {
-    /// Returns whether one read can cover both this span and the later record at `location`.
     fn can_include(&self, location: RecordLocation) -> bool {
         self.locations.first().is_some_and(|first| {
             location.segment == first.segment && span_len(*first, location) <= MAX_READ_BYTES
         })
     }
 
-    /// Reads and verifies this span's records, and appends their entries to `entries`.
     fn load_into(&self, files: &dyn LogFileSystem, entries: &mut Vec<Entry>) -> io::Result<()> {
         let (Some(first), Some(last)) = (self.locations.first(), self.locations.last()) else {
             return Ok(());

@@ -1,9 +1,7 @@
 //! The format of a record in the Raft log of `netpipe kv serve`.
 //!
-//! A record stores one change, such as a new entry or a vote, in one of the log's files
-//! (*segments*). After a power cut, the end of a segment may hold a half-written record, or
-//! leftovers from an earlier use of the file. The header lets recovery tell those from real
-//! records:
+//! After a power cut, the end of a segment may hold a half-written record, or leftovers from an
+//! earlier use of the file. The header lets recovery tell those from real records:
 //!
 //! ```text
 //! checksum (8), previous record's checksum (8), durable position (8), segment number (4),
@@ -15,10 +13,8 @@
 //! and data from another offset or an earlier use of the file is never accepted. The previous
 //! checksum chains the records.
 //!
-//! The durable position (see `pack_segment_and_offset`) is how far the log had been synced when the
-//! record was written. Suppose that record 7 is invalid, but record 8 says that the log had been
-//! synced beyond it. Record 7 was then once intact, so the disk has lost data, rather than a write
-//! having been interrupted.
+//! The durable position is how far the log had been synced when the record was written. `recover`
+//! uses it to tell lost data from an interrupted write.
 
 use std::io;
 
@@ -28,7 +24,6 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 pub(super) const HEADER_BYTES: usize = 32;
 pub(super) const RECORD_ALIGNMENT: usize = 8;
 
-// The offsets of the header's fields.
 const CHECKSUM_OFFSET: usize = 0;
 const PREVIOUS_CHECKSUM_OFFSET: usize = 8;
 const DURABLE_POSITION_OFFSET: usize = 16;
@@ -81,7 +76,6 @@ impl LogRecordKind {
 #[derive(Debug)]
 pub(super) struct LogRecord<'b> {
     pub(super) checksum: u64,
-    /// The checksum of the previous record.
     pub(super) previous_checksum: u64,
     /// How far the log was synced when this record was written.
     pub(super) durable_position: u64,
@@ -203,7 +197,6 @@ mod tests {
     const SEGMENT: u32 = 9;
     const SEED: u64 = 10;
 
-    /// Returns a complete record and its checksum.
     fn build_record() -> (Vec<u8>, u64) {
         let mut bytes = encode_without_checksum(LogRecordKind::Vote, &"some words").unwrap();
         let (checksum, len) = fill_header_and_checksum(

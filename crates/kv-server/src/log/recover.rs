@@ -1,20 +1,11 @@
 //! Rebuilds the Raft log's state from its files when `netpipe kv serve` starts.
 //!
-//! The numbered files, called *segments*, are replayed in order, record by record. Each record
-//! stores the checksum of the previous one, also across segments, and the log ends where this
-//! *chain* breaks. A file such as `spare-3` was allocated for later use, and is not replayed.
+//! Each record stores the checksum of the previous one, also across segments, and the log ends
+//! where this *chain* breaks. A break in the newest segment is a *torn write*, which was never
+//! acknowledged and is discarded, unless a later record says that it had been synced. Then, and in
+//! an older segment, the disk has lost acknowledged data, and the server refuses to start.
 //!
-//! The hard part is to decide what a break means. Suppose that record 7 has a wrong checksum:
-//! - It is in the newest segment, and no later record says that it had been synced. Then it counts
-//!   as a *torn write*: the power failed while it was being written. It was never acknowledged, and
-//!   is discarded.
-//! - Record 8 is intact and says that the log had been synced beyond 7. Then the disk has lost
-//!   acknowledged data, and the server refuses to start.
-//! - It is in an older segment, which was synced before the next one began. That too is lost data,
-//!   and the server refuses to start.
-//!
-//! Discarded records stay in the file. So that they cannot rejoin the chain later, the first new
-//! record contains a random number, the *salt*. Start at `replay_or_create_log`.
+//! So that the newest entries have such a later record too, a commit hint follows them after 20 ms.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -57,7 +48,6 @@ pub(super) fn replay_or_create_log(
         segment_numbers.push(FIRST_SEGMENT_NUMBER);
     }
 
-    // Replay the segments in order, and prepare the log for appending.
     let mut replay = ReplayState::new(files);
     for number in segment_numbers {
         replay.replay_segment(number)?;
@@ -170,8 +160,6 @@ fn keep_one_spare(
 
     let mut kept = None;
     for name in spare_names {
-        // The first spare that opens and has the right size is kept. A failure to delete another
-        // spare is ignored.
         if let Ok(disk) = files.open(name)
             && kept.is_none()
             && disk.len().is_ok_and(|len| len == size)
@@ -188,7 +176,6 @@ fn keep_one_spare(
     kept
 }
 
-/// The state that results from the segments read so far.
 struct ReplayState<'f> {
     files: &'f dyn LogFileSystem,
     segments: BTreeMap<u32, Arc<LogSegment>>,
@@ -228,8 +215,6 @@ impl<'f> ReplayState<'f> {
         self.corrupt_log_error(number, 0, "the file is missing")
     }
 
-    /// Reads the segment `number`, checks that it continues the previous segment, and replays its
-    /// records.
     fn replay_segment(&mut self, number: u32) -> netpipe_base::Result<()> {
         // Segments are numbered consecutively, so a gap means that a file has been lost.
         if let Some(previous) = self.last_segment_number()
@@ -293,8 +278,6 @@ impl<'f> ReplayState<'f> {
         Ok(())
     }
 
-    /// Replays a segment's records, and stops at the first that is invalid or breaks the checksum
-    /// chain.
     fn replay_records(&mut self, segment: &LogSegment, bytes: &[u8]) -> netpipe_base::Result<()> {
         self.tail = FIRST_RECORD_OFFSET as usize;
         // A record counts if its own checksum is right and it holds the checksum of the record
@@ -400,7 +383,6 @@ impl<'f> ReplayState<'f> {
             .map_err(|error| cannot_read_error(self.files, &name, error))
     }
 
-    /// Returns the state of a log that continues after the last valid record.
     fn into_log_state(
         mut self,
         segment_size: u64,
@@ -499,8 +481,6 @@ fn possible_record_offsets(bytes: &[u8], from: usize) -> impl Iterator<Item = us
         .flat_map(move |(index, block)| {
             let block_start = index * BLOCK_BYTES;
             let block_end = block_start + block.len();
-            // In the first block, the search starts at `first_offset` rather than at the block's
-            // start.
             (block_start.max(first_offset)..block_end).step_by(record::RECORD_ALIGNMENT)
         })
 }

@@ -1,8 +1,5 @@
-//! The format of a *segment*, which is one file of the Raft log of `netpipe kv serve`.
-//!
-//! The log is split into files such as `0000000001.log`, so that old entries can be dropped by
-//! removing whole files. A segment starts with a header that says which file it is and which server
-//! (*member*) of which cluster wrote it. The records follow at byte 512:
+//! The format of a segment. The Raft log is split into files such as `0000000001.log`, so that old
+//! entries can be dropped by removing whole files.
 //!
 //! ```text
 //!   0  magic (8), format version (4), number (4), size (8), salt (8), cluster (8), member (8),
@@ -25,13 +22,11 @@ use super::files::LogFileSystem;
 use netpipe_base::Error;
 use netpipe_store::local::disk::StorageFile;
 
-/// The version of the segment format that this netpipe writes and reads.
 const FORMAT_VERSION: u32 = 1;
 pub(super) const FIRST_RECORD_OFFSET: u64 = 512;
 const MAGIC: &[u8; 8] = b"netplog\n";
 const HEADER_BYTES: usize = 56;
 
-// The offsets of the header's fields.
 const VERSION_OFFSET: usize = 8;
 const NUMBER_OFFSET: usize = 12;
 const SIZE_OFFSET: usize = 16;
@@ -45,7 +40,6 @@ pub(super) struct LogSegment {
     pub(super) size: u64,
     /// A random checksum seed, chosen anew each time the file becomes a segment.
     salt: u64,
-    /// The segment's open file.
     pub(super) disk: Box<dyn StorageFile>,
 }
 
@@ -96,7 +90,6 @@ impl LogSegment {
         (Self::file_name(number) == name).then_some(number)
     }
 
-    /// Returns the checksum seed for the record at `offset`.
     pub(super) fn checksum_seed(&self, offset: u64) -> u64 {
         self.salt.wrapping_add(offset)
     }
@@ -113,7 +106,6 @@ impl LogSegment {
         self.disk.write(0, &header)
     }
 
-    /// Opens the segment `number`, and validates its header and its length.
     pub(super) fn open(files: &dyn LogFileSystem, number: u32) -> netpipe_base::Result<Self> {
         let name = Self::file_name(number);
         let read_error = |error| cannot_read_error(files, &name, error);
@@ -142,7 +134,6 @@ impl LogSegment {
     }
 }
 
-/// Checks that `header` is intact, has a known format, and belongs to the segment `number`.
 fn validate_header(
     files: &dyn LogFileSystem,
     header: &[u8; HEADER_BYTES],
@@ -172,7 +163,6 @@ fn validate_header(
     Ok(())
 }
 
-/// Returns the `N` bytes of `header` at `offset`.
 fn header_field<const N: usize>(header: &[u8; HEADER_BYTES], offset: usize) -> [u8; N] {
     std::array::from_fn(|index| header[offset + index])
 }
@@ -212,7 +202,6 @@ pub(super) fn unknown_record_kind_error(
 const NEWER_FORMAT_HINT: &str = "a newer netpipe wrote it: run that one, or add the member again with an empty data \
      directory";
 
-/// Returns the error for a segment whose data on disk is damaged.
 pub(super) fn corrupt_log_error(
     files: &dyn LogFileSystem,
     name: &str,

@@ -1,20 +1,8 @@
 //! The in-memory state of the Raft log of `netpipe kv serve`.
 //!
-//! A change such as a new entry takes effect here at once, and also queues a record for the disk.
-//! The module `flush` later takes the whole queue with `take_pending_flush`, writes it, and reports
-//! back with `mark_written`. In between, memory is ahead of the disk. If the write fails,
-//! `mark_failed_and_roll_back` takes back what was not written, and the log refuses further writes.
-//!
-//! The records go into files called *segments*, and a *spare* is a preallocated file that will
-//! become the next one. A *position* is a segment's number and an offset, packed into a `u64`. The
-//! committed index is not worth a sync of its own, so it is written lazily, in a record called the
-//! *commit hint*.
-//!
-//! Entries leave the log in three ways:
-//! - `truncate` drops the newest, as when a new leader overrules them.
-//! - `purge` drops the oldest, which a snapshot has made unnecessary. A segment that is left
-//!   without entries is *retired*: its file waits until the purge is on disk.
-//! - `mark_failed_and_roll_back` drops those that were not synced when a write failed.
+//! A change takes effect here at once, and queues a record, so memory is ahead of the disk. If the
+//! write fails, `mark_failed_and_roll_back` takes back what was not written, and the log refuses
+//! further writes.
 
 use std::collections::VecDeque;
 use std::io;
@@ -31,8 +19,6 @@ use super::record::{self, LogRecordKind};
 use super::segment::{LogSegment, PreallocatedSegment};
 use super::{Entry, FsyncStats, LogId, LogMetadata, TypeConfig, clone_io_error};
 
-/// Everything that the log's mutex protects. The fields are grouped by concern: contents, flushing,
-/// the commit hint, segment maintenance, failure, and statistics.
 #[derive(Debug)]
 pub(super) struct RaftLogState {
     /// The vote, the committed and purged ids and the owner, including changes that are not on disk
@@ -40,9 +26,7 @@ pub(super) struct RaftLogState {
     pub(super) metadata: LogMetadata,
     /// The metadata as of the last successful write; restored if a write fails.
     written_metadata: LogMetadata,
-    /// Where each entry is on disk, and a cache of the newest entries.
     pub(super) entries: EntryIndex,
-    /// The segment files, and the queue of records for them.
     pub(super) appender: Appender,
 
     /// The callbacks to run once the records queued so far are durable.
@@ -58,7 +42,6 @@ pub(super) struct RaftLogState {
 
     /// Whether a committed index has been saved that no flush has picked up yet.
     pub(super) commit_hint_pending: bool,
-    /// Whether the timer that writes the committed index to the log (the commit hint) is running.
     pub(super) commit_hint_timer_running: bool,
 
     /// Purged segments, each with the position up to which the log must be durable before the
@@ -67,9 +50,7 @@ pub(super) struct RaftLogState {
     /// Whether deleting a purged segment failed. Later segments must then be kept too, or the log
     /// would have a gap.
     pub(super) deletion_failed: bool,
-    /// Whether a background task is allocating a spare segment or deleting purged segments.
     pub(super) maintenance_running: bool,
-    /// The number in the name of the newest spare file.
     pub(super) last_spare_number: u64,
     /// Why the last allocation of a spare failed; `None` once a spare has been added.
     pub(super) allocation_error: Option<String>,
@@ -80,7 +61,6 @@ pub(super) struct RaftLogState {
     pub(super) failed: Option<io::Error>,
 
     pub(super) syncs: FsyncStats,
-    /// The moving average of recent sync times.
     pub(super) average_sync_time: Duration,
 }
 
@@ -107,7 +87,6 @@ impl FlushWaiters {
         self.0.is_empty()
     }
 
-    /// Passes a copy of `result` to each waiter.
     pub(super) fn notify_all(self, result: &io::Result<()>) {
         for waiter in self.0 {
             waiter.io_completed(match result {
@@ -174,7 +153,6 @@ impl RaftLogState {
         }
     }
 
-    /// Adds a spare segment, and clears `allocation_error`.
     pub(super) fn add_preallocated_segment(&mut self, spare: PreallocatedSegment) {
         self.appender.spares.push(spare);
         if self.allocation_error.take().is_some() {
@@ -227,7 +205,6 @@ impl RaftLogState {
     /// whether any were deleted.
     pub(super) fn truncate(&mut self, last_kept: Option<LogId>) -> io::Result<bool> {
         let first_deleted_index = last_kept.map_or(0, |id| id.index + 1);
-        // The log is empty, or ends at or before `last_kept`, so there is nothing to record.
         if self.entries.len() == 0 || self.entries.next_index() <= first_deleted_index {
             return Ok(false);
         }
@@ -280,7 +257,6 @@ impl RaftLogState {
         let Ok(bytes) = record::encode_without_checksum(kind, &self.metadata.committed) else {
             return;
         };
-        // `None` means that the record fits without allocating another segment.
         let needed_size = self.appender.needed_preallocation_size(kind, [bytes.len()]);
         if needed_size.is_none() {
             let _ = self.appender.queue_record(kind, &bytes, &self.metadata);
@@ -359,7 +335,6 @@ impl RaftLogState {
 }
 
 impl FsyncStats {
-    /// Counts one sync that covered `entry_count` entries.
     fn record_sync(&mut self, duration: Duration, entry_count: u64) {
         self.count += 1;
         self.entries += entry_count;

@@ -77,7 +77,6 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         .await
     }
 
-    /// Saves the committed index lazily: a later flush or a timer writes it, as the "commit hint".
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let mut state = self.0.lock_state();
         state.metadata.committed = committed;

@@ -1,13 +1,7 @@
 //! Discards old versions of keys automatically, for `netpipe kv serve --auto-compaction-retention`.
 //!
-//! Every change creates a new *revision* of the store, and the old ones stay readable until they
-//! are *compacted*, so without compaction the database keeps growing. In `revision` mode, the
-//! retention is simply the number of revisions to keep. In `periodic` mode it is a time, but
-//! revisions carry no timestamps. So each server samples its current revision regularly. With a
-//! retention of `10m`, it takes a sample every minute, and every ten minutes the leader compacts up
-//! to the revision that was current ten minutes earlier.
-//!
-//! The intervals are etcd's (`server/etcdserver/api/v3compactor`).
+//! Revisions carry no timestamps, so in `periodic` mode each member samples its current revision
+//! regularly. The intervals are etcd's (`server/etcdserver/api/v3compactor`).
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -19,16 +13,13 @@ use crate::config::AutoCompactionPolicy;
 use crate::{EtcdError, RaftCommand, StateMachineOperation};
 use netpipe_store::Revision;
 
-/// The interval between compactions in `revision` mode.
 const REVISION_MODE_INTERVAL: Duration = Duration::from_secs(300);
 
-/// The maximum interval between compactions in `periodic` mode.
 const MAX_COMPACTION_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The minimum interval between samples of the current revision, however short the retention is.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How often the revision is sampled between two compactions in `periodic` mode.
 const SAMPLES_PER_COMPACTION: u32 = 10;
 
 impl RaftNode {
@@ -53,8 +44,8 @@ impl RaftNode {
             };
 
             let due_revision = history.record_and_get_due_revision(Instant::now(), revision);
-            // Followers just keep sampling. The leader compacts, unless a client has already
-            // compacted that far. After a failure, the compaction is due again at the next sample.
+            // A client may already have compacted that far. After a failure, the compaction is due
+            // again at the next sample.
             if let Some(due_revision) = due_revision
                 && due_revision > compacted
                 && self.is_leader()
@@ -65,7 +56,7 @@ impl RaftNode {
         }
     }
 
-    /// Proposes a compaction, and logs the result. Returns whether the history is now compacted.
+    /// Returns whether the history is now compacted.
     async fn try_compact_to(&self, due_revision: Revision) -> bool {
         let compact = StateMachineOperation::Compact(due_revision);
         let result = self
@@ -98,7 +89,6 @@ fn revision_sample_interval(policy: AutoCompactionPolicy) -> Option<Duration> {
     }
 }
 
-/// Samples of the store's revision over time, which decide when and how far to compact.
 struct RevisionHistory {
     policy: AutoCompactionPolicy,
     /// The samples, oldest first. At most one is older than the retention.

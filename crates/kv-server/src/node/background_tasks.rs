@@ -1,24 +1,8 @@
-//! The background tasks of a cluster *member*, that is, of one `netpipe kv serve` process.
+//! A member's background tasks, which do what etcd's clients rely on and openraft leaves undone.
 //!
-//! The openraft library replicates the log, but leaves several things undone that etcd's clients
-//! rely on. `spawn_background_tasks` starts the loops that do them.
-//!
-//! One loop tracks the leader. When a member is cut off from the others, openraft keeps reporting
-//! the last leader that it knew, and clients would wait in vain. So there are two views:
-//! `is_leader()` is openraft's own, and `leader()` is what `track_leader_changes` publishes, which
-//! omits a leader that is silent or has lost its quorum. The same loop starts the timers that
-//! expire leases when this member becomes the leader.
-//!
-//! Another loop looks after the member list. It publishes this member's name and client URLs, and
-//! on the leader promotes new members that have caught up.
-//!
-//! A member also has to notice when the user has run `netpipe kv member remove` for it.
-//! `stop_if_removed` asks the peers, and stops the member if most of those that respond no longer
-//! list it. These signs prompt that check:
-//! - A peer reports the removal (`notify_removed_member`), or this member has removed itself as
-//!   leader. Both lead to `spawn_removal_check`.
-//! - A peer rejects this member as unknown to its cluster.
-//! - This member has had no leader for `REMOVAL_CHECK_DELAY`.
+//! openraft keeps reporting the last leader that it knew, and clients would wait in vain. So
+//! `is_leader()` is openraft's own view, while `leader()` is what `track_leader_changes` publishes,
+//! which omits a leader that is silent or has lost its quorum.
 
 use std::time::Duration;
 
@@ -30,7 +14,6 @@ use crate::peer::{MemberChange, PeerRequest, PeerResponse, fetch_member_list};
 use crate::{MemberId, RaftCommand, StateMachineOperation, stats};
 use netpipe_store::LeaseId;
 
-/// How often the background tasks check the leader, the membership and the log's size.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long a member may be without a leader before it asks its peers whether it has been removed.
@@ -43,10 +26,8 @@ const REJECTION_WINDOW: Duration = Duration::from_secs(10);
 /// leader.
 const MAX_SILENT_ELECTION_TIMEOUTS: u32 = 2;
 
-/// How many times `spawn_removal_check` asks the peers.
 const REMOVAL_CHECK_ATTEMPTS: u32 = 50;
 
-/// How many times to try notifying a removed member, and how long each attempt may take.
 const REMOVAL_NOTICE_ATTEMPTS: u32 = 50;
 const REMOVAL_NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -57,7 +38,6 @@ const NO_TERM: u64 = 0;
 struct Leadership {
     is_this_member: bool,
     leader: Option<MemberId>,
-    /// Raft's election counter. Each term has at most one leader.
     term: u64,
 }
 
@@ -65,13 +45,10 @@ impl RaftNode {
     pub(super) fn spawn_background_tasks(&self) {
         tokio::spawn(self.clone().track_leader_changes());
         tokio::spawn(self.clone().run_membership_loop());
-        // These three loops shorten the Raft log, discard old revisions of the keys, and compare
-        // the members' data.
         tokio::spawn(self.clone().run_log_compaction());
         tokio::spawn(self.clone().run_auto_compaction());
         tokio::spawn(self.clone().run_corruption_checks());
 
-        // Revoke leases, which give keys a time to live, as their timers run out.
         let node = self.clone();
         tokio::spawn(async move {
             let revoke = |id| {
@@ -125,7 +102,6 @@ impl RaftNode {
         }
     }
 
-    /// Keeps the connection pool's URLs up to date with the membership.
     fn sync_pool_peer_urls(&self) {
         for (id, member) in self.members() {
             self.inner.peers.set_peer_urls(id, &member.peer_urls);
@@ -162,7 +138,6 @@ impl RaftNode {
         term
     }
 
-    /// Returns how long a leader and its followers may go without contact.
     fn max_leader_silence(&self) -> Duration {
         MAX_SILENT_ELECTION_TIMEOUTS * self.inner.config.election_timeout
     }
@@ -173,7 +148,6 @@ impl RaftNode {
         id == self.inner.id || self.has_heard_leader_within(self.max_leader_silence())
     }
 
-    /// Stores the current leader, and wakes its watchers if it has changed.
     fn publish_leader(&self, leader: Option<MemberId>) {
         self.inner.leader.send_if_modified(|published| {
             if *published == leader {
@@ -213,7 +187,6 @@ impl RaftNode {
                     .start_lease_timers(self.inner.config.election_timeout);
                 return;
             }
-            // A majority has not confirmed the leadership yet, so wait and try again.
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -254,8 +227,6 @@ impl RaftNode {
         false
     }
 
-    /// Keeps this member's name and URLs published, promotes caught-up members while leading, and
-    /// stops this member if it has been removed.
     async fn run_membership_loop(self) {
         let mut last_seen_leader = tokio::time::Instant::now();
         loop {
@@ -279,8 +250,6 @@ impl RaftNode {
         }
     }
 
-    /// Spawns a task that calls `stop_if_removed` until this member stops, at most
-    /// `REMOVAL_CHECK_ATTEMPTS` times.
     pub(super) fn spawn_removal_check(&self) {
         let node = self.clone();
         tokio::spawn(async move {

@@ -1,13 +1,7 @@
-//! Detects that the servers of a cluster (its *members*) no longer have the same data.
+//! Detects that the members no longer have the same data, by comparing their hashes up to one
+//! revision (etcd: `server/etcdserver/corrupt.go`).
 //!
-//! All members apply the same log, so their data should be identical, but a bad disk or a bug can
-//! make one differ silently. To find out, a member hashes its keys up to some revision, and asks
-//! each peer for its hash up to the same revision (etcd: `server/etcdserver/corrupt.go`).
-//!
-//! With `netpipe kv serve --corrupt-check-time 1h`, the leader does so every hour. It cannot know
-//! which side is right, so it raises an alarm that stops all writes (`run_corruption_checks`). With
-//! `--initial-corrupt-check`, a member compares at startup, and refuses to start if it differs
-//! (`check_kv_hash_matches_peers`).
+//! The leader cannot know which side is right, so it raises an alarm that stops all writes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +14,6 @@ use crate::{MemberId, RaftCommand, StateMachineOperation};
 use netpipe_base::{Error, Result};
 use netpipe_store::Revision;
 
-/// How long the check at startup waits for each peer's hash.
 const INITIAL_HASH_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl RaftNode {

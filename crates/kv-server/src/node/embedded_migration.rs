@@ -1,19 +1,8 @@
-//! Moves a host's data from its embedded store into the first server of a cluster, and back.
+//! Moves a host's data from its embedded store into the first member of a cluster, and back.
 //!
-//! A host that uses netpipe without a server keeps its records in a local file, the *embedded
-//! store*. When the user runs `netpipe kv serve` there without `--data-dir`, the new server
-//! (*member*) takes over those records. From then on no command may use the file, or the host would
-//! have two stores that drift apart.
-//!
-//! `migrate_store_to_first_member` takes these steps. After a crash, it continues where it stopped.
-//!
-//! 1. It atomically exchanges the store's file with a placeholder, so that no process finds the
-//!    file missing and creates an empty store. Processes that open the store later find the
-//!    placeholder, and are rejected. A write that is under way goes to the old file, and is imported.
-//! 2. It gives the old file its usual name again, in `MIGRATED_STORE_DIR`.
-//! 3. It imports that file as the member's state.
-//!
-//! `migrate_to_embedded_store` is the way back, for `netpipe kv take-back`.
+//! The store's file is atomically exchanged with a placeholder, so that no process finds it missing
+//! and creates a second store. Later openers are rejected; a write that is under way goes to the
+//! old file, and is imported. After a crash, the migration continues where it stopped.
 
 use std::fs;
 use std::path::Path;
@@ -105,7 +94,6 @@ fn discard_store_or_refuse(state_dir: &Path) -> Result<()> {
 /// Returns whether every key in the embedded store has a lease, and so expires unless it is
 /// renewed. An empty store counts too.
 fn has_only_leased_keys(state_dir: &Path) -> Result<bool> {
-    // The empty prefix selects all keys.
     let pairs = LocalKv::open_read_only(state_dir).get_prefix(b"")?;
     // The lease id 0 means that the key has no lease.
     Ok(pairs.iter().all(|pair| pair.lease != 0))
@@ -129,7 +117,6 @@ fn install_placeholder(state_dir: &Path, rename_flags: RenameFlags) -> Result<()
         .or_fail_with(error_message)
 }
 
-/// Gives the store that the exchange left in `migrated_dir` its usual file name, if there is one.
 fn rename_swapped_store(migrated_dir: &Path) -> std::io::Result<()> {
     let swap_path = migrated_dir.join(SWAP_FILE_NAME);
     if !swap_path.exists() {
@@ -139,7 +126,6 @@ fn rename_swapped_store(migrated_dir: &Path) -> std::io::Result<()> {
     sync_dir(migrated_dir)
 }
 
-/// Creates the member's state file in `data_dir` from the store in `migrated_dir`.
 fn import_store(
     migrated_dir: &Path,
     data_dir: &Path,
@@ -158,8 +144,6 @@ fn cannot_take_over_message(state_dir: &Path) -> String {
     format!("cannot take over the store in {}", state_dir.display())
 }
 
-/// Returns the error for a host whose embedded store has lasting records that its member cannot
-/// import.
 fn second_store_error(state_dir: &Path, store_path: &Path) -> Error {
     Error::conflict(format!(
         "this host has a store of its own in {}, and a cluster can start with the store of \
@@ -213,7 +197,6 @@ pub async fn migrate_to_embedded_store(state_dir: &Path, data_dir: &Path) -> Res
     }
     export_store(state_dir, data_dir)?;
 
-    // Retire the member's data, and delete the leftovers of both migrations.
     rename_member_data_dir_to_old(data_dir)
         .and_then(|()| fs::remove_dir_all(state_dir.join(EXPORT_DIR)))
         .or_fail_with(|| cannot_create_message(state_dir))?;
@@ -225,7 +208,6 @@ pub async fn migrate_to_embedded_store(state_dir: &Path, data_dir: &Path) -> Res
     Ok(())
 }
 
-/// Applies the rest of a member's log, and writes the result to its state file.
 async fn update_state_file_from_log(state_dir: &Path, data_dir: &Path) -> Result<()> {
     let error_message = || cannot_create_message(state_dir);
     let state_machine = StateMachine::open(data_dir, &QuotaAndAuthConfig::default())?;

@@ -1,12 +1,5 @@
-//! Records which server a data directory belongs to, and locks that directory.
-//!
-//! On its first start, `netpipe kv serve` becomes a *member* of a cluster (it is *bootstrapped*),
-//! and writes its member and cluster ids to `member.json`. Later starts read the ids from that file
-//! rather than deriving them from the flags again.
-//!
-//! The checks here catch mistakes that would lose data: starting the member `b` on the directory of
-//! `a`, starting two processes on one directory, and pointing netpipe at the directory of a real
-//! etcd.
+//! Records which member a data directory belongs to, in `member.json`, and locks that directory.
+//! Later starts read the ids from that file rather than deriving them from the flags again.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions, TryLockError};
@@ -22,7 +15,6 @@ use netpipe_base::{
     Error, Result, ResultExt as _, command, create_private_dir, path_word, private_open_options,
 };
 
-/// The format version of the data directory.
 const FORMAT_VERSION: u32 = 1;
 
 /// The contents of the identity file: the member's ids and its configuration at bootstrap.
@@ -88,7 +80,6 @@ impl MemberBootstrapRecord {
             .map(Some)
     }
 
-    /// Writes the identity file atomically, and syncs it.
     pub(crate) fn write(&self, directory: &Path) -> Result<()> {
         let path = identity_file_path(directory);
         let text = serde_json::to_vec_pretty(self).or_file_error("write", &path)?;
@@ -174,7 +165,6 @@ pub(crate) struct DataDirLock {
 impl DataDirLock {
     pub(crate) const FILE_NAME: &str = "lock";
 
-    /// Creates the directory if needed, sets its mode to 0700, and locks it.
     pub(crate) fn acquire(directory: &Path) -> Result<Self> {
         let error_message = || format!("cannot use the data directory {}", directory.display());
         create_private_dir(directory).or_fail_with(error_message)?;

@@ -1,20 +1,8 @@
 //! Keeps the Raft log of `netpipe kv serve` short, and watches the disk space.
 //!
-//! Every write adds an entry to the log. Once a *snapshot* of the state includes those entries,
-//! they can be *purged*. Purging has a price, though: a server of the cluster (a *member*) that
-//! lags behind can then no longer catch up from the log, and needs a whole snapshot.
-//!
-//! So `run_log_compaction` gets stricter as the log grows. There are three levels of `LogPressure`:
-//! - `Normal`: it takes a snapshot every `--snapshot-count` entries, and the newest entries are
-//!   kept.
-//! - `Large`, above 64 MiB: it takes a snapshot as soon as there are new entries, and purges all
-//!   that the snapshot covers.
-//! - `Urgent`, above 1 GiB or on a full disk: as for `Large`, but it waits for nobody. At the other
-//!   levels, it pauses while a member is receiving a snapshot.
-//!
-//! The same loop watches the *quota*, the database's maximum size. Exceeding the quota compacts the
-//! history of the keys, which is unrelated to the log, or raises the `NoSpace` *alarm*: a flag that
-//! makes the whole cluster reject writes that need space.
+//! Entries that a snapshot includes can be purged, but a lagging member then needs a whole
+//! snapshot. So purging gets stricter as the log grows, by `LogPressure`. The same loop watches the
+//! database's quota.
 
 use std::time::Duration;
 
@@ -41,17 +29,14 @@ const LOG_SOFT_LIMIT_BYTES: u64 = 64 << 20;
 /// catch up.
 const LOG_HARD_LIMIT_BYTES: u64 = 1 << 30;
 
-/// How often the log retries allocating a segment while the disk is full.
 const DISK_SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long the loop waits for the cluster to accept a `NoSpace` alarm.
 const RAISE_ALARM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The log space kept free on a full disk for openraft's own entries. With less space left, even
 /// requests that free space are rejected.
 const LOG_RESERVE_BYTES: u64 = 1 << 20;
 
-/// How urgently the log must shrink.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LogPressure {
     Normal,
@@ -61,16 +46,12 @@ enum LogPressure {
     Urgent,
 }
 
-/// What the loop remembers from one poll to the next.
 struct LogCompactor {
     node: RaftNode,
-    /// When this loop last requested a snapshot.
     last_snapshot: Instant,
     /// The log index up to which this loop last requested a purge.
     purged_index: u64,
-    /// When this loop last had the log retry an allocation on a full disk.
     last_space_check: Instant,
-    /// The revision at which the quota was last checked.
     checked_revision: Revision,
 }
 
@@ -117,7 +98,6 @@ impl RaftNode {
         Ok(())
     }
 
-    /// Returns whether the disk is full and the log has less than `LOG_RESERVE_BYTES` left.
     pub(super) fn is_log_full(&self) -> bool {
         self.inner
             .log
@@ -173,7 +153,6 @@ impl LogCompactor {
         }
     }
 
-    /// Finds out from time to time whether a full disk has space again.
     fn retry_full_disk(&mut self) {
         let log = &self.node.inner.log;
         let is_disk_full = log.bytes_left_if_disk_full().is_some();
@@ -183,12 +162,10 @@ impl LogCompactor {
         }
     }
 
-    /// Purges the log and takes a snapshot, as far as either is due.
     async fn shrink_log(&mut self) {
         let progress = self.read_progress();
         let pressure = self.read_pressure();
 
-        // `catch_up` tracks how this member, as leader, brings lagging members up to date.
         let catch_up = &self.node.inner.peers.catch_up;
 
         // Do not purge while a member receives a snapshot, because it will need the entries that
@@ -215,7 +192,6 @@ impl LogCompactor {
         }
     }
 
-    /// Asks openraft to purge the log up to `index`, unless that was already requested.
     async fn purge_up_to(&mut self, index: u64) {
         if index > self.purged_index {
             self.purged_index = index;
@@ -223,14 +199,12 @@ impl LogCompactor {
         }
     }
 
-    /// Returns whether to take a new snapshot, so that further entries can be purged.
     fn is_snapshot_due(&self, progress: &LogProgress, pressure: LogPressure) -> bool {
         let new_entries = progress
             .applied_index
             .saturating_sub(progress.snapshot_index);
         let is_due_by_count = new_entries >= self.node.inner.config.snapshot_count
             && self.last_snapshot.elapsed() >= MIN_SNAPSHOT_INTERVAL;
-        // Under pressure, a single new entry is reason enough for a snapshot.
         new_entries > 0 && (pressure != LogPressure::Normal || is_due_by_count)
     }
 

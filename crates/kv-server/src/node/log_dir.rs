@@ -1,12 +1,8 @@
-//! Locates the Raft log of a server (a *member*), which may be on a different disk from its data.
+//! Locates a member's Raft log, which may be on a different disk from its data.
 //!
-//! With `netpipe kv serve --wal-dir /mnt/fast`, the log goes to `/mnt/fast/log`. If that were known
-//! from the flag alone, a forgotten flag or an unmounted disk would make the member start with an
-//! empty log, and lose acknowledged entries and votes. So the data directory gets a symlink to the
-//! log, through which every program that opens the data finds it.
-//!
-//! A copy of the data directory has the same symlink, and would write to the original's log. An
-//! *owner file* next to the log therefore names the directory that it belongs to:
+//! With a forgotten `--wal-dir` or an unmounted disk, the member must not start with an empty log.
+//! So the data directory gets a symlink to the log. A copy of the data directory would write to the
+//! original's log, so an *owner file* names the directory that the log belongs to:
 //!
 //! ```text
 //! DATA_DIR/log          the log, or a symlink to EXTERNAL_DIR/log
@@ -24,17 +20,12 @@ use netpipe_base::{Error, Result, ResultExt as _, command, create_private_dir, p
 
 const LOG_DIR_NAME: &str = "log";
 
-/// The name of the file that records which data directory owns a Raft log stored elsewhere
-/// (`--wal-dir`). The file is next to the log directory, and holds the data directory's path.
 const LOG_OWNER_FILE: &str = "log.of";
 
 /// Returns the path through which to open the log of `data_dir`. It may be a symlink, or not exist
 /// yet.
 ///
-/// # Errors
-///
-/// Fails if the external log is missing, or if it belongs to another data directory, as happens
-/// when `data_dir` is a copy.
+/// Fails if the external log is missing, or belongs to another data directory, as for a copy.
 pub(super) fn resolve_log_dir(data_dir: &Path) -> Result<PathBuf> {
     let log = data_dir.join(LOG_DIR_NAME);
     if let Ok(external_log) = fs::read_link(&log) {
@@ -43,7 +34,6 @@ pub(super) fn resolve_log_dir(data_dir: &Path) -> Result<PathBuf> {
     Ok(log)
 }
 
-/// Checks that `external_log`, the target of `symlink_path`, exists and belongs to `data_dir`.
 fn check_external_log(data_dir: &Path, symlink_path: &Path, external_log: &Path) -> Result<()> {
     let external_path = path_word(external_log);
     let link = path_word(symlink_path);
@@ -118,8 +108,6 @@ pub(super) fn ensure_external_log_dir(data_dir: &Path, external_dir: &Path) -> R
     create_and_symlink_log_dir(data_dir, &external_dir).or_fail_with(error_message)
 }
 
-/// Creates the log directory in `external_dir`, with an owner file that names `data_dir`, and a
-/// symlink from `data_dir`.
 fn create_and_symlink_log_dir(data_dir: &Path, external_dir: &Path) -> std::io::Result<()> {
     let log = external_dir.join(LOG_DIR_NAME);
     create_private_dir(&log)?;
@@ -133,7 +121,6 @@ fn create_and_symlink_log_dir(data_dir: &Path, external_dir: &Path) -> std::io::
     sync_dir(data_dir)
 }
 
-/// Deletes the log of `data_dir` if the log is in an external directory.
 pub(super) fn delete_external_log(data_dir: &Path) {
     if let Ok(external_log) = fs::read_link(data_dir.join(LOG_DIR_NAME)) {
         let _ = fs::remove_dir_all(&external_log);

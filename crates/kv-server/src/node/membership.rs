@@ -1,24 +1,8 @@
-//! Adds, promotes, updates and removes a cluster's servers (*members*), as for
-//! `netpipe kv member add`.
+//! Adds, promotes, updates and removes members, one at a time, on the leader. The quorum checks
+//! count intended voters, and follow etcd (`server/etcdserver/server.go`).
 //!
-//! The leader makes these changes one at a time; start at `apply_membership_change`. The danger is
-//! losing the majority. If a cluster of one gained a second voter that is not running yet, it would
-//! need both for every write, and would be stuck.
-//!
-//! So a new member begins as a *learner*, which receives the log but does not vote. A member thus
-//! has an *intended* role, which the user chose (`RaftMember::learner`), and an *actual* role in
-//! Raft (`voter_ids`). It is in one of three states:
-//! - Added as a learner: it stays one until the user promotes it (`promote_learner`).
-//! - Added as a voter, but still a learner in Raft: `promote_caught_up_members` promotes it once it
-//!   has started and caught up.
-//! - A voter, both as intended and in Raft.
-//!
-//! A member counts as *started* if its entry has a name, even if it is down now. An added member
-//! publishes its name when it first runs. A member is *connected* if it has recently answered the
-//! leader's heartbeat.
-//!
-//! The checks of the quorum, which `--strict-reconfig-check` switches on, count intended voters.
-//! They and the error messages follow etcd (`server/etcdserver/server.go`).
+//! A voter that is not running yet could cost the majority, so every member begins as a learner. It
+//! thus has an *intended* role (`RaftMember::learner`) and an *actual* role in Raft (`voter_ids`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,12 +23,10 @@ const LEARNER_READY_RATIO: f64 = 0.9;
 /// The maximum number of entries by which a newly added voter may lag when it starts to vote.
 const MAX_NEW_VOTER_LAG_ENTRIES: u64 = 1000;
 
-/// The maximum number of peer URLs of one member.
 const MAX_PEER_URLS: usize = 16;
 
 type MemberList = Vec<(MemberId, RaftMember)>;
 
-/// How much of the leader's log a member has.
 struct ReplicationProgress {
     /// The last index that is replicated to the member.
     matched_index: u64,
@@ -66,7 +48,6 @@ impl RaftNode {
         }
     }
 
-    /// Makes a membership change on the leader.
     pub(super) async fn apply_membership_change(&self, change: MemberChange) -> PeerResponse {
         let _guard = self.inner.membership_change_lock.lock().await;
         let result = match change {
@@ -118,15 +99,12 @@ impl RaftNode {
             return Err(EtcdError::TooManyLearners);
         }
 
-        // The new id is derived from the URLs and the cluster's token, and must not collide with an
-        // existing id.
         let token = &self.inner.config.token;
         let id = ids::generate_added_member_id(peer_urls.iter().map(String::as_str), token);
         if members.iter().any(|(member_id, _)| *member_id == id) {
             return Err(EtcdError::MemberExists);
         }
 
-        // The name stays empty until the member starts.
         let member = RaftMember {
             peer_urls,
             learner: as_learner,
@@ -205,8 +183,6 @@ impl RaftNode {
         Ok(id)
     }
 
-    /// Changes the URLs at which the other members reach the member `id`. Fails if another member
-    /// has one of them.
     async fn update_peer_urls(&self, id: MemberId, peer_urls: Vec<String>) -> EtcdResult<MemberId> {
         let peer_urls = normalize_peer_urls(&peer_urls)?;
         let members = self.members();
@@ -222,7 +198,6 @@ impl RaftNode {
             .await
     }
 
-    /// Removes the member `id` from the cluster, and sees to it that the member stops.
     async fn remove_member(&self, id: MemberId) -> EtcdResult<MemberId> {
         let members = self.members();
         let member = find_member_or_fail(&members, id)?;
@@ -259,7 +234,6 @@ impl RaftNode {
             .filter(|(voter, _)| *voter != id)
             .cloned()
             .collect();
-        // First check: a majority of the remaining voters must have started.
         if count_started_members(&remaining_voters) < quorum_size(remaining_voters.len()) {
             return Err(EtcdError::MemberNotEnoughStarted);
         }
@@ -269,8 +243,7 @@ impl RaftNode {
             return Ok(());
         }
 
-        // Second check: a majority of the remaining voters must be connected now. The member `id`
-        // is among the connected ones, hence the subtraction.
+        // The member `id` is among the connected ones, hence the subtraction.
         let connected_after = self.count_connected(&voters).saturating_sub(1);
         let voters_after = voters.len() - 1;
         if connected_after < quorum_size(voters_after) {
@@ -279,8 +252,6 @@ impl RaftNode {
         Ok(())
     }
 
-    /// Applies `change` to the name or URLs in the entry of the member `id`, and commits the entry
-    /// through Raft.
     async fn update_member_info(
         &self,
         id: MemberId,
@@ -294,7 +265,6 @@ impl RaftNode {
         Ok(id)
     }
 
-    /// Commits a membership change through Raft.
     async fn commit_membership_change(
         &self,
         change: ChangeMembers<MemberId, RaftMember>,
@@ -323,8 +293,6 @@ impl RaftNode {
             let progress = self.replication_progress(id);
             let has_caught_up =
                 progress.matched_index + MAX_NEW_VOTER_LAG_ENTRIES >= progress.last_index;
-            // Promote a member that was added as a voter, is running, does not vote yet, and is
-            // close enough to the leader not to hold up commits.
             if !awaits_promotion || !has_caught_up || !self.is_connected(id) {
                 continue;
             }
@@ -396,7 +364,6 @@ impl RaftNode {
     }
 }
 
-/// Returns how many of `voter_count` voters form a majority.
 fn quorum_size(voter_count: usize) -> usize {
     voter_count / 2 + 1
 }
@@ -436,7 +403,7 @@ fn has_any_peer_url(member: &RaftMember, urls: &[String]) -> bool {
     member.peer_urls.iter().any(|url| urls.contains(url))
 }
 
-/// Validates peer URLs, and returns them in canonical form, sorted as in etcd.
+/// The result is in canonical form, sorted as in etcd.
 fn normalize_peer_urls(urls: &[String]) -> EtcdResult<Vec<String>> {
     let parsed: Result<Vec<MemberUrl>, _> = urls.iter().map(|url| url.parse()).collect();
     let parsed = parsed.map_err(|_| EtcdError::MemberBadUrls)?;

@@ -1,19 +1,7 @@
-//! A running *member* of the etcd-compatible cluster, that is, one `netpipe kv serve` process.
+//! A running member. Clients may talk to any member, but only the leader appends to the log.
 //!
-//! Clients may talk to any member, but Raft lets just the leader append to the log. `RaftNode`
-//! hides that from the gRPC services. Suppose that `netpipe kv put greeting hello` reaches the
-//! follower `b`. `RaftNode::propose` forwards the command to the leader `a`, which replicates it.
-//! `b` then waits until it has applied the entry itself, so that the client can read its own write
-//! from `b`.
-//!
-//! The leader can change or fail at any moment, so `send_to_leader` retries until its deadline.
-//! What it does depends on how far the request got:
-//! - No leader is known, the request could not be sent, or its receiver answers `NotLeader`:
-//!   nothing has happened, so it tries again.
-//! - The leader may have received the request, which is *idempotent* (harmless to repeat), such as
-//!   renewing a lease: it tries again.
-//! - The leader may have received the request, which could take effect twice, such as a put: it
-//!   gives up, and the client gets a timeout error.
+//! `RaftNode` hides that from the gRPC services. A follower forwards a command, and then waits
+//! until it has applied the entry itself, so that the client can read its own write there.
 
 mod auto_compaction;
 mod background_tasks;
@@ -64,21 +52,15 @@ pub struct RaftNode {
 }
 
 struct RaftNodeInner {
-    /// The openraft library's instance, which holds the elections and replicates the log.
     raft: Raft<TypeConfig, StateMachine>,
-    /// The store's data: the result of the log entries that this member has applied.
     state_machine: StateMachine,
     log: RaftLog,
     id: MemberId,
     cluster_id: u64,
     config: MemberConfig,
-    /// Opens connections to other members, given their URLs.
     connector: PeerConnector,
-    /// The connections to the other members, by member id.
     peers: Arc<PeerConnectionPool>,
-    /// The reads that wait until this member has every change that the cluster has acknowledged.
     read_index_queue: ReadIndexQueue,
-    /// Serialises membership changes.
     membership_change_lock: tokio::sync::Mutex<()>,
     /// `send_to_leader` holds a read lock from choosing a leader until the response arrives. Taking
     /// the write lock therefore waits for all such requests in flight.
@@ -88,7 +70,6 @@ struct RaftNodeInner {
     ///
     /// The mutex also ensures that only one such compaction runs at a time.
     lowest_used_bytes: tokio::sync::Mutex<u64>,
-    /// When this member last received a message from a leader.
     last_leader_contact: Mutex<Option<Instant>>,
     /// The current leader; `None` if there is none, or it has been silent for too long.
     leader: watch::Sender<Option<MemberId>>,
@@ -98,8 +79,6 @@ struct RaftNodeInner {
     _lock: DataDirLock,
 }
 
-/// Why a member stops of its own accord: the cluster has removed it, or an error keeps it from
-/// going on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NodeStopReason {
     Removed,
@@ -118,16 +97,13 @@ impl fmt::Display for NodeStopReason {
     }
 }
 
-/// A member's Raft state, for the Status RPC and for metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftStatus {
     /// The current leader, or `None` if this member knows of no leader.
     pub leader: Option<MemberId>,
     pub term: u64,
-    /// The index of the last entry that this member knows to be committed.
     pub committed: u64,
     pub last_index: u64,
-    /// The index of the last entry applied to the state machine.
     pub applied: u64,
     /// Whether Raft treats this member as a learner, even if it was added as a voter.
     pub learner: bool,
@@ -186,7 +162,6 @@ impl RaftNode {
     }
 }
 
-/// The member's identity and Raft state.
 impl RaftNode {
     pub fn config(&self) -> &MemberConfig {
         &self.inner.config
@@ -222,7 +197,6 @@ impl RaftNode {
         *self.inner.leader.borrow()
     }
 
-    /// Returns a receiver that is woken whenever the value of `leader()` changes.
     pub fn watch_leader(&self) -> watch::Receiver<Option<MemberId>> {
         self.inner.leader.subscribe()
     }
@@ -243,8 +217,6 @@ impl RaftNode {
                     return;
                 }
 
-                // The leader is gone. If a new one appears in time, start over and wait for the
-                // next loss.
                 let new_leader = leader_changes.wait_for(Option::is_some);
                 let is_still_leaderless = tokio::time::timeout(duration, new_leader).await.is_err();
                 if is_still_leaderless {
@@ -297,7 +269,6 @@ impl RaftNode {
         }
     }
 
-    /// Waits until the member must stop, and returns why.
     pub async fn wait_until_stopped(&self) -> NodeStopReason {
         let mut stop_reason = self.inner.stop_reason.subscribe();
         loop {
@@ -312,7 +283,6 @@ impl RaftNode {
     }
 }
 
-/// The outcome of one attempt to reach the leader.
 enum LeaderAttempt {
     /// The request is finished, successfully or not, and must not be sent again.
     Done(EtcdResult<PeerResponse>),
@@ -333,7 +303,6 @@ impl LeaderAttempt {
 }
 
 impl RaftNode {
-    /// Waits until this member has applied the log entry `index`.
     async fn wait_until_applied(&self, index: u64) -> EtcdResult {
         // Fast path: on the leader, the entry has normally been applied already.
         if self.inner.state_machine.applied_index() >= index {
@@ -394,12 +363,10 @@ impl RaftNode {
                     None => EtcdError::NoLeader,
                 });
             }
-            // Pause before the next attempt, but cut the pause short if the leader changes.
             let _ = tokio::time::timeout(LEADER_RETRY_INTERVAL, leader_changes.changed()).await;
         }
     }
 
-    /// Handles `request` on this member, which believes that it is the leader.
     async fn handle_locally(&self, request: &PeerRequest, timeout: Duration) -> LeaderAttempt {
         match tokio::time::timeout(timeout, self.handle_as_leader(request.clone())).await {
             Ok(response) => LeaderAttempt::from_response(response),
@@ -407,7 +374,6 @@ impl RaftNode {
         }
     }
 
-    /// Sends `request` once to another member, the `leader`.
     async fn forward_to_leader(
         &self,
         leader: MemberId,

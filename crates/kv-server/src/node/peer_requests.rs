@@ -1,13 +1,5 @@
-//! Answers the requests that the other servers of the cluster (its *members*) send to this one.
-//!
-//! The module `peer` handles the connections and openraft's own messages, and calls this file for
-//! everything else. A few requests can be answered by any member, such as one for the member list.
-//! Most are work that a follower passes on to the leader: a client's put, the renewal of a lease,
-//! or a change of membership. A member that does not lead answers those with `NotLeader`, and the
-//! sender tries again.
-//!
-//! This file also decides who may connect, so that a member that was removed with
-//! `netpipe kv member remove` but still runs is turned away.
+//! Answers other members' requests, except for openraft's own messages, and decides who may
+//! connect, so that a removed member that still runs is turned away.
 
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::RaftError;

@@ -1,15 +1,5 @@
-//! Discards old versions of keys early, when the database would otherwise reach its *quota*, its
-//! maximum size.
-//!
-//! Suppose that `netpipe kv serve` runs with `--auto-compaction-retention 1h`, and a burst of
-//! writes fills the quota in ten minutes. etcd would raise an alarm and refuse writes until an
-//! administrator clears it. netpipe gives up some history instead, which is called *compacting*. It
-//! first keeps half of the history, then an eighth of what is left, and then nothing, and stops as
-//! soon as the write fits and a quarter of the quota is free.
-//!
-//! If current values fill the quota, compacting does not help and merely breaks watches. The code
-//! recognises that case by the usage having hardly changed from its low point since the last
-//! attempt.
+//! Discards old versions of keys early, when the database would otherwise reach its quota. etcd
+//! would raise an alarm and refuse writes until an administrator clears it.
 
 use std::time::Duration;
 
@@ -24,7 +14,6 @@ const EARLY_COMPACTION_TIMEOUT: Duration = Duration::from_secs(4);
 /// Compacting is futile unless the usage has changed by at least the quota divided by this.
 const MIN_CHANGE_DIVISOR: u64 = 32;
 
-/// How much of the remaining history a compaction keeps.
 #[derive(Clone, Copy)]
 enum KeptHistory {
     Half,
@@ -36,7 +25,6 @@ impl KeptHistory {
     /// Small steps come first, because lagging watches need the newest revisions.
     const STEPS: [Self; 3] = [Self::Half, Self::Eighth, Self::Nothing];
 
-    /// Returns the oldest revision to keep of those from `compacted` to `current`.
     fn oldest_revision(self, compacted: Revision, current: Revision) -> Revision {
         let history_len = current - compacted;
         match self {
@@ -67,8 +55,6 @@ impl RaftNode {
             tokio::time::timeout(EARLY_COMPACTION_TIMEOUT, self.compact_to_free_quota(bytes)).await;
     }
 
-    /// Updates the low point of the database's usage, by which `compact_to_free_quota` judges
-    /// whether there is anything to free.
     fn record_lowest_usage(&self) {
         // A running compaction holds the lock, and sets the low point itself when it completes.
         if let Ok(mut lowest_used) = self.inner.lowest_used_bytes.try_lock() {

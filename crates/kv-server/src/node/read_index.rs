@@ -1,12 +1,7 @@
 //! Makes reads *linearizable*: a read sees every write that was acknowledged before it began.
 //!
-//! The server that gets `netpipe kv get greeting` may lag behind the leader. So it first asks the
-//! leader for the *read index*, the log index up to which writes may have been acknowledged, and
-//! waits until it has applied the log that far. The leader in turn has to confirm with a majority
-//! that it still leads.
-//!
-//! That round trip is too expensive to make for each read. Reads therefore wait in a queue, and all
-//! that are waiting share one request to the leader.
+//! A member asks the leader for the *read index*, and waits until it has applied the log that far.
+//! That round trip is too expensive for each read, so all waiting reads share one request.
 
 use tokio::sync::{mpsc, oneshot};
 
@@ -17,11 +12,9 @@ use crate::peer::{PeerRequest, PeerResponse};
 
 type ReadWaiter = oneshot::Sender<EtcdResult>;
 
-/// The queue of reads that wait for the next read index request.
 pub(super) struct ReadIndexQueue(mpsc::UnboundedSender<ReadWaiter>);
 
 impl ReadIndexQueue {
-    /// Creates the queue, and the receiver to pass to [`run_read_index_rounds`].
     pub(super) fn new() -> (Self, mpsc::UnboundedReceiver<ReadWaiter>) {
         let (sender, receiver) = mpsc::unbounded_channel();
         (Self(sender), receiver)

@@ -1,13 +1,5 @@
-//! Disaster recovery for a cluster that has lost the majority of its servers (*members*).
-//!
-//! If the user has a backup, `netpipe kv snapshot restore` calls `restore_member_from_snapshot` for
-//! each member of a new cluster. That writes a data directory with the snapshot's keys and the new
-//! member list, as if both were the result of log entry 1.
-//!
-//! If one member has survived, `netpipe kv serve --force-new-cluster` calls
-//! `force_single_member_cluster`. That applies the member's whole log, stores a member list with
-//! this member alone, and purges the log. The member is then a majority by itself, and others can
-//! be added again.
+//! Disaster recovery for a cluster that has lost its majority: `netpipe kv snapshot restore`, and
+//! `netpipe kv serve --force-new-cluster`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -75,7 +67,7 @@ pub(super) async fn force_single_member_cluster(
     machine: &StateMachine,
     log: &mut RaftLog,
 ) -> Result<()> {
-    // Apply the log. A member without entries, or without peers, needs no change.
+    // A member without entries, or without peers, needs no change.
     let last_log_id = apply_remaining_log_entries(machine, log)
         .await
         .or_fail_with(|| format!("cannot read the log in {}", config.data_dir.display()))?;
@@ -118,7 +110,6 @@ pub(super) async fn force_single_member_cluster(
         .or_fail_with(|| "cannot cut the log".into())
 }
 
-/// Fails if the checksum of the snapshot `file` is wrong, or is missing without `may_be_missing`.
 fn check_snapshot_checksum(file: &Path, may_be_missing: bool) -> Result<()> {
     let has_checksum = bolt::verify_snapshot_sha256_if_present(file)?;
     if has_checksum || may_be_missing {
@@ -131,7 +122,6 @@ fn check_snapshot_checksum(file: &Path, may_be_missing: bool) -> Result<()> {
     )
 }
 
-/// Empties `directory`, and removes it if the restore created it. Ignores errors.
 fn undo_failed_restore(directory: &Path, dir_existed: bool) {
     delete_files_except_lock(directory);
     let _ = fs::remove_file(directory.join(DataDirLock::FILE_NAME));
@@ -195,7 +185,6 @@ fn list_file_names(directory: &Path) -> impl Iterator<Item = OsString> {
         .map(|entry| entry.file_name())
 }
 
-/// Returns the applied log id and membership with which a cluster founded by `members` starts.
 pub(super) fn initial_applied_position(
     members: &BTreeMap<MemberId, RaftMember>,
 ) -> AppliedLogIdAndMembership {

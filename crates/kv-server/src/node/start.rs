@@ -1,21 +1,7 @@
-//! Starts a *member*, the server of `netpipe kv serve`. `RaftNode::start` lists the steps.
+//! Starts a member. `RaftNode::start` lists the steps.
 //!
-//! The first job is to find the member's *identity*, its member and cluster id. There are three
-//! cases:
-//! - A member that has run before reads them from `member.json`.
-//! - The *founders*, which bootstrap a new cluster together, derive them from `--initial-cluster`.
-//! - A member that joins later, with `--initial-cluster-state existing`, asks the others, which
-//!   know it from `netpipe kv member add`.
-//!
-//! On its first start, a member may also take over the host's *embedded store*, the database file
-//! that netpipe uses without a server.
-//!
-//! Suppose that the founder `b` loses its disk, and is restarted with its old flags. It would
-//! derive its old id, but would have forgotten its votes and the entries that it acknowledged,
-//! which Raft cannot tolerate. So a member without data first asks its peers, and refuses to start
-//! if they have seen it run.
-//!
-//! After that, the member opens its storage, starts Raft, and spawns its background tasks.
+//! A member that has run before reads its ids from `member.json`. The *founders* of a new cluster
+//! derive them from `--initial-cluster`, and a member that joins later asks the others.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -46,7 +32,6 @@ use netpipe_base::{Error, Result, command};
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often a starting member checks whether it is ready.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The maximum number of entries in one replication message. The log separately limits their total
@@ -56,7 +41,6 @@ const MAX_ENTRIES_PER_APPEND: u64 = 512;
 const INSTALL_SNAPSHOT_TIMEOUT_MILLIS: u64 = 60_000;
 
 impl RaftNode {
-    /// Starts a member, and accepts peer connections on `listeners`.
     pub async fn start(
         config: &MemberConfig,
         connector: PeerConnector,
@@ -94,8 +78,6 @@ impl RaftNode {
 
         node.resume_or_bootstrap(identity.initial_members).await?;
 
-        // Spawn the task that serves linearizable reads, which have to confirm with the leader that
-        // this member is up to date.
         tokio::spawn(read_index::run_read_index_rounds(
             node.clone(),
             read_waiters,
@@ -123,7 +105,6 @@ impl RaftNode {
         )
     }
 
-    /// Opens the state machine and the log, and starts Raft from their contents.
     async fn open_storage_and_start_raft(
         config: &MemberConfig,
         connector: PeerConnector,
@@ -289,8 +270,6 @@ async fn load_identity_or_init_data_dir(
     Ok(identity)
 }
 
-/// Determines the identity of a member on its first start: asks the cluster if the member joins,
-/// and otherwise derives the ids from the flags.
 async fn resolve_new_identity(
     config: &MemberConfig,
     connector: &PeerConnector,
@@ -319,7 +298,6 @@ async fn resolve_new_identity(
     Ok(MemberBootstrapRecord::new(cluster, own_id, config, members))
 }
 
-/// Returns this member's id and the founding members, from `--initial-cluster`.
 pub(super) fn own_id_and_initial_members(
     config: &MemberConfig,
 ) -> Result<(MemberId, BTreeMap<MemberId, RaftMember>)> {
@@ -390,7 +368,6 @@ fn urls_to_sorted_strings(urls: &[MemberUrl]) -> Vec<String> {
     urls
 }
 
-/// Returns the peer URLs of the members in `--initial-cluster` other than this one.
 fn list_other_peer_urls(config: &MemberConfig) -> impl Iterator<Item = &MemberUrl> {
     config
         .initial_cluster
@@ -433,7 +410,6 @@ async fn reject_repeated_bootstrap(
     Ok(())
 }
 
-/// Fails unless `members`, the list from `url`, has this member as one that has never started.
 fn check_listed_as_unstarted(
     members: &[(MemberId, RaftMember)],
     own_id: MemberId,
@@ -462,7 +438,6 @@ fn already_bootstrapped_error(id: MemberId, url: &MemberUrl) -> Error {
     ))
 }
 
-/// Asks the existing members for the member list, and finds this member in it by its peer URLs.
 async fn fetch_identity_from_peers(
     config: &MemberConfig,
     connector: &PeerConnector,
@@ -488,19 +463,15 @@ async fn fetch_identity_from_peers(
     }
 }
 
-/// What a joining member learns from one peer.
 enum JoinAnswer {
     Accepted(Box<MemberBootstrapRecord>),
     /// This member has run before, and has lost its data.
     Rejected(Error),
     /// The peer is unreachable, or does not list this member yet.
     TryAgain(Error),
-    /// The response was not a member list.
     Unexpected,
 }
 
-/// Fetches the member list from the peer at `url`, and looks for the entry that
-/// `netpipe kv member add` made for this member.
 async fn ask_peer_for_identity(
     config: &MemberConfig,
     connector: &PeerConnector,
@@ -543,8 +514,6 @@ fn member_not_added_error(config: &MemberConfig, url: &MemberUrl, own_urls: &str
     )
 }
 
-/// Opens the state machine and the log. With `--force-new-cluster`, makes this member the only
-/// member.
 async fn open_storage(
     config: &MemberConfig,
     identity: &MemberBootstrapRecord,
@@ -588,7 +557,6 @@ fn ensure_external_log_dir_if_set(config: &MemberConfig) -> Result<()> {
     }
 }
 
-/// Opens the Raft log, and records or checks that it belongs to this member.
 async fn open_and_claim_raft_log(
     config: &MemberConfig,
     identity: &MemberBootstrapRecord,

@@ -1,15 +1,7 @@
-//! Stops a server of the cluster (a *member*) gracefully, and hands over the Raft leadership.
+//! Stops a member gracefully, and hands over the Raft leadership.
 //!
-//! If the leader simply exited when the user restarts `netpipe kv serve`, the cluster would accept
-//! no writes until an election timeout had passed. So `stop` first offers the leadership to the
-//! other voters, beginning with the one that has the longest log.
-//!
-//! Followers may have forwarded writes to the old leader just before that. The old leader therefore
-//! sends each of them `PeerRequest::Leaving`, and a follower replies once its requests have been
-//! answered (`drain_requests_to_old_leader`). These waits have timeouts, so a dead peer cannot hold
-//! up the exit.
-//!
-//! `move_leader` transfers the leadership at a client's request, without stopping.
+//! If the leader simply exited, the cluster would accept no writes until an election timeout had
+//! passed. All waits have timeouts, so a dead peer cannot hold up the exit.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -23,7 +15,6 @@ use crate::error::EtcdResult;
 use crate::peer::{PeerRequest, PeerResponse};
 use crate::{EtcdError, MemberId};
 
-/// How long to wait for one leadership transfer attempt before the next attempt.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The timeout of each step in a stopping leader's handover: finding a successor, and waiting for
@@ -32,7 +23,6 @@ const SHUTDOWN_HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 struct VoterProgress {
     id: MemberId,
-    /// The last log index that is replicated to the voter.
     matched_index: u64,
 }
 
@@ -106,7 +96,6 @@ impl RaftNode {
             .await
     }
 
-    /// Returns the other connected voters, ordered from the longest log to the shortest.
     fn leader_candidates(&self) -> Vec<MemberId> {
         let mut voters = self.read_voter_progress();
         voters.retain(|voter| self.is_connected_peer(voter.id));

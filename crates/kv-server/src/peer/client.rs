@@ -1,19 +1,8 @@
-//! The connections that `netpipe kv serve` opens to the cluster's other servers, its *members*.
-//!
-//! `PeerConnectionPool` keeps one `PeerConnection` for each member and purpose, so that a heartbeat
-//! does not wait behind a large snapshot. A connection is opened on first use, and replaced when it
-//! breaks or becomes *stale*, which means that it stays silent after a request. Start at
-//! `send_request`.
-//!
-//! Messages travel as *frames*, each with an id, so a connection carries many exchanges at once.
-//! `PendingResponses` passes each incoming frame to the caller that waits for its id. A *call* is
-//! one request and one response, and a *stream* is many of both under one id.
+//! The connections to the other members, one for each member and purpose. A connection is opened on
+//! first use, and replaced when it breaks or becomes *stale*, that is, silent after a request.
 //!
 //! A failed call says how far it got, because a follower that forwards a client's put may repeat it
-//! only if the leader cannot have received it. The cases of `PeerCallError` are:
-//! - `NotSent`: the request never left this member, as when the connection is refused.
-//! - `Unknown`: the request may have arrived, but the connection broke or the time ran out.
-//! - `Failed`: the peer answered with an error or an invalid response.
+//! only if the leader cannot have received it.
 
 use std::collections::HashMap;
 use std::io;
@@ -52,7 +41,6 @@ const MAX_QUEUED_FRAMES: usize = 64;
 /// In a handshake, replaces the id of a cluster or member that the sender does not know.
 const UNKNOWN_ID: u64 = 0;
 
-/// This member's connections to all other members.
 #[derive(Debug)]
 pub(in super::super) struct PeerConnectionPool {
     connector: PeerConnector,
@@ -61,7 +49,6 @@ pub(in super::super) struct PeerConnectionPool {
     /// The connection for each member and purpose. Each has its own lock, so that connecting to one
     /// member does not hold up calls to the others.
     slots: Mutex<HashMap<(MemberId, PeerConnectionPurpose), Arc<ConnectionSlotMutex>>>,
-    /// The known peer URLs of each member.
     peer_urls: Mutex<HashMap<MemberId, Vec<String>>>,
     /// The peers that rejected this member as unknown, with the time of the rejection.
     rejected_by: Mutex<HashMap<MemberId, Instant>>,
@@ -119,7 +106,6 @@ impl PeerConnectionPool {
             return Ok(connection);
         }
 
-        // Connect in a separate task, which runs on if this future is dropped.
         let pool = Arc::clone(self);
         let connect_task =
             tokio::spawn(async move { pool.connect_if_needed(peer, &slot_mutex).await });
@@ -195,7 +181,6 @@ impl PeerConnectionPool {
         lock_ignoring_poison(&self.rejected_by).remove(&peer);
     }
 
-    /// Sends `request` to the member `peer`, and waits up to `limit` for its response.
     pub(in super::super) async fn send_request(
         self: &Arc<Self>,
         peer: MemberId,
@@ -249,14 +234,12 @@ async fn connect_with_timeout(
 /// not delay urgent messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum PeerConnectionPurpose {
-    /// Replication of log entries.
     Log,
     /// Heartbeats, votes, and every `PeerRequest`.
     Control,
     Snapshot,
 }
 
-/// The connection to one member for one purpose; opened on demand, and reopened if it breaks.
 type ConnectionSlotMutex = tokio::sync::Mutex<ConnectionSlot>;
 
 #[derive(Debug, Default)]
@@ -315,16 +298,13 @@ impl std::fmt::Display for ConnectError {
 /// A connection to one member, on which many requests and streams can be in flight at once.
 #[derive(Debug)]
 pub(super) struct PeerConnection {
-    /// The queue of encoded frames, which the sending task writes to the socket.
     outgoing: mpsc::Sender<Vec<u8>>,
     pending: Arc<PendingResponses>,
     next_id: AtomicU32,
-    /// The tasks that send and receive frames.
     tasks: [AbortHandle; 2],
 }
 
 impl PeerConnection {
-    /// Connects to the member at `url`, and performs the handshake.
     async fn open(
         connector: &PeerConnector,
         url: &MemberUrl,
@@ -353,8 +333,6 @@ impl PeerConnection {
         let _ = outgoing.send(hello_frame).await;
         receive_hello_response(&mut reader, url).await?;
 
-        // The receiving task gets the reader now that the handshake's response has been read from
-        // it.
         let receive_task = tokio::spawn(dispatch_incoming_frames(reader, Arc::clone(&pending)));
         Ok(Self {
             outgoing,
@@ -430,7 +408,6 @@ impl PeerConnection {
     }
 }
 
-/// Receives the response to the handshake, and fails unless the member at `url` has accepted.
 async fn receive_hello_response(
     reader: &mut (impl AsyncRead + Unpin),
     url: &MemberUrl,
@@ -447,7 +424,6 @@ async fn receive_hello_response(
     }
 }
 
-/// Delivers incoming frames to the waiting callers until the connection ends.
 async fn dispatch_incoming_frames(
     mut reader: impl AsyncRead + Unpin,
     pending: Arc<PendingResponses>,
@@ -479,9 +455,7 @@ struct PendingResponses {
 
 #[derive(Debug)]
 enum ResponseSender {
-    /// Delivers the single response to a request.
     Once(oneshot::Sender<PeerFrame>),
-    /// Delivers each of the responses on a stream.
     Many(mpsc::UnboundedSender<PeerFrame>),
 }
 
@@ -503,7 +477,6 @@ impl PendingResponses {
         lock_ignoring_poison(&self.unanswered_since).get_or_insert_with(Instant::now);
     }
 
-    /// Passes `frame` to the caller that waits for it.
     fn deliver_response(&self, frame: PeerFrame) {
         // Any frame shows that the connection is alive, even a response that nobody waits for.
         *lock_ignoring_poison(&self.unanswered_since) = None;
@@ -544,7 +517,6 @@ impl MultiplexedRequestStream {
         self.queue_frame(frame::encode(kind, self.id, body)?).await
     }
 
-    /// Like `send`, but takes the frame's body as it is instead of serialising a value.
     pub(super) async fn send_raw(&self, kind: PeerFrameKind, body: &[u8]) -> io::Result<()> {
         self.queue_frame(frame::encode_raw(kind, self.id, body)?)
             .await

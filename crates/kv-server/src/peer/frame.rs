@@ -1,8 +1,5 @@
-//! The *frames* in which the servers of a cluster (its *members*) exchange messages.
-//!
-//! `netpipe kv serve` speaks etcd's protocol to clients, but its own to other members. A connection
-//! is a byte stream, so each message gets a header with its length, its kind and a checksum. The
-//! header's id pairs a response with its request, so that many requests can be under way at once:
+//! The *frames* in which members exchange messages. The header's id pairs a response with its
+//! request, so that many requests can be under way at once:
 //!
 //! ```text
 //! body length (4), kind (1), 3 zeroes, id (4), checksum of the body, kind and id (4), body
@@ -33,7 +30,6 @@ const MAX_PREALLOCATED_BODY_BYTES: usize = 64 << 10;
 
 const HEADER_BYTES: usize = 16;
 
-// The offsets of the header's fields.
 const LENGTH_OFFSET: usize = 0;
 const KIND_OFFSET: usize = 4;
 const ID_OFFSET: usize = 8;
@@ -85,7 +81,6 @@ impl PeerFrameKind {
 #[derive(Debug)]
 pub(super) struct PeerFrame {
     pub(super) kind: PeerFrameKind,
-    /// The id of the request or stream that this frame belongs to.
     pub(super) id: u32,
     pub(super) body: Vec<u8>,
 }
@@ -107,7 +102,6 @@ pub(super) fn encode(kind: PeerFrameKind, id: u32, body: &impl Serialize) -> io:
     fill_header(kind, id, frame)
 }
 
-/// Encodes a frame whose body is exactly `body`.
 pub(super) fn encode_raw(kind: PeerFrameKind, id: u32, body: &[u8]) -> io::Result<Vec<u8>> {
     let mut frame = vec![0; HEADER_BYTES];
     frame.extend_from_slice(body);
@@ -185,7 +179,6 @@ pub(super) async fn receive(
     Ok(Some(PeerFrame { kind, id, body }))
 }
 
-/// Writes the frames from `frames`, in batches, until the channel closes or a write fails.
 pub(super) async fn send_queued_frames(
     mut writer: impl AsyncWrite + Unpin,
     mut frames: mpsc::Receiver<Vec<u8>>,

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The state that log compaction shares with replication, about members that are catching up.
 #[derive(Debug, Default)]
 pub(in super::super) struct CatchUpLogRetention {
     /// Cloned for each snapshot transfer in progress, so that the reference count tracks them.
@@ -31,7 +30,6 @@ impl CatchUpLogRetention {
         self.min_replicated_index.store(index, Ordering::Relaxed);
     }
 
-    /// Returns whether a member whose log ends at `index` must get a snapshot instead of entries.
     pub(super) fn needs_snapshot(&self, index: u64) -> bool {
         index < self.min_replicated_index.load(Ordering::Relaxed)
     }

@@ -1,13 +1,7 @@
-//! The messages that the servers of a cluster, its *members*, send to each other.
+//! The messages that members send to each other.
 //!
-//! A connection between two `netpipe kv serve` processes begins with a `PeerHello`, which says who
-//! is calling whom, so that a wrong address or a member of another cluster is noticed at once.
-//! After that come openraft's own messages, and the `PeerRequest`s that are defined here. A
-//! follower that receives a client's put, for example, sends `PeerRequest::Propose` to the leader,
-//! and gets `PeerResponse::Proposed` back.
-//!
-//! The messages are encoded with postcard, which stores no names, and members of different releases
-//! talk to each other during an upgrade. Variants and fields must therefore keep their order.
+//! They are encoded with postcard, which stores no names, and members of different releases talk to
+//! each other during an upgrade. Variants and fields must therefore keep their order.
 
 use openraft::alias::{LogIdOf, SnapshotMetaOf, VoteOf};
 use openraft::raft::VoteRequest;
@@ -19,7 +13,6 @@ use netpipe_store::{LeaseId, LeaseTtl, Revision};
 /// The version of the peer protocol. Members reject connections with a different version.
 pub(super) const PROTOCOL_VERSION: u16 = 1;
 
-/// The handshake message, which the connecting member sends first.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct PeerHello {
     pub(super) magic: [u8; 8],
@@ -51,7 +44,6 @@ pub(super) const MAGIC: [u8; 8] = *b"netpipe\x01";
 pub(super) enum PeerHelloResponse {
     /// The receiver accepts the connection. Holds the receiver's id.
     Yes(MemberId),
-    /// The receiver rejects the connection.
     No(HandshakeRejectionReason),
 }
 
@@ -66,7 +58,6 @@ pub(in super::super) enum HandshakeRejectionReason {
     Member(MemberId),
     /// The receiver's cluster has a leader, and the sender is not one of its members.
     Stranger,
-    /// The receiver has reached its connection limit.
     Busy,
 }
 
@@ -92,13 +83,10 @@ pub(in super::super) enum PeerRequest {
     Propose(RaftCommand),
     /// Asks the leader for the log index that a linearizable read must wait for.
     ReadIndex,
-    /// Asks the leader to renew a lease.
     KeepAlive(LeaseId),
     /// Asks the leader for a lease's remaining time, and for its keys if the flag is set.
     TimeToLive(LeaseId, bool),
-    /// Asks the leader to change the membership.
     Change(MemberChange),
-    /// Asks the leader to transfer leadership to the member with the given id.
     MoveLeader(MemberId),
     /// Notifies the receiver that it has been removed from the cluster. The receiver checks this
     /// with its peers before it stops.
@@ -122,18 +110,15 @@ impl PeerRequest {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in super::super) enum MemberChange {
-    /// Adds a member with these peer URLs, as a voter or as a learner.
     Add {
         peer_urls: Vec<String>,
         learner: bool,
     },
     Promote(MemberId),
-    /// Changes a member's peer URLs.
     Update {
         id: MemberId,
         peer_urls: Vec<String>,
     },
-    /// Removes a member permanently.
     Remove(MemberId),
     /// Publishes the name and client URLs of a member that has started.
     Started {
@@ -153,7 +138,6 @@ pub(in super::super) enum PeerResponse {
     Index(u64),
     /// A renewed lease's TTL, in seconds.
     Ttl(i64),
-    /// The response to `TimeToLive`.
     Lease(LeaseTtl),
     /// The id of the affected member, and all members after the change.
     Changed(MemberId, Vec<(MemberId, RaftMember)>),

@@ -1,16 +1,8 @@
-//! Carries openraft's messages to the other servers (*members*) of a `netpipe kv serve` cluster.
+//! Carries openraft's messages to the other members.
 //!
-//! The openraft library decides what to send, and leaves the sending to the traits that are
-//! implemented here. `RaftClientFactory` gives it a `RaftPeerClient` for each member and purpose.
-//! Log entries, heartbeats and snapshots use separate connections, so that a large snapshot cannot
-//! delay a heartbeat and cause an election.
-//!
-//! The messages travel in three ways:
-//! - A vote, a pre-vote or a handover of the leadership is one request and one response: `call`.
-//! - A snapshot is a series of chunks with one response at the end: `send_snapshot`.
-//! - Entries and heartbeats are both *append requests*, with or without entries, and go through an
-//!   `AppendPipeline`. Waiting for each batch of entries to reach the follower's disk would be
-//!   slow, so the pipeline keeps up to 32 requests under way.
+//! Entries, heartbeats and snapshots use separate connections, so that a large snapshot cannot
+//! delay a heartbeat and cause an election. Append requests are pipelined, because waiting for each
+//! batch to reach the follower's disk would be slow.
 
 use std::future::Future;
 use std::io;
@@ -38,16 +30,13 @@ use super::frame::PeerFrameKind;
 use super::messages::{PeerCallError, SnapshotStartMessage, VoteMessage};
 use crate::stats;
 
-/// The maximum number of unanswered append requests to one member.
 const MAX_IN_FLIGHT_APPENDS: usize = 32;
 
-/// How long to wait for the response to an append request before the stream fails.
 const APPEND_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
 pub(in super::super) struct RaftClientFactory(pub(in super::super) Arc<PeerConnectionPool>);
 
-/// Sends Raft's messages to the member `target`.
 #[derive(Debug)]
 pub(in super::super) struct RaftPeerClient {
     peers: Arc<PeerConnectionPool>,
@@ -95,8 +84,6 @@ impl RaftNetworkFactory<TypeConfig> for RaftClientFactory {
 
 impl From<PeerCallError> for RPCError<TypeConfig> {
     fn from(error: PeerCallError) -> Self {
-        // openraft has two errors: `Unreachable` for a member to which no connection can be made,
-        // and `NetworkError` for a call that failed later.
         match error {
             PeerCallError::NotSent(_) => Unreachable::new(&error).into(),
             PeerCallError::Unknown(_) | PeerCallError::Failed(_) => {
@@ -143,7 +130,6 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> AppendResponse {
-        // A single request goes through the pipeline too, as a stream of one item.
         let single_request = Box::pin(futures_util::stream::once(std::future::ready(rpc)));
         let mut responses = self.stream_append(single_request, option).await?;
         match responses.next().await {
@@ -173,7 +159,6 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
                 heartbeat_peer: self.carries_heartbeats().then_some(self.target),
             };
 
-            // The state of `unfold` becomes `None` once the pipeline has ended.
             let responses = futures_util::stream::unfold(Some(pipeline), |pipeline| async move {
                 pipeline?.step().await
             });
@@ -192,7 +177,6 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        // `hard_ttl` is the time that openraft allows for the call.
         self.call(
             PeerFrameKind::Vote,
             &VoteMessage::from(rpc),
@@ -230,7 +214,6 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
             .await
             .map_err(RPCError::from)?;
         let transfer = send_snapshot(connection.open_stream(), vote, snapshot);
-        // `cancel` completes if openraft no longer wants the transfer.
         tokio::select! {
             response = transfer => response.map_err(|error| NetworkError::new(&error).into()),
             closed = cancel => Err(closed.into()),
@@ -268,13 +251,11 @@ async fn send_snapshot(
     stream.receive().await
 }
 
-/// A pipelined stream of append requests to one member.
 struct AppendPipeline<S> {
     peers: Arc<PeerConnectionPool>,
     /// The requests that are still to be sent; `None` once there are no more.
     requests: Option<S>,
     stream: MultiplexedRequestStream,
-    /// The number of requests that have been sent but not answered.
     in_flight: usize,
     /// When the last response arrived, or a request was sent while none was in flight.
     last_progress: Instant,
@@ -283,15 +264,11 @@ struct AppendPipeline<S> {
     heartbeat_peer: Option<MemberId>,
 }
 
-/// What a pipeline can be woken by.
 enum PipelineEvent {
-    /// The follower has answered a request, or the connection has failed.
     Response(io::Result<StreamAppendResult<TypeConfig>>),
-    /// openraft has another request, and fewer than `MAX_IN_FLIGHT_APPENDS` are unanswered.
     Request(AppendEntriesRequest<TypeConfig>),
     /// openraft has ended its stream of requests. Responses may still be outstanding.
     NoMoreRequests,
-    /// A response is due, but there has been no progress for `APPEND_RESPONSE_TIMEOUT`.
     TimedOut,
 }
 
@@ -346,7 +323,6 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
         }
     }
 
-    /// Counts a request as answered, and converts its response for openraft.
     fn record_response(
         &mut self,
         response: io::Result<StreamAppendResult<TypeConfig>>,

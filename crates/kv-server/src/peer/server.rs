@@ -1,20 +1,8 @@
-//! Serves the connections that the other servers of the cluster (its *members*) open to this one.
+//! Serves the connections that other members open to this one.
 //!
-//! `netpipe kv serve` runs `serve_peers` on each `--listen-peer` address. A connection begins with
-//! a handshake, the *hello*, in which the caller names its cluster, itself and the member that it
-//! wants to reach. If that is acceptable, a `PeerSession` handles the connection's messages, its
-//! *frames*. A response carries the id of the frame that it answers. The frames are of three sorts:
-//! - *Append requests* bring log entries or a heartbeat. Those with the same id form a stream, and
-//!   go to Raft in order.
-//! - The start and the chunks of a snapshot share an id too, and are collected until the snapshot
-//!   is complete.
-//! - Votes, handovers of the leadership, and netpipe's own `PeerRequest`s each run in a task of
-//!   their own, so that a slow one holds up nothing else.
-//!
-//! A server that starts for the first time needs the member list before it has an identity. Such a
-//! *joining* peer sends the cluster id 0, and may ask for that list but nothing else. While this
-//! server is itself founding a cluster and has not started Raft,
-//! `tell_joining_peers_no_members_yet` answers in place of `serve_peers`.
+//! Append requests with the same frame id form a stream, and go to Raft in order. Votes, handovers
+//! and `PeerRequest`s each run in a task of their own, so that a slow one holds up nothing else. A
+//! *joining* peer has no identity yet, and may ask for the member list but nothing else.
 
 use std::future::Future;
 use std::io;
@@ -40,13 +28,10 @@ use super::messages::{
     PeerResponse, SnapshotStartMessage, VoteMessage,
 };
 
-/// How long a new connection may take to send its handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The delay before accepting again after `accept` fails.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// The maximum number of incoming peer connections.
 const MAX_CONNECTIONS: usize = 256;
 
 /// The maximum number of requests handled concurrently on one connection.
@@ -58,7 +43,6 @@ const MAX_QUEUED_FRAMES: usize = 64;
 /// The maximum number of received append requests waiting for Raft.
 const MAX_QUEUED_APPENDS: usize = 32;
 
-/// The interface through which the peer server calls its member.
 pub(in super::super) trait PeerRequestHandler:
     Clone + Send + Sync + 'static
 {
@@ -66,17 +50,14 @@ pub(in super::super) trait PeerRequestHandler:
 
     fn state_machine(&self) -> &StateMachine;
 
-    /// Returns this member's id and its cluster's id.
     fn member_and_cluster_id(&self) -> (MemberId, u64);
 
     /// Returns whether the peer `id` may connect: it is a member, or may be a new member that this
     /// member does not know yet.
     fn is_peer_allowed(&self, id: MemberId) -> bool;
 
-    /// Returns whether the log has space for more entries.
     fn has_log_space(&self) -> bool;
 
-    /// Records that a message from a leader has just arrived.
     fn record_leader_contact(&self);
 
     /// Answers a request from the member `from` that is not part of the Raft protocol, such as a
@@ -88,7 +69,6 @@ pub(in super::super) trait PeerRequestHandler:
     ) -> impl Future<Output = PeerResponse> + Send;
 }
 
-/// Accepts and serves peer connections until the listener is closed.
 pub(in super::super) async fn serve_peers(
     handler: impl PeerRequestHandler,
     listener: ConnectionListener,
@@ -163,7 +143,6 @@ fn is_from_joining_peer(hello: &PeerHello) -> bool {
 /// Receives the handshake. Returns `None` if the connection closes first, or the first frame has
 /// the wrong kind or magic. Fails on a timeout or a malformed frame.
 async fn receive_hello(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<PeerHello>> {
-    // The two `?`s are for the timeout and for the read.
     let frame = timeout(
         HANDSHAKE_TIMEOUT,
         frame::receive(reader, frame::MAX_HANDSHAKE_BODY_BYTES),
@@ -215,27 +194,22 @@ async fn queue_hello_response(
         .map_err(|_| io::ErrorKind::BrokenPipe.into())
 }
 
-/// The state of one accepted connection.
 struct PeerSession<Handler> {
     handler: Handler,
     peer_id: MemberId,
     /// Whether the peer is not a member yet, and so may only list the members.
     is_joining: bool,
     outgoing: mpsc::Sender<Vec<u8>>,
-    /// Limits the number of requests that are handled concurrently.
     call_permits: Arc<Semaphore>,
     append_stream: Option<AppendStream>,
     snapshot_transfer: Option<SnapshotTransfer>,
 }
 
-/// The open stream of append requests.
 struct AppendStream {
     id: u32,
-    /// Feeds the requests to Raft.
     requests: mpsc::Sender<AppendEntriesRequest<TypeConfig>>,
 }
 
-/// A snapshot whose chunks are being received.
 struct SnapshotTransfer {
     stream_id: u32,
     start_message: SnapshotStartMessage,
@@ -243,7 +217,6 @@ struct SnapshotTransfer {
 }
 
 impl<Handler: PeerRequestHandler> PeerSession<Handler> {
-    /// Tells the sender of `hello` that it is accepted, and returns its session.
     async fn accept(
         handler: Handler,
         hello: &PeerHello,
@@ -350,8 +323,6 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
         .await
     }
 
-    /// Handles a `PeerRequest`, one of netpipe's own requests rather than a message of the Raft
-    /// protocol.
     async fn handle_request(&self, frame: &PeerFrame) -> io::Result<()> {
         let request: PeerRequest = frame.decode_body()?;
         if self.is_joining && !matches!(request, PeerRequest::ListMembers) {
@@ -392,7 +363,6 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
         Ok(())
     }
 
-    /// Opens an append stream to Raft, and spawns a task that sends its responses to the peer.
     fn start_append_stream(&self, id: u32) -> AppendStream {
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_APPENDS);
         let responses = self
@@ -444,7 +414,6 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
         Ok(())
     }
 
-    /// Has Raft install a complete snapshot, and sends the result to the peer.
     fn spawn_snapshot_installation(&self, transfer: SnapshotTransfer) {
         let SnapshotTransfer {
             stream_id,
@@ -467,7 +436,6 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
     }
 }
 
-/// Sends Raft's responses for the append stream `id` back to the leader.
 async fn send_append_responses<T: Serialize, E: std::fmt::Display>(
     mut responses: impl futures_util::Stream<Item = Result<T, E>> + Unpin,
     id: u32,

@@ -70,7 +70,6 @@ impl PeerRequestHandler for CaRotatingHandler {
     }
 }
 
-/// Creates a CA and certificates in `directory`, and returns the peer TLS paths.
 fn create_peer_certs(directory: &Path) -> TlsPathsAndPolicy {
     let options = CertGenerationOptions {
         directory: directory.to_owned(),

@@ -1,9 +1,7 @@
 //! The `Cluster` service of a `netpipe kv proxy` that advertises itself to clients.
 //!
-//! etcd clients can refresh their endpoints from the list of the cluster's servers, its *members*.
-//! Given the real list, they would bypass the proxy from then on. So a proxy that has an advertised
-//! URL answers `MemberList` with itself, and with any other proxies that have registered in the
-//! store. Requests to change the membership are passed on as they are.
+//! etcd clients can refresh their endpoints from the member list, and would then bypass the proxy.
+//! So `MemberList` is answered with this proxy and the registered ones.
 
 use tonic::{Request, Response, Status};
 
@@ -15,11 +13,8 @@ use pb::cluster_server::Cluster;
 
 type GrpcResult<T> = Result<Response<T>, Status>;
 
-/// Forwards membership changes, but answers `MemberList` with this proxy and the registered
-/// proxies.
 pub struct ProxyClusterService {
     pub forwarder: RequestForwarder,
-    /// The member list entry that represents this proxy.
     pub own_member: pb::Member,
     pub resolver: Option<ProxyRegistrar>,
 }

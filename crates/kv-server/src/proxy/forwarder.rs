@@ -1,18 +1,8 @@
-//! The core of `netpipe kv proxy`: passes a client's request to one of the cluster's servers, its
-//! *members*.
+//! Passes a client's request to a member, as bytes.
 //!
-//! The request is forwarded as bytes, and the method's path says how to treat it. The difficult
-//! part is what to do when a member fails:
-//! - A *read*, one of `RETRYABLE_READ_METHODS`, can simply be sent to the next member.
-//! - Any other request counts as a write. If the connection broke after a put was sent, the put may
-//!   have taken effect, and would then be applied twice. So a write is retried only if the error
-//!   shows that it was not executed, as with `etcdserver: no leader`. Otherwise the client gets the
-//!   error.
-//! - The stream that keeps leases alive is not buffered, so it stays with the first member that
-//!   accepts a connection.
-//!
-//! A member that fails or is slow is marked as unreachable, so that later requests avoid it. Start
-//! at `RequestForwarder::forward`.
+//! A failed read can simply go to the next member. Any other request counts as a write, which must
+//! not be applied twice, and is retried only if the error shows that it was not executed. A member
+//! that fails or is slow is marked as unreachable, so that later requests avoid it.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -78,7 +68,6 @@ pub struct RequestForwarder {
 }
 
 impl RequestForwarder {
-    /// Creates a forwarder that accepts requests of up to `max_request_bytes`.
     pub fn new(members: &Arc<UpstreamMemberPool>, max_request_bytes: usize) -> Self {
         let members = Arc::clone(members);
         Self {
@@ -118,7 +107,6 @@ impl RequestForwarder {
         }
     }
 
-    /// Reads the whole request, so that it can be sent more than once, and forwards it.
     async fn forward_buffered(
         &self,
         head: &http::request::Parts,
@@ -133,8 +121,6 @@ impl RequestForwarder {
         self.send_with_failover(head, &body.to_bytes()).await
     }
 
-    /// Sends a buffered request to one member after another, until it succeeds, fails in a way that
-    /// rules out a retry, or all members have been tried.
     async fn send_with_failover(
         &self,
         head: &http::request::Parts,
@@ -151,7 +137,6 @@ impl RequestForwarder {
             let request = http::Request::from_parts(head.clone(), body_copy);
             last_result = self.send_to_member(&member, request, is_read).await;
 
-            // Without a failure status, the response goes to the client as it is.
             let Some(failure) = failure_status(&last_result) else {
                 break;
             };
@@ -229,7 +214,6 @@ impl RequestForwarder {
     }
 }
 
-/// Chooses which member to prefer for a call of the method `path`.
 fn choose_policy(path: &str, body: &[u8], is_read: bool) -> MemberSelectionPolicy {
     if !is_read {
         // A follower would pass a write on to the leader anyway.
@@ -244,7 +228,6 @@ fn choose_policy(path: &str, body: &[u8], is_read: bool) -> MemberSelectionPolic
     MemberSelectionPolicy::IdleLeader
 }
 
-/// Returns whether a request that failed can go to another member without taking effect twice.
 fn is_safe_to_retry(failure: &Status, is_read: bool) -> bool {
     let had_no_effect =
         was_not_executed(failure) || FAILOVER_ERROR_MESSAGES.contains(&failure.message());

@@ -1,19 +1,8 @@
-//! Keeps track of the servers (*members*) behind `netpipe kv proxy`, and of which ones respond.
+//! Keeps track of the members behind `netpipe kv proxy`, and of which ones respond.
 //!
-//! The user may name a single member, as in `--endpoints https://10.0.0.1:2379`. `run_member_sync`
-//! regularly asks each known member for the cluster's member list. That one request, the *probe*,
-//! both reveals new members and shows whether the member works. A member that fails a request is
-//! avoided at once, and is probed again and again until it responds.
-//!
-//! `pick_next_member` chooses where a request goes. Writes prefer the leader, and reads are spread
-//! when the leader is busy. An unreachable member is still tried when no other is left, because it
-//! may have recovered.
-//!
-//! The proxy keeps three connections to each member:
-//! - `transport` carries the clients' forwarded requests.
-//! - `watch_transport` carries watches, the streams that report changes of keys.
-//! - `internal_connection` carries the proxy's own requests, such as the probe, and has a short
-//!   timeout.
+//! The *probe*, a request for the member list, both reveals new members and shows whether a member
+//! works. An unreachable member is still tried when no other is left, because it may have
+//! recovered.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
@@ -39,7 +28,6 @@ pub const SLOW_MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// expires first.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The interval between health probes while any member is unreachable.
 const UNREACHABLE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The minimum interval between probes, because many requests may fail at once.
@@ -48,16 +36,13 @@ const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// The member id with which etcd's API says "none" or "unknown".
 const UNKNOWN_ID: u64 = 0;
 
-/// How the proxy learned of a member.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum MemberOrigin {
     /// From the proxy's `--endpoints`. Such a member is never dropped.
     Configured,
-    /// From the cluster's member list.
     Discovered,
 }
 
-/// A cluster member to which the proxy forwards requests.
 pub struct UpstreamMember {
     url: MemberEndpointUrl,
     transport: FailoverTransport,
@@ -77,10 +62,8 @@ pub struct UpstreamMember {
     origin: MemberOrigin,
 }
 
-/// How to choose the member for a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberSelectionPolicy {
-    /// Round robin over the members.
     RoundRobin,
     /// Picks the leader if this proxy has no request in flight to it, and otherwise uses round
     /// robin. The leader is preferred because a follower must consult it for a read.
@@ -99,7 +82,6 @@ pub struct UpstreamMemberPool {
     /// The leader's id as of the last status request, or `UNKNOWN_ID`.
     leader: AtomicU64,
     round_robin_counter: AtomicUsize,
-    /// Wakes `run_member_sync` when a member is marked as unreachable.
     member_failed: Notify,
 }
 
@@ -140,7 +122,6 @@ impl UpstreamMember {
         self.watch_transport.clone()
     }
 
-    /// Returns a guard that counts a request as in flight until it is dropped.
     pub fn track_in_flight_request(&self) -> Arc<()> {
         Arc::clone(&self.in_flight)
     }
@@ -197,7 +178,6 @@ impl UpstreamMember {
         Ok(response?.into_inner())
     }
 
-    /// Stores the result of a probe, and logs a change.
     fn record_health(&self, is_unreachable: bool) {
         let was_unreachable = self.unreachable.swap(is_unreachable, Ordering::Relaxed);
         if is_unreachable && !was_unreachable {
@@ -250,8 +230,6 @@ impl UpstreamMemberPool {
             return candidates.get(index).copied().cloned();
         }
 
-        // The policy has no preference, or its preferred member is not among the candidates, so the
-        // candidates take turns.
         let turn = self.round_robin_counter.fetch_add(1, Ordering::Relaxed);
         if candidates.is_empty() {
             return None;
@@ -279,7 +257,6 @@ impl UpstreamMemberPool {
         }
     }
 
-    /// Returns a connection to any member, for the proxy's own requests.
     pub fn pick_internal_connection(&self) -> Result<EtcdConnection, Status> {
         self.pick_next_member(&[], MemberSelectionPolicy::RoundRobin)
             .map(|member| member.internal_connection.clone())
@@ -315,7 +292,6 @@ impl UpstreamMemberPool {
             } else {
                 UNREACHABLE_PROBE_INTERVAL
             };
-            // Wait for the next round, or until a request reports a failed member.
             let _ = timeout(delay, self.member_failed.notified()).await;
             sleep(MIN_PROBE_INTERVAL).await;
         }
@@ -344,7 +320,7 @@ impl UpstreamMemberPool {
         // members meanwhile.
         let mut discovered = Vec::new();
         for listed_member in &response.members {
-            // A learner is a member that is still catching up, and refuses most client requests.
+            // A learner refuses most client requests.
             if listed_member.is_learner || self.has_member(listed_member.id) {
                 continue;
             }

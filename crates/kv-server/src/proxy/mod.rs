@@ -1,13 +1,7 @@
 //! `netpipe kv proxy`, which serves a whole etcd-compatible cluster at one local address.
 //!
-//! A program on a host that runs none of the cluster's servers (its *members*) would otherwise have
-//! to know all their addresses, and cope with their failures. With
-//! `netpipe kv proxy --endpoints https://10.0.0.1:2379`, it can simply talk to `127.0.0.1:23790`.
-//! The proxy stores nothing. It finds the other members by itself, and passes each request to one
-//! that responds.
-//!
-//! This file binds the listeners and runs the servers; start at `run_proxy`. The submodules do the
-//! rest:
+//! The proxy stores nothing. It finds the members by itself, and passes each request to one that
+//! responds.
 //!
 //! - `members`: tracks the cluster's members, and which are reachable.
 //! - `forwarder`: forwards a request to a member, and retries at another member if that is safe.
@@ -53,7 +47,6 @@ use netpipe_store::proto::etcdserverpb as pb;
 pub struct ProxyConfig {
     /// The client settings and initial endpoints; further members are discovered.
     pub client_config: KvClientConfig,
-    /// How often the member list is refreshed.
     pub sync_interval: Duration,
     pub listen: Vec<MemberUrl>,
     /// The addresses that serve only health checks and metrics.
@@ -61,7 +54,6 @@ pub struct ProxyConfig {
     /// The key prefix that clients are restricted to. The proxy adds it to their keys, and strips
     /// it from responses.
     pub namespace: String,
-    /// The proxy's name in member lists.
     pub name: String,
     /// Registers this proxy in the store and lists the other proxies; `None` if proxies do not
     /// register.
@@ -87,11 +79,9 @@ pub struct ProxyConfig {
 
 struct ProxyListeners {
     clients: Vec<ConnectionListener>,
-    /// The listeners that serve only health checks and metrics.
     metrics: Vec<ConnectionListener>,
 }
 
-/// Runs a proxy until it receives a shutdown signal.
 pub async fn run_proxy(mut config: ProxyConfig) -> Result<()> {
     let listeners = config.bind_all_listeners().await?;
     let shutdown = install_shutdown_signals()?;
@@ -126,7 +116,6 @@ pub async fn run_proxy(mut config: ProxyConfig) -> Result<()> {
     server_result.map_err(|cause| serve_error().with_cause(cause))
 }
 
-/// Adds to `servers` a gRPC server for each of `listeners`.
 fn spawn_servers(
     servers: &mut JoinSet<std::result::Result<(), tonic::transport::Error>>,
     config: &ProxyConfig,
@@ -142,7 +131,6 @@ fn spawn_servers(
     }
 }
 
-/// Parses the comma-separated listen addresses of the flag `flag`.
 pub fn parse_listen_addresses(
     flag: &str,
     text: &str,
@@ -169,8 +157,6 @@ impl ProxyConfig {
         })
     }
 
-    /// Binds and returns the listeners for clients, and the listeners for health checks and
-    /// metrics.
     async fn bind_all_listeners(&mut self) -> Result<ProxyListeners> {
         let hosts: Vec<_> = self
             .listen

@@ -1,13 +1,8 @@
 //! Restricts the clients of `netpipe kv proxy --namespace` to the keys under a prefix.
 //!
-//! With `--namespace app/`, a client that puts `port` really writes `app/port`, and sees that key
-//! as `port` again in responses. Several programs can thus share a cluster without seeing each
-//! other's keys.
-//!
-//! Keys occur in many kinds of messages, some deeply nested, as in a transaction. All of etcd's
-//! messages use the same field names for them, though: `key`, `range_end`, `keys`, and `name` for a
-//! lock or election. So the messages are decoded by protobuf reflection, and one walk over their
-//! fields handles every call.
+//! All of etcd's messages use the same field names for keys: `key`, `range_end`, `keys`, and `name`
+//! for a lock or election. So they are decoded by reflection, and one walk over their fields
+//! handles every call.
 
 use std::task::{Context, Poll};
 
@@ -99,7 +94,6 @@ impl<S: InProcessGrpcService + 'static> NamespacedCall<S> {
         ))
     }
 
-    /// Passes `request` to `inner`, and returns its responses without the prefix in their keys.
     async fn forward_and_strip_prefix(
         self,
         request: Request<BoxStream<'static, DynamicMessage>>,
@@ -172,7 +166,6 @@ fn prefix_request_keys(
     Ok(())
 }
 
-/// Adds the prefix to the message's own `key` and `range_end`, if it has a key.
 fn prefix_key_range(namespace: &KeyNamespace, message: &mut DynamicMessage) -> Result<(), Status> {
     let Some(mut key) = get_bytes_field(message, "key") else {
         return Ok(());
@@ -231,7 +224,6 @@ fn strip_value_prefix(prefix: &[u8], value: &mut Value) -> bool {
     true
 }
 
-/// Returns the messages nested directly in `message`, including list elements.
 fn child_protobuf_messages_mut(
     message: &mut DynamicMessage,
 ) -> impl Iterator<Item = &mut DynamicMessage> {

@@ -1,12 +1,8 @@
 //! Registers each `netpipe kv proxy` in the store, so that a client of one proxy discovers all of
 //! them.
 //!
-//! With `--resolver-prefix proxies`, a proxy writes a key that consists of `proxies/` and its
-//! advertised address. The key has a lease, which the proxy keeps renewing, so the key disappears
-//! by itself some time after the proxy has stopped. When a client asks for the cluster's members,
-//! the proxy lists the keys under that prefix instead.
-//!
-//! The keys and values follow etcd's `client/v3/naming/endpoints`, so etcd's proxies can take part.
+//! A proxy's key has a lease, so it disappears some time after the proxy has stopped. The keys and
+//! values follow etcd's `client/v3/naming/endpoints`, so etcd's proxies can take part.
 
 use std::time::Duration;
 
@@ -94,8 +90,6 @@ impl ProxyRegistrar {
         }
     }
 
-    /// Renews the lease `id` and returns it. Grants a new lease if there is none, or it has
-    /// expired.
     async fn renew_or_grant_lease(
         &self,
         connection_to_member: &EtcdConnection,
@@ -124,7 +118,6 @@ impl ProxyRegistrar {
         Ok(grant_call.await?.get_ref().id)
     }
 
-    /// Returns the registered proxies, as entries for a member list.
     pub async fn list_registered_proxies(
         &self,
         members: &UpstreamMemberPool,
@@ -148,7 +141,6 @@ impl ProxyRegistrar {
     }
 }
 
-/// Sends `put`, unless its key already exists with its lease.
 async fn put_unless_present(
     connection_to_member: &EtcdConnection,
     put: &pb::PutRequest,

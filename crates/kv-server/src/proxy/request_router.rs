@@ -1,10 +1,5 @@
 //! Decides which part of `netpipe kv proxy` handles a request. Start at `Service::call`.
 //!
-//! One port serves both gRPC and plain HTTP. Most gRPC calls are simply forwarded to a server
-//! (*member*) of the cluster. The proxy handles watches itself, in order to share them among
-//! clients, and also the member list if it advertises itself. Plain HTTP is for `/health`,
-//! `/metrics`, and the JSON form of the gRPC calls under `/v3/`.
-//!
 //! A request can pass through here several times. A `POST` to `/v3/kv/put` is translated into a
 //! gRPC call, which comes back to this dispatcher. With `--namespace`, that call then has a prefix
 //! added to its key, and comes back once more to be forwarded.
@@ -34,7 +29,6 @@ use pb::cluster_server::ClusterServer;
 use pb::kv_client::KvClient;
 use pb::watch_server::WatchServer;
 
-/// The proxy's top-level HTTP service. Clones share the underlying services.
 #[derive(Clone)]
 pub struct ProxyServiceDispatcher {
     services: Arc<SharedServices>,
@@ -43,11 +37,8 @@ pub struct ProxyServiceDispatcher {
 
 #[derive(Clone)]
 enum ServingMode {
-    /// Serves all requests, with access to all keys.
     All,
-    /// Serves all requests, but restricts keys to a prefix.
     Namespaced(KeyNamespace),
-    /// Serves only health checks and metrics.
     MetricsOnly,
 }
 

@@ -1,24 +1,8 @@
-//! The watches that `netpipe kv proxy` opens at the cluster's servers (*members*), called *upstream
-//! watches*.
+//! The watches that `netpipe kv proxy` opens at members, called *upstream watches*.
 //!
-//! A watch streams the changes of some keys, in the order of the store's change counter, the
-//! *revision*. If a hundred clients watch `config/` with the same options and credentials (the same
-//! *spec*), one upstream watch serves them all, as its *subscribers*. If its member fails, it
-//! resumes at another member from the first revision that it has not passed on, and the clients
-//! notice nothing.
-//!
-//! Clients can be at different points in history, though. Suppose that the store is at revision
-//! 500, and an upstream watch is *live*, which means that it has no history left to replay:
-//! - A client that wants the events from 501 on can join it.
-//! - A client that asks for those from 200 on needs an upstream watch of its own.
-//! - When both watches have reached the same revision, they are merged.
-//!
-//! While no key changes, a *progress notification*, a response without events, tells how far a
-//! watch has got. A member sends one periodically, and in answer to a *progress request*.
-//!
-//! Start at `SharedUpstreamWatches::subscribe`. Each upstream watch is a task that runs
-//! `watch_with_failover`, which calls `watch_one_member` for each attempt. From there,
-//! `relay_responses` passes the member's responses to the subscribers.
+//! Clients with the same options and credentials (the same *spec*) share one as its *subscribers*.
+//! If its member fails, it resumes at another from the first revision that it has not passed on. A
+//! watch with no history left to replay is *live*. Two that reach the same revision are merged.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -77,7 +61,6 @@ impl SharedUpstreamWatches {
         self.forwarder.clone()
     }
 
-    /// Returns the number of upstream watches, and their total number of subscribers.
     pub fn count_watches_and_subscribers(&self) -> (usize, usize) {
         let watches_by_spec = lock_ignoring_poison(&self.watches);
         let upstream_watches = watches_by_spec.values().flatten();
@@ -139,8 +122,6 @@ impl SharedUpstreamWatches {
         }
     }
 
-    /// Runs an upstream watch. After a failure, resumes it at another member from the next unsent
-    /// revision.
     async fn watch_with_failover(self: Arc<Self>, spec: Arc<UpstreamWatchSpec>, watch_id: u64) {
         let mut failures = ConsecutiveFailures::NONE;
         loop {
@@ -204,7 +185,6 @@ impl SharedUpstreamWatches {
         Some((position, Arc::clone(&watch.progress_requested)))
     }
 
-    /// Runs an upstream watch at one member, until it fails, is cancelled, or is no longer needed.
     async fn watch_one_member(
         &self,
         spec: &UpstreamWatchSpec,
@@ -237,7 +217,6 @@ impl SharedUpstreamWatches {
             return WatchEndReason::Lost(Status::unavailable(stream.first_response.cancel_reason));
         }
 
-        // The watch is open, so any run of failures is over.
         if failures.count > 0 {
             // Repeat any progress request, which may have been lost with the previous member.
             progress_requested.notify_one();
@@ -354,9 +333,6 @@ impl SharedUpstreamWatches {
             }
         }
 
-        // The watch was not merged. It ends if the member has cancelled it or it has no
-        // subscribers. If it was the last watch with these parameters, their map entry is removed
-        // too.
         let is_refused = matches!(update, UpstreamWatchUpdate::Refused(_));
         if is_refused || watch.subscribers.is_empty() {
             if watches.is_empty() {
@@ -420,7 +396,6 @@ pub struct UpstreamWatchSpec {
     pub auth: AuthHeaders,
 }
 
-/// An update that an upstream watch sends to its subscribers.
 #[derive(Debug, Clone)]
 pub enum UpstreamWatchUpdate {
     Events(Arc<pb::WatchResponse>),
@@ -436,7 +411,6 @@ pub enum UpstreamWatchUpdate {
     Lost,
 }
 
-/// How far an upstream watch has got.
 #[derive(Clone, Copy)]
 struct WatchPosition {
     /// The first revision that has not been sent to the subscribers.
@@ -445,7 +419,6 @@ struct WatchPosition {
     is_live: bool,
 }
 
-/// One watch at a member, with the subscribers that share it.
 struct UpstreamWatch {
     /// The id of the subscription that started this watch.
     id: u64,
@@ -455,12 +428,10 @@ struct UpstreamWatch {
     /// history.
     is_live: bool,
     subscribers: Vec<Subscriber>,
-    /// Signalled to ask the member for a progress notification.
     progress_requested: Arc<Notify>,
     task: AbortHandle,
 }
 
-/// The sending side of a `WatchSubscription`.
 struct Subscriber {
     id: u64,
     updates: mpsc::Sender<UpstreamWatchUpdate>,
@@ -489,7 +460,6 @@ impl UpstreamWatch {
         }
     }
 
-    /// Takes over the subscribers of `other`, which has reached the same revision.
     fn absorb(&mut self, mut other: Self) {
         if other.is_live {
             self.is_live = true;
@@ -515,7 +485,6 @@ impl WatchSubscription {
         self.updates.recv().await
     }
 
-    /// Asks the member for a progress notification on this subscription's upstream watch.
     pub fn request_progress(&self) {
         let watches_by_spec = lock_ignoring_poison(&self.upstream_watches.watches);
         let watches = watches_by_spec.get(&self.spec).into_iter().flatten();
@@ -550,11 +519,9 @@ impl Drop for WatchSubscription {
     }
 }
 
-/// The consecutive failures of an upstream watch.
 struct ConsecutiveFailures {
     count: usize,
     since: Option<Instant>,
-    /// How long to wait before the next attempt.
     delay: Duration,
 }
 
@@ -605,7 +572,6 @@ fn wrap_oneof_in_watch_request(union: RequestUnion) -> pb::WatchRequest {
     }
 }
 
-/// A watch that a member has answered.
 struct OpenWatchStream {
     first_response: pb::WatchResponse,
     responses: Streaming<pb::WatchResponse>,
@@ -613,7 +579,6 @@ struct OpenWatchStream {
     requests: mpsc::Sender<pb::WatchRequest>,
 }
 
-/// Opens a watch at `member` that continues from `position`.
 async fn open_watch_at_position(
     member: &UpstreamMember,
     spec: &UpstreamWatchSpec,
@@ -631,8 +596,6 @@ async fn open_watch_at_position(
     open_watch_with_timeout(member, spec, position.next_revision).await
 }
 
-/// Calls `open_watch_stream`, and gives up on a member that takes longer than
-/// `SLOW_MEMBER_TIMEOUT`.
 async fn open_watch_with_timeout(
     member: &UpstreamMember,
     spec: &UpstreamWatchSpec,

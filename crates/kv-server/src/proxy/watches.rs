@@ -1,20 +1,8 @@
 //! The `Watch` service of `netpipe kv proxy`, which tells clients about changes to keys.
 //!
-//! The proxy does not open a watch at a server (*member*) for each client. It subscribes the client
-//! to a shared *upstream watch*, and makes that look like a watch of the client's own. If a client
-//! wants the events from revision 510 on, and the shared watch delivers 505 to 512, the client is
-//! sent just 510 to 512, under its own watch id. Because the member never sees the client's watch,
-//! the proxy checks the client's permission by reading the range with the client's credentials.
-//!
-//! A gRPC call can carry many watches. These types divide the work:
-//! - `ClientWatchStream` stands for one call, and handles the client's requests to create and
-//!   cancel watches.
-//! - `ClientWatcher` is the task for one of these watches. It turns the updates from its upstream
-//!   watch into responses for the client.
-//! - `WatcherHandle` is what the stream keeps in order to control that task.
-//!
-//! A client can also ask up to which revision all watches of its call are complete. These may use
-//! different members, so a `ProgressRound` asks each of them, and reports the lowest answer.
+//! Each client watch subscribes to a shared upstream watch, and gets just its own revisions, under
+//! its own id. Because the member never sees the client's watch, the proxy checks the permission by
+//! reading the range with the client's credentials.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::ControlFlow;
@@ -43,10 +31,8 @@ use pb::kv_client::KvClient;
 use pb::watch_request::RequestUnion;
 use pb::watch_server::Watch;
 
-/// The maximum number of responses queued for one client stream.
 const MAX_QUEUED_RESPONSES: usize = 16;
 
-/// The delay before retrying to read the current revision.
 const REVISION_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The watch id in responses that belong to no single watch (etcd: `clientv3.InvalidWatchID`).
@@ -58,7 +44,6 @@ type WatchResult = Result<pb::WatchResponse, Status>;
 /// accept nothing between fragments.
 type ResponseSender = mpsc::Sender<Vec<WatchResult>>;
 
-/// The maximum number of watches on one client stream.
 const MAX_WATCHES_PER_STREAM: usize = 1 << 16;
 
 pub struct ProxyWatchService {
@@ -101,20 +86,16 @@ impl Watch for ProxyWatchService {
             progress_round: Arc::default(),
         };
         tokio::spawn(watch_stream.serve_requests(request.into_inner()));
-        // Each item of the channel is a list of responses, which go to the client one by one.
         let response_receiver = ReceiverStream::new(response_receiver).flat_map(stream::iter);
         Ok(Response::new(Box::pin(response_receiver)))
     }
 }
 
-/// The handles to the task that serves one watch.
 struct WatcherHandle {
     abort_handle: AbortHandle,
-    /// The signal that asks the task to report its progress.
     progress_requested: Arc<Notify>,
 }
 
-/// A client's stream of watches.
 struct ClientWatchStream {
     upstream_watches: Arc<SharedUpstreamWatches>,
     max_fragment_bytes: usize,
@@ -122,7 +103,6 @@ struct ClientWatchStream {
     /// Whether the client set `hasleader`, and so wants an error if the cluster has no leader.
     needs_leader: bool,
     responses: ResponseSender,
-    /// The stream's watches by id.
     watches: HashMap<i64, WatcherHandle>,
     next_id: i64,
     /// The task of each watch; a task returns its watch's id.
@@ -130,7 +110,8 @@ struct ClientWatchStream {
     progress_round: Arc<Mutex<ProgressRound>>,
 }
 
-/// Collects the answers to a client's request for the progress of all watches on its stream.
+/// Collects the answers to a client's request for the progress of all watches on its stream, which
+/// may use different members.
 #[derive(Default)]
 struct ProgressRound {
     /// The ids of the watches that have not reported their progress yet.
@@ -148,7 +129,6 @@ impl ProgressRound {
         id: i64,
         header: Option<pb::ResponseHeader>,
     ) -> Option<pb::WatchResponse> {
-        // No progress request is waiting for this watch.
         if !self.waiting_for.remove(&id) {
             return None;
         }
@@ -173,9 +153,7 @@ impl ProgressRound {
     }
 }
 
-/// What a `ClientWatchStream` reacts to.
 enum StreamEvent {
-    /// The client no longer receives responses.
     Disconnected,
     Request(pb::WatchRequest),
     /// The client has closed its stream of requests, but still receives events.
@@ -186,7 +164,6 @@ enum StreamEvent {
     WatcherEnded(Result<(tokio::task::Id, i64), tokio::task::JoinError>),
 }
 
-/// The result of reading a watched range on the client's behalf.
 enum PermissionCheck {
     /// The header has the current revision.
     Allowed(pb::ResponseHeader),
@@ -203,7 +180,6 @@ impl ClientWatchStream {
         }
     }
 
-    /// Runs until the client disconnects, or an error ends the stream.
     async fn handle_events(
         &mut self,
         requests: &mut Streaming<pb::WatchRequest>,
@@ -352,7 +328,6 @@ impl ClientWatchStream {
             }
         };
 
-        // Allocate an id, confirm the watch to the client, and start it.
         if self.watches.len() >= MAX_WATCHES_PER_STREAM {
             return Err(Status::resource_exhausted("etcdserver: too many watchers"));
         }
@@ -437,9 +412,6 @@ impl ClientWatchStream {
     }
 
     /// Checks that the client may watch the range, by reading it with the client's credentials.
-    ///
-    /// # Errors
-    ///
     /// Fails if the cluster has no leader and the client requires one.
     async fn check_permission(&self, spec: &UpstreamWatchSpec) -> Result<PermissionCheck, Status> {
         // A watch with an empty key starts at the lowest key.
@@ -487,7 +459,6 @@ impl ClientWatchStream {
     }
 }
 
-/// One watch of a client.
 struct ClientWatcher {
     upstream_watches: Arc<SharedUpstreamWatches>,
     spec: Arc<UpstreamWatchSpec>,
@@ -503,13 +474,10 @@ struct ClientWatcher {
     /// Whether the client has received all events up to the current revision.
     is_live: bool,
     responses: ResponseSender,
-    /// Signalled when the client asks for the progress of its watches.
     progress_requested: Arc<Notify>,
     /// Whether the client's progress request was passed to the upstream watch, and is still
     /// unanswered.
     awaits_upstream_progress: bool,
-    /// Collects this watch's answer to the client's progress request, together with the answers of
-    /// the client's other watches.
     progress_round: Arc<Mutex<ProgressRound>>,
 }
 
@@ -532,7 +500,6 @@ impl ClientWatcher {
         }
     }
 
-    /// Subscribes from this watch's next revision, and repeats an unanswered progress request.
     fn subscribe_upstream(&self) -> WatchSubscription {
         let subscription =
             self.upstream_watches
@@ -586,7 +553,6 @@ impl ClientWatcher {
         }
     }
 
-    /// Advances this watch past `update`, and returns the responses for the client, if any.
     fn advance_and_build_responses(&mut self, update: UpstreamWatchUpdate) -> Vec<WatchResult> {
         match update {
             UpstreamWatchUpdate::Events(upstream_response) => {
@@ -635,7 +601,6 @@ impl ClientWatcher {
         })
     }
 
-    /// Translates a member's cancellation for the client.
     fn build_cancellation(&self, upstream: &pb::WatchResponse) -> WatchResult {
         // `Unavailable` makes the client open the watch again, with a new token.
         if is_canceled_for_auth_token(upstream) {

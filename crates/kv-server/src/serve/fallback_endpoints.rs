@@ -1,11 +1,6 @@
-//! Saves the other servers' client URLs, so that netpipe on this host keeps working while its own
-//! server is stopped.
-//!
-//! On a host that runs `netpipe kv serve`, commands reach that server, the local *member* of the
-//! cluster, through a Unix socket, and need no endpoints in their settings. When the member is
-//! down, say for an upgrade, they would have nowhere to go although the cluster is fine. So the
-//! running member keeps a file next to the socket up to date, with URLs such as
-//! `https://10.0.0.2:2379` and the paths of the certificate to use there.
+//! Saves the other members' client URLs, and the paths of a certificate to use there, in a file
+//! next to the host's socket. netpipe on this host falls back to them while its own member is
+//! stopped.
 
 use std::path::{Path, PathBuf};
 
@@ -14,8 +9,6 @@ use crate::{RaftMember, RaftNode};
 use netpipe_store::client_config::ClientTlsFiles;
 use netpipe_store::local_member;
 
-/// Saves the other members' client URLs in a file next to `socket` whenever the membership changes.
-/// netpipe on this host falls back to these URLs while this member is down.
 pub(super) async fn keep_endpoints_file_updated(node: RaftNode, socket: PathBuf) {
     let config = node.config();
     let tls = select_outgoing_tls_files(&config.client_tls, &config.peer_tls);
@@ -50,7 +43,6 @@ fn select_outgoing_tls_files(client: &MemberTlsConfig, peer: &MemberTlsConfig) -
 
     let use_peer_cert = client.ca == peer.ca && peer.cert.is_some();
     let source = if use_peer_cert { peer } else { client };
-    // `client_cert` is an optional separate certificate for outgoing connections.
     ClientTlsFiles {
         ca: Some(ca.clone()),
         cert: source.client_cert.clone().or_else(|| source.cert.clone()),

@@ -1,20 +1,8 @@
-//! `netpipe kv serve`: runs a *member*, one server of an etcd-compatible cluster, from start to
-//! exit.
+//! `netpipe kv serve`: runs a member from start to exit.
 //!
-//! `run_member` binds the listeners first, so that a port that is in use is reported before Raft
-//! starts. It then starts Raft, waits until the cluster has a leader and this member is up to date,
-//! and serves clients until a signal arrives, the member is removed from the cluster, or something
-//! fails.
-//!
-//! A member has four kinds of listener:
-//! - Client listeners serve the etcd API.
-//! - Peer listeners serve the other members.
-//! - Metrics listeners serve just health checks and metrics.
-//! - The *host socket* is a Unix socket through which netpipe commands on the same host reach the
-//!   member. Unlike the others, it does not come from a `--listen-*` flag.
-//!
-//! The server can also run "as etcd", in place of the real program. It then uses etcd's defaults,
-//! and prints the log lines for which scripts written for etcd wait.
+//! The listeners are bound first, so that a port that is in use is reported before Raft starts.
+//! Besides those of the `--listen-*` flags there is the *host socket*, a Unix socket through which
+//! netpipe commands on the same host reach the member.
 
 mod fallback_endpoints;
 
@@ -46,7 +34,6 @@ use super::{RaftNode, fd_limit, sd_notify};
 use netpipe_base::{Error, Result, ResultExt as _, since_epoch};
 use netpipe_store::local_member::{custom_data_dir_member_socket_path, host_store_socket_path};
 
-/// The maximum number of connections to the health and metrics listeners.
 pub(super) const MAX_METRICS_CONNECTIONS: usize = 32;
 
 /// How long to wait for a quorum before reporting readiness to systemd anyway, so that booting is
@@ -65,7 +52,6 @@ const LOCALHOST: &str = "localhost";
 
 struct MemberListeners {
     clients: Vec<ConnectionListener>,
-    /// The listeners that serve only health checks and metrics.
     metrics: Vec<ConnectionListener>,
     peers: Vec<ConnectionListener>,
 }
@@ -77,14 +63,10 @@ struct StartedMember {
     readiness: Readiness,
 }
 
-/// Why a member that was serving clients has to shut down.
 enum ShutdownCause {
     Signal,
-    /// A client or metrics server returned.
     ServerExited(Result<()>),
-    /// The task of such a server panicked or was cancelled.
     ServerCrashed(JoinError),
-    /// The member has stopped of its own accord: it was removed from the cluster, or Raft failed.
     NodeStopped(NodeStopReason),
 }
 
@@ -124,7 +106,6 @@ pub async fn run_member(mut config: MemberConfig, gate: Option<ConnectionGate>) 
         listener.set_gate(gate.as_ref());
     }
 
-    // Serve clients until something ends the member. Their connections are spread over `threads`.
     let threads = ConnectionThreads::start()?;
     let mut servers = spawn_client_servers(
         &node,
@@ -147,7 +128,6 @@ pub async fn run_member(mut config: MemberConfig, gate: Option<ConnectionGate>) 
         () = shutdown_signal => ShutdownCause::Signal,
     };
 
-    // Stop the member, and turn the cause of the shutdown into the result.
     sd_notify::send_stopping();
     node.stop().await;
     match cause {
@@ -160,7 +140,6 @@ pub async fn run_member(mut config: MemberConfig, gate: Option<ConnectionGate>) 
     }
 }
 
-/// Starts the member, and waits until it is ready or has stopped.
 async fn start_member(
     config: &MemberConfig,
     connector: PeerConnector,
@@ -176,7 +155,6 @@ async fn start_member(
     })
 }
 
-/// The outcome of waiting for a starting member.
 struct Readiness {
     /// `Err` if the member stopped before it became ready.
     result: std::result::Result<(), NodeStopReason>,
@@ -187,7 +165,6 @@ struct Readiness {
 /// Waits until the member is ready. After `STARTUP_QUORUM_TIMEOUT`, reports readiness to systemd
 /// early, unless the member stands in for the etcd program.
 async fn wait_until_ready(node: &RaftNode) -> Readiness {
-    // The future is pinned so that it outlives the timeout, and can be awaited further below.
     let mut ready = pin!(node.publish_and_wait_ready());
     if let Ok(result) = tokio::time::timeout(STARTUP_QUORUM_TIMEOUT, &mut ready).await {
         return Readiness {
@@ -207,8 +184,6 @@ async fn wait_until_ready(node: &RaftNode) -> Readiness {
     }
 }
 
-/// Spawns a server for each listener: for clients, for health checks and metrics, and for netpipe
-/// on this host.
 fn spawn_client_servers(
     node: &RaftNode,
     client_listeners: Vec<ConnectionListener>,
@@ -252,7 +227,6 @@ fn open_host_socket(node: &RaftNode) -> Result<Option<ConnectionListener>> {
     Ok(bind_host_socket(node, custom_data_dir_member_socket_path(state_dir)).ok())
 }
 
-/// Binds the socket at `path`, and keeps the file of fallback endpoints next to it updated.
 fn bind_host_socket(node: &RaftNode, path: PathBuf) -> Result<ConnectionListener> {
     let listener = bind_unix_socket(&path)?;
     tokio::spawn(fallback_endpoints::keep_endpoints_file_updated(
@@ -353,7 +327,6 @@ async fn bind_all_listeners(
     })
 }
 
-/// Limits `listeners` to `max_connections` connections in total.
 pub(super) fn with_shared_connection_limit(
     listeners: Vec<ConnectionListener>,
     max_connections: usize,
@@ -430,7 +403,6 @@ async fn bind_tcp_listener(url: &MemberUrl) -> std::io::Result<TcpListener> {
     result
 }
 
-/// Listens on an address that this host does not have yet.
 fn bind_nonlocal_address(address: SocketAddr) -> std::io::Result<TcpListener> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
@@ -466,7 +438,6 @@ pub(super) fn install_shutdown_signals() -> Result<Pin<Box<dyn Future<Output = (
     }))
 }
 
-/// Prints to stderr that the member is ready, and its client URLs.
 #[allow(clippy::print_stderr)]
 fn print_ready_message(config: &MemberConfig, node: &RaftNode) {
     if config.as_etcd {
@@ -507,7 +478,6 @@ fn print_etcd_ready_lines(config: &MemberConfig, node: &RaftNode) {
     }
 }
 
-/// Prints `text` to stderr: as a JSON log line when running as etcd, and otherwise as plain text.
 #[allow(clippy::print_stderr)]
 fn print_plain_or_etcd_log_line(config: &MemberConfig, text: &str) {
     if config.as_etcd {
@@ -532,7 +502,6 @@ fn print_etcd_log_line(message: &str, fields: &[(&str, &str)]) {
     // The line is built by hand to keep etcd's order of fields.
     let mut line = format!(
         "{{\"level\":\"info\",\"ts\":\"{date}T{hour:02}:{minute:02}:{second:02}.{micros:06}Z\",\"msg\":{}",
-        // Going through `serde_json::Value` quotes and escapes the text.
         serde_json::Value::from(message)
     );
     for (name, value) in fields {

@@ -1,17 +1,8 @@
 //! etcd's gRPC service `Auth`, behind commands such as `netpipe kv auth enable`.
 //!
-//! The handlers fall into three groups:
-//! - A change, such as adding a user, becomes an `AuthCommand` and goes through Raft
-//!   (`propose_auth_command`). Every server of the cluster (*member*) then applies it, and checks
-//!   at that point that its sender is an administrator. Passwords are hashed beforehand, so that
-//!   they never enter the log.
-//! - A query, such as for a user's roles, is answered locally (`read_auth_state`). It first waits
-//!   until this member has caught up with the leader, which is called a *linearizable read*.
-//! - `authenticate` exchanges a password for a token. That is either a signed JWT, or by default a
-//!   *simple token*, a random text that all members store.
-//!
-//! Two counters are called a revision. The store's revision, in each response's header, counts the
-//! changes of keys. The *auth revision* counts the changes of users and roles.
+//! A change goes through Raft, and its sender's permission is checked when it is applied. Passwords
+//! are hashed beforehand, so that they never enter the log. A query is answered locally, after a
+//! linearizable read.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -34,7 +25,6 @@ use netpipe_store::proto::etcdserverpb as pb;
 const MAX_AUTHENTICATE_ATTEMPTS: usize = 16;
 
 impl EtcdServices {
-    /// Identifies a request's user, by its token or by its connection's client certificate.
     pub(super) async fn identify_user<T>(&self, request: &Request<T>) -> EtcdResult<UserIdentity> {
         if !self.auth().enabled() {
             return Ok(UserIdentity::anonymous());
@@ -57,7 +47,6 @@ impl EtcdServices {
         self.node.state_machine().auth()
     }
 
-    /// Proposes an auth command as the request's user, and returns the response header.
     async fn propose_auth_command<T: prost::Message>(
         &self,
         request: &Request<T>,
@@ -190,8 +179,6 @@ impl pb::auth_server::Auth for EtcdServices {
         Ok(Response::new(pb::AuthStatusResponse { header, ..status }))
     }
 
-    /// Checks the password locally, and returns a JWT if this member has a signer, or else a simple
-    /// token.
     async fn authenticate(
         &self,
         request: Request<pb::AuthenticateRequest>,

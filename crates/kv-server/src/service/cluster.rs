@@ -1,7 +1,6 @@
 //! etcd's gRPC service `Cluster`, behind commands such as `netpipe kv member add`.
 //!
-//! A *member* is one server of the cluster. Changing the members requires an administrator, and is
-//! passed on to the leader, which checks that the change is safe. Listing them is answered locally.
+//! Changes are passed on to the leader, which checks that they are safe.
 //! As in etcd, the response headers have no revision, hence the 0 in each `response_header` call.
 //! Field names such as `peer_ur_ls` are generated from `peerURLs` in etcd's protobuf files.
 

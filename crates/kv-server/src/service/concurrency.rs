@@ -1,12 +1,8 @@
 //! The queue of keys on which etcd's lock and election services are both built.
 //!
-//! Suppose that three clients, the *candidates*, want the lock `nightly`. Each creates a key under
-//! `nightly/` that is named after its lease, such as `nightly/1f`. The oldest key wins. Each of the
-//! others watches just the key that was created before its own, so that a release wakes one
-//! candidate rather than all (etcd: `client/v3/concurrency`).
-//!
-//! The lease is the candidate's *session*. If a client dies, its lease expires and its key is
-//! deleted, so it cannot block the queue forever.
+//! Each *candidate* creates a key that is named after its lease (its *session*), such as
+//! `nightly/1f`. The oldest key wins. Each of the others watches just the key before its own, so
+//! that a release wakes one candidate rather than all (etcd: `client/v3/concurrency`).
 
 use futures_util::StreamExt as _;
 use tonic::Status;
@@ -56,7 +52,6 @@ impl CandidateKeyGuard {
         }
     }
 
-    /// Consumes the guard without deleting the key, and returns the key.
     pub fn disarm(mut self) -> Vec<u8> {
         self.disarmed = true;
         std::mem::take(&mut self.key)
@@ -82,7 +77,6 @@ impl Drop for CandidateKeyGuard {
     }
 }
 
-/// Returns the key with which the client that has `lease` queues for the lock or election `name`.
 pub fn candidate_key(name: &[u8], lease: LeaseId) -> Vec<u8> {
     [name, format!("/{lease:x}").as_bytes()].concat()
 }
@@ -92,7 +86,6 @@ pub fn oldest_key_request(name: &[u8]) -> RangeRequest {
     first_key_by_age_request(name, SortOrder::Ascend)
 }
 
-/// Builds a request for the oldest (`Ascend`) or newest (`Descend`) key under `name/`.
 fn first_key_by_age_request(name: &[u8], order: SortOrder) -> RangeRequest {
     let prefix = [name, b"/"].concat();
     RangeRequest::for_prefix(prefix)
@@ -144,7 +137,6 @@ impl EtcdServices {
             .map_err(|error| error_to_unknown_status(&error))
     }
 
-    /// Proposes a lock's or election's transaction as the user. Returns its revision and response.
     pub(super) async fn propose_txn_as_user(
         &self,
         credentials: &RequestCredentials,

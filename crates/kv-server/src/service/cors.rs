@@ -1,14 +1,8 @@
 //! Protects `netpipe kv serve` from web pages that are open in a browser.
 //!
-//! The server accepts writes as JSON over plain HTTP. So any page that the user visits could send a
-//! `POST` to `http://127.0.0.1:2379/v3/kv/put`, and change the store on the visitor's behalf.
-//! Browsers mark such requests with an `Origin` header. While no origin is allowed, which is
-//! netpipe's default for `--cors`, everything but a `GET` from a browser is refused. Otherwise the
-//! allowed origins get the CORS headers that let them read the response.
-//!
-//! A page can also point its own host name at this server (*DNS rebinding*), which
-//! `--host-whitelist` guards against. The checks apply to all requests except gRPC (etcd:
-//! `accessController` in `server/embed/serve.go`).
+//! Any page that the user visits could `POST` to `http://127.0.0.1:2379/v3/kv/put`, or point its
+//! own host name at this server (DNS rebinding). `--cors` and `--host-whitelist` guard against
+//! that, for all requests except gRPC (etcd: `accessController` in `server/embed/serve.go`).
 
 use std::ops::ControlFlow;
 
@@ -21,7 +15,6 @@ use super::gateway::text_response;
 use super::request_router::RouterHttpResponse;
 use crate::tls::RemoteAddrAndTlsInfo;
 
-/// The CORS headers added to a response for an allowed origin.
 const CORS_HEADERS: [(header::HeaderName, &str); 2] = [
     (
         header::ACCESS_CONTROL_ALLOW_METHODS,
@@ -110,7 +103,6 @@ fn check_browser_write(
 }
 
 impl AllowedCorsOrigin {
-    /// Returns `*` if `allowed` has it, or else the request's origin if that is in `allowed`.
     fn from_request(request: &Request<Body>, allowed: &[String]) -> Self {
         if allowed.iter().any(|entry| entry == "*") {
             return Self(Some(HeaderValue::from_static("*")));
@@ -135,7 +127,6 @@ impl AllowedCorsOrigin {
     }
 }
 
-/// Returns whether `list` contains `value` or `*`.
 fn is_in_allowlist(list: &[String], value: &str) -> bool {
     list.iter().any(|entry| entry == "*" || entry == value)
 }

@@ -1,13 +1,7 @@
 //! etcd's gRPC service `Election`, with which clients choose a leader among themselves.
 //!
-//! Suppose that three programs *campaign* in the election `gateway`. Each creates a key under
-//! `gateway/`, with a lease and a value such as its host name. The client with the oldest key
-//! leads, and the calls of the others block. When the leader *resigns*, or dies so that its lease
-//! expires, its key is deleted and the next oldest takes over. A leader can *proclaim* a new value,
-//! and anybody can *observe* who leads.
-//!
-//! The leader here is thus a client, and has nothing to do with the Raft leader. The behaviour
-//! follows etcd's `server/etcdserver/api/v3election` on `concurrency.Election`.
+//! The leader here is the client with the oldest key, and has nothing to do with the Raft leader.
+//! The behaviour follows etcd's `server/etcdserver/api/v3election` on `concurrency.Election`.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -44,8 +38,7 @@ impl pb::election_server::Election for EtcdServices {
             .create_or_get_key(&credentials, &key, &value, lease)
             .await?;
 
-        // Create a guard that deletes the candidate's key if this request is cancelled. If the key
-        // already existed with another value, update the value.
+        // The guard deletes the candidate's key if this request is cancelled.
         let create_revision = existing
             .as_ref()
             .map_or(revision, |existing| existing.create_revision);
@@ -224,7 +217,6 @@ impl ElectionObserver {
             let response = watch_response_if_active(leader_watch.next().await)?;
             for event in response.events {
                 if event.r#type() == EventType::Delete {
-                    // The leader is gone, so look for the next one after the pending updates.
                     self.leader_watch = None;
                     break;
                 }
@@ -236,8 +228,6 @@ impl ElectionObserver {
         }
     }
 
-    /// Returns the current leader, waiting for a candidate if there is none, and starts watching
-    /// the leader's key.
     async fn find_and_watch_leader(&mut self) -> Option<pb::LeaderResponse> {
         let oldest_key = oldest_key_request(&self.name);
         let response = self

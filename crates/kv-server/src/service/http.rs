@@ -1,14 +1,8 @@
 //! The plain HTTP endpoints of `netpipe kv serve`: health checks, metrics and the version.
 //!
-//! Load balancers and monitoring systems that were set up for etcd poll these paths, so the answers
-//! have etcd's formats (`server/etcdserver/api/etcdhttp`). `/livez` asks whether this server works
-//! at all, for which a read of its local data (a *serializable* read) is enough. `/readyz` asks
-//! whether it should get clients, which also takes a *linearizable* read, one that the leader has
-//! confirmed to be current. A server that is cut off from its cluster is therefore live but not
-//! ready.
-//!
-//! `/health` is a similar check with a JSON answer, which also fails on any alarm. A query such as
-//! `/health?exclude=NOSPACE` ignores one.
+//! The answers have etcd's formats (`server/etcdserver/api/etcdhttp`). `/livez` needs just a local
+//! read, and `/readyz` a linearizable one, so a member that is cut off from its cluster is live but
+//! not ready. `/health` also fails on any alarm.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
@@ -24,7 +18,6 @@ use super::request_router::RouterHttpResponse;
 use super::{CLUSTER_VERSION, ETCD_VERSION, EtcdServices};
 use crate::state_machine::AlarmKind;
 
-/// A check of `/livez` or `/readyz`.
 #[derive(Clone, Copy)]
 enum HealthCheck {
     DataCorruption,
@@ -43,7 +36,6 @@ const READINESS_CHECKS: [HealthCheck; 4] = [
 ];
 
 impl HealthCheck {
-    /// Returns the check's name in URLs and reports.
     fn name(self) -> &'static str {
         match self {
             Self::DataCorruption => "data_corruption",
@@ -176,7 +168,6 @@ async fn handle_health_request(
     }
 }
 
-/// Runs the checks of `/health`. On failure, returns the reason to put in the response's body.
 async fn check_alarms_and_readability(
     services: &EtcdServices,
     query: &HealthQueryParams<'_>,

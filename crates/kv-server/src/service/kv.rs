@@ -1,15 +1,8 @@
-//! etcd's gRPC service `KV`, which serves commands such as `netpipe kv put` and `netpipe kv get`.
+//! etcd's gRPC service `KV`, and the helpers with which all services read, check limits and propose
+//! changes.
 //!
-//! A write is validated, checked against the limit on a request's size and against the *quota* (the
-//! database's maximum size), and then *proposed*, which means sent through the Raft log. Puts and
-//! deletes travel as transactions with a single operation. Clients compare the errors with etcd's,
-//! so the order of the checks matters.
-//!
-//! A read needs no log entry. By default it is *linearizable*: this server first waits until it has
-//! every acknowledged write. A *serializable* read skips that wait, and may return old data.
-//!
-//! The second half of the file has the helpers with which all services read, check limits, and
-//! propose changes.
+//! Puts and deletes go through the Raft log as transactions with a single operation. Clients
+//! compare the errors with etcd's, so the order of the checks matters.
 
 use prost::Message as _;
 use tonic::{Request, Response, Status};
@@ -46,8 +39,7 @@ impl pb::kv_server::Kv for EtcdServices {
 
         let identity = self.identify_user(&request).await?;
         let range = RangeRequest::try_from(request.into_inner()).map_err(EtcdError::from)?;
-        // A learner is a server that does not vote yet. As in etcd, it serves just those reads that
-        // may be stale.
+        // As in etcd, a learner serves just those reads that may be stale.
         if !range.serializable && self.is_learner() {
             return Err(EtcdError::NotSupportedForLearner.into());
         }
@@ -191,8 +183,6 @@ impl EtcdServices {
         Ok(response)
     }
 
-    /// Identifies the request's user. With authentication on, fails unless the user is an
-    /// administrator.
     pub(super) async fn require_admin<T>(&self, request: &Request<T>) -> EtcdResult<UserIdentity> {
         let identity = self.identify_user(request).await?;
         self.auth().state().check_admin(&identity)?;
@@ -228,7 +218,6 @@ impl EtcdServices {
         Err(EtcdError::NoSpace)
     }
 
-    /// Checks the limits for a writing transaction of `size` bytes, and that it is well formed.
     async fn check_write_txn(&self, txn: &Txn, size: usize, has_put: bool) -> EtcdResult {
         self.check_request_size(size)?;
         // A transaction without puts skips the quota, so that keys can still be deleted from a full
@@ -295,7 +284,6 @@ impl EtcdServices {
     }
 }
 
-/// Returns the error for a state machine response that does not match the request's type.
 pub(super) fn wrong_apply_response_error() -> Status {
     Status::internal("etcdserver: the answer does not fit the request")
 }
@@ -313,7 +301,6 @@ fn validate_put_request(put: &pb::PutRequest) -> EtcdResult {
     Ok(())
 }
 
-/// Returns whether a transaction has a put in either branch, including nested transactions.
 fn txn_request_has_put(txn: &pb::TxnRequest) -> bool {
     txn.success
         .iter()
@@ -328,11 +315,8 @@ fn txn_request_has_put(txn: &pb::TxnRequest) -> bool {
 /// Whether a transaction is read-only, and if so, how fresh its reads must be.
 #[derive(PartialEq, Eq, Clone, Copy)]
 enum TxnAccess {
-    /// The transaction may write.
     Write,
-    /// Read-only, and must see all acknowledged changes.
     LinearizableRead,
-    /// Read-only, and may return stale data.
     SerializableRead,
 }
 

@@ -1,9 +1,5 @@
 //! etcd's gRPC service `Lease`, as `netpipe kv serve` provides it.
 //!
-//! A lease lets keys disappear when their owner dies. A client is *granted* a lease with a time to
-//! live (TTL) of, say, 60 seconds, attaches keys to it, and keeps renewing it over a
-//! `LeaseKeepAlive` stream. If the renewals stop, the lease is revoked, and its keys are deleted.
-//!
 //! Granting and revoking go through the Raft log. Renewing does not: the deadlines exist only in
 //! the leader's memory, so renewals and questions about the remaining time are sent to the leader.
 
@@ -133,7 +129,6 @@ impl pb::lease_server::Lease for EtcdServices {
     }
 }
 
-/// The state of a `LeaseKeepAlive` call.
 struct KeepAliveStream {
     services: EtcdServices,
     credentials: RequestCredentials,
@@ -207,7 +202,6 @@ impl EtcdServices {
         i64::try_from(min_ttl_millis.div_ceil(1000)).unwrap_or(MAX_LEASE_TTL_SECS)
     }
 
-    /// Returns the keys of the lease `id`, from the local state.
     fn keys_of_lease(&self, id: LeaseId) -> EtcdResult<Vec<Vec<u8>>> {
         let with_keys = true;
         let lease = self
@@ -231,7 +225,6 @@ impl EtcdServices {
         let auth = self.auth();
         if auth.enabled() {
             let identity = auth.identify_user(credentials).await?;
-            // Renewing a lease requires write access to all its keys.
             let keys = self.keys_of_lease(id)?;
             let auth_state = auth.state();
             auth_state.check_authenticated(&identity)?;

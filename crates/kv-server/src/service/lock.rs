@@ -1,12 +1,4 @@
-//! etcd's gRPC service `Lock`, a mutex for clients on different hosts.
-//!
-//! A client that wants the lock `nightly`, called a *candidate*, gets a key under `nightly/` that
-//! is attached to its lease. The keys form a queue in the order of their creation, and the oldest
-//! has the lock. `lock` returns the client's key once all older keys are gone, and `unlock` deletes
-//! that key. If the holder dies, its lease expires, which releases the lock as well.
-//!
-//! If the client gives up while it waits, a `CandidateKeyGuard` deletes its key. The guard is
-//! therefore *disarmed* when the lock is handed over. The behaviour follows etcd's
+//! etcd's gRPC service `Lock`, a mutex for clients on different hosts. The behaviour follows etcd's
 //! `server/etcdserver/api/v3lock` on `concurrency.Mutex`.
 
 use tonic::{Request, Response, Status};
@@ -75,7 +67,6 @@ impl pb::lock_server::Lock for EtcdServices {
     }
 }
 
-/// Where a client stands in the queue of those that want a lock.
 struct QueuePlace {
     /// The create revision of the client's key, by which the queue is ordered.
     create_revision: Revision,
@@ -85,7 +76,6 @@ struct QueuePlace {
 }
 
 impl EtcdServices {
-    /// Creates the client's `key` unless it exists, and compares it with the lock's oldest key.
     async fn join_lock_queue(
         &self,
         credentials: &RequestCredentials,

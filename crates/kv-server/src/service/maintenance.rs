@@ -1,16 +1,7 @@
 //! etcd's gRPC service `Maintenance`: alarms, status, hashes, snapshots and leader transfer.
 //!
-//! These are the calls with which an operator looks after `netpipe kv serve`, for example to save a
-//! backup, or to clear the alarm that a full database has raised. Most concern just the server that
-//! receives them. Alarms and the downgrade flag apply to the whole cluster, and go through the Raft
-//! log.
-//!
-//! While authentication is on, a call has to pass one of three checks:
-//! - Listing the alarms needs any authenticated user (`authorize_alarm_request`).
-//! - Changing an alarm, the status, moving the leader and downgrading need an administrator
-//!   (`require_admin`).
-//! - Defragmenting, hashing and snapshots need an administrator too, but report a refusal in
-//!   another format, as in etcd (`require_maintenance_admin`).
+//! Most calls concern just the member that receives them. Alarms and the downgrade flag apply to
+//! the whole cluster, and go through the Raft log.
 
 use std::pin::Pin;
 
@@ -35,8 +26,6 @@ const DOWNGRADE_TARGET_VERSION: (u64, u64) = (3, 4);
 impl pb::maintenance_server::Maintenance for EtcdServices {
     type SnapshotStream = Pin<Box<dyn Stream<Item = Result<pb::SnapshotResponse, Status>> + Send>>;
 
-    /// Lists, raises or clears alarms. An alarm is a cluster-wide flag that a member is out of
-    /// space or has corrupt data.
     async fn alarm(&self, request: Request<pb::AlarmRequest>) -> GrpcResult<pb::AlarmResponse> {
         let identity = self.authorize_alarm_request(&request).await?;
         let alarm_request = parse_alarm_request(request.get_ref());
@@ -48,8 +37,6 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
         }))
     }
 
-    /// Reports this member's own view of Raft and its database size. A missing leader and any
-    /// alarms are listed as errors.
     async fn status(&self, request: Request<pb::StatusRequest>) -> GrpcResult<pb::StatusResponse> {
         self.require_admin(&request).await?;
         let state_machine = self.node.state_machine();
@@ -123,7 +110,6 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
         }))
     }
 
-    /// Streams a backup of this member's data to the client, in etcd's snapshot format.
     async fn snapshot(
         &self,
         request: Request<pb::SnapshotRequest>,
@@ -217,7 +203,6 @@ impl EtcdServices {
         Err(Status::unknown(format!("auth: {text}")))
     }
 
-    /// Any authenticated user may list the alarms, but only an administrator may change them.
     async fn authorize_alarm_request(
         &self,
         request: &Request<pb::AlarmRequest>,
@@ -231,7 +216,6 @@ impl EtcdServices {
         Ok(identity)
     }
 
-    /// Fails if `version` is not the possible target, or a downgrade is already in progress.
     async fn check_can_downgrade(&self, version: &str) -> EtcdResult {
         let target = parse_major_minor_version(version)?;
         let is_in_progress = self.read_is_downgrading().await?;
@@ -244,7 +228,6 @@ impl EtcdServices {
         Ok(())
     }
 
-    /// Fails unless a downgrade has been enabled, so that there is one to cancel.
     async fn check_downgrade_in_progress(&self) -> EtcdResult {
         if self.read_is_downgrading().await? {
             Ok(())

@@ -1,19 +1,8 @@
 //! The services that `netpipe kv serve` offers to clients, which are those of etcd 3.5.
 //!
-//! Each gRPC service is in a file of its own, and all are implemented on `EtcdServices`. A handler
-//! validates its request, and turns it into a command for the Raft log, as for a put, or into a
-//! read of the data on this server (*member*). It responds with etcd's messages and codes, so that
-//! `etcdctl` and etcd's client libraries work unchanged. This file holds the state that the
-//! services share, and runs the servers on their listeners.
-//!
-//! - `request_router`: separates gRPC from plain HTTP on one port.
-//! - `require_leader`: ends streams when the member has no leader.
-//! - `kv`, `watch`, `lease`, `cluster`, `maintenance`, `auth`, `lock`, `election`: the services.
-//! - `concurrency`: what `lock` and `election` share.
-//! - `gateway`: the gRPC calls as JSON over HTTP.
-//! - `http`: the endpoints for health checks, metrics and the version.
-//! - `metrics`: the counters, and their text format.
-//! - `cors`: the restrictions on HTTP requests from browsers.
+//! Each gRPC service is in a file of its own, and all are implemented on `EtcdServices`. They
+//! respond with etcd's messages and codes, so that `etcdctl` and etcd's client libraries work
+//! unchanged.
 
 mod auth;
 mod cluster;
@@ -109,7 +98,6 @@ impl EtcdServices {
         }))
     }
 
-    /// Serves clients on `runtimes` until the listener fails.
     pub async fn serve_clients(
         self,
         listener: ConnectionListener,
@@ -137,7 +125,6 @@ impl EtcdServices {
         Some(ClientAllowedPredicate(Arc::new(is_known_user)))
     }
 
-    /// Serves only health checks and metrics, until the listener fails.
     pub async fn serve_metrics(self, listener: ConnectionListener) -> netpipe_base::Result<()> {
         let runtimes = [Handle::current()];
         self.serve_on_runtimes(&MetricsPortService(self.clone()), listener, &runtimes)

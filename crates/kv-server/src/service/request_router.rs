@@ -1,14 +1,9 @@
 //! Routes the requests on a client port of `netpipe kv serve`, which serves gRPC and plain HTTP
 //! together.
 //!
-//! An HTTP/2 request with gRPC's content type goes to the service that its path names, as
-//! `/etcdserverpb.KV/Put` does. Anything else is plain HTTP. A path such as `/v3/kv/put` goes to
-//! the JSON *gateway*, which translates the request into a gRPC call and passes that back to this
-//! router. The remaining paths, such as `/health`, are for monitoring.
-//!
-//! Rules that apply to all gRPC calls are enforced here too. A call can demand that this server
-//! (*member*) has a leader. A *learner*, a member that does not vote yet, serves just a few
-//! methods. And each call is counted for the metrics.
+//! The JSON gateway passes its gRPC calls back to this router, so the rules for all calls are
+//! enforced here: the demand for a leader, the few methods of a learner, and the counting for the
+//! metrics.
 
 use std::convert::Infallible;
 use std::future::{Future, ready};
@@ -34,7 +29,6 @@ use netpipe_store::proto::{etcdserverpb as pb, v3electionpb, v3lockpb};
 pub type RouterHttpResponse = http::Response<Body>;
 type GrpcResponseFuture = BoxFuture<RouterHttpResponse, Infallible>;
 
-/// The top-level HTTP service for a member's client port. Clones share the underlying services.
 #[derive(Clone)]
 pub struct MemberRequestRouter(Arc<RouterServices>);
 
@@ -101,7 +95,6 @@ impl MemberRequestRouter {
         })))
     }
 
-    /// Handles a request that is not gRPC: a call of the JSON gateway, or a monitoring request.
     async fn handle_plain_http(self, request: http::Request<Body>) -> RouterHttpResponse {
         let routes = &*self.0;
         let origin = match routes.services.check_host_and_origin(&request) {
@@ -126,7 +119,6 @@ impl MemberRequestRouter {
         self.0.services.max_message_bytes()
     }
 
-    /// Routes a gRPC call to its service, and counts the call in the metrics.
     pub fn dispatch_grpc(&self, request: http::Request<Body>) -> StatusCountingGrpcCall {
         let services = &self.0.services;
         let path = request.uri().path();
@@ -150,7 +142,6 @@ impl MemberRequestRouter {
         StatusCountingGrpcCall::new(response_future, method_counters)
     }
 
-    /// Passes `request` to the service that its path, `/SERVICE/METHOD`, names.
     fn call_grpc_service(&self, request: http::Request<Body>) -> GrpcResponseFuture {
         let routes = &*self.0;
         let path = request.uri().path();
@@ -188,8 +179,7 @@ impl EtcdServices {
     }
 }
 
-/// The calls that a learner, a member without a vote, serves. `Range` is further limited to
-/// serializable reads.
+/// The calls that a learner serves. `Range` is further limited to serializable reads.
 const LEARNER_ALLOWED_METHODS: [&str; 3] = [
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.Maintenance/Status",

@@ -1,11 +1,6 @@
-//! Ends a client's stream when this server (*member*) has lost its leader, if the client asked for
-//! that.
-//!
-//! Suppose that a client watches a key at a `netpipe kv serve` that is then cut off from the rest
-//! of the cluster. The connection stays healthy, but no event will arrive, and the client cannot
-//! tell that from a key that does not change. A client can therefore send the header
-//! `hasleader: true`. Its stream then ends with `etcdserver: no leader` after three election
-//! timeouts without a leader, so that it switches to another member.
+//! Ends a client's stream when this member has lost its leader, if the client sent
+//! `hasleader: true`. A client could otherwise not tell a member that is cut off from a key that
+//! does not change.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -31,8 +26,6 @@ pub fn has_require_leader_header(headers: &http::HeaderMap) -> bool {
 }
 
 impl EtcdServices {
-    /// Wraps a streaming response, so that it ends with `NoLeader` once the member has been without
-    /// a leader for too long.
     pub(super) async fn end_stream_on_leader_loss<E>(
         &self,
         response: BoxFuture<RouterHttpResponse, E>,
@@ -56,7 +49,6 @@ pub fn status_to_trailers(status: &Status) -> Result<Frame<Bytes>, Status> {
     Ok(Frame::trailers(trailers))
 }
 
-/// A streaming response body that ends with `NoLeader` when the leader is lost.
 struct RequireLeaderBody<F> {
     body: Body,
     /// Completes when the leader has been lost for too long; `None` once the stream has been ended.

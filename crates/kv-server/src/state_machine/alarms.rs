@@ -1,10 +1,8 @@
-//! Alarms: replicated flags with which one server (*member*) makes the whole cluster reject writes.
+//! Alarms: replicated flags with which one member makes the whole cluster reject writes.
 //!
-//! Suppose that the database of one `netpipe kv serve` reaches its *quota*, its maximum size. That
-//! member cannot just skip further puts, because its data would then differ from the others'. So it
-//! raises a `NoSpace` alarm through the Raft log, and from that entry on all members reject puts
-//! alike. Deletions still work, so that an administrator can make room and then disarm the alarm. A
-//! `Corrupt` alarm works in the same way, but blocks deletions too.
+//! A member that reaches its quota cannot just skip further puts, because its data would then
+//! differ from the others'. So it raises an alarm through the Raft log, and from that entry on all
+//! members reject puts alike.
 
 use std::collections::BTreeSet;
 
@@ -39,7 +37,6 @@ pub enum AlarmRequest {
     /// Lists the alarms of one kind, or all alarms for `None`.
     Get(Option<AlarmKind>),
     Raise(MemberAlarm),
-    /// Disarms the alarm.
     End(MemberAlarm),
 }
 

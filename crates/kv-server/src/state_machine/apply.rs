@@ -1,14 +1,8 @@
-//! Applies one command from the Raft log to the data of `netpipe kv serve`. Start at
-//! `AppliedStoreData::apply`.
+//! Applies one command from the Raft log.
 //!
-//! A command such as a put is first checked against its user's permissions and the active alarms.
-//! It then changes the tables, and the *observer*, which serves watches, is told of the events.
-//! Commands that concern no key, such as adding a user, are stored as *system rows*.
-//!
-//! There are two very different ways to fail. A put with an unknown lease is *rejected*. That
-//! happens identically on every server (*member*) of the cluster, and the client gets the error. A
-//! disk error is local, and the other members have applied the command. It therefore stops this
-//! member, whose data would otherwise diverge.
+//! A *rejected* command, such as a put with an unknown lease, fails identically on every member,
+//! and the client gets the error. A disk error is local, so it stops this member, whose data would
+//! otherwise diverge.
 
 use std::cell::Cell;
 use std::io;
@@ -27,11 +21,9 @@ use netpipe_store::{KvError, KvResult, LeaseId};
 /// the row's presence matters.
 const DOWNGRADE_ROW: &[u8] = &[1];
 
-/// Why a command was not applied.
 enum ApplyError {
     /// The command is invalid or not allowed. The client gets this error.
     Rejected(EtcdError),
-    /// This member's storage has failed.
     Storage(KvError),
 }
 
@@ -177,8 +169,6 @@ impl AppliedStoreData {
         Ok(response)
     }
 
-    /// Updates the lease timers after a lease grant or revoke. After a compaction, marks the
-    /// compacted rows for deletion by the following checkpoints.
     fn track_lease_or_compaction(
         &mut self,
         change: &StateMachineOperation,

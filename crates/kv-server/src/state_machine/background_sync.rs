@@ -1,10 +1,7 @@
 //! Syncs a new file on a background thread while it is being written.
 //!
-//! `netpipe kv serve` builds a whole new database file when it receives a snapshot or is
-//! defragmented. That takes many commits, and the database library syncs at each of them. Waiting
-//! for those syncs is pointless, because a partial file is discarded after a crash. Here `sync`
-//! merely asks another thread to sync, so that the disk works while the writer carries on. Only the
-//! final sync is waited for.
+//! Building a whole database file takes many commits, and redb syncs at each of them. A partial
+//! file is discarded after a crash, so only the final sync is waited for.
 
 use std::fs::File;
 use std::io;
@@ -24,7 +21,6 @@ enum SyncRequest {
 #[derive(Debug)]
 struct BackgroundSyncFile {
     file: Arc<File>,
-    /// The channel to the background thread.
     sync_requests: SyncSender<SyncRequest>,
 }
 

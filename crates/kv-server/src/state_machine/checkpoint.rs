@@ -1,19 +1,8 @@
-//! Writes the changes that `netpipe kv serve` has applied to its database, in batches called
-//! *checkpoints*.
+//! Writes the applied changes to the database, in batches called *checkpoints*.
 //!
-//! Applied commands are already durable in the Raft log, so their changes can stay in memory, and
-//! are read from memory. Once they amount to 16 MiB, `checkpoint_if_due` *freezes* them and has a
-//! blocking thread write them, while new commands collect in a fresh set. Commands wait only if
-//! that set reaches 32 MiB before the write is done. Afterwards the state switches to a new *view*
-//! of the database, which includes the frozen changes.
-//!
-//! A checkpoint also *sweeps*: it deletes a batch of the old rows that a compaction has made
-//! obsolete. Flags in the state coordinate all this:
-//!
-//! - `checkpointing` is the lock on the database: only the task that set it may write or replace
-//!   the database. The channel `checkpoints` signals each release.
-//! - `needs_sweep` says that compacted rows are left for the next checkpoint, and `sweep_running`
-//!   that the running checkpoint has taken over that work.
+//! The changes are *frozen* and written by a blocking thread, while new commands collect in a fresh
+//! set. A checkpoint also *sweeps*: it deletes a batch of the rows that a compaction has made
+//! obsolete. Only the task that set `checkpointing` may write or replace the database.
 
 use std::io;
 use std::sync::{Arc, Weak};
@@ -94,7 +83,6 @@ impl CheckpointJob {
 }
 
 impl StateMachineInner {
-    /// Wakes the tasks that wait for `checkpointing` to be cleared.
     fn signal_checkpoint_db_released(&self) {
         self.checkpoints.send_modify(|count| *count += 1);
     }
@@ -132,7 +120,6 @@ impl StateMachine {
             .await
     }
 
-    /// Runs one checkpoint after another until `is_done` holds, or the state has failed.
     async fn checkpoint_until(
         &self,
         is_done: impl Fn(&AppliedStoreData) -> bool,
@@ -186,7 +173,6 @@ impl StateMachine {
     }
 }
 
-/// Exclusive access to the database; blocks checkpoints until dropped.
 pub(super) struct CheckpointWriteGuard(StateMachine);
 
 impl Drop for CheckpointWriteGuard {

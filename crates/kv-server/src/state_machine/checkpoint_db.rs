@@ -1,20 +1,8 @@
-//! The database file of `netpipe kv serve`: redb, an embedded database, inside a `ChecksummedFile`.
+//! The database file of `netpipe kv serve`: redb inside a `ChecksummedFile`.
 //!
-//! The database lags behind, and it is the Raft log that makes a command durable. A *checkpoint*
-//! writes all changes since the previous one in a single commit, together with the position in the
-//! log that they reach. If the database is at entry 9000 and the server crashes at 9500, it replays
-//! those 500 entries at startup. So a crash or power cut during a checkpoint only lengthens the
-//! next start.
-//!
-//! The second way to write is a *bulk load*, which fills a new file from scratch, as for a snapshot
-//! from another server of the cluster (a *member*). It uses a larger cache and syncs less often.
-//! Start at `write_checkpoint` or `bulk_load_file`.
-//!
-//! Two operations free space:
-//! - A *sweep* deletes the rows of old revisions that etcd's compaction has discarded. Each
-//!   checkpoint does a bounded part of that.
-//! - redb's own `compact` shrinks the file by removing free pages. A bulk load ends with it if the
-//!   file is much larger than its data.
+//! A checkpoint is a single commit, which includes its position in the log, so a crash during one
+//! only lengthens the next start. A *bulk load* fills a new file from scratch, as for a snapshot,
+//! with a larger cache and fewer syncs.
 
 use std::fs::File;
 use std::io;
@@ -41,10 +29,8 @@ use netpipe_store::local::disk::StorageFile;
 use netpipe_store::state::ChangesToCheckpoint;
 use netpipe_store::{KvError, KvResult};
 
-/// A database's cache size and sync interval.
 #[derive(Clone, Copy)]
 struct CacheAndSyncLimits {
-    /// The size of redb's cache, in bytes.
     cache_bytes: usize,
     /// The maximum number of bytes written between syncs. The Raft log's next sync may have to wait
     /// until these bytes are on the disk too.
@@ -104,14 +90,12 @@ pub(super) struct CheckpointView {
     pub(super) live_bytes: u64,
 }
 
-/// The result of a checkpoint.
 pub(super) struct WrittenCheckpoint {
     pub(super) view: CheckpointView,
     /// Whether compacted rows are left for the next checkpoint to delete.
     pub(super) more_to_sweep: bool,
 }
 
-/// The state of the database after the writes of one commit.
 #[derive(Default)]
 struct CommitOutcome {
     /// The approximate bytes of all stored rows.
@@ -121,12 +105,10 @@ struct CommitOutcome {
 }
 
 impl CheckpointDb {
-    /// Opens and locks the database at `path`, and creates it if it is missing.
     pub(super) fn open_or_create(
         path: &Path,
         disk_full_flags: &Arc<DiskFullRetryFlags>,
     ) -> netpipe_base::Result<Self> {
-        // `StorageFile` is implemented for `Arc<File>`.
         let file = Arc::new(Self::open_and_lock_file(path)?);
         let disk: Arc<dyn StorageFile> = Arc::new(file);
         let add_path = |error| Error::from(error).with_prefix(&path.display().to_string());
@@ -296,7 +278,6 @@ impl CheckpointDb {
         Self::create_for_bulk_load(disk, disk_full_flags)?;
         let live_bytes = open()?.load_all_batches(position, load_batch)?;
 
-        // Compact the file if it is over one and a half times as large as its data.
         let max_file_size = live_bytes + live_bytes / 2;
         if disk.len().is_ok_and(|size| size > max_file_size) {
             open()?.db.compact(CompactionMode::Balanced)?;
@@ -304,7 +285,6 @@ impl CheckpointDb {
         Ok(())
     }
 
-    /// Creates an empty database, closes it, and grows its file.
     fn create_for_bulk_load(
         disk: &Arc<dyn StorageFile>,
         disk_full_flags: &Arc<DiskFullRetryFlags>,
@@ -319,7 +299,6 @@ impl CheckpointDb {
         Ok(grow_file_to_power_of_two(&file)?)
     }
 
-    /// Makes one commit for each batch of `load_batch`, and returns the total live bytes.
     fn load_all_batches(
         &self,
         position: &AppliedLogIdAndMembership,
@@ -387,7 +366,6 @@ fn flags_without_retries() -> Arc<DiskFullRetryFlags> {
     })
 }
 
-/// Writes the two bookkeeping rows that `open_read_view` reads back.
 fn put_position_and_live_bytes(
     txn: &WriteTransaction,
     position: &AppliedLogIdAndMembership,

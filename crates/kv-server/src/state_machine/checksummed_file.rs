@@ -1,21 +1,16 @@
 //! The file under the database of `netpipe kv serve`, with a checksum for each block.
 //!
-//! The database library, redb, has its own checksums, but verifies them only after a crash. A
-//! flipped bit could otherwise be served to clients, or copied to the rest of the cluster in a
-//! snapshot. `ChecksummedFile` looks like a plain file to redb, but a read returns either the
-//! written data or an error. The checksums are kept in memory, and written out at each of redb's
-//! syncs. The real file looks like this:
+//! redb verifies its own checksums only after a crash, so a flipped bit could be served to clients,
+//! or copied to other members. Here a read returns either the written data or an error. The
+//! checksums are kept in memory, and written out at each of redb's syncs. The real file looks like
+//! this:
 //!
 //! ```text
 //! 0      magic (8), format version (4), zeroes
 //! 4096   512 checksums (8 each), then their 512 blocks of 4 KiB; repeated
 //! ```
 //!
-//! The file has three units:
-//! - A *block* is 4 KiB of redb's data. Block numbers count just these blocks, as redb sees them,
-//!   and `data_block_offset` finds a block in the real file.
-//! - A *group* is 512 blocks, preceded by 4 KiB with their checksums.
-//! - A *sector* is 64 of these checksums, and is the unit in which changed checksums are written.
+//! Block numbers count just redb's blocks. A *group* is 512 blocks with their checksums.
 //!
 //! A power cut cannot make valid data look damaged:
 //!
@@ -39,14 +34,11 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use netpipe_base::lock_ignoring_poison;
 use netpipe_store::local::disk::StorageFile;
 
-/// The version of the file format. A file with another version is rejected.
 pub(super) const FORMAT_VERSION: u32 = 2;
 
 const MAGIC: &[u8; 8] = b"npstate\n";
 const HEADER_SIZE: usize = MAGIC.len() + size_of::<u32>();
-/// The size of a block, for buffers in memory.
 const BLOCK_SIZE: usize = 4096;
-/// The size of a block as a `u64`, for offsets in the file.
 const BLOCK_BYTES: u64 = BLOCK_SIZE as u64;
 /// redb's first block, whose checksum is never verified.
 const REDB_HEADER_BLOCK: u64 = 0;
@@ -62,10 +54,8 @@ const CHECKSUM_SIZE: usize = size_of::<u64>();
 /// The number of checksums in a 512-byte sector, which the disk writes atomically.
 const CHECKSUMS_PER_SECTOR: usize = 64;
 
-/// The delay before retrying a write that failed on a full disk.
 const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A file with a checksum for each 4 KiB block.
 #[derive(Debug)]
 pub(super) struct ChecksummedFile {
     disk: Arc<dyn StorageFile>,
@@ -76,10 +66,8 @@ pub(super) struct ChecksummedFile {
     max_unsynced_bytes: usize,
 }
 
-/// The flags that coordinate waiting for space on a full disk.
 #[derive(Debug, Default)]
 pub(super) struct DiskFullRetryFlags {
-    /// Whether a write is currently waiting for disk space.
     pub(super) waiting_for_space: AtomicBool,
     /// Whether the member is shutting down, so that writes fail instead of waiting.
     pub(super) shutting_down: AtomicBool,
@@ -96,7 +84,6 @@ struct BlockChecksums {
 }
 
 impl BlockChecksums {
-    /// Adds or removes checksums at the end, and marks their sectors as changed.
     fn resize(&mut self, new_block_count: usize) {
         let old_block_count = self.by_block.len();
         self.by_block.resize(new_block_count, UNWRITTEN_CHECKSUM);
@@ -131,8 +118,6 @@ impl BlockChecksums {
     }
 }
 
-/// The kind of a file according to its header: blank, another program's file, or a state file with
-/// the given format version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StateFileFormatCheck {
     Blank,
@@ -163,7 +148,6 @@ pub(super) fn detect_blank_foreign_or_state_file(
     }
 }
 
-/// Cuts the file down to a header of zeroes, which discards any data.
 pub(super) fn reset_to_blank_header(disk: &dyn StorageFile) -> io::Result<()> {
     disk.set_len(BLOCK_BYTES)?;
     disk.write(0, &[0; BLOCK_SIZE])
@@ -209,7 +193,6 @@ impl ChecksummedFile {
         })
     }
 
-    /// Reads one whole block into `out`, and fails if it does not match its checksum.
     fn read_block(&self, block: u64, out: &mut [u8]) -> io::Result<()> {
         let index = to_usize(block);
         let checksum = lock_ignoring_poison(&self.checksums)
@@ -292,7 +275,6 @@ fn is_block_intact(block: u64, data: &[u8], checksum: u64) -> bool {
     xxh3_64_with_seed(data, block) == checksum
 }
 
-/// The part of a read or write that lies in one block.
 struct BlockPart {
     block: u64,
     offset_in_block: usize,
@@ -300,7 +282,6 @@ struct BlockPart {
     buffer_range: Range<usize>,
 }
 
-/// Splits the `len` bytes at `offset` at block boundaries.
 fn split_range_by_block(offset: u64, len: usize) -> impl Iterator<Item = BlockPart> {
     let mut consumed = 0;
     std::iter::from_fn(move || {
@@ -325,7 +306,6 @@ fn to_usize(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
 
-/// Returns the length of a file that holds `blocks` data blocks.
 fn file_len_for(blocks: u64) -> u64 {
     if blocks == 0 {
         HEADER_BLOCKS * BLOCK_BYTES
@@ -334,7 +314,6 @@ fn file_len_for(blocks: u64) -> u64 {
     }
 }
 
-/// Returns the file offset of redb's block number `block`.
 fn data_block_offset(block: u64) -> u64 {
     let first_data_block = checksum_block_offset(block / BLOCKS_PER_GROUP) + BLOCK_BYTES;
     first_data_block + block % BLOCKS_PER_GROUP * BLOCK_BYTES
@@ -344,7 +323,6 @@ fn checksum_block_offset(group: u64) -> u64 {
     (HEADER_BLOCKS + group * FILE_BLOCKS_PER_GROUP) * BLOCK_BYTES
 }
 
-/// Returns how many data blocks a file of `len` bytes holds.
 fn count_data_blocks(len: u64) -> u64 {
     let file_blocks = (len / BLOCK_BYTES).saturating_sub(HEADER_BLOCKS);
     let full_groups = file_blocks / FILE_BLOCKS_PER_GROUP;

@@ -1,12 +1,7 @@
 //! Reads ranges of keys in `netpipe kv serve` without holding up other requests.
 //!
-//! A client may list a million keys. Doing that in one go would hold the state's lock, and perhaps
-//! Raft's thread, for so long that writes and heartbeats stall. A long read is therefore done in
-//! chunks, and releases both in between. Writes may happen meanwhile, but all chunks are read at
-//! the revision at which the read began, so the result is consistent.
-//!
-//! That revision can be discarded (*compacted*) during the read, which then starts again. After
-//! three such attempts it is done in one piece, so that it finishes for certain.
+//! A long read is done in chunks, and releases the state's lock and its thread in between. All
+//! chunks are read at the revision at which the read began, so the result is consistent.
 
 use super::StateMachine;
 use netpipe_store::state::{MvccReader, RangeScan};
@@ -72,14 +67,12 @@ impl StateMachine {
 
             match self.finish_scans(scans.as_mut(), budget).await {
                 Ok(()) => return Ok(scans),
-                // Start again at a newer revision.
                 Err(KvError::Compacted) => {}
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Reads the remaining chunks of `scans`, and yields to other tasks before each.
     async fn finish_scans(&self, scans: &mut [RangeScan<'_>], budget: usize) -> KvResult<()> {
         loop {
             tokio::task::yield_now().await;

@@ -1,19 +1,9 @@
-//! Converts a server's data to and from etcd's database format, bbolt.
-//!
-//! `netpipe kv snapshot save` and `snapshot restore` use that format rather than netpipe's own, so
-//! that a user can move between etcd and netpipe by restoring a snapshot of one with the other.
-//! Start at `export_checkpoint_to_bolt_file` or `import_state_from_bolt_file`.
-//!
-//! A bbolt file consists of *buckets*, which are sorted tables:
-//! - `key` has the history of the keys: one row for each put or deletion.
-//! - `lease`, `alarm`, `auth`, `authRoles` and `authUsers` have what their names say.
-//! - `meta` has the position in the Raft log, and the revision up to which the history has been
-//!   discarded (*compacted*).
-//! - `cluster`, `members` and `members_removed` describe the cluster, and are not imported.
+//! Converts a member's data to and from etcd's database format, bbolt, so that either can restore a
+//! snapshot of the other.
 //!
 //! The buckets and their rows follow etcd 3.5 (`server/mvcc/buckets`, `mvcc/kvstore.go`,
 //! `lease/lessor.go`, `auth/store.go`, `etcdserver/api/v3alarm`, `etcdserver/api/membership`,
-//! `etcdserver/cindex`). The member list is written for inspection tools.
+//! `etcdserver/cindex`). The cluster's members are written for inspection tools, and not imported.
 //!
 //! Each change in the bucket `key` has a *revision key*, in which `sub` is the change's index
 //! within its revision:
@@ -46,9 +36,7 @@ use netpipe_store::{KeyValue, KvResult, Revision};
 const COMPACT_REVISION_KEYS: [&[u8]; 2] = [b"finishedCompactRev", b"scheduledCompactRev"];
 const AUTH_ENABLED_KEY: &[u8] = b"authEnabled";
 const AUTH_REVISION_KEY: &[u8] = b"authRevision";
-/// The byte that ends the revision key of a deletion.
 const TOMBSTONE_SUFFIX: u8 = b't';
-/// The offsets of the parts of a revision key.
 const SUB_REVISION_OFFSET: usize = 9;
 const TOMBSTONE_SUFFIX_OFFSET: usize = 17;
 
@@ -95,14 +83,12 @@ fn write_alarm_bucket(out: &mut BoltWriter<'_>, alarms: &AlarmSet) -> std::io::R
     Ok(())
 }
 
-/// Writes the buckets of the auth settings, the roles and the users.
 fn write_auth_buckets(out: &mut BoltWriter<'_>, state: &LoadedCheckpoint) -> KvResult<()> {
     out.begin_bucket(b"auth")?;
     out.append_pair(AUTH_ENABLED_KEY, &[state.auth.enabled().into()])?;
     out.append_pair(AUTH_REVISION_KEY, &state.auth.revision().to_be_bytes())?;
 
-    // netpipe keeps roles and users as *system rows*, apart from the clients' keys. These rows have
-    // etcd's encoding already, and are copied as they are.
+    // The system rows of roles and users have etcd's encoding already.
     for (bucket, prefix) in [
         (b"authRoles", ROLE_KEY_PREFIX),
         (b"authUsers", USER_KEY_PREFIX),
@@ -143,7 +129,6 @@ fn encode_revision_key(revision: Revision, sub: u32) -> Vec<u8> {
     [&revision.to_be_bytes()[..], b"_", &sub].concat()
 }
 
-/// Appends a put or a deletion to the `key` bucket.
 fn write_key_event(out: &mut BoltWriter<'_>, sub: u32, event: KvEvent) -> std::io::Result<()> {
     let mut revision_key = encode_revision_key(event.kv.mod_revision, sub);
     let kv = match event.kind {
@@ -298,7 +283,6 @@ fn import_alarms(
     Ok(())
 }
 
-/// Imports the auth settings, the roles and the users.
 fn import_auth(bolt: &BoltReader, importer: &mut HistoryImporter<'_>) -> netpipe_base::Result<()> {
     let mut enabled = false;
     let mut revision = 0;
@@ -327,7 +311,6 @@ fn import_auth(bolt: &BoltReader, importer: &mut HistoryImporter<'_>) -> netpipe
     Ok(())
 }
 
-/// Returns a change's index within its revision, from the change's key.
 fn decode_sub_revision(revision_key: &[u8]) -> netpipe_base::Result<u32> {
     let cut_off_error = || corrupt_snapshot_error("a revision is cut off");
     let bytes = revision_key

@@ -1,13 +1,7 @@
-//! Creates and exports a server's database, the *state file*, while the server (*member*) is not
-//! running.
+//! Creates and exports a member's database, the *state file*, while the member is not running.
 //!
-//! `netpipe kv snapshot restore` creates one from a backup. The first `netpipe kv serve` on a host
-//! creates one from the *embedded store*, the database file that netpipe uses without a cluster,
-//! and `netpipe kv take-back` goes the other way.
-//!
-//! A new state file is written under a temporary name, as a *partial file*, and is renamed only
-//! after it has been opened and loaded once. An interrupted import thus leaves nothing that could
-//! be mistaken for real data.
+//! A new one is written as a *partial file*, and is renamed only after it has been loaded once. An
+//! interrupted import thus leaves nothing that could be mistaken for real data.
 
 use std::ffi::OsStr;
 use std::io;
@@ -29,7 +23,6 @@ pub fn has_state_file(dir: &Path) -> bool {
     dir.join(STATE_FILE).exists()
 }
 
-/// Deletes the partial files that a crash left in `dir`.
 pub(super) fn delete_partial_files_after_crash(dir: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
@@ -40,7 +33,6 @@ pub(super) fn delete_partial_files_after_crash(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns whether `name` is the state file, or a partial file that was to replace it.
 pub fn is_state_or_partial_file_name(name: &OsStr) -> bool {
     name == STATE_FILE || is_partial_file_name(name)
 }
@@ -127,7 +119,6 @@ fn create_state_file(
 
     let partial = dir.join(format!("{PARTIAL_FILE_PREFIX}made"));
     file::remove_if_exists(&partial)?;
-    // Write all rows in one batch, and fail on a full disk.
     let retry_flags = None;
     let has_more = false;
     CheckpointDb::bulk_load_file(&partial, retry_flags, position, |txn| {

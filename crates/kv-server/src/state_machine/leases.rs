@@ -1,10 +1,7 @@
-//! Renews and expires leases in `netpipe kv serve`.
+//! The state machine's interface to the lease timers.
 //!
-//! A lease has a time to live (TTL), and its keys are deleted unless a client keeps renewing it.
-//! All servers of the cluster (*members*) store the lease, but only the leader runs a timer for it,
-//! in its `Lessor`. A renewal just restarts that timer. When a timer runs out, the leader proposes
-//! the lease's revocation through the Raft log, so that all members delete the keys at the same
-//! revision, whatever their clocks say. This file is the state machine's interface to those timers.
+//! Only the leader runs them. It revokes an expired lease through the Raft log, so that all members
+//! delete the keys at the same revision, whatever their clocks say.
 
 use std::future::Future;
 use std::time::{Duration, Instant};
@@ -35,8 +32,6 @@ impl StateMachine {
         state.lease_ended.notify_waiters();
     }
 
-    /// Returns whether the lease timers are running, that is, between
-    /// [`StateMachine::start_lease_timers`] and [`StateMachine::stop_lease_timers`].
     pub fn is_primary_lessor(&self) -> bool {
         self.lock_state().lessor.is_primary()
     }

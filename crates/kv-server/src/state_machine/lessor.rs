@@ -1,14 +1,8 @@
 //! The timers of the leases in `netpipe kv serve` (etcd: `server/lease/lessor.go`).
 //!
-//! A client holds a lease with a time to live (TTL) of, say, 60 seconds, and has to renew it in
-//! time or lose the keys that are attached to it. Renewals are frequent, so they write nothing. The
-//! store has just each lease and its granted TTL. The deadline is in the leader's memory, on a
-//! monotonic clock, and an expired lease is revoked by a command in the log. As in etcd, the
-//! leader's `Lessor` is called the *primary*.
-//!
-//! A new leader does not know of earlier renewals, so it restarts every lease with its full TTL. If
-//! 5000 leases of 60 seconds then all expired in the same second, revoking them would swamp the
-//! cluster. `spread_deadlines` therefore postpones some of them.
+//! Renewals are frequent, so they write nothing: the deadlines are in the memory of the leader's
+//! `Lessor`, the *primary*, on a monotonic clock. A new leader does not know of earlier renewals,
+//! so it restarts every lease with its full TTL.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -18,7 +12,6 @@ use netpipe_store::LeaseId;
 /// The maximum number of expired leases revoked per second.
 const MAX_REVOKES_PER_SECOND: usize = 1000;
 
-/// How often the leader checks for expired leases.
 pub(super) const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The share of `MAX_REVOKES_PER_SECOND` for one check, of which there are two per second.
@@ -137,7 +130,6 @@ impl Lessor {
         }
     }
 
-    /// Sets a lease's deadline to its full TTL plus `extension` from `now`.
     fn restart_timer(&mut self, id: LeaseId, extension: Duration, now: Instant) {
         let Some(lease) = self.leases.get_mut(&id) else {
             return;
@@ -186,7 +178,6 @@ impl Lessor {
         }
     }
 
-    /// Stops all timers, because this member is no longer the leader.
     pub(super) fn stop_all_timers(&mut self) {
         self.is_primary = false;
         self.due.clear();

@@ -1,13 +1,6 @@
 //! Sizes, hashes and defragmentation of the database of `netpipe kv serve`.
 //!
-//! The sizes are for the status, and for the *quota*, the limit above which writes are refused.
-//! Hashes let the servers of a cluster (*members*) check that they have the same data.
-//! Defragmentation gives free pages back to the file system, by copying the live rows into a new
-//! file.
-//!
-//! Recent changes are only in memory until a *checkpoint* writes them, and a *view* is the database
-//! as of one checkpoint. That is why clients can keep writing during a hash or a defragmentation:
-//! the slow work is done on a view, on another thread.
+//! Clients can keep writing meanwhile, because the slow work is done on a view, on another thread.
 
 use std::io;
 use std::sync::mpsc::{self, SyncSender};
@@ -80,7 +73,6 @@ impl StateMachine {
             .await
     }
 
-    /// Runs `compute_hash` on a snapshot of the current state, on a blocking thread.
     async fn hash_on_blocking_thread(
         &self,
         compute_hash: impl FnOnce(&MvccReader<'_>) -> KvResult<StoreHash> + Send + 'static,
@@ -149,7 +141,6 @@ impl StateMachine {
     }
 }
 
-/// Joins the reader thread, and returns its error, if any.
 fn wait_for_reader_error(reader: ScopedJoinHandle<'_, KvResult<()>>) -> Option<KvError> {
     match reader.join() {
         Ok(result) => result.err(),

@@ -1,26 +1,12 @@
 //! The data of `netpipe kv serve`: the Raft state machine, which applies the log's commands.
 //!
-//! Every server of the cluster (*member*) applies the same commands in the same order to its
-//! *tables* of keys, history and leases, and so gets the same data. The log has already made a
-//! command durable, so applying it need not wait for the disk. A put changes the tables in memory,
+//! The log has already made a command durable, so applying it changes the tables just in memory,
 //! and from time to time a *checkpoint* writes all such changes to the database file. After a
 //! crash, the log is applied again from the last checkpoint.
 //!
 //! A read sees the changes in memory on top of a *view*, which is the database as of one
 //! checkpoint. Besides the clients' keys, the database has *system rows*, such as the alarms or a
 //! user.
-//!
-//! - `apply`: applies one command; `state`: the in-memory result of all commands so far.
-//! - `lessor`, `leases`: lease expiry, which only the leader decides.
-//! - `alarms`: the alarms, and the writes that they block.
-//! - `observer`: the hook through which watches learn of applied events.
-//! - `chunked_read`: long range reads, done in chunks.
-//! - `checkpoint_db`, `checksummed_file`: the database on disk; `checkpoint`: writes to it.
-//! - `snapshot_codec`, `snapshot`: snapshots that are sent to other members.
-//! - `etcd_database`, `import_export`: conversion to and from etcd's database and the embedded
-//!   store.
-//! - `maintenance`: sizes, hashes, defragmentation.
-//! - `raft`: openraft's state machine traits.
 
 mod alarms;
 mod apply;
@@ -66,7 +52,6 @@ use netpipe_store::local::disk::StorageFile;
 use netpipe_store::state::{EventHistoryRequest, EventHistoryResponse, MvccReader};
 use netpipe_store::{KvResult, Revision};
 
-/// The name of the database's file in the data directory.
 pub const STATE_FILE: &str = "state";
 
 /// The default limit on the database's size, in bytes (etcd: `--quota-backend-bytes`).
@@ -132,11 +117,6 @@ impl StateMachine {
     /// Opens the state in the existing directory `dir`, and creates an empty state if there is
     /// none. The state is as of [`StateMachine::applied_position`]; later entries must be applied
     /// from the log.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the state is damaged, has another format, or is open in another process, or on a
-    /// disk error.
     pub fn open(dir: &Path, config: &QuotaAndAuthConfig) -> netpipe_base::Result<Self> {
         let path = dir.join(STATE_FILE);
         let disk_full_flags = Arc::default();
@@ -217,17 +197,12 @@ impl StateMachine {
         self.lock_state().position.applied.map_or(0, |id| id.index)
     }
 
-    /// Returns the id of the last applied entry, and the membership at that point.
     pub fn applied_position(&self) -> AppliedLogIdAndMembership {
         self.lock_state().position.clone()
     }
 
-    /// Returns a batch of past events, starting at the request's revision.
-    ///
-    /// # Errors
-    ///
-    /// Fails with [`netpipe_store::KvError::Compacted`] if the revision is older than
-    /// [`MvccReader::compacted_revision`], and on a storage failure.
+    /// Returns a batch of past events. Fails with [`netpipe_store::KvError::Compacted`] if the
+    /// request's revision is older than [`MvccReader::compacted_revision`].
     pub fn read_events(&self, request: &EventHistoryRequest) -> KvResult<EventHistoryResponse> {
         self.with_reader(|reader| reader.read_events(request))
     }
@@ -255,7 +230,6 @@ impl StateMachine {
         self.inner.stop_waiting_for_space();
     }
 
-    /// Returns whether a database write is currently waiting for disk space.
     pub fn is_disk_full(&self) -> bool {
         self.inner
             .disk_full_flags

@@ -1,10 +1,6 @@
 //! Connects the data of `netpipe kv serve` to openraft, the Raft library.
 //!
-//! openraft calls `apply` with the log entries that have been committed. It also asks for
-//! *snapshots*, so that it can drop old entries, and can bring up to date a server that needs those
-//! entries. netpipe writes no separate snapshot file for that. Applied changes collect in memory
-//! until a *checkpoint* writes them to the database, and the database as of the last checkpoint
-//! serves as the snapshot.
+//! There is no separate snapshot file: the database as of the last checkpoint is the snapshot.
 
 use std::io;
 
@@ -81,7 +77,6 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// Applies one log entry, and records it as the last applied entry.
 fn apply_entry(
     state: &mut AppliedStoreData,
     entry: EntryOf<TypeConfig>,

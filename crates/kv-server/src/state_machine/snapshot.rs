@@ -1,19 +1,8 @@
-//! Sends, receives and saves snapshots, which are complete copies of the data of
-//! `netpipe kv serve`.
+//! Sends, receives and saves snapshots, which are complete copies of a member's data.
 //!
-//! A server of the cluster (*member*) that is new, or has been down for long, needs entries that
-//! the leader's log no longer has, and gets a snapshot instead. A user takes one as a backup, with
-//! `netpipe kv snapshot save`. A snapshot can be gigabytes, so it is handled in chunks, and never
-//! held in memory. There are three flows:
-//!
-//! - Sending to another member: `LocalOrReceivedSnapshot::into_chunks`.
-//! - Receiving: `start_receiving_snapshot` collects the chunks in a temporary file, from which
-//!   `install_snapshot_data` builds a new database.
-//! - Saving in etcd's format for a client: `save_etcd_snapshot`.
-//!
-//! Snapshots are read from a *view*, which is this member's database as it was last written to disk
-//! (at a *checkpoint*), so writes can continue meanwhile. A received snapshot becomes a new
-//! database file, which is renamed over the old one once it is complete.
+//! A snapshot can be gigabytes, so it is handled in chunks. It is read from a view, so writes can
+//! continue meanwhile. A received snapshot becomes a new database file, which is renamed over the
+//! old one once it is complete.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read as _, Seek as _, Write as _};
@@ -35,11 +24,9 @@ use netpipe_store::state::SnapshotRow;
 /// The name prefix of temporary files, which are deleted at startup.
 pub(super) const PARTIAL_FILE_PREFIX: &str = "partial-";
 
-/// The number of bytes that are read from a snapshot file at once.
 const FILE_CHUNK_BYTES: usize = 256 << 10;
 
 impl StateMachine {
-    /// Creates the temporary file for a snapshot that the leader is about to send.
     pub fn start_receiving_snapshot(&self) -> io::Result<IncomingSnapshot> {
         // Limit the incoming snapshot to twice the quota, counting the quota as at least 8 GiB. The
         // limit is generous, because another member's snapshot may be larger than this member's
@@ -66,7 +53,6 @@ impl StateMachine {
             let length = etcd_database::export_checkpoint_to_bolt_file(&view, &temp_file.file)?;
             io::Result::Ok((temp_file, length))
         })
-        // The first `?` is for the blocking task, and the second for the export.
         .await??;
 
         let reader = ChunkReader::FileWithDigest {
@@ -121,7 +107,6 @@ impl StateMachine {
         tokio::task::spawn_blocking(install).await?
     }
 
-    /// Builds a new database from the snapshot `data`, and switches the in-memory state to it.
     fn replace_state_blocking(
         &self,
         position: &AppliedLogIdAndMembership,
@@ -189,7 +174,6 @@ impl StateMachine {
         Ok((view, loaded))
     }
 
-    /// Durably renames `new_file` over the state file in `dir`.
     fn replace_state_file(&self, dir: &Path, new_file: &Path) -> io::Result<()> {
         // The directory is opened before the rename, so that a failure to open it changes nothing.
         let dir_handle = File::open(dir)?;
@@ -228,7 +212,6 @@ fn import_next_batch(
     Ok((added_bytes, rows.peek().is_some()))
 }
 
-/// A snapshot: a view of this member's database, or a file received from another member.
 #[derive(Debug)]
 pub struct LocalOrReceivedSnapshot(SnapshotSource);
 
@@ -238,7 +221,6 @@ enum SnapshotSource {
     Received(TempSnapshotFile),
 }
 
-/// A temporary file that is deleted when dropped.
 #[derive(Debug)]
 struct TempSnapshotFile {
     path: PathBuf,
@@ -356,7 +338,6 @@ impl SnapshotChunks {
     }
 }
 
-/// A snapshot that is being received from the leader into a temporary file.
 #[derive(Debug)]
 pub struct IncomingSnapshot {
     temp_file: TempSnapshotFile,

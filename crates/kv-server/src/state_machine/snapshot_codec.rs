@@ -1,9 +1,5 @@
-//! The format in which the leader of a cluster sends its whole database to another server
-//! (*member*).
-//!
-//! A `netpipe kv serve` that is too far behind to catch up from the Raft log gets such a
-//! *snapshot*. The stream contains the database's rows rather than its file, so free pages are not
-//! sent. A header says which position in the log the rows correspond to:
+//! The format in which the leader sends its whole database to another member. The stream contains
+//! the rows rather than the file, so free pages are not sent:
 //!
 //! ```text
 //! magic (8), format (4), header length (4), checksum (8), header
@@ -35,7 +31,6 @@ const TARGET_BLOCK_BYTES: usize = 256 << 10;
 /// The maximum block or header size that the decoder accepts.
 const MAX_BLOCK_BYTES: usize = 64 << 20;
 
-/// The header of a snapshot stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotHeader {
     pub position: AppliedLogIdAndMembership,
@@ -116,7 +111,6 @@ impl SnapshotEncoder {
         out
     }
 
-    /// Appends the end of the snapshot: the length 0, a checksum, and the number of rows.
     fn append_end_marker(&self, out: &mut Vec<u8>) {
         let count = self.cursor.rows.to_be_bytes();
         out.extend_from_slice(&0_u32.to_be_bytes());
@@ -124,7 +118,6 @@ impl SnapshotEncoder {
         out.extend_from_slice(&count);
     }
 
-    /// Prefixes a block with its length and its chained checksum.
     fn frame_with_checksum(&mut self, block: &[u8]) -> Vec<u8> {
         self.last_checksum = xxh3_64_with_seed(block, self.last_checksum);
         let len = u32::try_from(block.len()).unwrap_or(u32::MAX);

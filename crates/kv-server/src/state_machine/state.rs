@@ -1,13 +1,7 @@
 //! The data that `netpipe kv serve` has in memory as a result of applying the Raft log.
 //!
-//! `AppliedStoreData` is what the state machine's lock protects. Its `tables` hold the recent
-//! changes on top of the database, until a *checkpoint* writes them there. The alarms and the users
-//! are needed for every command, so they are kept in decoded form as well, and the *lessor* keeps
-//! the timers of the leases. `LoadedCheckpoint` reads all that from a database, at startup or after
-//! a snapshot from another server has replaced it.
-//!
-//! Alarms and users are stored as *system rows*, values that are not a client's keys. The constants
-//! below are the keys of such rows.
+//! `AppliedStoreData` is what the state machine's lock protects. The alarms and the users are
+//! needed for every command, so they are kept in decoded form as well as in their system rows.
 
 use std::io;
 use std::sync::Arc;
@@ -32,11 +26,9 @@ pub(super) const DOWNGRADE_KEY: &[u8] = b"downgrade";
 /// The prefix of the rows of users and roles.
 pub(super) const AUTH_KEY_PREFIX: &[u8] = b"auth/";
 
-/// The result of all applied commands: the tables, and the data cached from them.
 #[derive(Debug)]
 pub(super) struct AppliedStoreData {
     pub(super) tables: MvccTables,
-    /// The tables' current revision.
     pub(super) revision: Revision,
     pub(super) alarms: AlarmSet,
     pub(super) auth: Arc<AuthStore>,
@@ -65,7 +57,6 @@ pub(super) struct AppliedStoreData {
     pub(super) failure: Option<String>,
 }
 
-/// The data that is loaded into memory from a checkpoint.
 #[derive(Debug)]
 pub(super) struct LoadedCheckpoint {
     pub(super) tables: MvccTables,
@@ -96,7 +87,6 @@ impl LoadedCheckpoint {
     }
 }
 
-/// Returns each lease's id and granted TTL.
 fn load_leases(reader: &MvccReader<'_>) -> KvResult<Vec<(LeaseId, i64)>> {
     let with_keys = false;
     let mut leases = Vec::new();
@@ -176,7 +166,6 @@ impl AppliedStoreData {
         MvccReader::begin(&self.tables, 0)
     }
 
-    /// Fails if a disk error has stopped the state machine.
     pub(super) fn check_not_failed(&self) -> io::Result<()> {
         match &self.failure {
             Some(reason) => Err(io::Error::other(reason.clone())),

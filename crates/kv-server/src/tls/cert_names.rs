@@ -1,10 +1,5 @@
 //! Reads a certificate's common name, and checks certificates against the allowed names.
 //!
-//! A company's CA may sign certificates for many services, and not all of them should be able to
-//! talk to `netpipe kv serve`. Flags such as `--peer-cert-allowed-cn` therefore narrow down which
-//! of the CA's certificates are accepted. The common name (CN) matters for clients too, because
-//! `CN=alice` can identify the user `alice`.
-//!
 //! The certificate library returns a subject as raw DER, so the common name is extracted here.
 
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
@@ -62,7 +57,6 @@ fn is_valid_for_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
         .is_ok_and(|certificate| certificate.verify_is_valid_for_subject_name(&name).is_ok())
 }
 
-/// Checks the first certificate of `chain` against the allowed common names and host names.
 pub(super) fn require_allowed_cn_and_hostname(
     rules: &TlsPathsAndPolicy,
     chain: Option<&[CertificateDer<'_>]>,

@@ -1,11 +1,7 @@
-//! Opens TCP or TLS connections from `netpipe kv serve` to the other servers (*members*) of its
-//! cluster.
+//! Opens TCP or TLS connections to the other members.
 //!
-//! The TLS handshake is done here rather than left to tonic, for two reasons. Each connection
-//! should use the certificate files as they are at that moment, because they can be renewed while
-//! the server runs. And the other side's certificate may have to match `--peer-cert-allowed-cn`,
-//! which is checked after the handshake. `connect` returns a plain byte stream, and
-//! `lazy_grpc_channel` puts gRPC on top of one.
+//! The handshake is not left to tonic, because each connection should use the certificate files as
+//! they are at that moment, and the other side may have to match `--peer-cert-allowed-cn`.
 
 use std::future::Future;
 use std::io;
@@ -62,7 +58,6 @@ impl PeerConnector {
         Ok(endpoint.connect_with_connector_lazy(Self { tls }))
     }
 
-    /// Returns the TLS configuration, which the `https` URL `url` needs.
     fn require_tls(&self, url: &str) -> Result<Arc<ReloadingTls>> {
         self.tls.clone().ok_or_else(|| {
             let message = format!("cannot reach the member at {url}: there is no certificate");
@@ -87,7 +82,6 @@ impl PeerConnector {
     }
 }
 
-/// Starts TLS on `tcp`, and checks the server's certificate against the allowed names.
 async fn perform_handshake(
     tls: &ReloadingTls,
     tcp: TcpStream,
@@ -127,7 +121,6 @@ impl Service<Uri> for PeerConnector {
         let connector = self.clone();
         Box::pin(async move {
             let host = uri.host().unwrap_or_default();
-            // Strip the brackets that enclose an IPv6 address in a URL.
             let host = host.trim_start_matches('[').trim_end_matches(']');
             let result = connector
                 .connect(host, uri.port_u16().unwrap_or(DEFAULT_HTTP_PORT))

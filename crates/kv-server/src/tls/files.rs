@@ -1,13 +1,6 @@
 //! Reads the TLS files of `netpipe kv serve`, and builds rustls configurations from them.
 //!
-//! One set of files, such as `peer.crt`, `peer.key` and `ca.crt`, serves both directions:
-//! - For *incoming* connections, this process is the server. It demands a certificate from each
-//!   client if there is a CA, and otherwise from none.
-//! - For *outgoing* connections, it is the client, and verifies the server against the CA. Without
-//!   a CA it has no configuration for them, unless verification is switched off.
-//!
-//! `RustlsConfigs::read` builds both, and `TlsFileChangeStamps` notices when that has to be
-//! repeated because the files were renewed.
+//! One set of files serves both *incoming* and *outgoing* connections.
 //!
 //! As in etcd, a single self-signed certificate may serve as CA, server and client at once. rustls
 //! alone would refuse that, so its verifiers are wrapped in a `SelfSignedAwareVerifier`.
@@ -39,7 +32,6 @@ use webpki::{BorrowedCertRevocationList, CertRevocationList, EndEntityCert};
 
 const MAX_PEM_FILE_BYTES: u64 = 1 << 20;
 
-/// The names by which a TLS handshake offers HTTP/2 and HTTP/1.1 (ALPN).
 const ALPN_HTTP2: &[u8] = b"h2";
 const ALPN_HTTP1: &[u8] = b"http/1.1";
 
@@ -57,7 +49,6 @@ struct FileStamp {
 }
 
 impl TlsFileChangeStamps {
-    /// Reads the length, modification time and inode of each TLS file.
     pub(super) fn stat_files(files: &TlsPathsAndPolicy) -> Self {
         let mut paths = vec![&files.cert, &files.key];
         paths.extend(&files.trusted_ca);
@@ -88,16 +79,13 @@ impl FileStamp {
 
 #[derive(Debug)]
 pub(super) struct RustlsConfigs {
-    /// The configuration for incoming connections.
     pub(super) server: Arc<ServerConfig>,
-    /// The verifier of client certificates that `server` uses.
     pub(super) client_verifier: Arc<dyn ClientCertVerifier>,
     /// The configuration for outgoing connections; `None` if servers must be verified but there is
     /// no CA.
     pub(super) client: Option<Arc<ClientConfig>>,
 }
 
-/// The parsed contents of the TLS files.
 struct CertsAndKeys {
     /// This process's certificate, followed by any intermediate certificates.
     chain: Vec<CertificateDer<'static>>,
@@ -109,7 +97,6 @@ struct CertsAndKeys {
     roots: Option<Arc<RootCertStore>>,
     /// The trusted CA certificates from which `roots` was built.
     ca_certs: Vec<CertificateDer<'static>>,
-    /// The certificate revocation lists (CRLs).
     crls: Vec<CertificateRevocationListDer<'static>>,
 }
 
@@ -135,7 +122,6 @@ impl RustlsConfigs {
 impl CertsAndKeys {
     fn read(files: &TlsPathsAndPolicy) -> Result<Self> {
         let chain = read_certificates(&files.cert)?;
-        // The provider is rustls's set of cryptographic algorithms.
         let provider = &files.policy.provider;
         let key = read_private_key(&files.key, provider)?;
         let client_chain_and_key = match &files.client_cert_and_key {
@@ -338,7 +324,6 @@ fn read_crls(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>> 
     let crls = CertificateRevocationListDer::pem_slice_iter(&bytes)
         .collect::<std::result::Result<Vec<_>, _>>()
         .map_err(|cause| unusable_file_error(path, cause))?;
-    // The file has no PEM section, so take it as one list in DER format.
     Ok(if crls.is_empty() {
         vec![bytes.into()]
     } else {

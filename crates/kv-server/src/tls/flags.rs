@@ -1,13 +1,7 @@
 //! Validates the TLS flags of `netpipe kv serve`, and loads the configuration that they describe.
 //!
-//! As in etcd, there are two sets of flags: `--cert-file` and its relatives for clients, and
-//! `--peer-cert-file` and its relatives for the cluster's other servers, its *peers*. The same code
-//! handles both.
-//!
-//! The checks catch a setup that looks protected but is not. `--client-cert-auth` without
-//! `--trusted-ca-file` would have nothing to verify clients against. And a plain
-//! `http://10.0.0.1:2379` would be open to the whole network, so a listener without TLS has to be
-//! on a loopback address, unless the user passes `--insecure`.
+//! The checks catch a setup that looks protected but is not, such as `--client-cert-auth` without a
+//! CA, or plain `http://` on an address that other hosts can reach.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -33,7 +27,6 @@ impl TlsListenerKind {
         }
     }
 
-    /// Fails because the flag `given` was set without the flag `required`.
     fn missing_flag_error<T>(self, given: &str, required: &str) -> Result<T> {
         let given = self.flag_name(given);
         let required = self.flag_name(required);
@@ -69,7 +62,6 @@ fn client_cert_and_key_paths(
     }
 }
 
-/// The files of the certificate that a listener presents.
 struct ServerCert {
     cert: PathBuf,
     key: PathBuf,
@@ -105,7 +97,6 @@ fn find_or_create_server_cert(
         }));
     }
 
-    // There is no certificate, so reject the flags that would need one.
     if flags.client_auth {
         return kind.missing_flag_error("client-cert-auth", "cert-file");
     }

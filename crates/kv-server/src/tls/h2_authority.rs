@@ -1,19 +1,8 @@
 //! Repairs HTTP/2 requests whose `:authority` is a URL.
 //!
-//! When a user runs etcdctl 3.4 against `netpipe kv serve`, the client sends its endpoint as
-//! written in `:authority`: `http://127.0.0.1:2379` rather than `127.0.0.1:2379`, or a socket's
-//! path. Go servers ignore that, but the `h2` crate always rejects such a request (RFC 3986,
-//! section 3.2).
-//!
-//! gRPC does not need the authority, so it is overwritten with filler before `h2` sees it. The
-//! filler has the same length, so nothing else in the frame has to change. That has to be done on
-//! the raw bytes of the connection, in three layers:
-//! - `AuthorityRewriter` reads from the connection, and holds back the bytes that cannot be judged
-//!   yet, such as half of a `HEADERS` frame.
-//! - `FrameScanState` recognises HTTP/2, and follows the frame boundaries from one read to the
-//!   next.
-//! - `HpackReader` decodes just enough of HPACK, HTTP/2's header compression, to find the value in
-//!   a complete `HEADERS` frame.
+//! etcdctl 3.4 sends its endpoint as written, such as `http://127.0.0.1:2379` or a socket's path.
+//! Go servers ignore that, but the `h2` crate rejects it (RFC 3986, section 3.2). gRPC does not
+//! need the authority, so the raw bytes are overwritten with filler of the same length.
 
 use std::io;
 use std::ops::Range;
@@ -84,8 +73,6 @@ enum FrameScanState {
 }
 
 impl AuthorityRewriter {
-    /// Reads from `stream` into `buf` like `AsyncRead::poll_read`, and overwrites any `:authority`
-    /// header that is a Huffman-coded URL or path.
     pub(super) fn poll_read(
         &mut self,
         mut stream: Pin<&mut (impl AsyncRead + ?Sized)>,
@@ -141,7 +128,6 @@ impl AuthorityRewriter {
         Poll::Ready(Ok(scanned_len > 0 || at_eof))
     }
 
-    /// Reads more bytes into `self.buffer`, and scans it again.
     fn poll_extend_incomplete_frame(
         &mut self,
         stream: Pin<&mut (impl AsyncRead + ?Sized)>,
@@ -178,7 +164,6 @@ impl FrameScanState {
         }
     }
 
-    /// Returns the state for a connection that starts with `bytes`.
     fn detect_protocol(bytes: &[u8]) -> Self {
         if bytes.starts_with(HTTP2_PREFACE) {
             // The preface is skipped like the rest of a frame.
@@ -240,7 +225,6 @@ fn rewrite_frame(bytes: &mut [u8]) -> Option<usize> {
     Some(frame_len)
 }
 
-/// Overwrites the `:authority` in a header block if it is a Huffman-coded URL or path.
 fn overwrite_authority_if_url(fields: &mut [u8]) {
     let mut reader = HpackReader { fields, offset: 0 };
     if let Some(authority) = reader.find_authority()
@@ -313,7 +297,6 @@ impl HpackReader<'_> {
         }
     }
 
-    /// Skips over a string, and returns where its bytes are.
     fn read_string(&mut self) -> Option<HpackString> {
         let is_huffman = self.peek()? & HPACK_HUFFMAN_FLAG != 0;
         let length = self.read_integer(HPACK_LENGTH_PREFIX_BITS)?;

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 /// second.
 const REPEAT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The recently logged warnings, with the time at which each was logged.
 #[derive(Debug, Default)]
 pub(super) struct HandshakeFailureLog(Mutex<HashMap<String, Instant>>);
 

@@ -1,17 +1,8 @@
-//! Accepts the connections to `netpipe kv serve`, from clients and from the cluster's other servers
-//! (*peers*).
+//! Accepts connections from clients and peers.
 //!
-//! The server has several threads, each with its own Tokio runtime, and a connection stays on one
-//! of them. The first runtime also runs Raft. It gets the first few clients, because their requests
-//! then need not pass between threads. Further clients are spread over the runtimes by their
-//! numbers of connections. Handshakes run in tasks of their own, so that a client that stalls in
-//! one does not keep others from connecting. A connection passes through these stages:
-//!
-//! 1. `ConnectionListener::run_accept_loop` accepts an `AcceptedSocket`, which belongs to no
-//!    runtime yet, and picks the runtime's `RuntimeAcceptQueue`.
-//! 2. On that runtime, the handshake turns the socket into a `TransportStream`.
-//! 3. The server receives an `IncomingConnection`, which counts bytes and keeps checking the
-//!    client's certificate.
+//! A connection stays on one of the server's runtimes. The first also runs Raft, and gets the first
+//! few clients. Handshakes run in tasks of their own, so that a client that stalls in one does not
+//! keep others from connecting.
 
 use std::io;
 use std::net::SocketAddr;
@@ -49,10 +40,8 @@ const MAIN_RUNTIME_EXTRA_CONNECTIONS: usize = 8;
 /// The delay before accepting again after a failure, such as running out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The maximum number of established connections that wait for one runtime's server.
 const MAX_QUEUED_CONNECTIONS: usize = 64;
 
-/// A listening socket, with the rules for the connections that it accepts.
 #[derive(Debug)]
 pub struct ConnectionListener {
     socket: ListenSocket,
@@ -154,14 +143,11 @@ impl ConnectionListener {
         streams
     }
 
-    /// Accepts sockets until their server has stopped, and starts each one's handshake on the
-    /// runtime that will serve it.
     async fn run_accept_loop(self, queues: Vec<RuntimeAcceptQueue>) {
         // The runtime for the next connection is chosen before that connection arrives.
         while let Some(queue) = RuntimeAcceptQueue::least_loaded(&queues) {
             let accepted = tokio::select! {
                 accepted = self.accept_admitted() => accepted,
-                // The server that takes the connections has stopped.
                 () = queue.sender.closed() => return,
             };
             let socket = match accepted {
@@ -262,8 +248,6 @@ impl ListenSocket {
 
 pub type IncomingConnections = ReceiverStream<io::Result<IncomingConnection>>;
 
-/// Turns an accepted socket into a connection for the server: opens the transport, and arranges for
-/// the client's certificate to be rechecked. A failure is logged, and gives `None`.
 async fn establish_connection(
     socket: AcceptedSocket,
     tls: Option<Arc<ReloadingTls>>,
@@ -359,8 +343,6 @@ fn log_rejected_connection(tls: &ReloadingTls, peer_ip: &str, error: netpipe_bas
     tls.log_handshake_failure(error.with_prefix(&format!("refused a connection from {peer_ip}")));
 }
 
-/// Performs the handshake with the current TLS files, and then checks the names in the client's
-/// certificate against the allowed ones.
 async fn accept_tls_handshake(
     tls: &ReloadingTls,
     stream: TcpStream,
@@ -379,7 +361,6 @@ async fn accept_tls_handshake(
     Ok(TransportStream::Tls(Box::new(stream)))
 }
 
-/// An accepted connection whose TLS handshake, if any, has succeeded.
 pub struct IncomingConnection {
     stream: Box<dyn AsyncByteStream>,
     peer: RemoteAddrAndTlsInfo,
@@ -471,7 +452,6 @@ impl AsyncWrite for IncomingConnection {
 struct ConnectionPermit {
     /// The connection's share of the listener's connection limit; `None` without a limit.
     _limit_permit: Option<OwnedSemaphorePermit>,
-    /// Counts the connection towards the load of its runtime.
     _runtime_load: Arc<()>,
     /// Whether the connection's bytes count towards the member's client metrics.
     is_client: bool,
@@ -493,7 +473,6 @@ enum AcceptedSocket {
     Local(std::os::unix::net::UnixStream),
 }
 
-/// A runtime that serves connections, and the channel that delivers them to it.
 struct RuntimeAcceptQueue {
     runtime: Handle,
     sender: mpsc::Sender<io::Result<IncomingConnection>>,
@@ -534,7 +513,6 @@ impl RuntimeAcceptQueue {
     }
 }
 
-/// A connection that is ready for use: a Unix socket, plain TCP, or TCP after a TLS handshake.
 #[derive(Debug)]
 enum TransportStream {
     Local(UnixStream),

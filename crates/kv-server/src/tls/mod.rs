@@ -1,17 +1,8 @@
-//! TLS for the connections of `netpipe kv serve`, both to clients and to its *peers*, the other
-//! servers (*members*) of the cluster.
+//! TLS for the connections of `netpipe kv serve`, both to clients and to peers.
 //!
-//! Certificates expire, and restarting a whole cluster to renew them is a nuisance. So after
-//! `netpipe kv certs --force`, the user just replaces the files. Each new connection checks whether
-//! they have changed, and reloads them if so. If the new certificate is in place but its key is not
-//! yet, loading fails, and the old pair stays in use. Each successful reload increments a
-//! *generation* counter, from which open connections learn that they have to check their client
-//! again.
-//!
-//! [`load_or_create_from_flags`] turns the flags into a [`ReloadingTls`], which holds the paths and
-//! the rustls configurations. [`require_https_cert_or_loopback`] decides whether a listener uses
-//! TLS. [`ConnectionListener`] accepts connections, and [`PeerConnector`] opens them to other
-//! members.
+//! Certificates are renewed without a restart: each new connection reloads the files if they have
+//! changed. Each successful reload increments a *generation*, from which open connections learn
+//! that they have to check their client again.
 
 mod cert_names;
 mod connector;
@@ -117,14 +108,10 @@ impl ReloadingTls {
         }))
     }
 
-    /// Returns the current configuration for incoming connections, reloading the files if they
-    /// changed.
     pub fn reload_and_get_server_config(&self) -> Arc<rustls::ServerConfig> {
         Arc::clone(&self.reload_and_lock().configs.server)
     }
 
-    /// Returns the current configuration for outgoing connections to members, reloading the files
-    /// if they changed.
     pub fn reload_and_get_client_config(&self) -> Result<Arc<rustls::ClientConfig>> {
         let config = self.reload_and_lock().configs.client.clone();
         config.ok_or_else(|| {
@@ -133,8 +120,6 @@ impl ReloadingTls {
         })
     }
 
-    /// Checks the remote side's verified certificate against the allowed common names and host
-    /// names.
     pub fn check_allowed_names(&self, chain: Option<&[CertificateDer<'_>]>) -> Result<()> {
         cert_names::require_allowed_cn_and_hostname(&self.files, chain)
     }
@@ -175,13 +160,11 @@ impl ReloadingTls {
             .is_ok()
     }
 
-    /// Logs a failed handshake, with rate limiting, and returns the error.
     fn log_handshake_failure(&self, error: Error) -> Error {
         self.failure_log.log_rate_limited(&error);
         error
     }
 
-    /// Reloads the files if they have changed, and returns the current state.
     fn reload_and_lock(&self) -> MutexGuard<'_, LoadedTlsState> {
         let mut current = lock_ignoring_poison(&self.current);
         self.reload_if_changed(&mut current);

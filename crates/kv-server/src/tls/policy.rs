@@ -1,10 +1,8 @@
 //! The TLS versions and cipher suites that `netpipe kv serve` allows.
 //!
-//! They come from `--tls-min-version`, `--tls-max-version` and `--cipher-suites`, whose values a
-//! user may have copied from an etcd configuration. etcd is written in Go, which knows more cipher
-//! suites than rustls offers. So a name such as `TLS_RSA_WITH_AES_128_CBC_SHA` is accepted but
-//! ignored, as long as the list also has a suite that is supported. A name that is not one of Go's
-//! is probably a typing mistake, and is an error.
+//! A user may have copied `--cipher-suites` from etcd, whose Go knows more suites than rustls. Such
+//! a name is ignored, as long as the list also has a supported one. A name that Go does not know
+//! either is probably a typing mistake, and is an error.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,7 +14,6 @@ use tokio_rustls::rustls::{SupportedCipherSuite, SupportedProtocolVersion};
 use netpipe_base::{Error, Result, escape_and_truncate};
 use netpipe_store::etcd::crypto_provider;
 
-/// The TLS versions and cipher suites that a handshake may negotiate.
 #[derive(Debug, Clone)]
 pub struct TlsVersionsAndCiphers {
     pub(super) versions: Vec<&'static SupportedProtocolVersion>,
@@ -105,7 +102,6 @@ impl TlsVersionsAndCiphers {
     }
 }
 
-/// Builds a crypto provider whose TLS 1.2 cipher suites are limited to `ciphers`.
 fn build_provider_with_ciphers(ciphers: &[String]) -> Result<CryptoProvider> {
     if let Some(name) = ciphers.iter().find(|name| !is_go_cipher_suite_name(name)) {
         return Err(Error::usage(format!(
@@ -137,7 +133,6 @@ const OTHER_GO_CIPHER_NAMES: &str = "\
     TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA TLS_ECDHE_RSA_WITH_AES_256_CBC_SHA \
     TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256 TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA256";
 
-/// Returns whether Go's `crypto/tls` knows a cipher suite by this name.
 fn is_go_cipher_suite_name(name: &str) -> bool {
     let supported = crypto_provider().cipher_suites;
     OTHER_GO_CIPHER_NAMES

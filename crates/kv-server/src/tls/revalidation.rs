@@ -1,14 +1,10 @@
 //! Closes an open connection to `netpipe kv serve` once its client certificate would no longer be
 //! accepted.
 //!
-//! TLS checks a certificate just once, in the handshake, but a client that watches keys may stay
-//! connected for months. If its certificate is revoked, it should not keep receiving data. So the
-//! certificate is kept, and `ClientCertRevalidator::revalidate` runs before each read and write. It
-//! verifies the certificate again whenever the CA or the revocation list has been reloaded.
-//!
-//! With `--known-users-only`, the certificate's user must also still exist, and its key must not be
-//! revoked. netpipe revokes a single key by creating an auth role whose name contains the key's
-//! fingerprint, which all servers of the cluster then know. That role is only a marker.
+//! TLS checks a certificate just once, but a client that watches keys may stay connected for
+//! months. So the certificate is verified again whenever the CA or the revocation list has been
+//! reloaded. With `--known-users-only`, its user must also still exist, and its key must not be
+//! revoked.
 
 use std::fmt;
 use std::io;
@@ -38,7 +34,6 @@ pub(super) struct ClientCertRevalidator {
     pub client: Option<FilteredClient>,
 }
 
-/// A client, and the filter that it must keep passing.
 pub(super) struct FilteredClient {
     pub identity: CertNameAndRevokingAuthRole,
     pub filter: ClientAllowedPredicate,
@@ -76,9 +71,7 @@ impl ClientCertRevalidator {
     }
 }
 
-/// A client's identity, taken from its certificate.
 pub struct CertNameAndRevokingAuthRole {
-    /// The certificate's common name.
     pub name: Arc<str>,
     /// The name of the auth role whose existence marks this certificate's key as revoked.
     pub revocation_role: String,

@@ -91,7 +91,6 @@ fn rights_are_as_of_the_moment_they_are_used() {
     let alice = build_identity(&state, "alice");
     assert_eq!(read(&state, &alice), Ok(()));
 
-    // Revoke a permission of one of Alice's roles.
     let revoke = AuthCommand::RoleRevokePermission {
         role: "reader".to_owned(),
         key: b"a".to_vec(),
@@ -103,14 +102,12 @@ fn rights_are_as_of_the_moment_they_are_used() {
         Err(EtcdError::PermissionDenied)
     );
 
-    // Narrow the permission on `k` to reading.
     let narrow = grant_permission_command("writer", PermissionType::Read, "k", "");
     apply_commands(&mut state, [narrow]);
     let alice = build_identity(&state, "alice");
     let write = state.check_range(&alice, b"k", b"", PermissionType::Write);
     assert_eq!(write, Err(EtcdError::PermissionDenied));
 
-    // Delete the role that has the permission on `k`.
     let delete_role = AuthCommand::RoleDelete {
         name: "writer".to_owned(),
     };
@@ -258,17 +255,14 @@ fn users_may_look_at_themselves() {
     let root = build_identity(&state, "root");
     let denied = EtcdError::PermissionDenied;
 
-    // Alice may query only herself and her own roles.
     assert!(state.user_get(&alice, "alice").is_ok());
     assert_eq!(state.user_get(&alice, "root"), Err(denied.clone()));
     assert!(state.role_get(&alice, "reader").is_ok());
     assert_eq!(state.role_get(&alice, "root"), Err(denied.clone()));
 
-    // Only an administrator may list users and roles.
     assert_eq!(state.user_list(&alice), Err(denied.clone()));
     assert_eq!(state.role_list(&alice), Err(denied));
 
-    // An administrator may query any name.
     assert_eq!(state.user_get(&root, "bob"), Err(EtcdError::UserNotFound));
     assert_eq!(state.role_get(&root, "none"), Err(EtcdError::RoleNotFound));
     assert_eq!(state.user_list(&root).unwrap(), ["alice", "root"]);

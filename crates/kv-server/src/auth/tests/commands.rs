@@ -8,7 +8,6 @@ fn only_root_with_the_role_turns_it_on() {
     let anonymous = UserIdentity::anonymous();
     let enable = |state: &mut AuthState| state.apply(1, &anonymous, &AuthCommand::Enable);
 
-    // Enabling needs the user `root` with the role `root`.
     assert_eq!(enable(&mut state), Err(EtcdError::RootUserNotExist));
     apply_commands(&mut state, [add_user_command("root")]);
     assert_eq!(enable(&mut state), Err(EtcdError::RootRoleNotExist));
@@ -19,7 +18,6 @@ fn only_root_with_the_role_turns_it_on() {
     assert_eq!(enable(&mut state).unwrap().rows.len(), 1);
     assert_eq!(state.revision(), revision);
 
-    // An anonymous client cannot turn authentication off.
     let disable = AuthCommand::Disable;
     assert_eq!(
         state.apply(2, &anonymous, &disable),
@@ -185,7 +183,6 @@ fn the_rows_are_the_state() {
         );
     }
 
-    // Damaged rows and unknown keys are rejected.
     for (key, value) in [
         (&b"user/x"[..], &b"\xff"[..]),
         (b"settings", b""),

@@ -1,10 +1,5 @@
 //! Encodes and decodes protobuf messages whose type is known only at run time, for gRPC and as
-//! JSON.
-//!
-//! tonic normally works with a generated Rust type for each message. The JSON gateway of
-//! `netpipe kv serve` instead handles all of etcd's methods with the same code, and learns from a
-//! path such as `/v3/kv/put` which types are involved. It therefore uses `DynamicMessage`, a
-//! message that is described by a descriptor, and this file provides the tonic codec for that.
+//! JSON. The gateway needs that because it handles all of etcd's methods with the same code.
 
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
@@ -33,7 +28,6 @@ impl Codec for DynamicCodec {
     }
 }
 
-/// The half of [`DynamicCodec`] that encodes.
 pub struct DynamicEncoder;
 
 impl Encoder for DynamicEncoder {

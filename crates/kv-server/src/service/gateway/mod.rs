@@ -1,12 +1,7 @@
 //! etcd's JSON gateway (grpc-gateway), for clients such as `curl` that do not speak gRPC.
 //!
-//! A `POST` of `{"key":"Zm9v"}` to `/v3/kv/range` reads the key `foo`, because bytes are written in
-//! base64. The gateway looks up the gRPC method for the path, converts the JSON into that method's
-//! request, calls the gRPC service within this process, and converts the answer back. It works from
-//! the protobuf descriptors of etcd's API, so it has no code for individual methods.
-//!
-//! A streaming call, such as a watch, takes a series of JSON values and answers with one line for
-//! each message. `netpipe kv serve` and `netpipe kv proxy` both use the gateway.
+//! The gateway converts the JSON, and calls the gRPC service within this process. It works from the
+//! protobuf descriptors of etcd's API, so it has no code for individual methods.
 
 mod codec;
 mod request_body;
@@ -34,7 +29,6 @@ use super::request_router::RouterHttpResponse;
 use netpipe_base::ResultExt as _;
 use netpipe_store::proto::FILE_DESCRIPTOR_SET;
 
-/// Translates JSON requests into gRPC calls, using the protobuf descriptors of etcd's API.
 pub struct JsonGateway {
     descriptors: DescriptorPool,
 }
@@ -103,7 +97,6 @@ impl<S> InProcessGrpcService for S where
 {
 }
 
-/// Decodes the request's JSON body, calls `method` on `service`, and encodes the response as JSON.
 async fn call_grpc_with_json_request<S: InProcessGrpcService>(
     service: &S,
     max_message_bytes: usize,
@@ -123,7 +116,6 @@ async fn call_grpc_with_json_request<S: InProcessGrpcService>(
         decode_type: method.output(),
     };
 
-    // With a streaming request, pass the remaining messages on as they arrive.
     if method.is_client_streaming() {
         // For streams, etcd's gateway returns a plain Go error, which maps to `Unknown`.
         let first_message = first_message.map_err(Status::unknown)?;
@@ -152,7 +144,6 @@ async fn call_grpc_with_json_request<S: InProcessGrpcService>(
     ))
 }
 
-/// Builds a gRPC request with the HTTP request's token headers and connection information.
 fn grpc_request_with_auth_headers<T>(message: T, head: &http::request::Parts) -> Request<T> {
     let mut request = Request::new(message);
     *request.extensions_mut() = head.extensions.clone();
@@ -243,7 +234,6 @@ pub fn text_response(status: StatusCode, body: impl Into<String>) -> RouterHttpR
     response_with_content_type(status, "text/plain; charset=utf-8", body.into())
 }
 
-/// Builds a response with a complete, non-streaming body.
 pub fn response_with_content_type(
     status: StatusCode,
     content_type: &'static str,

@@ -1,11 +1,7 @@
-//! Parses the body of a request to the JSON gateway of `netpipe kv serve` as a sequence of
-//! messages.
+//! Parses the body of a request to the JSON gateway as a sequence of messages.
 //!
-//! Most requests contain one JSON value. But a client of a streaming call such as
-//! `/v3/lease/keepalive` keeps its request open, and sends `{"ID":"7"}` again every few seconds.
-//! Each value must be handled when it arrives, and HTTP may deliver it in pieces, or together with
-//! the next one. So `JsonMessageReader` collects bytes in a buffer, and takes a message from the
-//! front whenever a complete value is there.
+//! A client of a streaming call keeps its request open. Each value must be handled when it arrives,
+//! and HTTP may deliver it in pieces, or together with the next one.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -32,7 +28,6 @@ pub struct JsonMessageReader {
 /// again for each frame.
 #[derive(Default)]
 struct JsonValueScanner {
-    /// The position of the next byte to scan.
     offset: usize,
     /// The number of objects and arrays open at `offset`.
     depth: usize,
@@ -95,7 +90,6 @@ impl JsonMessageReader {
                 return Poll::Ready(Err("the request is too large".into()));
             }
 
-            // The buffer has no complete value, so read more of the body.
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 None => self.body_ended = true,
                 Some(Err(status)) => return Poll::Ready(Err(status.message().to_owned())),
@@ -108,7 +102,6 @@ impl JsonMessageReader {
         }
     }
 
-    /// Removes the first message from the buffer, if it is complete.
     fn try_take_message(&mut self) -> Result<Option<DynamicMessage>, String> {
         let may_be_complete = self.scanner.scan_to_value_end(&self.buffer);
         if !may_be_complete && !self.body_ended {
@@ -144,7 +137,6 @@ impl JsonMessageReader {
             .map_err(|error| error.to_string())
     }
 
-    /// Fails if anything but whitespace remains in the buffer at the end of the body.
     fn check_no_trailing_data(&self) -> Result<(), String> {
         if self.buffer.iter().all(u8::is_ascii_whitespace) {
             Ok(())
@@ -175,7 +167,6 @@ mod tests {
         ] {
             let mut scanner = JsonValueScanner::default();
             let bytes = value.as_bytes();
-            // Feed the scanner one more byte each time.
             let complete_lengths =
                 (1..=bytes.len()).filter(|length| scanner.scan_to_value_end(&bytes[..*length]));
             assert_eq!(

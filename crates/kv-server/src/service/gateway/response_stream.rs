@@ -27,8 +27,6 @@ pub struct JsonLinesBody {
 }
 
 impl JsonLinesBody {
-    /// Creates a body from the first message, which the caller has already received, and the rest
-    /// of the stream.
     pub fn new(
         first: Result<Option<DynamicMessage>, Status>,
         responses: Streaming<DynamicMessage>,
@@ -40,7 +38,6 @@ impl JsonLinesBody {
         }
     }
 
-    /// Polls for the next message or error. Gives `None` at the end.
     fn poll_message(
         &mut self,
         cx: &mut Context<'_>,

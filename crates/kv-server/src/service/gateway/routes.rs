@@ -1,9 +1,7 @@
 //! Maps the HTTP paths of the JSON gateway to gRPC methods.
 //!
-//! A client without gRPC can `POST` JSON to `/v3/kv/put` on `netpipe kv serve`, which stands for
-//! the method `/etcdserverpb.KV/Put`. The paths follow no rule, so they are listed here. They come
-//! from the `google.api.http` options of etcd's `api/etcdserverpb/rpc.proto`, `v3lock.proto` and
-//! `v3election.proto`.
+//! The paths follow no rule. They come from the `google.api.http` options of etcd's
+//! `api/etcdserverpb/rpc.proto`, `v3lock.proto` and `v3election.proto`.
 
 /// Builds a list of pairs. For example, `v3lockpb { "lock/lock" = "Lock/Lock", }` becomes
 /// `&[("lock/lock", "/v3lockpb.Lock/Lock")]`.

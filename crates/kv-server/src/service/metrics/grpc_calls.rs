@@ -1,9 +1,7 @@
 //! Counts the gRPC calls to `netpipe kv serve` by method and status code, for `/metrics`.
 //!
-//! A call is counted in `grpc_server_started_total` when it starts, and in
-//! `grpc_server_handled_total` when it gets its status. The counters of all methods are created at
-//! startup, so counting needs no lock. A streaming call such as a watch gets its status long after
-//! its response has begun, so its body is wrapped in a `MeteredStreamBody` that notices the end.
+//! The counters of all methods are created at startup, so counting needs no lock. A streaming call
+//! gets its status long after its response has begun, so it is counted when its body ends.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -62,7 +60,6 @@ impl GrpcCallCounters {
         self.0.get(path).map(Arc::clone)
     }
 
-    /// Wraps a streaming body, so that the call's status is counted when the body ends.
     pub fn wrap_in_metered_body(
         body: tonic::body::Body,
         method: Arc<GrpcMethodCounters>,
@@ -108,7 +105,6 @@ fn write_started_counts(text: &mut MetricsTextBuilder, methods: &[&Arc<GrpcMetho
     }
 }
 
-/// The counters of one gRPC method.
 pub struct GrpcMethodCounters {
     service: String,
     name: String,

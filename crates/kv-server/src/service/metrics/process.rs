@@ -1,9 +1,7 @@
 //! The CPU, memory and file descriptor metrics that `netpipe kv serve` reports at `/metrics`.
 //!
-//! Prometheus's client libraries add metrics such as `process_resident_memory_bytes` to a program,
-//! and dashboards for etcd expect them. This file produces them under the same names, from `/proc`
-//! (proc_pid_stat(5), proc_pid_fd(5)). A value that cannot be read is omitted or reported as 0,
-//! rather than failing the request.
+//! They have the names that Prometheus's client libraries use, and come from `/proc`
+//! (proc_pid_stat(5), proc_pid_fd(5)). A value that cannot be read is omitted or reported as 0.
 
 use std::fs;
 
@@ -26,7 +24,6 @@ const STAT_RSS_INDEX: usize = 21;
 const DEFAULT_TICKS_PER_SECOND: u64 = 100;
 const DEFAULT_PAGE_BYTES: u64 = 4096;
 
-/// Writes the process's CPU, memory and file descriptor metrics.
 pub fn write_metrics(text: &mut MetricsTextBuilder) {
     write_cpu_and_memory_metrics(text);
     write_fd_metrics(text);

@@ -1,10 +1,6 @@
 //! Builds the page that `netpipe kv serve` returns for `/metrics`, in Prometheus's text format.
 //!
-//! The metrics have etcd's names, such as `etcd_server_has_leader`, so that dashboards and alerts
-//! made for etcd work unchanged. Counters and histograms are collected as requests run, mostly in
-//! the module `stats`. Everything else is read from Raft and from the database when the page is
-//! requested. A *member* is one server of the cluster, and a *proposal* is a write that is
-//! submitted to Raft.
+//! The metrics have etcd's names, so that dashboards and alerts made for etcd work unchanged.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -14,7 +10,6 @@ use super::text::{write_histogram, write_scalar_metrics};
 use crate::service::{CLUSTER_VERSION, ETCD_VERSION, EtcdServices};
 use crate::stats;
 
-/// The numbers of successful and failed `/health` checks.
 #[derive(Default)]
 pub struct HealthCheckCounters {
     healthy: AtomicU64,

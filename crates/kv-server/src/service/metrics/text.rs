@@ -14,7 +14,6 @@ macro_rules! write_scalar_metrics {
 }
 pub(super) use write_scalar_metrics;
 
-/// Writes the samples of a histogram.
 pub fn write_histogram(
     text: &mut MetricsTextBuilder,
     name: &str,

@@ -1,14 +1,8 @@
 //! Passes each change to the keys on to the clients that watch them, in `netpipe kv serve`.
 //!
-//! A *stream* is one client's `Watch` call, with any number of *watchers*. When a put of
-//! `config/port` is applied, the dispatcher finds the watchers of that key, and puts the event
-//! straight into their streams' queues. Watchers that are served in this way are *synced*.
-//!
-//! A slow client must neither hold up writes nor use up memory. So when a stream's queue is full,
-//! the watcher is marked as *unsynced*, and later reads what it has missed from the store's
-//! history. The same goes for a watcher that starts at an old revision, and for all watchers after
-//! a snapshot has been installed. etcd works the same way
-//! (`server/storage/mvcc/watchable_store.go`).
+//! A *synced* watcher gets each event straight into its stream's queue. A slow client must neither
+//! hold up writes nor use up memory, so when that queue is full, the watcher becomes *unsynced*,
+//! and later reads from the history (etcd: `server/storage/mvcc/watchable_store.go`).
 //!
 //! The state machine calls the dispatcher while holding its lock, so code in `with_reader` runs
 //! entirely before or after a change. The lock order is state machine, dispatcher, stream.
@@ -25,7 +19,6 @@ use netpipe_base::lock_ignoring_poison;
 use netpipe_store::Revision;
 use netpipe_store::state::KvEvent;
 
-/// The events of one revision.
 #[derive(Debug, Clone)]
 pub struct RevisionEvents {
     pub revision: Revision,
@@ -42,7 +35,6 @@ pub enum SelectedEventIndexes {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct WatcherId {
     stream: u64,
-    /// The watcher's id within its stream.
     watch: i64,
 }
 
@@ -57,7 +49,6 @@ pub struct WatchDispatcher {
 struct WatchDispatcherState {
     watchers: WatcherIndex<WatcherId, Arc<SharedWatchStream>>,
     streams: HashMap<u64, Arc<SharedWatchStream>>,
-    /// The id of the next stream.
     next_stream: u64,
 }
 

@@ -1,10 +1,7 @@
 //! An index that finds the watchers of a changed key.
 //!
-//! `netpipe kv serve` consults it for every write, and may have thousands of watchers, so comparing
-//! the key with each of them would be too slow. Most watchers want either a single key or a prefix,
-//! and both can be found by hashing. If the watched prefixes are `app/`, `web/` and `config/`, a
-//! put of `config/port` looks up the whole key, its first four bytes, and its first seven. Other
-//! ranges are kept in a sorted map and scanned.
+//! Every write consults the index, and there may be thousands of watchers. Most want either a
+//! single key or a prefix, and both can be found by hashing.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -57,7 +54,6 @@ impl WatchedKeyRange {
 /// The start of a range, and its exclusive end, or `None` if unbounded.
 type KeyRangeBounds = (Vec<u8>, Option<Vec<u8>>);
 
-/// For each key or prefix, its watchers by id.
 type WatchersByKey<Id, Watcher> = HashMap<Vec<u8>, HashMap<Id, Watcher>>;
 
 /// Watchers, indexed by key range. A lookup costs one hash lookup for the key and one for each

@@ -1,14 +1,8 @@
 //! etcd's gRPC service `Watch`, which tells clients such as `netpipe kv watch` about changes to
 //! keys.
 //!
-//! A client opens a *stream*, which is one gRPC call, and creates any number of *watchers* on it:
-//! for example one for the prefix `config/` from now on, and one for the key `leader` from revision
-//! 200. All their events come back on that stream, marked with the watcher's id. A watcher that is
-//! refused, say for lack of permission, gets a response that is both `created` and `canceled`, and
-//! the stream carries on.
-//!
-//! This file handles a stream's requests, `dispatcher` passes new events to the streams, and
-//! `response_stream` sends the responses.
+//! A *stream* is one gRPC call, on which a client creates any number of *watchers*. A watcher that
+//! is refused gets a response that is both `created` and `canceled`, and the stream carries on.
 
 mod dispatcher;
 mod index;
@@ -60,7 +54,6 @@ impl Watch for EtcdServices {
     }
 }
 
-/// Handles the requests on one client's watch stream.
 struct WatchRequestHandler {
     services: EtcdServices,
     stream: Arc<SharedWatchStream>,
@@ -131,7 +124,6 @@ impl WatchRequestHandler {
             return Ok(());
         }
 
-        // Convert the request, and register the watcher.
         let id = create.watch_id;
         let progress_notify = create.progress_notify;
         let Some(spec) = request_to_watch_spec(create) else {

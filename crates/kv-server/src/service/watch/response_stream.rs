@@ -1,20 +1,8 @@
 //! Produces the responses of a client's `Watch` call, only as fast as the client reads them.
 //!
-//! One call (a *stream*) to `netpipe kv serve` can have many *watchers*, each for a range of keys.
-//! Suppose that a client watches from revision 200 while the store is at 5000. Its watcher is in
-//! one of three states:
-//! - *Unsynced*: it is behind, and is sent the store's history in batches, taking turns with the
-//!   stream's other unsynced watchers.
-//! - *Synced*: a batch has reached the current revision. From then on, it gets new events through
-//!   the stream's queue.
-//! - *Compacted*: the history that it needs has been discarded, so it is cancelled.
-//!
-//! A *progress notification* is a response without events, which promises that everything up to its
-//! revision has been sent. It therefore has to wait until the stream is *idle*, with nothing queued
-//! or behind. The client can request one for the whole stream (`take_requested_progress`), or have
-//! a quiet watcher get them periodically (`poll_periodic_progress`).
-//!
-//! Start at `poll_next`.
+//! Unsynced watchers are sent the store's history in batches, taking turns. A *progress
+//! notification* promises that everything up to its revision has been sent, so it has to wait until
+//! the stream is *idle*, with nothing queued or behind.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -55,20 +43,14 @@ const MAX_HISTORY_READS_PER_POLL: usize = 32;
 /// An upper bound on the bytes that protobuf adds to each event: the tag (1) and the length (5).
 const EVENT_FIELD_OVERHEAD_BYTES: usize = 6;
 
-/// The outcome of one step of catching up: reading past events for a watcher that is behind the
-/// store's current revision.
 enum CatchUpStep {
-    /// No watcher is behind the store's current revision, so there was no history to read.
     AllSynced,
-    /// The step has produced nothing to send.
     NoResponse,
     Response(WatchResponse),
 }
 
 pub struct WatchResponseStream {
     services: EtcdServices,
-    /// The watchers and their queue, shared with the code that handles the client's requests and
-    /// delivers new events.
     stream: Arc<SharedWatchStream>,
     /// Responses that are ready to send: the remaining fragments of a response, or progress
     /// notifications.
@@ -77,7 +59,6 @@ pub struct WatchResponseStream {
     request_task: Option<AbortHandle>,
     /// The timer for periodic progress notifications; `None` until a watcher wants them.
     progress_timer: Option<Pin<Box<Sleep>>>,
-    /// Whether an error has been returned, after which the stream yields nothing more.
     ended: bool,
 }
 
@@ -91,7 +72,6 @@ impl Stream for WatchResponseStream {
         }
 
         loop {
-            // Send queued responses first, then history, then a requested progress notification.
             if let Some(response) = this.pop_queued_response() {
                 return Poll::Ready(Some(Ok(response)));
             }
@@ -108,7 +88,6 @@ impl Stream for WatchResponseStream {
                 return Poll::Ready(Some(Ok(response)));
             }
 
-            // Nothing can be sent now. Wait until that may have changed, and go round again.
             if let Err(status) = ready!(this.poll_for_work(cx)) {
                 this.ended = true;
                 return Poll::Ready(Some(Err(status)));
@@ -143,7 +122,6 @@ impl WatchResponseStream {
         Self::watch_range(services, key, Vec::new(), start)
     }
 
-    /// Like [`WatchResponseStream::watch_key`], but watches all keys that start with `prefix`.
     pub fn watch_prefix(
         services: &EtcdServices,
         prefix: Vec<u8>,
@@ -153,7 +131,6 @@ impl WatchResponseStream {
         Self::watch_range(services, prefix, end, start)
     }
 
-    /// Creates a stream with a single watcher, for the server's own use.
     fn watch_range(
         services: &EtcdServices,
         key: Vec<u8>,
@@ -171,7 +148,6 @@ impl WatchResponseStream {
             start_revision: start,
         };
 
-        // No client sends requests on this stream, so it has no request task (`None`).
         let response_stream = Self::new(
             services.clone(),
             services.watch_dispatcher.create_stream(),
@@ -227,13 +203,10 @@ impl WatchResponseStream {
         let mut state = self.stream.lock_state();
         loop {
             match state.pop_queued_item()? {
-                // A ready-made response, such as the confirmation that a watcher was created.
                 WatchQueueItem::Control(response) => {
                     self.stream.notify_queue_space(&state);
                     return Some(response);
                 }
-                // The events of one revision. `batch` is shared with other watchers, and
-                // `selection` picks those for the watcher `id`.
                 WatchQueueItem::Events(id, batch, selection) => {
                     // The watcher was cancelled after these events were queued.
                     let Some(watcher) = state.watchers.get_mut(&id) else {
@@ -277,7 +250,6 @@ impl WatchResponseStream {
         self.pending_responses.pop_front().unwrap_or_default()
     }
 
-    /// Reads a batch of history for the next watcher that is behind the store's current revision.
     fn catch_up_next_watcher(&mut self) -> CatchUpStep {
         let (id, spec, start_revision) = {
             let mut state = self.stream.lock_state();
@@ -457,7 +429,6 @@ fn interval_with_jitter(interval: Duration, stream_id: u64) -> Duration {
     interval + interval / 1000 * thousandths
 }
 
-/// The past events that one catch-up step has read for a watcher.
 #[derive(Default)]
 struct HistoryBatch {
     events: Vec<mvccpb::Event>,
@@ -465,9 +436,7 @@ struct HistoryBatch {
     next_revision: Revision,
     /// The store's current revision.
     revision: Revision,
-    /// The number of revisions that have an event in `events`.
     revision_count: usize,
-    /// The revision of the last event in `events`.
     last_event_revision: Revision,
     /// The approximate size of `events`.
     bytes: usize,

@@ -1,18 +1,8 @@
-//! The state of one client's `Watch` call to `netpipe kv serve`: its watchers, and the queue of
-//! responses to send.
+//! The state of one client's `Watch` call: its watchers, and the queue of responses to send.
 //!
-//! A *watcher* reports the changes of one range of keys. Each change of the store has a number, its
-//! *revision*. The call's state is called a *stream*, and three parties share it:
-//! - The request handler creates and cancels watchers, and queues the *control responses* that
-//!   confirm or refuse that.
-//! - The *dispatcher* queues events whenever a watched key changes. It passes all the events of a
-//!   revision (a *batch*), and a *selection* that says which are in the watcher's range.
-//! - The response side takes items off the queue as fast as the client reads them.
-//!
-//! The queue is bounded, because a client may stop reading. A watcher that gets its events through
-//! the queue is *synced*. If the queue is full when revision 730 arrives, the watcher becomes
-//! *unsynced*, and just remembers 730 as its `next_revision`. It later reads the store's history
-//! from there, so the client misses nothing.
+//! The queue is bounded, because a client may stop reading. If it is full when a revision arrives,
+//! the watcher becomes unsynced, and just remembers that `next_revision`. It later reads the
+//! store's history from there, so the client misses nothing.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -44,18 +34,14 @@ const MAX_KEY_BYTES_PER_STREAM: usize = 16 * 1024 * 1024;
 /// The approximate memory of a watcher in bytes, besides its key.
 const WATCHER_OVERHEAD_BYTES: usize = 256;
 
-/// The keys that a watcher watches, and its options.
 #[derive(Debug, Clone)]
 pub struct WatchSpec {
     /// The watched keys, in the form by which the dispatcher finds watchers.
     pub key_range: Arc<WatchedKeyRange>,
     /// The request's `key` and `range_end`, for reading history.
     pub range: (Vec<u8>, Vec<u8>),
-    /// Whether puts are filtered out.
     pub no_put: bool,
-    /// Whether deletes are filtered out.
     pub no_delete: bool,
-    /// Whether each event includes the key's previous value.
     pub prev_kv: bool,
     /// Whether a large response may be split into fragments.
     pub fragment: bool,
@@ -64,7 +50,6 @@ pub struct WatchSpec {
 }
 
 impl WatchSpec {
-    /// Returns what a watcher with this spec counts against `MAX_KEY_BYTES_PER_STREAM`.
     fn memory_bytes(&self) -> usize {
         self.key_range.size_bytes() + WATCHER_OVERHEAD_BYTES
     }
@@ -110,7 +95,6 @@ impl Watcher {
         }
     }
 
-    /// Creates a watcher while the store is at `current_revision`.
     fn new(spec: WatchSpec, current_revision: Revision, progress_notify: bool) -> Self {
         let from_now = spec.start_revision == 0;
         Self {
@@ -144,7 +128,6 @@ pub struct WatchStreamState {
     /// The bytes counted against `MAX_KEY_BYTES_PER_STREAM`.
     key_bytes: usize,
     pub queue: VecDeque<WatchQueueItem>,
-    /// The approximate bytes of the events in `queue`.
     queue_bytes: usize,
     queued_control_responses: usize,
     /// The ids of the watchers that are behind, in the order in which they read history.
@@ -153,7 +136,6 @@ pub struct WatchStreamState {
     pub progress_requested: bool,
     /// The error that ends the stream once the queue has been sent.
     pub error: Option<Status>,
-    /// The waker of the task that sends the responses, while that task waits for something to send.
     waker: Option<Waker>,
 }
 
@@ -175,7 +157,6 @@ impl WatchStreamState {
         Some(item)
     }
 
-    /// Returns whether nothing is queued, and no watcher has history to read.
     pub fn is_idle(&self) -> bool {
         self.queue.is_empty() && self.unsynced.is_empty()
     }
@@ -187,14 +168,12 @@ impl WatchStreamState {
         !self.is_idle() || self.progress_requested
     }
 
-    /// Returns whether any watcher wants periodic progress notifications.
     pub fn has_progress_notify_watcher(&self) -> bool {
         self.watchers
             .values()
             .any(|watcher| watcher.progress_due.is_some())
     }
 
-    /// Wakes the task that sends the responses, if it is waiting.
     pub fn wake(&mut self) {
         if let Some(waker) = self.waker.take() {
             waker.wake();
@@ -225,7 +204,6 @@ impl WatchStreamState {
         self.key_bytes -= watcher.spec.memory_bytes();
         self.unsynced.retain(|other| *other != id);
 
-        // Discard the watcher's queued events.
         let queue_bytes = &mut self.queue_bytes;
         self.queue.retain(|item| match item {
             WatchQueueItem::Events(watcher_id, batch, selection) if *watcher_id == id => {
@@ -255,7 +233,6 @@ impl SharedWatchStream {
         })
     }
 
-    /// Returns the stream's id in the dispatcher.
     pub fn stream_id(&self) -> u64 {
         self.stream_id
     }
@@ -276,7 +253,6 @@ impl SharedWatchStream {
         }
     }
 
-    /// Wakes the request handler if the queue has space for control responses again.
     pub fn notify_queue_space(&self, state: &WatchStreamState) {
         if state.queued_control_responses < MAX_QUEUED_CONTROL_RESPONSES {
             self.queue_space.notify_one();
@@ -289,10 +265,7 @@ impl SharedWatchStream {
     /// If `requested_id` is 0, a free id is chosen. The inner result is the watcher's id, or the
     /// reason for rejecting this one watcher, after which the stream goes on.
     ///
-    /// # Errors
-    ///
-    /// Fails if the stream's watchers would exceed `MAX_KEY_BYTES_PER_STREAM`, or the store has
-    /// failed. The caller must then end the stream.
+    /// An error, such as exceeding `MAX_KEY_BYTES_PER_STREAM`, must end the stream.
     pub fn create_watcher(
         self: &Arc<Self>,
         dispatcher: &WatchDispatcher,
@@ -333,7 +306,7 @@ impl SharedWatchStream {
         Ok(Ok(id))
     }
 
-    /// Removes the watcher `id`, and returns whether it existed.
+    /// Returns whether the watcher existed.
     pub fn cancel_watcher(&self, dispatcher: &WatchDispatcher, id: i64) -> bool {
         let removed = self.lock_state().remove_watcher(id);
         let Some(watcher) = removed else { return false };
@@ -355,7 +328,6 @@ impl SharedWatchStream {
     ) {
         let mut state = self.lock_state();
         let queue_full = state.queue_bytes >= MAX_QUEUE_BYTES;
-        // Destructuring lets the two fields be borrowed at once.
         let WatchStreamState {
             watchers, unsynced, ..
         } = &mut *state;
@@ -375,7 +347,6 @@ impl SharedWatchStream {
             return;
         };
         if queue_full {
-            // The watcher reads this revision from the history later.
             watcher.synced = false;
             watcher.next_revision = batch.revision;
             unsynced.push_back(id);
@@ -392,8 +363,6 @@ impl SharedWatchStream {
         state.wake();
     }
 
-    /// Marks all watchers as behind (unsynced), so that they read any missed events from the
-    /// store's history.
     pub fn mark_all_unsynced(&self) {
         let mut state = self.lock_state();
         let WatchStreamState {
@@ -415,7 +384,6 @@ impl SharedWatchStream {
         state.wake();
     }
 
-    /// Discards the queue, and removes the stream and its watchers from the dispatcher.
     pub fn close(&self, dispatcher: &WatchDispatcher) {
         let mut state = self.lock_state();
         let watchers = std::mem::take(&mut state.watchers);
@@ -449,7 +417,6 @@ impl RevisionEvents {
         whole_batch.iter().chain(indexed_events)
     }
 
-    /// Returns the approximate size of the selected events, in bytes.
     fn selected_size_bytes(&self, selection: &SelectedEventIndexes) -> usize {
         self.selected_events(selection)
             .map(estimate_event_bytes)
@@ -463,7 +430,6 @@ impl RevisionEvents {
         selection: &SelectedEventIndexes,
         spec: &WatchSpec,
     ) -> Option<SelectedEventIndexes> {
-        // A watcher without filters takes the selection as it is.
         if !spec.no_put && !spec.no_delete {
             return Some(selection.clone());
         }

@@ -23,7 +23,6 @@ fn plain_text_is_for_the_loopback() {
     }
 }
 
-/// Loads the TLS configuration from `flags`, with any self-signed certificate in `directory`.
 fn load_tls_from_flags(
     kind: TlsListenerKind,
     directory: &Path,
@@ -38,7 +37,6 @@ fn load_tls_from_flags(
     )
 }
 
-/// Returns a complete, valid set of TLS flags.
 fn build_complete_flags(pki: &Path) -> MemberTlsConfig {
     let file = |name: &str| Some(pki.join(name));
     MemberTlsConfig {

@@ -59,7 +59,6 @@ fn create_temp_pki() -> TempDir {
     directory
 }
 
-/// A TLS listener, and its stream of accepted connections.
 struct TestTlsServer {
     port: u16,
     accepted: std::pin::Pin<Box<dyn Stream<Item = std::io::Result<IncomingConnection>>>>,
@@ -75,12 +74,10 @@ impl TestTlsServer {
         }
     }
 
-    /// Starts a server with the certificate `name` in the directory `pki`.
     async fn start_with_cert(pki: &Path, name: &str) -> Self {
         Self::start(&ReloadingTls::load(build_tls_options(pki, name)).unwrap()).await
     }
 
-    /// Returns whether a client with the certificate `name` in the directory `pki` can connect.
     async fn connects_with(&mut self, pki: &Path, name: &str) -> bool {
         let client = build_tls_options(pki, name);
         self.try_connect_client(client).await.is_some()
@@ -211,8 +208,6 @@ fn plain_text_and_no_certificate_are_refused() {
     });
 }
 
-/// Writes a certificate signed by the CA in `directory`, after `customize` has changed its
-/// parameters.
 fn write_ca_signed_cert(
     directory: &Path,
     name: &str,

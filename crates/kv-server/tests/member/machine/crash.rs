@@ -75,7 +75,6 @@ async fn a_power_cut_anywhere_in_a_checkpoint_costs_nothing_that_is_in_the_log()
     }
     let expected = format_full_state(&reference);
 
-    // Count the disk operations of a run without faults.
     assert_eq!(
         apply_until_disk_fails(&healthy_disk, &mut log, last_index).await,
         last_index
@@ -103,7 +102,6 @@ async fn a_power_cut_anywhere_in_a_checkpoint_costs_nothing_that_is_in_the_log()
             );
             recovered_indexes.insert(recovered_index);
 
-            // Replaying the rest of the log must lead to the reference state.
             log.apply_range(&machine, recovered_index + 1, last_index)
                 .await;
             assert_eq!(format_full_state(&machine), expected, "cut {cut}");

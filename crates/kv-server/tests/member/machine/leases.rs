@@ -50,7 +50,6 @@ async fn the_leader_ends_what_has_expired_and_a_late_renewal_hears_of_it() {
         }
     };
 
-    // Run the expiry loop until the short lease's key has been deleted.
     let key_deleted = async {
         while key_exists(&machine, "leased") {
             tokio::time::sleep(Duration::from_millis(20)).await;

@@ -9,7 +9,6 @@ use netpipe_store::{
 use super::support::{RandomCommandLog, apply_change, open_in_memory};
 use crate::dice::seeded_rng;
 
-/// Builds a random range request, for a revision up to `current_revision`.
 fn random_range_request(rng: &mut dyn FnMut() -> u64, current_revision: i64) -> RangeRequest {
     let mut random_below = |bound: u64| rng() % bound;
     let number = random_below(60);

@@ -47,7 +47,6 @@ async fn a_member_takes_another_ones_state_over() {
         .await;
 
     let (meta, bytes) = build_snapshot_bytes(&machine).await;
-    // Record the state that the snapshot holds.
     let expected = format_full_state(&machine);
     install_snapshot_bytes(&target, &meta, &bytes)
         .await
@@ -86,7 +85,6 @@ async fn a_damaged_snapshot_changes_nothing() {
     let (meta, bytes) = build_snapshot_bytes(&machine).await;
     let before = format_full_state(&target);
 
-    // Try garbage, truncated snapshots, and snapshots with a flipped bit.
     let mut rng = seeded_rng(25);
     let mut damaged: Vec<Vec<u8>> = vec![Vec::new(), vec![0; 100], vec![0xff; 1 << 20]];
     for _ in 0..20 {

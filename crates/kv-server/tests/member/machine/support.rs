@@ -17,7 +17,6 @@ use openraft::testing::log_id;
 use crate::dice::seeded_rng;
 use crate::disk::FaultDisk;
 
-/// A seeded generator of commands, and the commands generated so far.
 pub struct RandomCommandLog {
     rng: Box<dyn FnMut() -> u64>,
     pub changes: Vec<StateMachineOperation>,
@@ -34,7 +33,6 @@ impl RandomCommandLog {
         }
     }
 
-    /// Creates a log of `length` random commands.
     pub fn with_length(seed: u64, length: usize) -> Self {
         let mut log = Self::new(seed);
         for _ in 0..length {
@@ -135,7 +133,6 @@ impl RandomCommandLog {
     }
 }
 
-/// Applies one command at `index`, and panics if the disk fails.
 pub async fn apply_change(
     machine: &StateMachine,
     index: u64,
@@ -169,7 +166,6 @@ pub async fn try_apply_change(
     })
 }
 
-/// Opens a state machine on an in-memory disk.
 pub fn open_in_memory() -> StateMachine {
     open_on_disk(&FaultDisk::default())
 }
@@ -182,19 +178,16 @@ pub fn open_in_dir(dir: &std::path::Path) -> StateMachine {
     StateMachine::open(dir, &QuotaAndAuthConfig::default()).unwrap()
 }
 
-/// Returns the index of the last applied entry, or 0.
 pub fn applied_index(machine: &StateMachine) -> u64 {
     machine.applied_position().applied.map_or(0, |id| id.index)
 }
 
-/// Returns the hash of the whole replicated state.
 pub fn hash_state(machine: &StateMachine) -> StoreHash {
     machine
         .with_reader(|reader| reader.hash_replicated_state())
         .unwrap()
 }
 
-/// Formats the state's hashes, leases, keys, history and alarms, for comparing two state machines.
 pub fn format_full_state(machine: &StateMachine) -> String {
     let lines = machine.with_reader(|reader| {
         let mut lines = vec![format!(

@@ -61,7 +61,6 @@ fn find_last_record_bounds(bytes: &[u8]) -> (usize, usize) {
     (last_start, end)
 }
 
-/// Opens and reads a log. Returns its contents, or the error message.
 fn try_read_log(image: &DirectoryImage) -> Result<LogContents, String> {
     let mut log = open_log(&FaultyFileSystem::with_contents(image)).map_err(|error| {
         assert!(!error.hints().is_empty(), "{error}");
@@ -70,7 +69,6 @@ fn try_read_log(image: &DirectoryImage) -> Result<LogContents, String> {
     block_on(read_log_contents(&mut log)).map_err(|error| error.to_string())
 }
 
-/// Returns the byte offset that an error about a damaged log names.
 fn parse_reported_offset(error: &str) -> usize {
     let (_, rest) = error.split_once(", byte ").unwrap();
     let (offset, _) = rest.split_once(':').unwrap();

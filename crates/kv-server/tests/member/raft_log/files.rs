@@ -13,7 +13,6 @@ const SECTOR_BYTES: usize = 512;
 /// A directory's contents: each file's name and bytes.
 pub type DirectoryImage = BTreeMap<String, Vec<u8>>;
 
-/// An in-memory directory that tracks which writes have been synced.
 #[derive(Debug, Clone, Default)]
 pub struct FaultyFileSystem(Arc<Mutex<FileSystemState>>);
 
@@ -81,7 +80,6 @@ impl FaultyFileSystem {
         self.lock_state().operation_count
     }
 
-    /// Makes the next file sync fail.
     pub fn fail_next_sync(&self) {
         self.lock_state().fail_next_sync = true;
     }

@@ -36,7 +36,6 @@ fn openrafts_own_suite_passes() {
     block_on(Suite::test_all(TempStoreBuilder)).unwrap();
 }
 
-/// The stub's applied log position and its last snapshot.
 #[derive(Debug, Clone, Default)]
 struct StubMachineState {
     meta: SnapshotMetaOf<TypeConfig>,

@@ -23,7 +23,6 @@ use super::work::{
     apply_to_log_and_model, block_on, build_entry, open_log, read_log_contents,
 };
 
-/// Opens a log in a real temporary directory.
 pub fn open_log_in_dir(directory: &TempDir, settings: RaftLogSizeConfig) -> RaftLog {
     let files = LogDirectory::create_and_lock(&directory.path().join("raft")).unwrap();
     RaftLog::open_with_settings(Arc::new(files), settings).unwrap()

@@ -28,7 +28,6 @@ pub const SMALL_SEGMENT_SETTINGS: RaftLogSizeConfig = RaftLogSizeConfig {
     run_inline: true,
 };
 
-/// An operation that a test applies to the log.
 #[derive(Debug, Clone)]
 pub enum LogOperation {
     /// Appends entries: the term, the number of entries, and the size of each value.
@@ -39,7 +38,6 @@ pub enum LogOperation {
     Truncate(u64),
     /// Purges all but this many entries. With 0, the purge extends one index beyond the last entry.
     Purge(u64),
-    /// Saves the last entry as committed.
     Commit,
 }
 
@@ -53,7 +51,6 @@ pub struct LogContents {
 }
 
 impl LogContents {
-    /// Returns the index after the last entry.
     fn next_index(&self) -> u64 {
         self.last_log_id().map_or(0, |id| id.index + 1)
     }
@@ -63,7 +60,6 @@ impl LogContents {
     }
 }
 
-/// Runs a future on a new current-thread runtime.
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -72,7 +68,6 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
         .block_on(future)
 }
 
-/// Opens a log with small segments on the fault-injecting file system.
 pub fn open_log(files: &FaultyFileSystem) -> netpipe_base::Result<RaftLog> {
     RaftLog::open_with_settings(Arc::new(files.clone()), SMALL_SEGMENT_SETTINGS)
 }
@@ -95,7 +90,6 @@ fn hash_entry(entry: &Entry) -> u64 {
     xxhash_rust::xxh3::xxh3_64(format!("{entry:?}").as_bytes())
 }
 
-/// Appends entries, and waits until they are durable.
 pub async fn append_and_sync(log: &mut RaftLog, entries: Vec<Entry>) -> io::Result<()> {
     let (sender, flushed) = TypeConfig::oneshot();
     log.append(entries, IOFlushed::signal(sender)).await?;
@@ -154,7 +148,6 @@ pub async fn apply_to_log_and_model(
     }
 }
 
-/// Reads a log's vote, purge position and all entries.
 pub async fn read_log_contents(log: &mut RaftLog) -> io::Result<LogContents> {
     let state = log.get_log_state().await?;
     let entries = log.try_get_log_entries(..).await?;
