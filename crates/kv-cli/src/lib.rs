@@ -20,10 +20,8 @@ use netpipe_console::output::ConsolePrinter;
 #[derive(Debug)]
 pub struct LazyKvArgs(Box<KvArgs>);
 
-/// The summary of `netpipe kv`.
 const ABOUT: &str = "Read, change and serve a key-value store compatible with etcd";
 
-/// The description of `netpipe kv`.
 const LONG_ABOUT: &str = "\
 Read, change and serve a key-value store compatible with etcd
 

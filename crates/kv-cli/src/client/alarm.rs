@@ -1,8 +1,6 @@
 //! `netpipe kv alarm`: lists and clears the cluster's alarms.
 //!
-//! An etcd-compatible cluster raises an alarm, such as `NOSPACE` for a full database, and refuses
-//! writes until someone clears it. etcd's API clears one alarm of one member at a time, so `disarm`
-//! lists them first. The second half of the file prints the response in each of the output formats.
+//! etcd's API clears one alarm of one member at a time, so `disarm` lists them first.
 
 use clap::Subcommand;
 

@@ -8,7 +8,6 @@ use super::prelude::*;
 use netpipe_registry::service_announcement::SERVICES_KEY_PREFIX;
 use netpipe_store::types::prefix_range_end;
 
-/// An address that has been announced for a service name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct AnnouncedAddress {
     pub(super) service: String,

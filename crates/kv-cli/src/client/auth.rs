@@ -70,7 +70,6 @@ async fn ensure_root_role_and_enable(
     ))
 }
 
-/// Creates the role `root` unless it exists, and grants it to the user `root`.
 async fn create_and_grant_root_role(remote: &KvServerConnection) -> Result<()> {
     let name = || "root".to_owned();
     let added =
@@ -89,7 +88,6 @@ async fn create_and_grant_root_role(remote: &KvServerConnection) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether the error says that the user `root` lacks the role `root`.
 fn is_missing_root_role_error(error: &Error) -> bool {
     error
         .to_string()

@@ -1,16 +1,9 @@
 //! `netpipe kv barrier`: lets programs on several hosts wait for each other, through keys in the
 //! store.
 //!
-//! A *gate* is the simple kind. `barrier close migration` creates the key `migration`,
-//! `barrier wait migration` blocks while that key exists, and `barrier open migration` deletes it.
-//!
-//! A *rendezvous* releases its waiters in groups. With `barrier meet benchmark 3`, each program
-//! adds a key below `benchmark/here/`, with a lease so that the key goes away if the program dies.
-//! The store's revision numbers put those keys in order. Whoever sees three waiters writes the
-//! third one's creation revision to `benchmark/gone`, and every waiter up to that revision
-//! continues. A fourth program has a later revision, and so waits for the next group.
-//!
-//! In `call_rpc!`, `kv` stands for the client of etcd's KV service.
+//! A *gate* is closed while its key exists. A *rendezvous* releases its waiters in groups. Each
+//! waiter has a leased key below `NAME/here/`. Whoever sees a complete group writes its last
+//! creation revision to `NAME/gone`, and every waiter up to that revision continues.
 
 use std::ffi::OsString;
 
@@ -133,9 +126,6 @@ fn print_barrier_state(state: &str, printer: ResponsePrinter<'_>) -> Result<()> 
 }
 
 /// Waits until `count` programs have reached the barrier.
-///
-/// Each waiting program has its own key below `<NAME>/here/`. The key `<NAME>/gone` holds the
-/// revision up to which waiters have been released.
 async fn join_rendezvous_and_wait(
     remote: KvServerConnection,
     name: Vec<u8>,
@@ -181,7 +171,6 @@ async fn release_group(remote: &KvServerConnection, release_txn: &pb::TxnRequest
     Ok(())
 }
 
-/// The keys of a `barrier meet`.
 struct RendezvousBarrier {
     /// `NAME/here/`, below which each waiter has a key.
     waiters_prefix: Vec<u8>,
@@ -202,7 +191,6 @@ struct LastRelease {
 }
 
 impl RendezvousBarrier {
-    /// Watches the barrier until the waiter `own_key` is released, and releases each complete group.
     async fn wait_until_released(&self, remote: &KvServerConnection, own_key: &[u8]) -> Result<()> {
         // One range covers `<NAME>/gone` and all waiters, because `gone` sorts before `here`.
         let range = (

@@ -1,16 +1,7 @@
 //! `netpipe kv check perf`: measures whether the cluster keeps up with a fixed rate of writes.
 //!
-//! This answers the question whether a new cluster's disks and network are fast enough. With the
-//! default load, 50 clients write 150 keys a second between them for a minute. The report is worded
-//! as in etcdctl. The check passes if:
-//! - no put fails,
-//! - more than 90 % of the requested rate is reached,
-//! - no put takes more than 500 ms, and
-//! - the standard deviation of the puts' latencies is at most 100 ms.
-//!
-//! The keys go below a prefix that must be empty at the start, because everything below it is
-//! deleted at the end, even after a Ctrl-C. In `call_rpc!`, `kv` stands for the client of etcd's KV
-//! service.
+//! The report is worded as in etcdctl. The keys go below a prefix that must be empty at the start,
+//! because everything below it is deleted at the end, even after a Ctrl-C.
 
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
@@ -28,9 +19,7 @@ use netpipe_store::types::prefix_range_end;
 const KEY_BYTES: usize = 256;
 /// The size of the test values in bytes, as in etcdctl.
 const VALUE_BYTES: usize = 1024;
-/// The check fails if any put takes longer than this many seconds.
 const MAX_PUT_LATENCY_SECS: f64 = 0.5;
-/// The check fails if the standard deviation of the puts' latencies exceeds this many seconds.
 const MAX_STDDEV_SECS: f64 = 0.1;
 /// The check fails unless it exceeds this fraction of the requested rate.
 const MIN_RATE_FRACTION: f64 = 0.9;
@@ -103,11 +92,8 @@ impl KvCheckSubcommand {
 }
 
 impl CheckPerfArgs {
-    /// Runs the check: opens the clients, applies the load, deletes the test keys, and prints the
-    /// report.
     async fn run(self, remote: &KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
         self.require_empty_prefix(remote).await?;
-        // Each client has a connection of its own, and all share one rate limiter.
         let (client_count, rate) = self.load.clients_and_rate();
         let clients = try_join_all((0..client_count).map(|_| remote.open_new_connection())).await?;
         let results = PutResults::default();
@@ -148,8 +134,6 @@ impl CheckPerfArgs {
             }
         };
 
-        // All clients and the progress bar run concurrently in this one task, until they finish or
-        // the user presses Ctrl-C.
         let interrupted = tokio::select! {
             _ = join(join_all(client_tasks), progress_task) => false,
             _ = tokio::signal::ctrl_c() => true,
@@ -192,7 +176,6 @@ impl CheckPerfArgs {
         )
     }
 
-    /// Sends puts from one client, at the pace of `limiter`, until the check ends.
     async fn send_rate_limited_puts(
         &self,
         client: &KvServerConnection,
@@ -212,7 +195,6 @@ impl CheckPerfArgs {
         }
     }
 
-    /// Deletes the test keys, and then compacts and defragments if the options ask for that.
     async fn clean_up_test_keys(
         &self,
         remote: &KvServerConnection,
@@ -253,11 +235,9 @@ impl CheckPerfArgs {
 struct RateLimiter {
     start: Instant,
     end: Instant,
-    /// The time between two slots.
     interval: Duration,
     /// The earliest slot that no client has claimed yet.
     next_slot: Cell<Instant>,
-    /// The number of slots claimed so far.
     count: Cell<u64>,
 }
 
@@ -336,7 +316,6 @@ impl PutResults {
 
         let passed = errors.is_empty() && is_rate_ok && is_latency_ok && is_stddev_ok;
         print(if passed { "PASS" } else { "FAIL" }.into());
-        // The JSON report writes each fraction with six decimals.
         let number = |value: f64| OrderedJson::Text(format!("{value:.6}"));
         printer.out.print_json(&json_object! {
                         "passed": passed,

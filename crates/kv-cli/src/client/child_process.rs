@@ -1,11 +1,6 @@
-//! Runs a program on behalf of a `netpipe kv` subcommand, while the subcommand's own tasks
-//! continue.
-//!
-//! `netpipe kv lock`, for example, can run a program while it holds a lock, and must keep the
-//! lock's lease alive all that time. So waiting for the child must not block the async runtime.
-//!
-//! The user should hardly notice netpipe in between. `SignalableChild` passes signals on to the
-//! program, and reports its exit status in the way that a shell would.
+//! Runs a program on behalf of a `netpipe kv` subcommand, without blocking the runtime, which may
+//! have to keep a lease alive. Signals are passed on to the program, and its exit status is
+//! reported as a shell would.
 
 use std::cell::Cell;
 use std::ffi::OsString;
@@ -33,8 +28,6 @@ pub struct SpawnedCommand {
 }
 
 impl SpawnedCommand {
-    /// Starts `program` with this process's file descriptors and with the additional environment
-    /// `variables`.
     pub fn start(
         (program, arguments): (&OsString, &[OsString]),
         variables: &[(&str, OsString)],
@@ -66,7 +59,6 @@ impl SpawnedCommand {
         self.child.try_wait().ok()?
     }
 
-    /// Waits for the program to exit, without blocking other async tasks.
     pub async fn wait_for_exit(self) -> Result<ExitStatus> {
         let Self {
             name, mut child, ..
@@ -94,7 +86,6 @@ impl SpawnedCommand {
 const SIGNAL_HANDLER_TIMEOUT: Duration = Duration::from_secs(3);
 const SIGNAL_HANDLER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A child program that can be signalled while its caller waits for it to exit, among other events.
 pub struct SignalableChild {
     pid: Pid,
     /// Whether a SIGINT has already been received. On a terminal, the first SIGINT is not
@@ -121,8 +112,6 @@ impl SignalableChild {
         SpawnedCommand::start(command, variables).map(Self::from)
     }
 
-    /// Forwards a signal that this process has received to the child, except the first SIGINT on a
-    /// terminal.
     pub fn forward_signal(&self, signal: Signal) {
         let is_sigint = signal == Signal::SIGINT;
         let is_first_sigint = is_sigint && !self.got_sigint.get();

@@ -1,10 +1,6 @@
 //! Works out which server a `netpipe kv` subcommand connects to, and with which credentials.
 //!
 //! The flags and environment variables are etcdctl's, so that existing scripts work.
-//! `--discovery-srv` or `--endpoints` names the servers. Without them, netpipe uses the store that
-//! this host is set up for, so that `netpipe kv get` needs no options there. That may be the host's
-//! embedded store, a database file without a server, for which the result is `None`. The last
-//! resort is etcdctl's default, `127.0.0.1:2379`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -21,7 +17,6 @@ use netpipe_context::records::membership::FabricFileName;
 use netpipe_store::etcd::{KvClientConfig, UserCredentials};
 use netpipe_store::local::STORE_FILE_NAME;
 
-/// The default endpoint, as for etcdctl.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 
 /// The options of all client subcommands.
@@ -85,8 +80,8 @@ pub struct KvConnectionArgs {
 /// an embedded store, and otherwise the default endpoint.
 fn config_from_host_settings(settings: ResolvedHostOptions) -> Result<Option<KvClientConfig>> {
     let state_dir = &settings.state_dir;
-    // A fabric is a group of hosts that share a built-in store, and a manager is a host that keeps
-    // a copy of it. On a manager, use the manager certificate, which has full access to that store.
+    // On a manager, use the manager certificate, which has full access to the fabric's built-in
+    // store.
     if let Some(membership) = settings.membership
         && membership.etcd.is_none()
         && FabricFileName::ManagerCertificate.path(state_dir).exists()

@@ -1,10 +1,8 @@
 //! `netpipe kv discovery`: creates a URL through which the members of a new cluster find each
 //! other.
 //!
-//! The members of a new cluster must all know each other's addresses before they start, which is
-//! awkward if those are not known in advance. An existing store can serve as a meeting point. This
-//! command picks a random token, and stores the expected number of members under it. Each member is
-//! then started with the printed URL, registers there, and waits for the rest.
+//! An existing store serves as the meeting point: it gets the expected number of members under a
+//! random token.
 
 use std::hash::{BuildHasher as _, RandomState};
 

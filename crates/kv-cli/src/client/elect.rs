@@ -1,10 +1,7 @@
 //! `netpipe kv elect`: takes part in a leader election, or prints the leader.
 //!
-//! Suppose two hosts run `netpipe kv elect gateway host-a` and `netpipe kv elect gateway host-b`.
-//! One of them becomes the leader and prints its key, and the other blocks. The server's election
-//! service does the choosing. Each candidate is tied to a lease that this process keeps alive, so
-//! the other host takes over when the leader resigns after a signal, or dies and lets its lease
-//! expire. With `--listen`, the command just reports who leads.
+//! The server's election service does the choosing. Each candidate is tied to a lease that this
+//! process keeps alive, so another takes over when the leader resigns or dies.
 
 use std::ffi::OsString;
 
@@ -75,8 +72,6 @@ impl ElectArgs {
     }
 }
 
-/// Prints the leader's key, stays the leader until a signal, and then resigns. Fails if the lease
-/// is lost.
 async fn lead_until_signal_then_resign(
     remote: &KvServerConnection,
     session: &mut LeaseSession<'_>,

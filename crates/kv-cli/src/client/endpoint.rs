@@ -1,12 +1,7 @@
 //! `netpipe kv endpoint`: shows the health, status or key hash of each endpoint.
 //!
-//! Most subcommands are content with an answer from any server of the cluster. These ask each
-//! server separately, because the user wants to know which one is down, behind or different. So a
-//! failure at one endpoint does not stop the others from being asked: it is reported along with
-//! their answers, and the command fails at the end.
-//!
-//! The second half of the file prints those answers, in etcdctl's formats and as netpipe's own
-//! JSON.
+//! Each server is asked separately. A failure at one endpoint is reported along with the others'
+//! answers, and the command fails at the end.
 
 use std::time::{Duration, Instant};
 

@@ -86,7 +86,6 @@ enum SortOrderArg {
 }
 
 impl KvGetArgs {
-    /// Builds the range request from the options.
     pub fn to_request(&self) -> Result<pb::RangeRequest> {
         for (name, min, max) in [
             ("create", self.min_create_rev, self.max_create_rev),

@@ -1,10 +1,7 @@
 //! JSON values whose object fields keep their insertion order, as in etcdctl's output.
 //!
-//! `netpipe kv` prints two kinds of JSON. `--write-out json` imitates etcdctl, for scripts that
-//! were written for it: fields come in etcdctl's order, keys and values are in base64, and a field
-//! with a default value such as `0` is left out. `--json` is netpipe's own format, with keys and
-//! values as text where possible and ids in hexadecimal. Both are built from `OrderedJson`, with
-//! the `json_object!` macro.
+//! `--write-out json` imitates etcdctl: keys and values are in base64, and default values are left
+//! out. `--json` is netpipe's own format, with text where possible and ids in hexadecimal.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -43,7 +40,6 @@ impl OrderedJson {
         }
     }
 
-    /// Builds a JSON array from `items`.
     pub fn from_items<T: Into<Self>>(items: impl IntoIterator<Item = T>) -> Self {
         Self::List(items.into_iter().map(Into::into).collect())
     }
@@ -61,7 +57,6 @@ impl OrderedJson {
         }])
     }
 
-    /// Appends the fields of the object `other` to this object.
     #[must_use]
     pub fn with_fields(mut self, other: Self) -> Self {
         if let (Self::Object(fields), Self::Object(other)) = (&mut self, other) {
@@ -123,7 +118,6 @@ pub fn header_revision(header: Option<ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
 
-/// Converts a response header to JSON, in etcdctl's format.
 pub fn header_to_json(header: Option<ResponseHeader>) -> OrderedJson {
     let header = header.unwrap_or_default();
     json_object! {
@@ -133,7 +127,6 @@ pub fn header_to_json(header: Option<ResponseHeader>) -> OrderedJson {
     .without_default_fields()
 }
 
-/// Builds a response object that starts with its header, in etcdctl's format.
 pub fn json_with_header(header: Option<ResponseHeader>, fields: OrderedJson) -> OrderedJson {
     let header = header.map(|_| header_to_json(header));
     json_object! { "header": header }
@@ -164,7 +157,6 @@ pub fn json_with_header_maybe_hex(
         .without_default_fields()
 }
 
-/// Converts a key-value pair to JSON, in etcdctl's format.
 pub fn kv_to_etcdctl_json(kv: &KeyValue) -> OrderedJson {
     json_object! {
         "key": encode_base64(&kv.key), "create_revision": kv.create_revision,
@@ -174,7 +166,6 @@ pub fn kv_to_etcdctl_json(kv: &KeyValue) -> OrderedJson {
     .without_default_fields()
 }
 
-/// Converts a key-value pair to JSON, in netpipe's format.
 pub fn kv_to_netpipe_json(kv: &KeyValue) -> OrderedJson {
     let key = OrderedJson::text_or_base64_field("key", "key_base64", &kv.key);
     let value = OrderedJson::text_or_base64_field("value", "value_base64", &kv.value);
@@ -190,12 +181,10 @@ pub fn lease_id_to_hex_or_null_json(id: i64) -> OrderedJson {
     (id != 0).then(|| format!("{id:016x}")).into()
 }
 
-/// Converts a member id or cluster id to a hexadecimal string.
 pub fn id_to_hex_json(id: u64) -> OrderedJson {
     OrderedJson::Text(format!("{id:x}"))
 }
 
-/// Converts a cluster member to JSON, in etcdctl's format.
 pub fn member_to_etcdctl_json(member: &Member, hex: bool) -> OrderedJson {
     json_object! {
         "ID": if hex { id_to_hex_json(member.id) } else { member.id.into() }, "name": &member.name,

@@ -1,13 +1,5 @@
 //! Helpers that let a `netpipe kv` subcommand carry on when a server of the cluster fails while the
 //! subcommand is running.
-//!
-//! A command such as `netpipe service watch shop` may wait for days, and its watch breaks whenever
-//! a server restarts. `KeyRangeWatcher` hides that. It hands its caller the current keys each time
-//! they may have changed, so the caller need not follow single events.
-//!
-//! Writes have a different problem. If `netpipe kv queue push` gets no reply, the value may or may
-//! not have been added, and sending it again could add it twice. `ExactlyOnceWriteStore` makes each
-//! write update a marker key as well, which afterwards shows whether the write was applied.
 
 use std::sync::Arc;
 
@@ -20,7 +12,6 @@ use netpipe_store::etcd::EtcdKv;
 use netpipe_store::watch::{WatchWaker, WatchableKv as _};
 use netpipe_store::{KeyRange, Kv, KvCache, KvCacheEvent, StoreLocation};
 
-/// Yields the keys of a range each time they may have changed.
 pub struct KeyRangeWatcher<'a> {
     remote: &'a KvServerConnection,
     request: RangeRequest,
@@ -98,7 +89,6 @@ pub struct ExactlyOnceWriteStore {
 }
 
 impl ExactlyOnceWriteStore {
-    /// Wraps `store` for writes to the queue or barrier called `name`.
     pub fn from_store(store: LocalOrRemoteStore, name: &[u8]) -> Result<Self> {
         let (kv, server): (Arc<dyn Kv>, _) = match store {
             LocalOrRemoteStore::Local(kv) => (Arc::new(*kv), None),

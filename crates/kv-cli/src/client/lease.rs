@@ -1,12 +1,6 @@
 //! `netpipe kv lease`: grants, renews, lists and revokes leases.
 //!
-//! These are etcd's leases, which have nothing to do with DHCP. A key that is put with a lease is
-//! deleted when the lease expires, so a program can say "I am alive" with a key that vanishes if
-//! the program dies. It has to keep renewing the lease, which `run_keep_alive_loop` does, for
-//! `lease keep-alive` and for other subcommands that hold a lease.
-//!
-//! The second half of the file prints the responses, in etcdctl's formats and as netpipe's own
-//! JSON.
+//! These are etcd's leases, which have nothing to do with DHCP.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +12,6 @@ use super::prelude::*;
 use super::store::{LocalOrRemoteStore, StoreReadOrWriteMode};
 use super::value_format::{format_go_quoted, parse_lease_id};
 
-/// How long to wait before retrying a server that did not answer.
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 pub const ETCDCTL_RENEWALS_PER_TTL: u32 = 3;
@@ -76,7 +69,6 @@ Example:
 }
 
 impl LeaseSubcommand {
-    /// Returns whether the subcommand needs the store for reading or for writing.
     pub fn required_open_mode(&self) -> StoreReadOrWriteMode {
         match self {
             Self::TimeToLive { .. } | Self::List => StoreReadOrWriteMode::Read,
@@ -119,7 +111,6 @@ impl LeaseSubcommand {
     }
 }
 
-/// Renews a lease and prints each renewal, until the lease has expired or been revoked.
 async fn renew_and_print_until_expiry(
     remote: KvServerConnection,
     lease: i64,
@@ -195,7 +186,6 @@ impl KvServerConnection {
     }
 }
 
-/// Converts a lease's id and TTL to JSON, in netpipe's format.
 fn lease_id_and_ttl_to_json(id: i64, ttl: i64) -> OrderedJson {
     json_object! { "lease": format!("{id:016x}"), "ttl": ttl }
 }
@@ -250,7 +240,6 @@ impl PrintableResponse for pb::LeaseKeepAliveResponse {
     }
 }
 
-/// The remaining time of a lease, and whether its keys were requested.
 struct TimeToLiveOutput {
     response: pb::LeaseTimeToLiveResponse,
     keys: bool,

@@ -72,7 +72,6 @@ impl KvLockArgs {
     }
 }
 
-/// Holds the lock while the command runs or until a signal, then releases it.
 async fn hold_then_unlock(
     command: &[OsString],
     lock_response: LockResponse,
@@ -109,7 +108,6 @@ fn warn_if_unlock_failed(released: Result<()>, printer: ResponsePrinter<'_>) -> 
     Ok(())
 }
 
-/// Prints the lock's key, and waits for a signal. Fails if the lock is lost.
 async fn print_key_and_wait_for_signal(
     lock_response: &LockResponse,
     remote: &KvServerConnection,
@@ -131,7 +129,6 @@ async fn print_key_and_wait_for_signal(
     }
 }
 
-/// Runs the program while the lock is held, and forwards signals to it.
 async fn run_command_under_lock(
     command: &[OsString],
     lock_response: &LockResponse,

@@ -1,11 +1,4 @@
 //! `netpipe kv member`: adds, removes, changes and lists the members of the cluster.
-//!
-//! A *member* is one server of an etcd-compatible cluster. Each subcommand is a single request, so
-//! most of this file prints the responses, in etcdctl's formats and as netpipe's own JSON.
-//!
-//! A new member is added before it is started. Until then the cluster knows just its peer URLs, and
-//! lists it without a name, as `unstarted`. `member add` prints the settings with which to start
-//! it.
 
 use clap::Subcommand;
 
@@ -123,7 +116,6 @@ impl MemberSubcommand {
     }
 }
 
-/// The response to adding a member, with the name and peer URLs that the user gave.
 struct MemberAddOutput {
     response: pb::MemberAddResponse,
     name: String,
@@ -154,7 +146,6 @@ impl MemberAddOutput {
         self.response.member.clone().unwrap_or_default()
     }
 
-    /// Formats the value of `--initial-cluster` for the new member.
     fn format_initial_cluster(&self) -> String {
         let new_id = self.added_member().id;
         let mut entries = Vec::new();
@@ -215,7 +206,6 @@ impl PrintableResponse for MemberAddOutput {
     }
 }
 
-/// Converts a member to JSON, in netpipe's format. A new member has no name until it starts.
 fn member_to_netpipe_json(member: &pb::Member) -> OrderedJson {
     let name = json_object! { "name": &member.name }.without_default_fields();
     json_object! { "id": json::id_to_hex_json(member.id) }
@@ -226,7 +216,6 @@ fn member_to_netpipe_json(member: &pb::Member) -> OrderedJson {
         })
 }
 
-/// A changed member, and the current list of members.
 struct MemberChangeOutput {
     id: u64,
     /// The words between the member and the cluster in the message, such as `removed from`.

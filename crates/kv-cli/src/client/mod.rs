@@ -1,16 +1,13 @@
 //! The client subcommands of `netpipe kv`, which are compatible with etcdctl. This file decides
 //! which store a subcommand talks to, and runs it.
 //!
-//! `netpipe kv get --prefix ''` should show the records of this host, wherever they are. The first
-//! case that applies decides:
-//! - `--endpoints` or `--discovery-srv` names a server: that is any etcd v3 server.
-//! - The host's settings name a shared store: that store is used.
-//! - The host runs a *member*, one `netpipe kv serve` process of a cluster, which has *taken over*
-//!   the host's records. The subcommand goes to that member, or to the rest of its cluster while
-//!   the member is down.
-//! - The host has an *embedded store*, a database file that needs no server. That is enough for
-//!   subcommands that only read and write keys, but not for one like `watch`.
-//! - Otherwise the subcommand goes to etcdctl's default endpoint, `127.0.0.1:2379`.
+//! The first case that applies decides:
+//! - The servers of `--endpoints` or `--discovery-srv`.
+//! - The shared store in the host's settings.
+//! - The member that has taken over the host's records or, while it is down, the rest of its
+//!   cluster.
+//! - The embedded store, which is not enough for a subcommand like `watch`.
+//! - The default endpoint of etcdctl, `127.0.0.1:2379`.
 
 mod alarm;
 mod announced_address;
@@ -72,7 +69,6 @@ pub use service::ServiceSubcommand;
 pub use service_list::{TenantServiceListOutput, TenantServiceLister};
 use store::{LocalOrRemoteStore, StoreReadOrWriteMode};
 
-/// The names that every subcommand's module imports.
 mod prelude {
     pub(super) use super::json::{OrderedJson, header_revision, json_object, json_with_header};
     pub(super) use super::print::{
@@ -140,7 +136,6 @@ fn reject_kv_prefix_option(global: &GlobalOptions) -> Result<()> {
 }
 
 impl KvClientCommand {
-    /// Returns whether the subcommand takes keys as arguments.
     fn has_key_arguments(&self) -> bool {
         use KvClientCommand::{Barrier, Del, Elect, Get, Lock, Put, Queue, Txn, Watch};
         matches!(
@@ -200,9 +195,6 @@ impl KvClientCommand {
             reject_kv_prefix_option(global)?;
         }
 
-        // `open_store` opens the embedded store or a server, for subcommands that work with either.
-        // `require_server` insists on a server, and takes the subcommand's name for its error
-        // message.
         let open_store = |mode| LocalOrRemoteStore::open(connect, global, mode);
         let require_server = |name| KvServerConnector::from_options(connect, global, name);
         match self {
@@ -263,7 +255,6 @@ impl KvClientCommand {
     }
 }
 
-/// Returns whether the command line names a server, directly or through DNS SRV records.
 fn names_server(connect: &KvConnectionArgs) -> bool {
     !connect.endpoints.is_empty() || connect.discovery_srv.is_some()
 }
@@ -291,9 +282,7 @@ fn args_with_local_member_endpoint(
     Ok(connect)
 }
 
-/// A member on this host that a command may talk to.
 struct LocalMember {
-    /// The path of the member's Unix socket.
     socket: PathBuf,
     is_running: bool,
 }
@@ -302,7 +291,6 @@ struct LocalMember {
 /// store, even if it is down. Without one, a maintenance command gets a running server that has its
 /// own data directory.
 fn find_local_member(state_dir: &Path, is_maintenance: bool) -> Option<LocalMember> {
-    // A member counts as running if its socket accepts a connection.
     let probe = |socket: PathBuf| LocalMember {
         is_running: UnixStream::connect(&socket).is_ok(),
         socket,

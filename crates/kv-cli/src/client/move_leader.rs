@@ -1,8 +1,6 @@
 //! `netpipe kv move-leader`: makes another member the leader of the cluster.
 //!
-//! This is useful before the leader's host is shut down, since it saves the cluster an election
-//! timeout. The request must go to the current leader, and the user need not know which server that
-//! is. So each endpoint is asked for its status in turn, until the leader is found.
+//! The request must go to the current leader, so each endpoint is asked for its status in turn.
 
 use clap::Args;
 

@@ -6,7 +6,6 @@ use nix::sys::termios::{LocalFlags, SetArg, Termios, tcgetattr, tcsetattr};
 
 use netpipe_base::{Error, Result, ResultExt as _};
 
-/// The maximum number of bytes that are read as a password.
 const MAX_PASSWORD_BYTES: u64 = 4096;
 
 /// Reads the first line of stdin. Fails if it is empty.
@@ -26,7 +25,6 @@ pub fn read_from_stdin() -> Result<String> {
     }
 }
 
-/// Prompts for a password on the terminal, without echoing it.
 pub fn prompt_without_echo(prompt: &str) -> Result<String> {
     if !io::stdin().is_terminal() {
         return Err(

@@ -1,12 +1,7 @@
 //! Prints the response of a `netpipe kv` subcommand in the format that the user has chosen.
 //!
-//! There are five formats. `--write-out` selects one of etcdctl's four, `simple`, `json`, `fields`
-//! and `table`, so that scripts written for etcdctl keep working. `--json` selects netpipe's own
-//! JSON, and takes precedence.
-//!
-//! Each response type implements `PrintableResponse`, with a method for each format, and
-//! `ResponsePrinter` calls the right one. Not every response has every format: asking for a table
-//! of a `put`, for example, is a usage error.
+//! `--write-out` selects one of etcdctl's formats, so that scripts written for etcdctl keep
+//! working. `--json` selects netpipe's own JSON, and takes precedence.
 
 use clap::ValueEnum;
 
@@ -34,7 +29,6 @@ pub enum WriteOutFormat {
 /// A subcommand's response, with a method for each output format. The `fields` and `table` formats
 /// are optional.
 pub trait PrintableResponse {
-    /// Writes the response in etcdctl's `simple` format.
     fn write_simple_format(&self, output: &mut OutputBuffer);
 
     /// Writes the response in etcdctl's `fields` format. By default, marks that format as
@@ -54,22 +48,17 @@ pub trait PrintableResponse {
         self.to_json()
     }
 
-    /// Returns the response in netpipe's JSON format, for `--json`.
     fn to_json(&self) -> OrderedJson;
 }
 
 /// A table: the column names separated by `|`, and the rows.
 pub type ResponseTable = (&'static str, Vec<Vec<String>>);
 
-/// A buffer of output lines, which may contain arbitrary bytes.
 #[derive(Debug, Default)]
 pub struct OutputBuffer {
     text: Vec<u8>,
-    /// Whether keys, values and ids are in hexadecimal.
     pub hex: bool,
-    /// Whether only values are printed, without their keys.
     pub value_only: bool,
-    /// Whether the response does not support the requested format.
     is_format_unsupported: bool,
 }
 
@@ -79,7 +68,6 @@ impl OutputBuffer {
         self.text.push(b'\n');
     }
 
-    /// Adds a line for the key, unless `value_only` is set, and a line for the value.
     pub fn push_key_value(&mut self, kv: &KeyValue) {
         if !self.value_only {
             self.push_raw_or_hex_line(&kv.key);
@@ -99,7 +87,6 @@ impl OutputBuffer {
         self.push_line(format!("\"{name}\" : {value}"));
     }
 
-    /// Adds a field with a member id or cluster id.
     pub fn push_id_field(&mut self, name: &str, id: u64) {
         if self.hex {
             self.push_field(name, format_args!("{id:x}"));
@@ -108,7 +95,6 @@ impl OutputBuffer {
         }
     }
 
-    /// Adds a field with a lease id.
     pub fn push_lease_field(&mut self, name: &str, id: i64) {
         if self.hex {
             self.push_field(name, format_args!("{id:016x}"));
@@ -125,7 +111,6 @@ impl OutputBuffer {
         self.push_field("RaftTerm", header.raft_term);
     }
 
-    /// Adds the fields of a key-value pair, with `prefix` before each field name.
     pub fn push_key_value_fields(&mut self, prefix: &str, kv: &KeyValue) {
         self.push_field(&format!("{prefix}Key"), format_go_quoted(&kv.key));
         self.push_field(&format!("{prefix}CreateRevision"), kv.create_revision);
@@ -148,7 +133,6 @@ pub struct ResponsePrinter<'a> {
 }
 
 impl ResponsePrinter<'_> {
-    /// Prints a single response.
     pub fn print(&self, response: &dyn PrintableResponse) -> Result<()> {
         if self.out.is_json() {
             self.out.print_json(&response.to_json());
@@ -174,8 +158,6 @@ impl ResponsePrinter<'_> {
         Ok(())
     }
 
-    /// Returns whether the output is in the `simple` format for people, and not JSON, fields or a
-    /// table.
     pub fn is_simple_format(&self) -> bool {
         self.format == WriteOutFormat::Simple && !self.out.is_json()
     }
@@ -214,7 +196,6 @@ impl ResponsePrinter<'_> {
     }
 }
 
-/// A response that only reports success.
 #[derive(Debug)]
 pub struct SuccessMessage {
     header: Option<ResponseHeader>,

@@ -1,13 +1,8 @@
 //! `netpipe kv queue`: passes values between hosts through first-in, first-out queues.
 //!
-//! `netpipe kv queue push jobs 'resize photo-17'` stores the value under a key such as
-//! `jobs/1700000000000000000`. The number is the current time, and serves only to make the key
-//! unique. The order of the queue is that of the store's creation revisions, so the hosts' clocks
-//! need not agree.
-//!
-//! A pop reads the oldest entry, and deletes it in a transaction that fails if the entry has
-//! changed. When two workers go for the same entry, one of them therefore loses, and tries the
-//! next.
+//! An entry's key ends in the current time only to be unique. The queue's order is that of the
+//! creation revisions, so the hosts' clocks need not agree. A pop deletes the oldest entry in a
+//! transaction that fails if it has changed, so only one worker gets it.
 
 use std::ffi::OsString;
 
@@ -134,7 +129,6 @@ fn push_entry(store: &ExactlyOnceWriteStore, name: &[u8], value: &[u8]) -> Resul
 }
 
 impl QueuePopArgs {
-    /// Removes and returns the oldest `when_size` entries, waiting until the queue has that many.
     fn pop_entries(self, store: &ExactlyOnceWriteStore, name: &[u8]) -> Result<Vec<KeyValue>> {
         if let Some(key) = self.when_key.clone() {
             self.wait_for_key(store, &os_string_into_bytes(key))?;
@@ -167,7 +161,6 @@ impl QueuePopArgs {
         }
     }
 
-    /// Waits until the key of `--when-key` exists. With `--no-wait`, fails instead of waiting.
     fn wait_for_key(&self, store: &ExactlyOnceWriteStore, key: &[u8]) -> Result<()> {
         loop {
             let response = store.kv.range(&RangeRequest::for_key(key.to_vec()))?;
@@ -193,7 +186,6 @@ fn delete_if_unchanged(store: &ExactlyOnceWriteStore, entries: &[KeyValue]) -> R
     Ok(store.kv.txn(&Txn::when(unchanged).then(deletes))?.succeeded)
 }
 
-/// The entries that were removed from a queue.
 struct PoppedEntries(Vec<KeyValue>);
 
 impl PrintableResponse for PoppedEntries {

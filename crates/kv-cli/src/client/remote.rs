@@ -1,14 +1,8 @@
 //! The connection to the etcd-compatible server that a `netpipe kv` subcommand sends its requests
 //! to.
 //!
-//! A `KvServerConnector` holds the endpoints and credentials. Its `connect_and_run` connects, and
-//! runs the subcommand's async code with a `KvServerConnection`. Subcommands such as
-//! `endpoint status` get a separate connection to each server instead.
-//!
-//! When a request fails, another server of the cluster may still answer it. But the first server
-//! may already have applied it, so each caller chooses whether to repeat it. `call_with_failover`
-//! is for a request that is harmless to repeat, such as a read. `call_at_most_once` is for one that
-//! is not, such as adding a member. The `call_rpc!` macro is the short way to write either.
+//! A failed request may already have been applied, so each caller chooses whether to repeat it:
+//! with `call_with_failover`, or not, with `call_at_most_once`.
 
 use std::future::Future;
 use std::rc::Rc;
@@ -38,7 +32,6 @@ macro_rules! call_rpc {
 }
 pub(super) use call_rpc;
 
-/// A server's endpoints and the client's credentials, before connecting.
 #[derive(Debug, Clone)]
 pub struct KvServerConnector {
     client_config: KvClientConfig,
@@ -46,7 +39,6 @@ pub struct KvServerConnector {
     runtime: Rc<Runtime>,
 }
 
-/// A connection to a server.
 #[derive(Clone)]
 pub struct KvServerConnection {
     client_config: KvClientConfig,
@@ -55,10 +47,8 @@ pub struct KvServerConnection {
     connection: EtcdConnection,
 }
 
-/// One endpoint, and the connection to it.
 pub struct EndpointConnectResult {
     pub name: String,
-    /// The connection, or the error from connecting.
     pub remote: Result<KvServerConnection>,
 }
 
@@ -76,7 +66,6 @@ impl KvServerConnector {
         }
     }
 
-    /// Creates a connector. `command_timeout` is the value of `--command-timeout`, if it was given.
     pub fn new(client_config: KvClientConfig, command_timeout: Option<Duration>) -> Result<Self> {
         Ok(Self {
             client_config,
@@ -89,7 +78,6 @@ impl KvServerConnector {
         &self.client_config
     }
 
-    /// Connects to the server, and runs `work` with the connection.
     pub fn connect_and_run<T, F>(self, work: impl FnOnce(KvServerConnection) -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,
@@ -114,8 +102,6 @@ impl KvServerConnector {
             .block_on(async { work(endpoints.await?).await })
     }
 
-    /// Connects to each of the endpoint URLs in `names` separately, and runs `work` with the
-    /// results.
     pub fn run_with_endpoint_urls<T, F>(
         self,
         names: Vec<String>,
@@ -196,7 +182,6 @@ impl KvServerConnection {
         &self.client_config
     }
 
-    /// Opens another connection to the same endpoints.
     pub async fn open_new_connection(&self) -> Result<Self> {
         Self::connect(self.client_config.clone(), self.command_timeout).await
     }
@@ -248,7 +233,6 @@ impl KvServerConnection {
                 continue;
             }
 
-            // If the server has rejected the auth token, make one last attempt with a new token.
             let has_new_token = self.connection.renew_token_if_rejected(&status).await?;
             if !has_new_token {
                 return Err(self.status_to_error(&status));
@@ -260,7 +244,6 @@ impl KvServerConnection {
         }
     }
 
-    /// Returns the timeout for one response.
     pub fn request_timeout(&self) -> Duration {
         self.client_config.request_timeout
     }
@@ -270,7 +253,6 @@ impl KvServerConnection {
         self.client_config.user.is_some()
     }
 
-    /// Runs `work` with the timeout for one response.
     pub async fn with_request_timeout<T>(
         &self,
         work: impl Future<Output = Result<T>>,

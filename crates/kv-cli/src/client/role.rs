@@ -1,12 +1,7 @@
 //! `netpipe kv role`: manages roles and their permissions to read and write keys.
 //!
-//! Once authentication is on, a user may touch just the keys that the user's roles allow. `netpipe
-//! kv role grant-permission web readwrite config/web/ --prefix` gives the role `web` such a range
-//! of keys. As everywhere in etcd's API, a range is a first key and an end, where an empty end
-//! means that one key, and a zero byte means no upper bound.
-//!
-//! Each subcommand is a single request. The rest of the file prints the responses, worded as in
-//! etcdctl.
+//! As everywhere in etcd's API, a range is a first key and an end, where an empty end means that
+//! one key, and a zero byte means no upper bound.
 
 use clap::{Arg, Args, Subcommand, ValueEnum};
 
@@ -168,7 +163,6 @@ async fn revoke_permission(
 ) -> Result<()> {
     let (key, range_end) = keys_to_permission_range(keys);
     let key_text = String::from_utf8_lossy(&key).into_owned();
-    // As in etcd, an empty range end means a single key, and a zero byte means no upper bound.
     let description = match range_end.as_slice() {
         [] => format!("key {key_text}"),
         [0] => format!("range [{key_text}, <open ended>"),
@@ -186,7 +180,6 @@ async fn revoke_permission(
     printer.print(&SuccessMessage::new(header, text, json))
 }
 
-/// A role and its permissions.
 pub struct RoleWithPermissions {
     name: String,
     response: pb::AuthRoleGetResponse,
@@ -206,7 +199,6 @@ fn key_range_to_json(key: &[u8], end: &[u8]) -> OrderedJson {
     OrderedJson::text_or_base64_field("key", "key_base64", key).with_fields(end)
 }
 
-/// Converts a permission to JSON, in netpipe's format.
 fn permission_to_json(permission: &Permission) -> OrderedJson {
     json_object! { "type": permission.perm_type().as_str_name().to_lowercase() }
         .with_fields(key_range_to_json(&permission.key, &permission.range_end))

@@ -1,22 +1,8 @@
 //! `netpipe service`: lists the tenants' services, and announces and discovers addresses by name.
 //!
-//! These are two separate things that share a command. A *tenant's service* is a load-balanced
-//! address for containers. This crate knows nothing about tenants, so `list` and `show` get those
-//! from a `TenantServiceLister`.
-//!
-//! An *announced address* needs no containers at all:
-//! - `netpipe service register shop 10.0.0.5:8080` writes a key below `services/shop/`, with a
-//!   lease that it keeps alive, so the key disappears if the host fails.
-//! - `netpipe service resolve shop`, on any host, prints one of the addresses. If it runs a command
-//!   instead, it records which address that command uses, so that the next one can pick the least
-//!   used.
-//! - `netpipe service watch shop` follows the addresses as they come and go.
-//!
-//! This file defines the subcommands and runs `register`. `service_list` has `list`, and
-//! `service_discovery` has `watch` and `resolve`.
-//!
-//! Start at `ServiceSubcommand::run`. In `call_rpc!`, `kv` and `lease` before the dot stand for the
-//! clients of etcd's services of those names.
+//! These are two separate things. A *tenant's service* is a load-balanced address for containers.
+//! An *announced address* needs no containers: it is a key below `services/NAME/`, with a lease, so
+//! that it disappears if its host fails.
 
 use std::cell::Cell;
 use std::ffi::OsString;
@@ -156,8 +142,7 @@ impl ServiceSubcommand {
     ) -> Result<()> {
         let server = || KvServerConnector::from_options(connect, global, "service");
         match self {
-            // The named servers may not hold this host's records, so list only what is announced
-            // there.
+            // List only what is announced on the named servers.
             Self::List(list) if has_explicit_server && list.tenant.is_none() => {
                 printer.print(&list.fetch_announced_addresses(connect, global)?)
             }
@@ -205,8 +190,7 @@ impl ServiceRegisterArgs {
         let announce = self.keep_address_announced(remote, &announcement);
         tokio::pin!(announce);
 
-        // Keep the announcement running, and react to whatever happens first. The loop's result is
-        // the exit status.
+        // The loop's result is the exit status.
         let outcome = loop {
             tokio::select! {
                 result = &mut announce => break result.map(|()| 0),
@@ -233,7 +217,6 @@ impl ServiceRegisterArgs {
         Ok(())
     }
 
-    /// Withdraws the address by revoking its lease.
     async fn withdraw_or_warn(
         &self,
         remote: &KvServerConnection,
@@ -297,7 +280,6 @@ impl ServiceRegisterArgs {
         }
     }
 
-    /// Gets a new lease, and announces the address under it. Returns the lease's ID.
     async fn grant_lease_and_announce(&self, remote: &KvServerConnection) -> Result<i64> {
         let request = pb::LeaseGrantRequest {
             ttl: self.ttl,

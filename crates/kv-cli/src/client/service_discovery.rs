@@ -22,7 +22,6 @@ const USAGE_KEY_PREFIX: &str = "service-uses/";
 /// The time after which a dead command no longer counts as using an address, in seconds.
 const USAGE_LEASE_TTL_SECS: i64 = 30;
 
-/// Implements `service watch`: prints the present addresses as additions, and then every change.
 pub(super) async fn print_address_changes(
     remote: &KvServerConnection,
     name: &str,
@@ -53,8 +52,6 @@ pub(super) async fn print_address_changes(
     }
 }
 
-/// Implements `service resolve`: prints a random address, or runs `command` with the least used
-/// one.
 pub(super) async fn pick_address_and_print_or_run(
     remote: &KvServerConnection,
     name: &str,
@@ -91,8 +88,6 @@ pub(super) async fn pick_address_and_print_or_run(
     Ok(())
 }
 
-/// Picks the least used address, records its use under the session's lease, and runs the command
-/// with it. Returns the command's exit status.
 async fn run_with_least_used_address(
     remote: &KvServerConnection,
     session: &mut LeaseSession<'_>,
@@ -102,8 +97,7 @@ async fn run_with_least_used_address(
 ) -> Result<u8> {
     let address = claim_least_used_address(remote, name, addresses, session.lease_id()).await?;
     let mut program = SignalableChild::start(command, &[("SERVICE_ADDRESS", address.into())])?;
-    // Wait for the command while keeping the lease alive. A signal is passed on to the command, and
-    // the loss of the lease does not stop it.
+    // The loss of the lease does not stop the command.
     loop {
         let stop = tokio::select! {
             status = program.wait_for_exit() => return status,
@@ -151,8 +145,7 @@ async fn claim_least_used_address(
     }
 }
 
-/// Reads `shared_key`, which is `service-uses/NAME`, and the keys of the uses below it, in one
-/// range request.
+/// Reads `shared_key` and the keys of the uses below it, in one range request.
 async fn read_shared_and_usage_keys(
     remote: &KvServerConnection,
     shared_key: &str,
@@ -163,7 +156,7 @@ async fn read_shared_and_usage_keys(
     Ok(call_rpc!(remote.call_with_failover(kv.range(request)))?.kvs)
 }
 
-/// Returns the address that has the fewest keys among `uses`. In a tie, the first one wins.
+/// In a tie, the first address wins.
 fn pick_least_used_address(
     shared_key: &str,
     addresses: &[AnnouncedAddress],

@@ -91,8 +91,7 @@ impl ServiceListArgs {
     ) -> Result<()> {
         let out = printer.out;
         let tenant = self.tenant.as_ref();
-        // Ask for the tenants' services. Also note whether the store is unreachable, in which case
-        // they come from a local copy.
+        // While the store is unreachable, the tenants' services come from a local copy.
         let ctx = global.build_context(StoreAccessMode::Report, Interrupt::default());
         let tenant_services = ctx.and_then(|ctx| {
             ctx.run_final_operation(&|warning| out.print_warning(warning), |ctx| {
@@ -148,7 +147,6 @@ impl ServiceListArgs {
     }
 }
 
-/// Prints the announced addresses, followed by the tenants' services.
 fn print_combined_list(
     announced_addresses: &Vec<AnnouncedAddress>,
     services: TenantServiceListOutput,

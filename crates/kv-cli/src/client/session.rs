@@ -1,13 +1,8 @@
 //! A *session*: an etcd lease that is kept alive while something is held with it, such as a lock or
 //! an election's leadership.
 //!
-//! `netpipe kv lock nightly` holds its lock as a key that is attached to a lease. If the process
-//! dies, the renewals stop, the lease expires, and the lock passes to the next client. If the
-//! process is merely told to stop, it revokes the lease, so that the next client need not wait for
-//! the lease to expire. A holder therefore has to do three things at once: do its own work, renew
-//! the lease, and listen for signals. `LeaseSession` takes care of the last two.
-//!
-//! In `call_rpc!`, `lease` before the dot stands for the client of etcd's lease service.
+//! If the process dies, the lease expires, and the lock passes to the next client. If it is merely
+//! told to stop, it revokes the lease, so that the next client need not wait.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -44,7 +39,6 @@ pub enum SessionStopReason {
 }
 
 impl<'a> LeaseSession<'a> {
-    /// Grants the lease, and installs the signal handlers.
     pub async fn start(remote: &'a KvServerConnection, ttl: i64) -> Result<Self> {
         let signals = TerminationSignals::install_handlers()?;
         let request = pb::LeaseGrantRequest { ttl, id: 0 };
@@ -192,7 +186,6 @@ impl<'a> LeaseSession<'a> {
         SessionStopReason::Lost(Error::unreachable("no server renewed the lease in time"))
     }
 
-    /// Waits for `work`, and keeps the lease alive meanwhile.
     pub async fn run_with_keep_alive<T>(
         &mut self,
         work: impl Future<Output = Result<T>>,
@@ -220,7 +213,6 @@ impl<'a> LeaseSession<'a> {
     }
 }
 
-/// The signals that stop a subcommand: SIGINT, SIGTERM and SIGHUP.
 pub struct TerminationSignals {
     interrupted: SignalStream,
     terminated: SignalStream,

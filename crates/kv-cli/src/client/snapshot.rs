@@ -1,13 +1,7 @@
 //! `netpipe kv snapshot`: saves, inspects and restores backups of a cluster's data.
 //!
-//! `save` streams a server's database into a temporary file, and gives the file its name once the
-//! checksum is right. So a failed backup does not overwrite a good one. With `--keep 14`, as for a
-//! nightly job, the argument is a directory. Each backup is then named like
-//! `revision-1200-8a9136aa.db`, and the oldest are deleted.
-//!
-//! `status` needs no server: it reads the file, which is in etcd's database format, and computes
-//! the hash that etcd uses. `restore` needs the server's code, so it is handed over to the separate
-//! `netpipe-member` program.
+//! A failed backup never overwrites a good one: the file gets its name once the checksum is right.
+//! `restore` needs the server's code, so it runs in the `netpipe-member` program.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -165,8 +159,6 @@ async fn save_and_rotate(
     Ok(saved)
 }
 
-/// Deletes the oldest snapshots in `directory`, so that at most `count` remain, including the new
-/// file `newest`.
 fn delete_oldest_snapshots(directory: &Path, newest: &Path, count: usize) -> Result<()> {
     let error_message = || directory_error_message(directory);
     let mut older_snapshots = Vec::new();
@@ -191,7 +183,6 @@ fn directory_error_message(directory: &Path) -> String {
     format!("cannot use the directory `{}`", directory.display())
 }
 
-/// Returns whether `name` has the form `revision-REVISION-HASH.db`, which [`save_and_rotate`] uses.
 fn is_revision_hash_db_file_name(name: &str) -> bool {
     let parts = name
         .strip_prefix("revision-")
@@ -204,7 +195,6 @@ fn is_revision_hash_db_file_name(name: &str) -> bool {
         })
 }
 
-/// A summary of a snapshot file, for `snapshot status`.
 struct SnapshotFileStatus {
     hash: u32,
     revision: i64,

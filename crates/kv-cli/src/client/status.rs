@@ -1,19 +1,9 @@
 //! `netpipe kv status`: reports the health of the store's members, and suggests fixes.
 //!
-//! The user runs this when something seems wrong with an etcd-compatible cluster, so it has to work
-//! with servers that are down. It gets the list of *members*, the cluster's servers, from whichever
-//! one answers, even without a leader. Then it asks each member for its status, and prints a table.
-//!
-//! Below the table come *problems*, such as a member that does not respond or a full database,
-//! which make the command fail. *Advice*, such as to defragment, does not.
-//!
-//! A missing status need not mean a dead member. The code tells these cases apart, so as not to
-//! send the user off to restart a healthy server:
-//! - The member refuses this client, which may lack root's rights: advice.
-//! - The cluster has a majority, but this client cannot reach one, as when the members advertise
-//!   URLs that do not work from here: advice.
-//! - The member has been added, but never started: a problem.
-//! - The member does not respond: a problem.
+//! This has to work with servers that are down, and without a leader. *Problems* make the command
+//! fail, and *advice* does not. A missing status need not mean a dead member: it may refuse this
+//! client, or advertise URLs that do not work from here. Those cases are only advice, so as not to
+//! send the user off to restart a healthy server.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -45,7 +35,6 @@ const LAG_ADVICE_THRESHOLD_ENTRIES: u64 = 5_000;
 /// are unused.
 const DEFRAG_ADVICE_THRESHOLD_BYTES: i64 = 100 << 20;
 
-/// A cluster member, and its status or the reason why it has none.
 struct MemberStatusRow {
     member: pb::Member,
     status: Result<pb::StatusResponse, StatusQueryError>,
@@ -85,7 +74,6 @@ struct ClusterHealthReport {
 
 impl KvStatusArgs {
     pub fn run(self, server: KvServerConnector, printer: ResponsePrinter<'_>) -> Result<()> {
-        // Ask one member about the whole cluster, and then every member about itself.
         let ClusterOverview {
             members,
             has_majority,
@@ -110,7 +98,6 @@ impl KvStatusArgs {
     }
 }
 
-/// Queries all client URLs of the members concurrently.
 fn fetch_statuses_by_url(
     server: KvServerConnector,
     members: &[pb::Member],
@@ -149,7 +136,6 @@ fn take_best_status(
         answers.push(Ok(status.clone()));
     }
 
-    // A lower rank is more informative.
     let best = answers.into_iter().min_by_key(|answer| match answer {
         Ok(_) => 0,
         Err(StatusQueryError::Refused(_)) => 1,
@@ -175,8 +161,6 @@ struct ClusterOverview {
     alarms: pb::AlarmResponse,
 }
 
-/// Asks whichever member answers for the list of members, and works out whether the cluster has a
-/// majority and a leader.
 async fn fetch_cluster_overview(remote: KvServerConnection) -> Result<ClusterOverview> {
     // A linearizable request succeeds only if a majority of the members is up. If it fails, settle
     // for the answering member's own list.
@@ -231,7 +215,6 @@ async fn list_members(
     Ok(response.members)
 }
 
-/// Returns the endpoint's name and its status.
 async fn fetch_endpoint_status(
     endpoint: EndpointConnectResult,
 ) -> (String, Result<pb::StatusResponse, StatusQueryError>) {
@@ -273,7 +256,6 @@ impl MemberStatusRow {
     }
 
     fn to_table_row(&self, max_index: u64) -> Vec<String> {
-        // A member without a status gets `-` in the cells that come from the status.
         let status_cell =
             |cell: fn(&pb::StatusResponse) -> String| self.status.as_ref().map_or("-".into(), cell);
         let behind = self
@@ -293,12 +275,10 @@ impl MemberStatusRow {
     }
 }
 
-/// Returns the number of voters that make a majority.
 fn quorum_size(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// Suggests defragmenting the member `name` if much of its database is unused.
 fn defrag_advice(name: &str, status: &pb::StatusResponse) -> Option<String> {
     let unused = status.db_size - status.db_size_in_use;
     if unused <= DEFRAG_ADVICE_THRESHOLD_BYTES || unused <= status.db_size_in_use {
@@ -311,7 +291,6 @@ fn defrag_advice(name: &str, status: &pb::StatusResponse) -> Option<String> {
 }
 
 impl ClusterHealthReport {
-    /// Derives the problems and the advice from the members' statuses and the cluster's alarms.
     fn from_statuses(
         rows: Vec<MemberStatusRow>,
         has_majority: bool,
@@ -340,7 +319,6 @@ impl ClusterHealthReport {
         report
     }
 
-    /// Returns the highest Raft index that any member has applied, against which lag is measured.
     fn max_applied_index(&self) -> u64 {
         self.statuses()
             .map(|status| status.raft_applied_index)
@@ -348,7 +326,6 @@ impl ClusterHealthReport {
             .unwrap_or(0)
     }
 
-    /// Returns the number of reachable voting members, and the total number of voting members.
     fn reachable_and_total_voters(&self) -> (usize, usize) {
         let voters = self.rows.iter().filter(|row| !row.member.is_learner);
         let reachable = voters.clone().filter(|row| row.is_reachable()).count();
@@ -380,7 +357,6 @@ impl ClusterHealthReport {
         }
     }
 
-    /// Reports each member that has no status, lags behind, or could free much space.
     fn add_member_findings(&mut self) {
         let max_index = self.max_applied_index();
         for row in &self.rows {
@@ -417,14 +393,12 @@ impl ClusterHealthReport {
         self.rows.iter().filter_map(|row| row.status.as_ref().ok())
     }
 
-    /// Returns the highest revision that any response has reported.
     fn latest_revision(&self, alarm_response: &pb::AlarmResponse) -> i64 {
         let status_headers = self.statuses().flat_map(|status| &status.header);
         let headers = status_headers.chain(&alarm_response.header);
         headers.map(|header| header.revision).max().unwrap_or(0)
     }
 
-    /// Returns the members' error texts and the names of the raised alarms, sorted and each once.
     fn list_errors_and_alarms(&self, alarm_response: &pb::AlarmResponse) -> BTreeSet<String> {
         let mut errors: BTreeSet<String> = self
             .statuses()

@@ -1,10 +1,7 @@
 //! Lets a `netpipe kv` subcommand work on keys without caring whether there is a server.
 //!
-//! On a single host, netpipe keeps its records in the *embedded store*, a database file that needs
-//! no server. `netpipe kv get --prefix ''` should work there just as it does against etcd. So
-//! `LocalOrRemoteStore` takes etcd's requests, and returns etcd's responses. For a server it sends
-//! them on, and for the embedded store it runs them on the file and converts the result. A
-//! subcommand that needs a real server, for example to watch keys, gets it from `into_server`.
+//! `LocalOrRemoteStore` takes etcd's requests, and returns etcd's responses. It either sends them
+//! to a server, or runs them on the embedded store's file.
 
 use super::connect::KvConnectionArgs;
 use super::prelude::*;
@@ -15,9 +12,7 @@ use netpipe_store::local::LocalKv;
 use netpipe_store::proto_convert::revision_to_header;
 use netpipe_store::{Kv, Op, OpResponse, Txn};
 
-/// The store that holds the keys.
 pub enum LocalOrRemoteStore {
-    /// This host's embedded store, accessed without a server.
     Local(Box<LocalKv>),
     Remote(Box<KvServerConnector>),
 }
@@ -206,7 +201,6 @@ fn recover_host_records(global: &GlobalOptions) -> Result<()> {
     Ok(())
 }
 
-/// Runs one operation on the embedded store, and returns its response.
 fn run_single_op(store: &LocalKv, op: Op) -> Result<Option<OpResponse>> {
     let txn_response = store.txn(&Txn::unconditional([op]))?;
     Ok(txn_response.responses.into_iter().next())
@@ -216,7 +210,6 @@ fn missing_result_error() -> Error {
     Error::failed("the store did not report the result")
 }
 
-/// Returns the error for a subcommand that needs a server but was given the embedded store.
 pub fn server_required_error(command: &str) -> Error {
     Error::usage(format!(
         "`{}` needs a server, and this host's store has none",

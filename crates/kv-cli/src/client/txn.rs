@@ -1,12 +1,8 @@
 //! `netpipe kv txn`: runs a transaction that is read from stdin.
 //!
-//! The input has three parts, separated by empty lines: conditions such as
-//! `create("name/web") = "0"`, the requests to run if they all hold, such as `put name/web host-a`,
-//! and the requests to run otherwise.
-//!
-//! The grammar is etcdctl's (`etcdctl/ctlv3/command/txn_command.go`), so that existing scripts
-//! work. That is why the second half of this file parses Go's string literals. A request line is
-//! split into words and handed to clap, so it has the same options as the subcommand of that name.
+//! The grammar is etcdctl's (`etcdctl/ctlv3/command/txn_command.go`), with Go's string literals, so
+//! that existing scripts work. A request line is split into words and handed to clap, so it has the
+//! same options as the subcommand of that name.
 
 use std::ffi::OsString;
 use std::io::{self, BufRead, Read};
@@ -29,7 +25,6 @@ use netpipe_store::proto::etcdserverpb::{Compare, RequestOp};
 /// The input must be shorter than this many bytes.
 const MAX_INPUT_BYTES: u64 = 16 << 20;
 
-/// The maximum number of lines in each of a transaction's three parts.
 const MAX_LINES_PER_PART: usize = 100_000;
 
 /// Run several requests as one transaction, depending on conditions
@@ -80,7 +75,6 @@ impl KvTxnArgs {
     }
 }
 
-/// Parses lines up to the next empty line or the end of the input.
 fn parse_lines_until_blank<T>(
     input: &mut impl BufRead,
     parse: fn(&str) -> Result<T>,
@@ -101,7 +95,6 @@ fn parse_lines_until_blank<T>(
     }
 }
 
-/// The response to one operation of a transaction, with the operation's name in each JSON format.
 struct NamedResponse<'a> {
     netpipe_name: &'static str,
     etcd_name: &'static str,

@@ -1,18 +1,7 @@
 //! `netpipe kv user`: manages users, their passwords and their roles.
 //!
-//! These are the users of an etcd-compatible cluster, not of the host. They matter once
-//! `netpipe kv auth enable` has run. After `user add alice` and `user grant-role alice web`,
-//! `alice` may use the keys that the role `web` allows.
-//!
-//! Most subcommands are a single request, followed by a message that is worded as in etcdctl. In
-//! `call_rpc!`, `auth` stands for the client of etcd's Auth service, and `call_at_most_once` sends
-//! a request that must not be applied twice.
-//!
-//! `user add` takes the password from the first of these that applies:
-//! - `--no-password`: there is none, and the user logs in with a certificate.
-//! - `--new-user-password`.
-//! - The argument itself, if it has the form `<NAME>:<PASSWORD>`.
-//! - A prompt, or stdin with `--interactive=false`.
+//! These are the users of an etcd-compatible cluster, not of the host. The messages are worded as
+//! in etcdctl.
 
 use clap::{ArgAction, Args, Subcommand};
 
@@ -160,8 +149,6 @@ async fn add_user(
         name: name.to_owned(),
         password,
         options: Some(UserAddOptions { no_password }),
-        // The password is sent as it is, so the field for a password that is already hashed stays
-        // empty.
         hashed_password: String::new(),
     };
     let header = call_rpc!(remote.call_at_most_once(auth.user_add(request)))?.header;
@@ -223,8 +210,6 @@ fn user_name_to_json(user: &str) -> OrderedJson {
     json_object! { "user": user }
 }
 
-/// Splits `NAME:PASSWORD` into name and password. For a bare `NAME`, reads the password from
-/// `password_source`.
 fn split_or_prompt_password(
     account: String,
     password_source: &PasswordSourceArgs,
@@ -248,7 +233,6 @@ async fn fetch_and_print_user(
     let request = pb::AuthUserGetRequest { name: name.clone() };
     let response = call_rpc!(remote.call_at_most_once(auth.user_get(request)))?;
 
-    // The response names just the roles. With `--detail`, fetch each role's permissions too.
     let mut role_details = None;
     if detail {
         let mut roles = Vec::new();
@@ -265,7 +249,6 @@ async fn fetch_and_print_user(
     })
 }
 
-/// A user, with the permissions of its roles if `--detail` was given.
 struct UserWithRoles {
     name: String,
     response: pb::AuthUserGetResponse,
@@ -275,7 +258,6 @@ struct UserWithRoles {
 impl PrintableResponse for UserWithRoles {
     fn write_simple_format(&self, output: &mut OutputBuffer) {
         output.push_line(format!("User: {}", self.name));
-        // With `--detail`, each role gets a paragraph. Otherwise their names share one line.
         if let Some(roles) = &self.role_details {
             for role in roles {
                 output.push_line("");

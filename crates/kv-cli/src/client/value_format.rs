@@ -1,9 +1,7 @@
 //! Parses arguments and formats values as etcdctl does: key ranges, hexadecimal ids, quoted bytes,
 //! durations and sizes.
 //!
-//! `netpipe kv` is meant to stand in for etcdctl in scripts, so its output has to match closely.
-//! etcdctl is written in Go, and several of its formats are simply Go's: a duration prints as
-//! `1m2.5s`, and a key is quoted as by `%q`. The functions here reproduce those.
+//! Scripts written for etcdctl need the same output, and several of its formats are simply Go's.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -146,7 +144,6 @@ pub struct KeyRangeArgs {
 }
 
 impl KeyRangeArgs {
-    /// Returns the key and the range end for a request that selects these keys.
     pub fn into_key_range(self) -> (Vec<u8>, Vec<u8>) {
         let end = self.range_end.map(os_string_into_bytes);
         build_key_range(

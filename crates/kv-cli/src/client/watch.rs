@@ -1,16 +1,8 @@
 //! `netpipe kv watch`: prints the changes of keys as they happen, or keeps a file up to date with
 //! their values.
 //!
-//! A watch may run for weeks, and should neither miss nor repeat a change when its server fails.
-//! Each change in the store has a revision number, so `WatchPosition` remembers where to resume at
-//! another server. One revision can have many events, though. If the stream breaks after two events
-//! of revision 1200, the next server sends that whole revision again, and the first two are
-//! skipped.
-//!
-//! `KvWatchArgs::run` picks one of three modes. A plain watch runs `watch_with_reconnect`. With
-//! `--interactive`, several watches are read from stdin and run side by side.
-//!
-//! With `--render proxy.conf`, single changes do not matter, and `watch_render` takes over.
+//! A watch must neither miss nor repeat a change when its server fails, so `WatchPosition`
+//! remembers where to resume at another server.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -128,7 +120,6 @@ impl WatchRequestArgs {
 }
 
 impl KvWatchArgs {
-    /// Prints changes until the server or a signal ends the watch.
     pub async fn run(self, remote: KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
         match (self.render.output_path(), self.interactive) {
             (Some(file), _) => {
@@ -177,8 +168,7 @@ async fn run_interactive_watches(
     let mut watches = futures_util::stream::FuturesUnordered::new();
 
     loop {
-        // Wait for the next line while driving the running watches. A watch that fails ends them
-        // all.
+        // A watch that fails ends them all.
         let line = tokio::select! {
             line = lines.recv() => line,
             Some(result) = watches.next(), if !watches.is_empty() => {
@@ -191,8 +181,6 @@ async fn run_interactive_watches(
 
         match parse_interactive_line(&line) {
             Ok(InteractiveCommand::Progress) => {
-                // Ask each watch for its progress, and forget the watches that cannot take the
-                // request.
                 progress_senders.retain(|sender: &mpsc::Sender<()>| sender.try_send(()).is_ok());
             }
             Ok(InteractiveCommand::Watch(args)) => {
@@ -213,7 +201,6 @@ async fn run_interactive_watches(
     Ok(())
 }
 
-/// A line of stdin in interactive mode.
 enum InteractiveCommand {
     Progress,
     Watch(WatchRequestArgs),
@@ -265,7 +252,6 @@ async fn watch_with_reconnect(
             watch_until_disconnected(remote, args, &mut position, &mut progress_requests, printer)
                 .await?;
 
-        // Give up if the first connection fails, or if new tokens keep being refused.
         let cause = match end_reason {
             StreamEndReason::ConnectFailed(error) if !has_connected => return Err(error),
             StreamEndReason::Refused(error) if token_refreshes == MAX_TOKEN_REFRESHES => {
@@ -280,7 +266,6 @@ async fn watch_with_reconnect(
 
         has_connected = true;
         tracing::info!("the watch continues on another endpoint: {cause}");
-        // Back off while the watch makes no progress.
         delay = if position.request.start_revision == previous_revision {
             (delay * 2).min(MAX_RECONNECT_DELAY)
         } else {
@@ -295,9 +280,7 @@ async fn watch_with_reconnect(
 
 /// Why a watch stream ended, in the cases where a new stream can replace it.
 enum StreamEndReason {
-    /// The connection could not be established.
     ConnectFailed(Error),
-    /// The connection was lost.
     Lost(Error),
     /// The auth token is no longer valid.
     Refused(Error),
@@ -317,7 +300,6 @@ struct WatchPosition {
 }
 
 impl WatchPosition {
-    /// Advances the start revision past a response.
     fn advance_past(&mut self, response: &pb::WatchResponse) {
         let start_revision = &mut self.request.start_revision;
         // `created` marks the server's confirmation of the watch, which is not about any change.
@@ -340,7 +322,6 @@ struct PrintedEventCount {
 }
 
 impl PrintedEventCount {
-    /// Returns how many events of `revision` have already been printed.
     fn count_at_revision(&self, revision: i64) -> usize {
         if self.revision == revision {
             self.events
@@ -349,7 +330,6 @@ impl PrintedEventCount {
         }
     }
 
-    /// Counts `events` as printed. An event of a new revision starts the count afresh.
     fn record_events(&mut self, events: &[Event]) {
         for kv in events.iter().filter_map(|event| event.kv.as_ref()) {
             if kv.mod_revision != self.revision {
@@ -423,7 +403,6 @@ async fn watch_until_disconnected(
         }
         position.advance_past(&response);
 
-        // Drop the events that the previous stream has already printed.
         let duplicate_count = events_to_skip.min(response.events.len());
         response.events.drain(..duplicate_count);
         events_to_skip -= duplicate_count;
@@ -461,7 +440,6 @@ fn first_revision_to_come(response: &pb::WatchResponse) -> i64 {
     }
 }
 
-/// Returns the error for a watch that the server has cancelled.
 fn cancellation_error(response: &pb::WatchResponse) -> Error {
     let oldest_revision = response.compact_revision;
     // If a watch starts at a revision that has been compacted, the server cancels it and reports

@@ -60,8 +60,7 @@ impl RenderToFileArgs {
         loop {
             tokio::select! {
                 snapshot = changes.next_snapshot() => {
-                    // Write the keys' current values to the file. A failure is fatal unless the
-                    // command that reads the file is running.
+                    // A failure is fatal unless the command that reads the file is running.
                     let result = match snapshot {
                         Ok(snapshot) => {
                             let kvs = &snapshot.kvs;
@@ -80,7 +79,6 @@ impl RenderToFileArgs {
                         tokio::time::sleep(RETRY_INTERVAL).await;
                     }
                 }
-                // Pass a termination signal on to COMMAND, and keep running until it exits.
                 signal = signals.wait_for_signal() => match &child {
                     Some(child) => child.forward_signal(signal),
                     None => return Err(Error::interrupted(signal as i32)),
@@ -107,7 +105,6 @@ impl RenderToFileArgs {
 
         let changed = replace_file_if_changed(file, &join_values_as_lines(kvs));
         let changed = changed.or_fail_with(|| format!("cannot write {}", file.display()))?;
-        // Start the command after the first write. Later, signal it if the file has changed.
         match (child.as_ref(), command.split_first()) {
             (None, Some(command)) => *child = Some(SignalableChild::start(command, &[])?),
             (Some(running_child), _) if changed => {
@@ -119,7 +116,6 @@ impl RenderToFileArgs {
     }
 }
 
-/// Concatenates the values, making sure that each ends with a line break.
 fn join_values_as_lines(kvs: &[KeyValue]) -> Vec<u8> {
     let mut text = Vec::new();
     for kv in kvs {
@@ -153,7 +149,6 @@ fn replace_file_if_changed(path: &Path, text: &[u8]) -> io::Result<bool> {
             Some(old_metadata.gid()),
         )?;
     }
-    // A file that did not exist gets the mode `0644`.
     let mode = old_metadata.map_or(0o644, |old_metadata| old_metadata.mode() & 0o7777);
     atomic_file
         .file

@@ -1,5 +1,4 @@
-//! The command `netpipe kv certs`, which creates a CA and TLS certificates for a cluster of
-//! netpipe's etcd-compatible store. A member is one server of that cluster.
+//! `netpipe kv certs`: creates a CA and TLS certificates for a cluster of the store.
 
 use std::path::PathBuf;
 

@@ -1,5 +1,4 @@
-//! The subcommands of `netpipe kv` that run and set up the servers of an etcd-compatible store, its
-//! Raft *members*.
+//! The subcommands of `netpipe kv` that run and set up the store's members.
 //!
 //! The server's code is not in the `netpipe` program, but in a second one, `netpipe-member`. Both
 //! parse the same command line. When the user runs `netpipe kv serve`, `netpipe` replaces itself

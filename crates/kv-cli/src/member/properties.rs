@@ -1,6 +1,5 @@
-//! Property tests for the files that a *member*, a server of netpipe's etcd-compatible store, reads
-//! from outside. The first half tests etcd snapshots, which are *bolt* (bbolt) database files with
-//! named buckets of keys and values. The second half tests certificates.
+//! Property tests for the files that a member reads from outside: etcd snapshots, which are bolt
+//! (bbolt) databases, and certificates.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -46,7 +45,6 @@ const ENCODED_ROLE: &[u8] = b"\n\x01r\x12\x05\x08\x02\x12\x01a";
 /// The protobuf message of the user `u`, who has the role `r`.
 const ENCODED_USER: &[u8] = b"\n\x01u\x1a\x01r";
 
-/// The contents of a generated etcd snapshot.
 struct GeneratedSnapshot {
     buckets: Buckets,
     /// The keys that were not deleted, with their last values.
@@ -135,7 +133,6 @@ fn generate_bolt_buckets(generator: &mut ValueGenerator<'_>) -> Buckets {
     buckets
 }
 
-/// Overwrites four bytes in one of the meta pages.
 fn damage_one_meta_page(file: &fs::File, generator: &mut ValueGenerator<'_>) {
     let page = generator.gen_below(META_PAGE_COUNT);
     let offset = page * PAGE_BYTES + generator.gen_below(META_USED_BYTES);
@@ -143,7 +140,6 @@ fn damage_one_meta_page(file: &fs::File, generator: &mut ValueGenerator<'_>) {
     file.write_all_at(&garbage, offset as u64).unwrap();
 }
 
-/// Overwrites up to four bytes, at an even offset near the start of a page after the meta pages.
 fn damage_one_data_page(file: &fs::File, file_size: usize, generator: &mut ValueGenerator<'_>) {
     let data_page_count = file_size / PAGE_BYTES - META_PAGE_COUNT;
     let page = META_PAGE_COUNT + generator.gen_below(data_page_count);
@@ -160,7 +156,6 @@ fn encode_revision_key(revision: i64) -> Vec<u8> {
     [&revision.to_be_bytes()[..], b"_", &[0; 8]].concat()
 }
 
-/// Generates the snapshot of an etcd after random puts and deletes.
 fn generate_snapshot(generator: &mut ValueGenerator<'_>) -> GeneratedSnapshot {
     let mut changes = BucketRows::new();
     let mut live_keys = BucketRows::new();
@@ -194,7 +189,6 @@ fn generate_snapshot(generator: &mut ValueGenerator<'_>) -> GeneratedSnapshot {
     }
 }
 
-/// Builds etcd's buckets: `changes` in the bucket `key`, and one row in each other bucket.
 fn build_etcd_buckets(changes: BucketRows, compacted_revision: i64) -> Buckets {
     let compacted = encode_revision_key(compacted_revision);
     let single_row = |key: &[u8], value: &[u8]| BucketRows::from([(key.to_vec(), value.to_vec())]);
@@ -253,7 +247,6 @@ fn restore_keeps_live_keys_or_fails_cleanly() {
     });
 }
 
-/// Overwrites part of the key or the value in the last row of a random bucket.
 fn corrupt_one_row(buckets: &mut Buckets, generator: &mut ValueGenerator<'_>) {
     let bucket_index = generator.gen_below(buckets.len());
     let rows = buckets.values_mut().nth(bucket_index).unwrap();
@@ -378,7 +371,6 @@ fn is_der_attribute_value_peer(attribute: &[u8]) -> bool {
     (5..=7).any(|offset| attribute.get(offset..offset + 4) == Some(&b"peer"[..]))
 }
 
-/// The error for an unusable certificate file must name that file.
 #[test]
 fn damaged_certificate_file_is_named_in_the_error() {
     let directory = create_tmpfs_dir();

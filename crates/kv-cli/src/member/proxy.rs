@@ -1,13 +1,8 @@
-//! The command `netpipe kv proxy`, which forwards local clients' requests to the members (servers)
-//! of an etcd-compatible store.
-//!
-//! With a proxy, a program can simply connect to `127.0.0.1:23790`, and need not know where the
-//! members are or which of them are up. The proxy itself is in the server's crate. This file turns
-//! the command line into its `ProxyConfig`.
+//! `netpipe kv proxy`: turns the command line into the server crate's `ProxyConfig`.
 //!
 //! The command also stands in for `etcd grpc-proxy start`. So the options have etcd's names, Go's
 //! `--flag=true` is understood in that case, and some of etcd's tuning options are accepted with
-//! just a warning. Start at `KvProxyArgs::run`.
+//! just a warning.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -190,7 +185,6 @@ pub(super) fn normalize_go_bool_flag(arg: OsString) -> Option<OsString> {
 /// default.
 const DEFAULT_SYNC_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The subdirectory of `--data-dir` for the self-signed certificate.
 const SELF_SIGNED_CERT_SUBDIR: &str = "fixtures/proxy";
 
 impl KvProxyArgs {
@@ -272,7 +266,6 @@ impl KvProxyArgs {
         })
     }
 
-    /// Collects the TLS settings of the proxy's own listeners.
     fn tls_config(&self) -> MemberTlsConfig {
         let days = self.self_signed_cert_validity * 365;
         MemberTlsConfig {
@@ -287,7 +280,6 @@ impl KvProxyArgs {
     }
 }
 
-/// Returns the host name from the options or the settings file, or else the system's.
 fn configured_or_system_host_name(global: &GlobalOptions) -> Result<String> {
     match global.with_settings_file_defaults()?.host_name {
         Some(host_name) => Ok(host_name),

@@ -1,5 +1,4 @@
-//! The command `netpipe kv snapshot restore`, which turns a backup into the data directory of a
-//! *member*, one server of an etcd-compatible cluster.
+//! `netpipe kv snapshot restore`: turns a backup into the data directory of a member.
 //!
 //! The restored member belongs to a new cluster, whose ids depend on options such as
 //! `--initial-cluster`. The options are therefore run through the same configuration code as those

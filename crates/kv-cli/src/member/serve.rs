@@ -1,17 +1,8 @@
-//! `netpipe kv serve`, which runs a *member*: one server of netpipe's etcd-compatible store. This
-//! file collects its configuration.
+//! `netpipe kv serve`: collects a member's configuration, and runs it.
 //!
-//! The program is meant to replace etcd without a change to unit files or scripts, and also runs
-//! this command when it is invoked as `etcd`. So it takes etcd's flags, and variables such as
-//! `ETCD_NAME`. Before clap parses the command line, `normalize_etcd_args` translates etcd's
-//! syntax: `etcd -name a` becomes `etcd kv serve --as-etcd --name a`.
-//!
-//! Under its own name, the command also reads netpipe's settings file, and knows the *state
-//! directory*, which has netpipe's files on this host. A member without a data directory of its own
-//! then takes over the host's store there. In a *fabric*, a group of hosts that share a store,
-//! netpipe starts the members itself.
-//!
-//! Start reading at `KvServeArgs::run`.
+//! The program replaces etcd without a change to unit files or scripts: invoked as `etcd`, it runs
+//! this command, with etcd's flags and variables. Under its own name, it also reads netpipe's
+//! settings file, and a member without a data directory of its own takes over the host's store.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -30,7 +21,6 @@ use netpipe_store::server_flags::{
 };
 use netpipe_sys::boot;
 
-/// The program name that makes netpipe behave as etcd.
 const ETCD_PROGRAM_NAME: &str = "etcd";
 
 /// The hidden option that is added when the program is invoked as `etcd`.
@@ -51,7 +41,6 @@ pub struct KvServeArgs {
     flags: RawFlags,
     /// Whether the program was invoked as `etcd`, and so has etcd's defaults.
     as_etcd: bool,
-    /// Whether to just print the version.
     version: bool,
 }
 
@@ -78,9 +67,6 @@ impl KvServeArgs {
     fn resolve_config(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<MemberConfig> {
         let mut flags = read_flags_from_env(out);
         flags.extend(self.flags);
-        // As `etcd`, the program ignores netpipe's settings altogether. Under its own name, the
-        // `[member]` table of the settings file supplies further flags, and the defaults depend on
-        // this host.
         let defaults = if self.as_etcd {
             FlagDefaultsProfile::Etcd
         } else {
@@ -190,7 +176,6 @@ fn read_flags_from_env(out: &ConsolePrinter) -> RawFlags {
     flags
 }
 
-/// Converts a flag definition to a clap argument.
 fn flag_to_clap_arg(flag: &ServerFlagDefinition) -> Arg {
     let mut argument = Arg::new(flag.name).long(flag.display_name());
     // A flag with an alias is shown under that alias, and etcd's own name is accepted too.
@@ -305,7 +290,6 @@ impl FromArgMatches for KvServeArgs {
     }
 }
 
-/// Parses the options of `netpipe kv serve` into raw flags.
 pub fn parse_args_to_raw_flags(options: &[String]) -> Result<RawFlags> {
     let command_line = ["netpipe", "kv", "serve"].into_iter();
     let command_line = command_line.chain(options.iter().map(String::as_str));
@@ -347,14 +331,12 @@ pub fn normalize_etcd_args(args: Vec<OsString>) -> Vec<OsString> {
     }
 }
 
-/// How many hyphens a flag may start with.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Hyphens {
     Two,
     OneOrTwo,
 }
 
-/// Returns whether `words` directly follow the program's name.
 fn has_subcommand(args: &[OsString], words: [&str; 2]) -> bool {
     args.get(1..3).is_some_and(|given| given == words)
 }
@@ -374,7 +356,6 @@ fn translate_etcd_server_args(args: Vec<OsString>) -> Vec<OsString> {
     args
 }
 
-/// Gives each known flag the spelling that clap expects, and leaves other arguments unchanged.
 fn normalize_flags(args: Vec<OsString>, hyphens: Hyphens) -> Vec<OsString> {
     args.into_iter()
         .map(|arg| respell_known_flag(&arg, hyphens).unwrap_or(arg))
@@ -384,8 +365,6 @@ fn normalize_flags(args: Vec<OsString>, hyphens: Hyphens) -> Vec<OsString> {
 /// Returns a known flag in the spelling that clap expects, or `None` if `arg` is not a known flag.
 fn respell_known_flag(arg: &OsStr, hyphens: Hyphens) -> Option<OsString> {
     let flag = strip_hyphens(arg.to_str()?, hyphens)?;
-    // Split `name=value` into `name` and `=value`. The second part is empty if the flag has no
-    // value attached.
     let given_name = flag.split('=').next().unwrap_or_default();
     let equals_and_value = flag.strip_prefix(given_name)?;
 

@@ -1,9 +1,5 @@
-//! The command `netpipe kv take-back`, which returns a host from a cluster to a store of its own.
-//!
-//! A host starts out with its records in the *embedded store*, a file that needs no server; the
-//! help text calls it "this host's store". A *member*, one server of a cluster, can take that store
-//! over. If the cluster is given up later, this command copies the stopped member's data back. It
-//! does not edit the settings file, but warns if that still points to the cluster.
+//! `netpipe kv take-back`: copies a stopped member's data back into the embedded store. It does not
+//! edit the settings file, but warns if that still points to the cluster.
 
 use std::path::PathBuf;
 
