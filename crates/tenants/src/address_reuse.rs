@@ -1,24 +1,8 @@
 //! Keeps a new container from being mistaken for the container that had its address before.
 //!
-//! Suppose that the hosts `h1` and `h2` form a *fabric*, a group of hosts that share a store of
-//! records, and that `h2` loses its connection to the store. On `h1`, the user removes the
-//! container `api`, and `docker run` gives its address `10.1.0.5` to `guest`. `h2` still knows that
-//! address as `api`, so it would admit `guest` to its database, and send it the clients of `api`.
-//! Such a host is *lagging*: it has not yet applied the *release* of the address.
-//!
-//! Waiting for `h2` would let one dead machine use up a subnet. So `guest` starts at once, and its
-//! router on `h1` drops all packets between `10.1.0.5` and `h2`. Each host reports the store
-//! revision that it has applied, and the block is lifted when `h2` reaches the revision of the
-//! release. The blocks are saved in a file on this host, the *blocklist*.
-//!
-//! A block comes and goes through these functions:
-//!
-//! - `block_for_lagging_hosts` adds it, before the new container's link is created. Start there.
-//! - `unblock_caught_up_hosts` lifts it when the other host has caught up, or has left the fabric.
-//! - `unblock_ip_traffic_if_same_owner` lifts it if the container turns out to be the previous
-//!   owner, as after `docker restart`.
-//!
-//! `docs/design/access.md` explains the design.
+//! A host that has not yet applied the address's release is *lagging*. Waiting for it would let one
+//! dead machine use up a subnet. So the container starts at once, and its router drops all packets
+//! between the address and that host until the host catches up. See `docs/design/access.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -44,10 +28,8 @@ use netpipe_store::Revision;
 /// the store deletes the progress reports.
 const FIRST_REVISION: Revision = 1;
 
-/// The number that identifies a host within its fabric.
 type HostNumber = u16;
 
-/// The release of an address by its previous owners.
 struct AddressRelease {
     owners: FreedIpPreviousOwners,
     /// The store revision that a host must apply to learn of the release.
@@ -75,7 +57,6 @@ pub(crate) fn block_for_lagging_hosts(
     ctx: &Context,
     records: &[&AttachmentRecord],
 ) -> Result<bool> {
-    // A host outside a fabric has no other hosts that could be out of date.
     if ctx.fabric_overlay().is_none() {
         return Ok(false);
     }
@@ -90,7 +71,7 @@ pub(crate) fn block_for_lagging_hosts(
     add_blocks(ctx, new_blocks)?;
 
     // Check the blocked hosts again now: one may have caught up since its progress was read, and
-    // the agent, netpipe's daemon, would not check that host again.
+    // the agent would not check that host again.
     unblock_caught_up_hosts(ctx)?;
     Ok(true)
 }
@@ -214,14 +195,12 @@ fn find_release(
     Ok(is_store_restored.then_some(by_unknown_owners))
 }
 
-/// Returns the attachment that had `ip` in the network of `record` before the store outage, or
-/// `None` if there was none or its records are unreadable.
+/// Returns the previous owner of `ip`, or `None` if there was none or its records are unreadable.
 fn read_pre_outage_owner(
     ctx: &Context,
     record: &AttachmentRecord,
     ip: IpAddr,
 ) -> Option<AttachmentRecord> {
-    // Two lookups are needed: the address's record names its owner, whose record has the details.
     let address_key = keys::address_key(record.network.as_ref()?, ip);
     let address_value = read_pre_outage_value(ctx, &address_key)?;
     let address = decode::<AddressRecord>(&address_key, &address_value).ok()?;
@@ -258,7 +237,6 @@ fn hosts_behind_revision(
     Ok(lagging_hosts)
 }
 
-/// Returns the number of each of the fabric's hosts, by name.
 fn read_host_numbers(ctx: &Context) -> Result<BTreeMap<String, HostNumber>> {
     let records_by_name = mesh::read_fabric_hosts(ctx)?.0;
     Ok(records_by_name
@@ -291,9 +269,7 @@ fn warn_of_blocked_agentless_hosts(
     }
 }
 
-/// Returns a message for each reused address on this host whose traffic with another host is
-/// blocked, because that host may not know the address's new owner yet. There is one message per
-/// address and host.
+/// Returns a message for each reused address on this host and each host that is blocked from it.
 pub fn describe_ips_cut_off_from_hosts(ctx: &Context) -> Result<Vec<String>> {
     let host_numbers = read_host_numbers(ctx)?;
 
@@ -317,7 +293,6 @@ pub fn describe_ips_cut_off_from_hosts(ctx: &Context) -> Result<Vec<String>> {
     Ok(lines)
 }
 
-/// Returns the addresses of the tenant's attachments on this host.
 fn list_attached_ips(ctx: &Context, tenant: &TenantName) -> Result<Vec<IpAddr>> {
     let records = ctx
         .registry()?
@@ -329,7 +304,6 @@ fn list_attached_ips(ctx: &Context, tenant: &TenantName) -> Result<Vec<IpAddr>> 
     Ok(ips)
 }
 
-/// Returns the blocklist's entry for the tenant's `ip`, which is created if it is missing.
 fn hosts_cut_off_from_ip_mut<'b>(
     blocklist: &'b mut BlockedHostsByReusedIp,
     tenant: &TenantName,
@@ -407,8 +381,8 @@ pub fn unblock_caught_up_hosts(ctx: &Context) -> Result<bool> {
                     .freed_address_record(tenant, *ip)?
                     .map_or(FIRST_REVISION, |(_, revision)| revision);
                 let lagging_hosts = hosts_behind_revision(ctx, &progress, revision)?;
-                // Keep only the hosts that still lag. A host that has left the fabric is not in
-                // `lagging_hosts`, so it is unblocked too.
+                // A host that has left the fabric is not in `lagging_hosts`, so it is unblocked
+                // too.
                 hosts.retain(|host, _| lagging_hosts.contains_key(host));
             }
         }
@@ -426,8 +400,6 @@ fn edit_blocklist_file_and_sync_routers(
     let before = read_reused_ip_blocklist_file(ctx)?;
     let mut blocklist = before.clone();
     edit(&mut blocklist)?;
-    // Drop the addresses that have no blocked host left, and then the tenants that have no address
-    // left.
     blocklist.retain(|_, addresses| {
         addresses.retain(|_, hosts| !hosts.is_empty());
         !addresses.is_empty()

@@ -1,22 +1,7 @@
-//! The list of differences between the kernel and netpipe's records, with the steps that remove
-//! each one.
+//! The differences between the kernel and the records, with the steps that remove each one.
 //!
-//! Suppose that someone deletes a route in a tenant's *router*, the network namespace that is the
-//! gateway of the tenant's containers. Comparing the router with the records then yields a
-//! `ConvergePlan` with one `PlannedChange`, which has a sentence for the user and a step that adds
-//! the route. `netpipe check` reports the sentences, and a repair runs the steps.
-//!
-//! One change may fail without the others. What follows depends on how it fails:
-//!
-//! - It could not be planned, and so has an error instead of steps. The other changes run, and the
-//!   error is returned afterwards.
-//! - It could not be planned, but concerns a network that the caller is not working on. That is
-//!   just a warning.
-//! - A step fails. The plan stops there.
-//! - A step fails because its container has vanished meanwhile. That is ignored.
-//!
-//! Start at `ConvergePlan::apply`, which also saves on disk what a later command needs to clean up
-//! after a crash.
+//! A change that could not be planned has an error instead of steps, which is returned after the
+//! other changes have run. A failed step stops the plan, unless its container has vanished.
 
 use std::collections::BTreeSet;
 
@@ -62,7 +47,6 @@ impl From<Vec<PlannedChange>> for ConvergePlan {
 }
 
 impl ConvergePlan {
-    /// Returns whether the kernel already matches the desired state.
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
     }
@@ -100,7 +84,6 @@ impl ConvergePlan {
         Ok(first_wait)
     }
 
-    /// Returns a description of each difference, for the user.
     pub fn into_descriptions(self) -> Vec<String> {
         Vec::from_iter(
             self.changes
@@ -115,8 +98,6 @@ impl ConvergePlan {
         self.changes
             .into_iter()
             .flat_map(|change| change.steps)
-            // `steps` is a `Result`. The `flat_map` above drops the errors, and this flattens the
-            // lists of steps.
             .flat_map(|steps| with_pin_steps(&steps))
             .map(|step| step.to_shell_command(NsenterPrefix::NONE))
             .collect()
@@ -155,14 +136,12 @@ impl ConvergePlan {
     }
 }
 
-/// One difference between the kernel and the desired state, with the steps that remove it.
 #[derive(Debug)]
 pub(crate) struct PlannedChange {
     /// A description of the difference for the user. `None` if the description of an earlier change
     /// already covers this change.
     pub(crate) description: Option<String>,
-    /// The network whose bridge this change configures. `None` if the change is not to a network's
-    /// bridge.
+    /// The network whose bridge this change configures, if any.
     pub(crate) network: Option<NetworkName>,
     /// The steps to run, or the error that prevented planning them.
     pub(crate) steps: Result<Vec<Step>>,
@@ -177,7 +156,6 @@ impl PlannedChange {
         }
     }
 
-    /// Creates a change that consists of one step in a router's namespace or the host's namespace.
     pub(crate) fn from_step(
         description: String,
         netns: &HostOrRouterNetns,
@@ -186,8 +164,6 @@ impl PlannedChange {
         Self::new(description, vec![netns.wrap_step(step)])
     }
 
-    /// Creates the change that adds `item`, an object such as a route or an address that the
-    /// namespace lacks.
     pub(crate) fn for_missing_object(netns: &HostOrRouterNetns, item: &NetnsConfigObject) -> Self {
         Self::from_step(
             item.format_missing_message(),
@@ -196,15 +172,12 @@ impl PlannedChange {
         )
     }
 
-    /// Creates the change that deletes `item`, an object that the namespace has but should not
-    /// have.
     pub(crate) fn for_extra_object(netns: &HostOrRouterNetns, item: &NetnsConfigObject) -> Self {
         let description = format!("no record requires {item}");
         Self::from_step(description, netns, RouterStep::Del(item.clone()))
     }
 
-    /// Creates a change to a network's bridge, from its steps or from the error that planning
-    /// returned. Returns `None` if there are no steps.
+    /// Returns `None` if there are no steps.
     pub(crate) fn for_network(
         name: &NetworkName,
         description: String,
@@ -226,7 +199,6 @@ impl PlannedChange {
         self.has_step(|step| matches!(step, RouterStep::WriteTable { .. }))
     }
 
-    /// Returns whether this change creates the nftables table that holds the access lists.
     pub(crate) fn creates_access_table(&self) -> bool {
         // Only the patches of the access list table carry `AddressOwners`.
         self.has_step(|step| match step {
@@ -237,7 +209,6 @@ impl PlannedChange {
         })
     }
 
-    /// Returns whether any `RouterStep` of this change satisfies `predicate`.
     fn has_step(&self, predicate: fn(&RouterStep) -> bool) -> bool {
         self.steps
             .iter()
@@ -285,7 +256,6 @@ fn apply_with_flow_cleanup_journal(
     outcome
 }
 
-/// Runs the steps of each change, and returns the first fatal planning error at the end.
 fn run_steps_of_changes(
     ctx: &Context,
     changes: Vec<PlannedChange>,
@@ -307,7 +277,6 @@ fn run_steps_of_changes(
     first_planning_error.map_or(Ok(()), Err)
 }
 
-/// Returns whether a failure to plan a change to `network` is an error rather than a warning.
 fn is_fatal(network: Option<&NetworkName>, fatal_networks: NetworksWithFatalErrors<'_>) -> bool {
     // A change that belongs to no network, such as one to a router itself, has to succeed.
     let Some(network) = network else {
@@ -316,7 +285,6 @@ fn is_fatal(network: Option<&NetworkName>, fatal_networks: NetworksWithFatalErro
     fatal_networks.is_none_or(|names| names.contains(network))
 }
 
-/// Runs `steps`, and ignores their failure if the port that they configure no longer exists.
 fn run_steps_unless_port_vanished(executor: &mut Executor<'_>, steps: &[Step]) -> Result<()> {
     if let Err(error) = executor.run_steps(steps)
         && !is_for_vanished_container_port(steps)
@@ -359,7 +327,6 @@ pub(crate) fn find_sysctls_already_set(
     desired: &BTreeSet<NetnsConfigObject>,
 ) -> BTreeSet<NetnsConfigObject> {
     let is_set = |item: &&NetnsConfigObject| match item {
-        // A `Setting` is a sysctl. Objects of any other kind are left out of the result.
         NetnsConfigObject::Setting { key, value, .. } => sysctl::get(key).map_or_else(
             || NetnsConfigObject::is_optional_sysctl(key),
             |current| current == *value,

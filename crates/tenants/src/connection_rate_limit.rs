@@ -1,19 +1,9 @@
-//! Keeps one tenant from filling the host's conntrack table with short TCP connections.
+//! Limits the rate of each tenant's new TCP connections, which stay in the host's conntrack table
+//! for two minutes after closing and so could fill it without reaching the limit on open ones.
 //!
-//! A tenant, an isolated group of networks, has a limit on its open connections. But a closed
-//! connection stays in the host's conntrack table for two more minutes, so a container that
-//! connects and closes in a loop could fill the table without reaching that limit. The nftables
-//! rules built here therefore limit the rate of new connections. They measure it on the tenant's
-//! *uplink*, the veth pair from the tenant's router to the host.
-//!
-//! Suppose that the table has 262,144 entries. Each tenant may then open an eighth of that, 32,768
-//! connections, at once or within two minutes. That number is its *burst*. If the tenant's
-//! connection limit is larger, the limit is its burst instead.
-//!
-//! Connections above the rate use the *shared quota*, a part of the table that all tenants share,
-//! so a tenant is slowed down only when that part is full. A connection with the same addresses and
-//! ports as an earlier one reuses the earlier entry, both in the table and in the quota. Start at
-//! `build_chains_and_sets`.
+//! A tenant's *burst* is how many it may open at once or within two minutes. Connections above that
+//! use the *shared quota*, so a tenant is slowed down only when that is full. A connection with the
+//! same addresses and ports as an earlier one reuses its entry, in the table and in the quota.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,9 +17,7 @@ use netpipe_sys::firewall::{
 };
 use netpipe_sys::netlink::KernelResult;
 
-/// The nftables chain that checks each new connection from an uplink against the tenant's rate.
 pub(super) const RATE_LIMIT_CHAIN: &str = "rates";
-/// The nftables chain that drops a connection above the tenant's rate if the shared quota is full.
 pub const SHARED_QUOTA_CHAIN: &str = "shared";
 
 /// How many seconds a closed TCP connection stays in the conntrack table.
@@ -47,7 +35,6 @@ const SHARED_QUOTA_IN_BURSTS: [(IpFamily, u32); 2] = [(IpFamily::V4, 3), (IpFami
 /// How long the host keeps a tenant's count of dropped connections after the last drop.
 pub const DROP_HISTORY_TIMEOUT: Duration = Duration::from_hours(24);
 
-/// The figures from which each tenant's burst and the shared quota are computed.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ConntrackSizeAndTenantShares {
     /// The maximum number of entries in the host's conntrack table.
@@ -64,7 +51,6 @@ impl ConntrackSizeAndTenantShares {
         size / BURSTS_PER_TABLE
     }
 
-    /// Returns the two chains that enforce the rates, and the sets that the chains use.
     pub(super) fn build_chains_and_sets(&self) -> ([NftChain; 2], Vec<NftSet>) {
         let default_burst = Self::default_tenant_burst(self.size);
         let default_rate_set = NftSet::new_with_timeouts("rates", &[NftDataType::Link], None);
@@ -80,7 +66,6 @@ impl ConntrackSizeAndTenantShares {
         (chains, sets)
     }
 
-    /// Returns the rules that send connections above a tenant's rate to the shared quota's chain.
     fn build_rate_rules(&self, default_rate_set: &NftSet, default_burst: u32) -> Vec<NftRule> {
         let goto_shared_quota = || NftExpr::Verdict(NftVerdict::Goto(SHARED_QUOTA_CHAIN.into()));
         let mut rules = vec![
@@ -114,8 +99,6 @@ impl ConntrackSizeAndTenantShares {
     }
 }
 
-/// Returns the rules that admit a connection while the shared quota has room, and the sets that
-/// hold the admitted connections.
 fn build_shared_quota_rules_and_sets(default_burst: u32) -> (Vec<NftRule>, Vec<NftSet>) {
     let mut rules = Vec::new();
     let mut sets = Vec::new();
@@ -150,20 +133,16 @@ fn return_verdict() -> NftExpr {
     NftExpr::Verdict(NftVerdict::Return)
 }
 
-/// Returns the set key that identifies a tenant: the link on which the packet arrived.
 fn uplink_key() -> Vec<SetKeyField> {
     vec![SetKeyField::Link(Source)]
 }
 
-/// Returns the set that counts each uplink's dropped connections. Its nftables name is `refused`.
 fn drops_by_tenant_uplink_set() -> NftSet {
     NftSet::new_with_timeouts("refused", &[NftDataType::Link], None)
 }
 
-/// Returns the number of dropped connections, by uplink, for each tenant that has recently hit a
-/// connection limit.
+/// Returns the drop counts of the tenants that have recently hit a connection limit.
 pub fn read_drops_by_uplink() -> KernelResult<BTreeMap<String, u64>> {
-    // If the host has no NAT table, it has no counters either.
     let Some(mut table) = OpenNftTable::open(NAT_TABLE)? else {
         return Ok(BTreeMap::new());
     };

@@ -1,35 +1,12 @@
-//! Makes the host's NAT and the tenants' routers match netpipe's records, which is called
-//! *converging*.
-//!
-//! A command first writes down what should exist. `netpipe network add shop`, for example, records
-//! a network in the tenant `shop`. It then calls `converge`, which compares the kernel with the
-//! records, and removes each difference, or *drift*. On a single host, that creates the tenant's
-//! *router*, a network namespace, and its *uplink*, a veth pair to the host, as well as the host's
-//! NAT rules. In a *fabric*, a group of hosts that share their networks, there is also the *hub*,
-//! the namespace through which the hosts reach each other.
-//!
-//! Comparing everything at each container's start would be slow, so the caller says in a
-//! `ConvergeScope` what has happened, and only the affected parts are compared. A container's
-//! attachment, for example, passes through these scopes:
-//!
-//! - `ForRequest`: before anything is recorded, the network's gateway must exist.
-//! - `NewAttachments`: the record is written, and the rules must be ready before the link is.
-//! - `Linked`: the link exists now.
-//! - `Leaving`: the link is about to be removed, so services stop using the container.
-//! - `Attachments`: the record has been changed or deleted.
-//!
-//! The functions here that converge something return whether anything changed. Start at `converge`,
-//! or at `plan_component_convergence`, which just lists the differences. This file decides what a
-//! scope affects, and `gateway_update` updates NAT and a router together.
+//! Makes the hub, the host's NAT and the tenants' routers match the records. Comparing everything
+//! at each container's start would be slow, so a `ConvergeScope` says what has happened. Functions
+//! that converge return whether anything changed. No progress is recorded, so each comparison also
+//! finishes the work of a crashed command.
 //!
 //! The order matters. The hub's rules are installed before any tunnel, and before NAT, which would
 //! otherwise let a container send with this host's address. NAT's rules keep the uplinks away from
 //! the host's services, so they are installed before the first uplink and removed after the last.
 //! Locks are taken in the order links, routes, services.
-//!
-//! This module keeps no record of its progress, so each comparison also finishes the work of a
-//! crashed command. Only the deletion of stale connections needs a journal, which is in
-//! `flow_cleanup_journal`.
 
 use std::collections::BTreeSet;
 use std::slice::from_ref;
@@ -56,15 +33,13 @@ use netpipe_plan::router::names;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{AttachRequest, IfName, NetworkSpec, TenantName, VlanSet};
 
-/// A part of the host's configuration that `netpipe check` reports on separately.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConvergeComponentId {
     /// The fabric's hub namespace, and the host's nftables rules for the fabric's transport.
     Hub,
     /// The host's NAT table, its forwarding sysctls, and the gateway addresses on its bridges.
     Nat,
-    /// The nftables table and the routes that the host needs while it is itself a member of
-    /// tenants' networks, like a container.
+    /// The nftables table and the routes that the host needs as a member of tenants' networks.
     Member,
     Router(TenantName),
 }
@@ -119,9 +94,8 @@ pub enum ConvergeScope<'a> {
     /// The services in all routers, after a host was drained or became unreachable, or after a
     /// service or a fabric-wide port was removed.
     Services,
-    /// The agent has seen these changes in the store to the mesh, which describes a tenant's
-    /// containers across the fabric. Updating routes takes no lock, updating names takes the routes
-    /// lock, and updating backends takes the services lock.
+    /// The agent has seen these changes in the store to the mesh. Updating routes takes no lock,
+    /// updating names takes the routes lock, and updating backends takes the services lock.
     Mesh(&'a TenantName, &'a [MeshChange]),
 }
 
@@ -144,8 +118,6 @@ pub fn plan_component_convergence(
     plan_convergence_to_depth(ctx, component, ComparisonDepth::Full)
 }
 
-/// Compares a component's kernel state with the records, reading a router's access lists and
-/// services only to the given `depth`.
 pub fn plan_convergence_to_depth(
     ctx: &Context,
     component: &ConvergeComponentId,
@@ -187,9 +159,8 @@ pub fn plan_convergence_to_depth(
 /// Returns whether anything in the scope changed.
 ///
 /// To undo a call, restore the earlier records and converge again. The caller may hold the locks of
-/// targets (the containers or namespaces being attached), but may hold link locks only with
-/// [`ConvergeScope::ForMissingBridge`], [`ConvergeScope::NewAttachments`],
-/// [`ConvergeScope::Linked`] and [`ConvergeScope::Attachments`].
+/// targets, but may hold link locks only with [`ConvergeScope::ForMissingBridge`],
+/// [`ConvergeScope::NewAttachments`], [`ConvergeScope::Linked`] and [`ConvergeScope::Attachments`].
 pub fn converge(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
     // Finish abandoned conntrack cleanups first, so that no freed address or port is reused while
     // old flows still lead to it.
@@ -255,15 +226,12 @@ fn converge_after_rename(
 
 fn remove_nat_if_unused(ctx: &Context) -> Result<bool> {
     let managed_networks = lookup::read_managed_networks(ctx)?;
-    // There is nothing to remove if a network still needs NAT, or if NAT is already gone from the
-    // kernel.
     if managed_networks.nat_config().is_needed() || !has_nat_drift(ctx, &managed_networks)? {
         return Ok(false);
     }
     converge_gateway(ctx, GatewayUpdate::NAT_ONLY)
 }
 
-/// Updates whatever is derived from the host's own addresses and routes.
 fn converge_after_host_routing_change(ctx: &Context) -> Result<bool> {
     // NAT's undo state file shows that NAT is set up on this host. In a fabric, converging NAT
     // covers the hub too.
@@ -279,9 +247,8 @@ fn converge_after_host_routing_change(ctx: &Context) -> Result<bool> {
 }
 
 fn converge_new_attachments(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
-    // For new attachments, their networks' default access lists count too.
     let are_new = true;
-    // The steps run in this order. An array is used instead of `||`, so that none is skipped.
+    // An array is used instead of `||`, so that no step is skipped.
     let changed = [
         create_missing_routers(ctx, records)?,
         converge_host_member_if_affected(ctx, records)?,
@@ -341,7 +308,6 @@ fn update_remote_container_routes(
         if let MeshChange::Route(ip, route) = change {
             let result =
                 overlay::set_or_delete_remote_container_route(&router, *ip, route.as_ref());
-            // `and` keeps the first error, and the loop goes on.
             outcome = outcome.and(result.map(|()| true));
         }
     }
@@ -383,8 +349,6 @@ fn converge_whole_host(ctx: &Context) -> Result<bool> {
     Ok(changed.contains(&true))
 }
 
-/// Updates the host's own filter rules and routes for tenants' networks, if one of `records`
-/// attaches the host itself to such a network.
 fn converge_host_member_if_affected(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
     if !records.iter().any(|record| record.is_host_target()) {
         return Ok(false);
@@ -449,7 +413,6 @@ fn read_candidate_networks(
     }
 }
 
-/// Returns whether `request` attaches to the candidate `spec`, and netpipe provides its gateway.
 fn is_requested_managed_network(request: &AttachRequest, spec: &NetworkSpec) -> bool {
     // A request reaches a network through the network's bridge and VLAN. A routed network has no
     // bridge, so the request has to name it.
@@ -458,7 +421,6 @@ fn is_requested_managed_network(request: &AttachRequest, spec: &NetworkSpec) -> 
     spec.is_managed() && (is_on_link || is_named_routed_network)
 }
 
-/// Returns whether NAT has no drift and, with a `tenant`, its router has its links and its table.
 fn is_gateway_in_place(ctx: &Context, tenant: Option<&TenantName>) -> Result<bool> {
     let managed_networks = lookup::read_managed_networks(ctx)?;
     if let Some(tenant) = tenant
@@ -506,10 +468,8 @@ fn converge_router_and_nat_for_attachment(
     Ok(gateway_changed || attachment_changed)
 }
 
-/// Returns whether the repair of an attachment can do without a full comparison of its router.
-///
-/// That is so in the agent, netpipe's daemon, if the router has its links and its nftables table.
-/// Other events make the agent check routers in full.
+/// The agent can skip the full comparison of a router that has its links and its table, because
+/// other events make it check routers in full.
 fn can_skip_router_repair(ctx: &Context, tenant: Option<&TenantName>) -> Result<bool> {
     // The agent is recognised by its record cache.
     let is_agent = ctx.records.config().cache.is_some();
@@ -522,13 +482,8 @@ fn can_skip_router_repair(ctx: &Context, tenant: Option<&TenantName>) -> Result<
     }
 }
 
-/// Converges NAT and the routers after network records have changed.
-///
-/// There are three cases:
-///
-/// - Networks were added or edited: their gateway is updated.
-/// - Networks were removed: their old gateway is updated.
-/// - Networks have moved to another tenant: first the old gateway is updated, and then the new one.
+/// Converges NAT and the routers after network records have changed. If networks have moved to
+/// another tenant, the old gateway is updated before the new one.
 fn converge_changed_networks(
     ctx: &Context,
     before: &[NamedNetworkSpec],
@@ -538,7 +493,6 @@ fn converge_changed_networks(
     let [mut old_networks, new_networks] =
         [before, after].map(|networks| Vec::from_iter(networks.iter().filter(is_managed).cloned()));
 
-    // Update the old tenant's router, or the host's NAT, if the networks have left it.
     let mut changed = false;
     // `new_tenant` is `None` if no managed network remains, and `Some(None)` for networks without a
     // tenant.
@@ -559,7 +513,6 @@ fn converge_changed_networks(
         old_networks.clear();
     }
 
-    // Update the router or the NAT that has the networks now.
     if let Some(tenant) = new_tenant {
         let names = Vec::from_iter(new_networks.iter().map(|(name, _)| name.clone()));
         changed |= converge_gateway(
@@ -591,7 +544,6 @@ fn converge_changed_networks(
     Ok(changed)
 }
 
-/// Creates the routers that `records` need but that do not exist.
 fn create_missing_routers(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
     let mut changed = false;
     for record in records.iter().filter(|record| !record.detaching) {

@@ -1,20 +1,8 @@
 //! Finds a firewall rule that would protect a published port on Docker's bridge, but misses the
-//! same port in a tenant.
+//! same port in a tenant, where the host sees the router's address and the published port.
 //!
-//! Suppose that a container runs with `-p 8080:80`, and the administrator has a forwarding rule
-//! that drops outside traffic to port 80. With Docker's bridge that works, because the host
-//! translates the destination to `172.17.0.2:80` before the rule sees it. A *tenant*, however, is
-//! an isolated group of networks behind its own router, and tenants' addresses may overlap. So the
-//! host just forwards the connection over the router's *uplink*, a veth pair, and sees the router's
-//! address and port 8080. The rule no longer matches, and the port is open.
-//!
-//! To detect that, the host's firewall is simulated for up to three connections, called *flows*:
-//!
-//! - The *published* flow is the real one, to the router's address and port 8080.
-//! - The *direct* flow goes to the container's own address and port 80. A rule that may drop this
-//!   flow, but not the published one, is bypassed.
-//! - The published flow once more, but towards a link with a dummy name. If that meets fewer drop
-//!   rules, the administrator has a rule for the uplinks, and needs no warning.
+//! The firewall is simulated for that *published* flow, and for a *direct* flow to the container's
+//! own address and port. A rule that may drop only the direct flow is bypassed.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -25,10 +13,8 @@ use netpipe_sys::firewall::{FirewallSimulator, FlowProtocol, L4Protocol, Simulat
 /// The address of the first container on Docker's default bridge.
 const SAMPLE_DOCKER_CONTAINER_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 17, 0, 2));
 
-/// A dummy link name that no firewall rule mentions.
 const PLACEHOLDER_LINK_NAME: &str = "?";
 
-/// Returns the protocol and destination port that a forwarded connection has after DNAT.
 pub(crate) fn translated_protocol_and_port(forward: &PortForward) -> FlowProtocol {
     match forward.transport {
         L4Protocol::Tcp => FlowProtocol::Tcp(forward.to.port()),
@@ -100,8 +86,6 @@ fn find_direct_only_drop(
             ..published_flow.clone()
         };
         let reachable = find_reachable_drops(simulator, &direct_flow)?;
-        // If the direct flow reaches no drop rule that the published flow misses, nothing is
-        // bypassed for this address.
         if find_chain_with_extra_rule(reachable, &published_drops.reachable).is_none() {
             continue;
         }
@@ -129,7 +113,6 @@ fn has_rule_for_uplinks(
     Ok(find_chain_with_extra_rule(matching_drops, &drops_for_any_link).is_some())
 }
 
-/// Returns the chain of each rule that `flow` can reach and that may drop it.
 fn find_reachable_drops(
     simulator: &mut FirewallSimulator,
     flow: &SimulatedFlow,
@@ -138,7 +121,6 @@ fn find_reachable_drops(
     simulator.find_chains_that_may_drop(flow, past_accepts)
 }
 
-/// Returns the chain of each rule that may drop `flow`, even if an earlier rule accepts the flow.
 fn find_matching_drops(
     simulator: &mut FirewallSimulator,
     flow: &SimulatedFlow,
@@ -150,7 +132,6 @@ fn find_matching_drops(
 /// Returns a chain that occurs more often in `chains` than in `baseline`. Both lists name a chain
 /// once per rule, so `chains` has a rule in that chain that `baseline` lacks.
 fn find_chain_with_extra_rule(mut chains: Vec<String>, baseline: &[String]) -> Option<String> {
-    // Cross off one entry for each in `baseline`. Whatever remains is extra.
     for baseline_chain in baseline {
         if let Some(position) = chains.iter().position(|chain| chain == baseline_chain) {
             chains.swap_remove(position);

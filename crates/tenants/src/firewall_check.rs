@@ -1,24 +1,8 @@
-//! Finds out whether the host's firewall lets through a network's outbound traffic and its
-//! published ports.
+//! Finds out whether the host's firewall lets through a network's outbound traffic and published
+//! ports, by running sample flows through a simulation of the firewall.
 //!
-//! Suppose that a user runs `netpipe network add shop` on a host whose firewall drops forwarded
-//! packets. netpipe sets up the gateway and NAT, but the containers would still reach nothing. So
-//! netpipe makes up a typical connection, a *sample flow*, and runs it through a simulation of the
-//! firewall. Each rule that blocks the flow yields a *finding*, which is advice for the user. The
-//! `check_*` functions add their findings to a collector.
-//!
-//! A sample flow has to look the way in which the host sees it. That differs between the two kinds
-//! of *managed* network, for which netpipe provides the gateway:
-//!
-//! - The containers of a *tenant*, an isolated group of networks, are behind a router. Their
-//!   packets arrive on the *uplink*, the veth pair to that router, from one address that stands for
-//!   the whole tenant.
-//! - The packets of a bridge with `--nat` arrive on that bridge, with the containers' own
-//!   addresses.
-//!
-//! A flow to a published port is an outbound flow turned around. Such a port is a *forward*, or
-//! DNAT entry. For a tenant there are two in a row: the host's leads to the router, and the
-//! router's to the container.
+//! A sample flow must look as the host sees it: a tenant's packets arrive on the uplink from one
+//! address, and those of a bridge with `--nat` on that bridge with the containers' own addresses.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -40,7 +24,6 @@ use netpipe_sys::firewall::{
     AllowRuleLinksAndSubnets, FilterHook, FirewallBlockerAdvice, IpFamily, SimulatedFlow,
 };
 
-/// Warns about firewall rules that block a network's bridge or its outbound traffic.
 pub fn warn_if_network_blocked(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) {
     if spec.bridge.is_some() || spec.has_outbound_nat() {
         warn_of_blocking_rules(ctx, |collector| {
@@ -70,8 +53,6 @@ pub fn read_managed_network(ctx: &Context, name: &NetworkName) -> Result<Managed
     })
 }
 
-/// Checks that the host's firewall allows a network's outbound traffic, if netpipe provides NAT for
-/// the network.
 pub fn check_outbound_access(
     collector: &mut FirewallBlockerCollector<'_>,
     managed_networks: &ManagedNetworks,
@@ -81,7 +62,6 @@ pub fn check_outbound_access(
         let findings = collector.find_blocking_rules(&flow)?;
         let is_blocked = !findings.is_empty();
         collector.add_findings(findings);
-        // The replies have to get back in, too.
         collector.check_flow(&flow.reply_flow())?;
 
         // A warning about the inbound direction would go unseen when a container engine later
@@ -131,7 +111,6 @@ pub fn check_ports_published_on_all_hosts(
     open_ports: &BTreeSet<PortForward>,
 ) -> Result<()> {
     for (name, spec) in &managed_networks.networks {
-        // A network without a tenant has no router to which such a port could lead.
         let Some(tenant_number) = managed_networks.tenant_number_of(spec) else {
             continue;
         };
@@ -194,8 +173,6 @@ fn build_outbound_sample_flows(
                 rule_link_pattern: bridge.as_str(),
                 rule_subnet: network_subnet,
             },
-            // With neither a tenant nor a bridge, there is no link on which the host would see the
-            // traffic.
             (None, None) => continue,
         };
         flows.push(build_outbound_flow(collector, &source, ipv6)?);
@@ -203,7 +180,6 @@ fn build_outbound_sample_flows(
     Ok(flows)
 }
 
-/// Where the host sees a network's outbound traffic come from.
 struct OutboundSource<'a> {
     description: String,
     link: IfName,
@@ -214,7 +190,6 @@ struct OutboundSource<'a> {
     rule_subnet: IpNetwork,
 }
 
-/// Returns a sample flow from `source` to an external address, through the default route's link.
 fn build_outbound_flow(
     collector: &mut FirewallBlockerCollector<'_>,
     source: &OutboundSource<'_>,
@@ -241,12 +216,10 @@ fn build_outbound_flow(
     })
 }
 
-/// Returns the name of the link of a family's default route, which `collector` caches.
 fn look_up_default_route_link(
     collector: &mut FirewallBlockerCollector<'_>,
     ipv6: bool,
 ) -> Result<String> {
-    // The cache has the link for IPv4 first.
     let cache_index = usize::from(ipv6);
     if let Some(link) = &collector.default_route_links[cache_index] {
         return Ok(link.clone());
@@ -257,13 +230,10 @@ fn look_up_default_route_link(
     Ok(link)
 }
 
-/// Returns a sample flow to any published port of a network, derived from the network's `outbound`
-/// flow.
 fn build_published_port_sample_flow(outbound: &SimulatedFlow, name: &NetworkName) -> SimulatedFlow {
     let family = IpFamily::from_ip(outbound.source);
     let description = format!("{family} to the published ports of network `{name}`");
     SimulatedFlow {
-        // `is_translated` says that the host has applied DNAT to the flow.
         is_translated: true,
         ..build_reverse_flow(outbound.clone(), description, FilterHook::Forward)
     }
@@ -340,14 +310,10 @@ fn find_bypassed_rule(
         .map(|chain| FirewallBlockerAdvice::from_bypassed_rule(flow, &chain, host_forward.port)))
 }
 
-/// Returns the DNAT entry by which a tenant's router passes the connections of `host_forward` on,
-/// or `None` if no router has one.
 fn find_router_forward<'f>(
     forwards: &'f PortForwardMaps,
     host_forward: &PortForward,
 ) -> Option<&'f PortForward> {
-    // A router has separate lists for the forwards to plain containers, and for those to service
-    // backends.
     let container_forwards = forwards.routers.values().flatten();
     let backend_forwards = forwards
         .backends

@@ -1,15 +1,8 @@
-//! A journal of the tracked connections that a change is about to make stale, in case the change is
-//! interrupted.
+//! A journal of the tracked connections that a change is about to make stale. If netpipe is killed
+//! between changing a table and deleting them, no comparison with the records reveals them.
 //!
-//! Suppose that a container with `-p 5353:53/udp` is removed. Deleting the port from the nftables
-//! table is not enough: conntrack keeps translating the flows that it already knows, so those have
-//! to be deleted too. If netpipe is killed between the two steps, the table looks right, and no
-//! comparison with the records reveals the flows.
-//!
-//! So a process writes a journal entry before the change, keeps the entry's file locked, and
-//! removes the file after deleting the flows. The kernel releases the lock when a process dies, so
-//! an unlocked entry belongs to a killed process. The next change, or the agent (netpipe's daemon),
-//! finishes its cleanup.
+//! A process keeps its entry's file locked until it has deleted the flows. The kernel releases the
+//! lock when a process dies, so the next change or the agent finishes each unlocked entry.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
@@ -113,7 +106,6 @@ fn delete_stale_flows(ctx: &Context, cleanups: &[ConntrackCleanup]) -> Result<()
     Ok(())
 }
 
-/// Returns the path and contents of each journal entry that a killed process has left behind.
 fn read_entries_of_dead_processes(directory: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let read_if_abandoned = |path: PathBuf| {
         let mut file = File::open(&path).ok()?;
@@ -141,7 +133,6 @@ pub(crate) fn has_entries_of_dead_processes(ctx: &Context) -> bool {
     !read_entries_of_dead_processes(&journal_dir(&ctx.state_dir)).is_empty()
 }
 
-/// Deletes the stale flows that killed processes have journalled.
 pub fn finish_abandoned_cleanups(ctx: &Context) -> Result<()> {
     if dry_run::is_enabled() {
         return Ok(());
@@ -158,7 +149,6 @@ pub fn finish_abandoned_cleanups(ctx: &Context) -> Result<()> {
     Ok(())
 }
 
-/// Creates the journal's directory, so that the agent can watch it, and returns its path.
 pub fn create_journal_dir(state_dir: &Path) -> Result<PathBuf> {
     let directory = journal_dir(state_dir);
     create_private_dir(&directory).or_file_error("create", &directory)?;

@@ -16,16 +16,11 @@ use netpipe_plan::router::names;
 use netpipe_spec::{IfName, TenantName};
 use netpipe_sys::lock::FileLock;
 
-/// A failure to plan any network's bridge is an error.
 pub(crate) const ALL_NETWORKS_FATAL: NetworksWithFatalErrors<'static> = None;
-/// A failure to plan a network's bridge is only a warning.
 pub(crate) const NO_NETWORK_FATAL: NetworksWithFatalErrors<'static> = Some(&[]);
 
-/// What `converge_gateway` updates. A managed network's gateway is the host's NAT and, for a
-/// tenant's network, that tenant's router.
 #[derive(Clone, Copy)]
 pub(crate) struct GatewayUpdate<'a> {
-    /// The tenant whose router is updated besides NAT.
     pub tenant: Option<&'a TenantName>,
     /// The networks that the caller is setting up, whose planning failures are errors. With
     /// `ALL_NETWORKS_FATAL`, no network is being set up. The router's planning failures are then
@@ -182,8 +177,6 @@ pub(crate) fn lock_and_read_networks(
     let managed_networks = lookup::read_managed_networks(ctx)?;
     let number = tenant.and_then(|name| managed_networks.tenants.get(name));
     let uplink = number.copied().map(names::host_uplink_ifname);
-    // The links to lock are the networks' bridges, including those of removed networks, and the
-    // host's end of the tenant's uplink.
     let links = removed_networks
         .iter()
         .map(|(_, spec)| spec)
@@ -210,7 +203,6 @@ pub(crate) fn has_nat_drift(ctx: &Context, managed_networks: &ManagedNetworks) -
     Ok(!plan.has_nothing_to_apply())
 }
 
-/// Plans all changes to NAT, including those for published ports and tunnels.
 pub(crate) fn plan_full_nat_changes(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
@@ -244,7 +236,6 @@ pub(crate) fn apply_tenant_router_changes(
     Ok(changed)
 }
 
-/// Applies a router's `changes`. In a fabric, the hub is converged first if there are any.
 pub(crate) fn converge_hub_then_apply_changes(
     ctx: &Context,
     changes: Vec<PlannedChange>,

@@ -1,14 +1,8 @@
-//! Adds, changes and removes a tunnel of `netpipe tunnel`, together with the nftables rules that
-//! keep containers out of it.
+//! Wraps the operations of `tunnel` to keep containers out of the host's tunnels. NAT would give a
+//! container's forged VXLAN packet this host's address, so packets to each peer's port are dropped.
 //!
-//! Suppose that this host has a VXLAN tunnel to the peer `192.0.2.2`, and also provides NAT for
-//! containers. A container could build a VXLAN packet itself and send it to the peer's tunnel port.
-//! NAT would give it this host's address, so the peer would take it for genuine tunnel traffic. A
-//! host with NAT therefore drops containers' packets to the tunnel port of each peer.
-//!
-//! Each public function wraps one operation of `tunnel`. The rules are written after the tunnel's
-//! record and before its link, so the new link is protected from the start. If writing the rules
-//! fails, the operation fails and is rolled back.
+//! The rules are written after the tunnel's record and before its link. If that fails, the
+//! operation is rolled back.
 
 use std::net::IpAddr;
 
@@ -21,37 +15,30 @@ use netpipe_plan::tunnel_hosts::NamedPeer;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, TunnelSpec};
 
-/// Adds a tunnel with [`tunnel::add`], and installs the rules that keep containers' packets out of
-/// it.
 pub fn add_with_container_drop_rules(ctx: &Context, spec: &TunnelSpec) -> Result<TunnelAddOutcome> {
     let outcome = tunnel::add(ctx, spec, write_container_drop_nft_rules);
     resync_rules_after(ctx, outcome)
 }
 
-/// Creates or reconfigures a tunnel with [`tunnel::exact::create_or_reconfigure_tunnel`], and
-/// updates the rules that keep containers' packets out of it.
 pub fn apply_exact_options(ctx: &Context, spec: &TunnelSpec) -> Result<TunnelAddOutcome> {
     let outcome =
         tunnel::exact::create_or_reconfigure_tunnel(ctx, spec, write_container_drop_nft_rules);
     resync_rules_after(ctx, outcome)
 }
 
-/// Deletes a tunnel with [`tunnel::delete`], and removes its drop rules from the NAT table. Returns
-/// whether the tunnel existed.
+/// Returns whether the tunnel existed.
 pub fn delete_and_update_nat(ctx: &Context, name: &IfName) -> Result<bool> {
     let outcome = tunnel::delete(ctx, name);
     resync_rules_after(ctx, outcome)
 }
 
-/// Adds a tunnel peer with [`tunnel::add_peer`], and updates the rules that keep containers'
-/// packets out of the tunnel. Returns whether anything changed.
+/// Returns whether anything changed.
 pub fn add_peer(ctx: &Context, name: &IfName, peer: &NamedPeer) -> Result<bool> {
     let outcome = tunnel::add_peer(ctx, name, peer, write_container_drop_nft_rules);
     resync_rules_after(ctx, outcome)
 }
 
-/// Deletes a tunnel peer with [`tunnel::delete_peer`], and updates the rules that keep containers'
-/// packets out of the tunnel. Returns whether the peer existed.
+/// Returns whether the peer existed.
 pub fn delete_peer(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
     let outcome = tunnel::delete_peer(ctx, name, host, write_container_drop_nft_rules);
     resync_rules_after(ctx, outcome)
@@ -65,14 +52,11 @@ pub fn finish_killed_change_and_add_rules(ctx: &Context, record: &TunnelRecord) 
     write_container_drop_nft_rules(ctx)
 }
 
-/// Moves a tunnel's ends with [`tunnel::hosts::follow`], and updates the rules that keep containers'
-/// packets out of it.
 pub fn follow_hosts(ctx: &Context, name: &IfName) -> Result<()> {
     let outcome = tunnel::hosts::follow(ctx, name, write_container_drop_nft_rules);
     outcome.and(write_container_drop_nft_rules(ctx))
 }
 
-/// Makes the drop rules match the tunnels' records.
 fn write_container_drop_nft_rules(ctx: &Context) -> Result<()> {
     // Without NAT, no container can send packets from the host's address, so no drop rules are
     // needed.
@@ -81,7 +65,6 @@ fn write_container_drop_nft_rules(ctx: &Context) -> Result<()> {
     }
 
     let _lock = ctx.lock_routes()?;
-    // `None` makes every planning failure an error.
     let fatal_networks = None;
     nat::compare::plan_container_to_tunnel_drop_rules(ctx)
         .and_then(|plan| plan.apply(ctx, fatal_networks))

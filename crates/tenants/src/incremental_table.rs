@@ -1,14 +1,6 @@
-//! Plans small edits, called *patches*, to the two large nftables tables of a router: that of the
-//! access lists and that of the services.
-//!
-//! A router is the network namespace that connects a tenant's containers. Most of netpipe's tables
-//! are simply replaced when a rule differs. These two grow with the containers, however, and are
-//! too large to be replaced whenever one of them starts or stops. So a patch changes only the
-//! chains and set elements that differ.
-//!
-//! When a container starts, the caller reads just the part of the table that concerns it, and
-//! passes that to `plan_patch`. A full comparison, as in `netpipe check`, uses `plan_full_sync`,
-//! which also replaces a table whose fixed part, its *layout*, is damaged.
+//! Plans *patches* to a router's tables of access lists and of services, which are too large to be
+//! replaced whenever a container starts or stops. A patch changes only the chains and set elements
+//! that differ. A table is replaced only if its fixed part, its *layout*, is damaged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,20 +18,17 @@ use netpipe_sys::firewall::{
 };
 use netpipe_sys::netns::Netns;
 
-/// Describes an nftables table of a router that is updated by patches.
 pub(crate) struct PatchableNftTableDefinition {
     pub name: &'static str,
     /// What the table holds, as a singular noun for messages.
     pub noun: &'static str,
     /// Builds the table's fixed part, which does not depend on the attachments.
     pub layout: fn(StoreId) -> NftTable,
-    /// Describes a patch for the user.
     pub describe: fn(&NftTablePatch) -> String,
     /// Returns the connections and set elements that a patch makes stale.
     pub stale: fn(&NftTablePatch) -> StaleFlowsAndSetElements,
 }
 
-/// The condition of a table in the kernel.
 #[derive(Clone, Copy)]
 enum TableCondition {
     Missing,
@@ -49,13 +38,11 @@ enum TableCondition {
 }
 
 impl PatchableNftTableDefinition {
-    /// Returns a function that builds the message for a failed read of the table.
     pub fn read_error_message(&self) -> impl Fn() -> String {
         || format!("cannot read the nftables table `{}`", self.name)
     }
 
-    /// Opens the table in a router's namespace. Returns `None` if the router or the table does not
-    /// exist.
+    /// Returns `None` if the router or the table does not exist.
     pub fn open_in_netns(&self, router: Option<&Netns>) -> Result<Option<OpenNftTable>> {
         let Some(netns) = router else {
             return Ok(None);
@@ -76,8 +63,7 @@ impl PatchableNftTableDefinition {
         )
     }
 
-    /// Returns the change that turns the part of the table in `snapshot` into `desired`, or `None`
-    /// if they already match.
+    /// `snapshot` may be just a part of the table. Returns `None` if it already matches `desired`.
     pub fn plan_patch(
         &self,
         store: StoreId,
@@ -104,7 +90,6 @@ impl PatchableNftTableDefinition {
         let layout = (self.layout)(store);
         let (condition, mut snapshot) = self.read_whole_table(table, &layout)?;
 
-        // If no record needs the table, an existing table is a leftover and is deleted.
         let Some(desired) = build_desired(&mut snapshot)? else {
             return Ok(match condition {
                 TableCondition::Missing => None,
@@ -130,7 +115,6 @@ impl PatchableNftTableDefinition {
         )))
     }
 
-    /// Returns the table's condition and its contents, which are empty unless the table is intact.
     fn read_whole_table(
         &self,
         table: Option<OpenNftTable>,
@@ -156,8 +140,6 @@ impl PatchableNftTableDefinition {
         PlannedChange::from_step(description, &netns, step)
     }
 
-    /// Wraps `patch` in a change to the tenant's router that also deletes what the patch makes
-    /// stale.
     pub fn patch_to_change(
         &self,
         store: StoreId,

@@ -1,14 +1,6 @@
 //! Finds out whether a change to the records has reached the routers, on this host and on the
-//! others.
-//!
-//! In a *fabric*, several hosts share a store of records. Each host has its own *router*, a network
-//! namespace, for each tenant that it serves, and its agent (netpipe's daemon) applies the records
-//! to those routers. So a change does not take effect everywhere at once.
-//!
-//! Suppose that a user on `h1` closes a network with `netpipe network add shop --in none` while the
-//! agent of `h2` is stopped. The containers on `h2` then remain reachable, which the user needs to
-//! know. `wait_and_warn_of_lagging_hosts` waits briefly, and names such hosts. The two public
-//! functions answer the opposite question: whether this host's own routers have caught up.
+//! others. Each host's agent applies the records, so a change does not take effect everywhere at
+//! once.
 
 use std::collections::BTreeSet;
 
@@ -39,7 +31,6 @@ pub fn routers_have_names_and_backends(ctx: &Context) -> Result<bool> {
     Ok(true)
 }
 
-/// Returns whether the router's access list table or its services need a change.
 fn do_names_or_backends_differ(ctx: &Context, router: &RouterSnapshot<'_>) -> Result<bool> {
     let full_comparison = true;
     if access::plan_access_table_change(ctx, router, full_comparison)?.is_some() {

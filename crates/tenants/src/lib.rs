@@ -1,12 +1,6 @@
 //! Configures tenants' networks and routers, and the host's NAT. This crate must not know about
 //! containers' links or container engines.
 //!
-//! A *tenant* is an isolated group of networks. `netpipe network add shop`, for example, creates
-//! the network `shop` in a tenant of the same name. The tenant's containers are plugged into its
-//! *router*, a network namespace that is their gateway. The router reaches the outside through a
-//! veth pair to the host, where NAT applies. Tenants cannot reach each other, and may use the same
-//! subnets.
-//!
 //! A command first writes records of what should exist, and then *converges*: it compares the
 //! kernel with the records, and removes the differences. The same code therefore creates, checks
 //! and repairs.

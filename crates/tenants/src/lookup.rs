@@ -1,15 +1,5 @@
-//! Answers questions about this host's tenants: which networks they have, which routers exist, and
-//! which are needed. Changes no network configuration, and takes no lock.
-//!
-//! After `netpipe network add shop --tenant acme`, the store has the record of a *managed network*,
-//! which is one whose gateway netpipe provides. That gateway is the *router* of `acme`, a network
-//! namespace whose name starts with `netpipe-acme-` and ends with the store's ID. Routers are
-//! therefore found by listing the named namespaces.
-//!
-//! A single host keeps a router for each tenant. In a *fabric*, a group of hosts that share the
-//! store, each host knows all tenants, but needs routers only for those that it serves.
-//! `host_needs_router_for_networks` has that rule. A host of a fabric also has the *hub*, the
-//! namespace through which the hosts reach each other.
+//! Answers which networks this host's tenants have, and which routers exist or are needed. Changes
+//! no network configuration, and takes no lock.
 
 use std::collections::BTreeSet;
 
@@ -33,9 +23,7 @@ use netpipe_sys::{conntrack, link};
 
 // A namespace whose name lacks these prefixes is no router or hub, which can be told without
 // reading the store's ID.
-/// How the name of each router's namespace starts.
 const ROUTER_NETNS_PREFIX: &str = "netpipe-";
-/// How the name of the hub's namespace starts.
 const HUB_NETNS_PREFIX: &str = "netpipe.";
 
 /// Reads the managed networks from the store. Skips unreadable records, such as those written by a
@@ -54,7 +42,6 @@ pub fn read_managed_networks(ctx: &Context) -> Result<ManagedNetworks> {
         ..ManagedNetworks::from_records(records)
     };
 
-    // With tenants, also read the host's settings that their routers depend on.
     if !managed_networks.tenants.is_empty() {
         managed_networks.conntrack_size = conntrack::load_module_and_read_max_entries();
         managed_networks.snat_range = tenant_snat_range::read_or_default(ctx);
@@ -84,7 +71,6 @@ pub fn list_tenants_with_router(ctx: &Context) -> Result<BTreeSet<TenantName>> {
     Ok(tenants.collect())
 }
 
-/// Returns the tenants that have a network, or a router on this host.
 pub fn tenant_names_with_network_or_router(ctx: &Context) -> Result<BTreeSet<TenantName>> {
     let mut tenants = list_tenants_with_router(ctx)?;
     tenants.extend(read_managed_networks(ctx)?.tenants.into_keys());
@@ -95,7 +81,6 @@ pub fn open_router_netns(ctx: &Context, tenant: &TenantName) -> Result<Option<Ne
     open_named_netns_if_exists(&names::router_netns_name(tenant, ctx.store_id()?))
 }
 
-/// Like `host_needs_router_for_networks`, but reads the networks itself.
 pub fn host_needs_tenant_router(ctx: &Context, tenant: &TenantName) -> Result<bool> {
     Ok(ctx.fabric_overlay().is_none()
         || host_needs_router_for_networks(ctx, &read_managed_networks(ctx)?, tenant)?)
@@ -132,7 +117,7 @@ pub(crate) fn host_needs_router_for_networks(
     }
 
     // Containers in routed networks are on no bridge. They are recorded under the name of the
-    // router's uplink, its veth pair to the host.
+    // router's uplink.
     Ok(registry.link_is_used(&names::host_uplink_ifname(*number))?
         || port_claims::read_fabric_port_claims(ctx)?.has_tenant(tenant))
 }
@@ -154,13 +139,10 @@ pub(crate) fn reject_reuse_of_removed_tenants_router(
         return Ok(());
     };
     let former_number = names::vni_to_tenant_number(vni);
-    // A router that was created for the tenant's current number is not a leftover.
     if managed_networks.tenants.get(tenant) == Some(&former_number) {
         return Ok(());
     }
 
-    // The tenant number has changed, so the router is from an earlier tenant of this name. That is
-    // a problem if containers are still attached to it.
     let belongs_to_tenant = |record: &AttachmentRecord| record.tenant.as_ref() == Some(tenant);
     let uplink = names::host_uplink_ifname(former_number);
     let attachments = ctx
@@ -198,15 +180,12 @@ pub fn is_in_fabric_or_has_leftover_hub(ctx: &Context) -> Result<bool> {
     let may_have_hub = netns_names
         .iter()
         .any(|name| name.starts_with(HUB_NETNS_PREFIX));
-    // The hub's exact name contains the store's ID. Read that ID only if some namespace looks like
-    // a hub.
     Ok(ctx.fabric_overlay().is_some()
         || may_have_hub && netns_names.contains(&names::fabric_hub_netns_name(ctx.store_id()?)))
 }
 
-/// Returns the name of the host's uplink (veth pair) to a routed network's router, and the attach
-/// point, which describes the router as the object to attach a container to. The network's
-/// attachments are locked and looked up by the uplink's name.
+/// Returns the name of the uplink of a routed network's router, by which the network's attachments
+/// are locked and looked up, and the router as an attach point.
 pub fn require_router_attach_point(
     ctx: &Context,
     network: Option<&NetworkName>,
@@ -248,7 +227,6 @@ pub fn require_router_attach_point(
 
 fn find_default_route_mtu(ctx: &Context) -> Option<u32> {
     let mut host = ctx.open_host_netlink().ok()?;
-    // Ask for the route to a sample address on the internet, over IPv4 or else IPv6.
     let mut route_to_internet = |family: IpFamily| {
         let destination = sample_external_address(family == IpFamily::V6);
         route_get::lookup_route_to_ip(&mut host, destination, None)

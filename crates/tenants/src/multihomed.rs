@@ -1,19 +1,9 @@
-//! Builds the extra routes for a container that is in several networks, so that its replies leave
-//! through the right link.
+//! Builds the extra routes by which a container in several networks replies through the right link,
+//! because only the router through which a connection came can translate its replies back.
 //!
-//! Suppose that `web` publishes a port through its link in the tenant network `shop`, but its
-//! default route leads through another link. A client's packet arrives through `shop`, and the
-//! reply follows the default route. Only the router of `shop` can translate the reply's source
-//! address back, so the client gets no usable answer. Three kinds of route prevent such trouble:
-//!
-//! - A *reply table* is a separate routing table that sends the packets from a link's addresses to
-//!   that link's gateway. A container engine's link with published ports gets one if the default
-//!   route may lead through another link. So does a *backend*, one of the containers among which a
-//!   service's connections are balanced, because its clients may be in the subnet of a link that is
-//!   added later.
-//! - A *service route* leads a backend to the address of its own service.
-//! - A *backup default route* has a high metric. A later link gets one if an earlier link publishes
-//!   ports without a reply table, so that the earlier link keeps the default route.
+//! A *reply table* sends the packets from a link's addresses to that link's gateway. An engine's
+//! link with published ports gets one if the default route may lead elsewhere. So does a backend,
+//! whose clients may be in the subnet of a link that is added later.
 
 use std::net::IpAddr;
 
@@ -205,8 +195,7 @@ pub(crate) fn update_derived_routes_in_record(
     update_gateways_of_service_routes(new_record, new_network);
 }
 
-/// The routes that an attachment would have in each kind of reply table, whether or not it has that
-/// table.
+/// The routes that an attachment would have in each kind of reply table, whether or not it has it.
 struct ReplyTables {
     published_ports: Vec<RouteSpec>,
     backend: Vec<RouteSpec>,
@@ -233,8 +222,6 @@ fn replace_routes_in_place(
     }
 }
 
-/// Replaces the routes that send a routed network's own IPv6 subnets through its gateway: those for
-/// `old_network` by those for `new_network`.
 fn replace_ipv6_subnet_routes(
     record: &mut AttachmentRecord,
     old_network: &NetworkSpec,
@@ -242,7 +229,6 @@ fn replace_ipv6_subnet_routes(
 ) {
     let old_routes = managed_network::ipv6_subnet_routes_via_gateway(old_network);
     let mut new_routes = managed_network::ipv6_subnet_routes_via_gateway(new_network);
-    // Leave out the subnets in which the attachment has no address.
     new_routes.retain(|route| {
         record
             .addresses
@@ -250,13 +236,11 @@ fn replace_ipv6_subnet_routes(
             .any(|address| address.contains(route.destination.ip()))
     });
 
-    // The new routes go first.
     record.routes.retain(|route| !old_routes.contains(route));
     new_routes.append(&mut record.routes);
     record.routes = new_routes;
 }
 
-/// Points each service route at the network's gateway, and deletes those that have no gateway.
 fn update_gateways_of_service_routes(record: &mut AttachmentRecord, network: &NetworkSpec) {
     let addresses = &record.addresses;
     record.routes.retain_mut(|route| {
@@ -281,7 +265,6 @@ fn build_default_routes_for_table(
         Some(RouteSpec::new(default_route_prefix(ip.ip()), Some(via)))
     });
 
-    // Keep only the first default route of each family.
     let mut routes: Vec<RouteSpec> = Vec::new();
     for route in defaults {
         if routes
@@ -324,8 +307,6 @@ pub fn needs_backup_route_metric(request: &AttachRequest, records: &[AttachmentR
             .static_addresses()
             .any(|address| address.gateway.is_some());
 
-    // A link that publishes ports itself keeps its normal metric. Any other link ranks behind an
-    // earlier link whose published ports depend on the default route.
     !requests_default_route
         && request.publish.is_empty()
         && port_publishers_without_reply_table(records)

@@ -1,24 +1,8 @@
-//! Compares the links, addresses, routes and sysctls in one of netpipe's own network namespaces
-//! with the desired state.
+//! Compares the links, addresses, routes and sysctls of a router or the hub with the desired state.
 //!
-//! The namespace is a *router*, which connects a tenant's containers, or the *hub*, through which
-//! the hosts of a fabric reach each other. Both sides of the comparison are sets of
-//! `NetnsConfigObject`, each of which is one fact, such as "this link is up" or "this route
-//! exists". In principle, the plan adds the facts that are only desired, and deletes those that are
-//! only in the kernel.
-//!
-//! The rest of this file deals with the exceptions:
-//!
-//! - The container `10.1.0.5` has moved to another host. The old and the new route to it have the
-//!   same *replacement key*, so adding one replaces the other, and nothing is deleted.
-//! - A tunnel has wrong settings. It is recreated, and thereby loses its addresses and routes,
-//!   which are added again.
-//! - An old address is in the way of a new one. It is deleted before the additions, unlike other
-//!   surplus objects.
-//! - The records of other hosts may be outdated, as during an outage of the store. The entries on
-//!   tunnels are then only added to, because removing one could end working connections.
-//!
-//! Start at `NetnsDiff`.
+//! Adding an object replaces one with the same *replacement key*, so that one is not deleted. While
+//! other hosts' records may be outdated, the entries on tunnels are only added to, because removing
+//! one could end working connections.
 
 use std::collections::BTreeSet;
 
@@ -79,8 +63,6 @@ impl NetnsDiff {
             .collect()
     }
 
-    /// Plans to create each tunnel that is missing, and to recreate each tunnel whose settings
-    /// differ.
     pub fn plan_tunnel_changes(
         &mut self,
         desired_tunnels: &[DesiredOverlayLink],
@@ -169,7 +151,6 @@ impl NetnsDiff {
         changes
     }
 
-    /// Plans to add the missing objects, except namespace-wide sysctls.
     fn plan_additions(&self, are_remote_records_current: bool) -> Vec<PlannedChange> {
         // If the records of other hosts may be outdated, an entry on a tunnel must not replace
         // anything that exists. Collect the keys that are taken.
@@ -261,7 +242,6 @@ pub(crate) fn plan_empty_netns_creation(name: &str) -> PlannedChange {
     PlannedChange::new(description, steps)
 }
 
-/// Returns the names of the links for which `predicate` is true.
 pub(crate) fn link_names_matching(
     netns_dump: &RouterNetlinkDump,
     predicate: fn(&str) -> bool,
@@ -288,8 +268,6 @@ fn link_name_by_index(netns_dump: &RouterNetlinkDump, index: u32) -> Option<IfNa
     netns_dump.links.get(&index)?.name.parse().ok()
 }
 
-/// Inserts the facts about each link itself: its bridge, whether it is a bridge, and whether it is
-/// up.
 fn insert_link_settings(objects: &mut BTreeSet<NetnsConfigObject>, netns_dump: &RouterNetlinkDump) {
     let name_of = |index| link_name_by_index(netns_dump, index);
     for link in netns_dump.links.values() {
@@ -305,8 +283,7 @@ fn insert_link_settings(objects: &mut BTreeSet<NetnsConfigObject>, netns_dump: &
         if link.is_bridge() && link.snooping == MulticastSnooping::Off {
             objects.insert(NetnsConfigObject::NoSnooping(ifname.clone()));
         }
-        // The MTU becomes an object only for a router's uplink, its veth to the host. The tunnels'
-        // MTUs are compared by `plan_tunnel_changes`.
+        // The tunnels' MTUs are compared by `plan_tunnel_changes`.
         if link.name == names::ROUTER_UPLINK_IFNAME {
             objects.insert(NetnsConfigObject::Mtu(ifname.clone(), link.mtu));
         }
@@ -326,7 +303,6 @@ fn insert_addresses(objects: &mut BTreeSet<NetnsConfigObject>, netns_dump: &Rout
     }
 }
 
-/// Inserts the ordinary routes, and the routes for packets with a firewall mark.
 fn insert_routes(objects: &mut BTreeSet<NetnsConfigObject>, netns_dump: &RouterNetlinkDump) {
     let name_of = |index| link_name_by_index(netns_dump, index);
     for route in &netns_dump.routes {
@@ -380,7 +356,6 @@ fn blocks_adding_desired_address(
         });
 
     match object {
-        // An old address is in the way if it conflicts with a desired address on the same link.
         NetnsConfigObject::Address(old_link, old) => desired_addresses
             .any(|(link, new)| link == old_link && do_addresses_conflict(*old, new)),
         // An `unreachable` route, which has no link, is in the way if it leads to a new address's

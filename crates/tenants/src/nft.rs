@@ -1,13 +1,8 @@
-//! Small building blocks for the rules of netpipe's nftables tables.
+//! Building blocks for netpipe's nftables tables. In a match on a link, `Source` is the input link
+//! and `Destination` the output link.
 //!
-//! netpipe describes its tables as Rust values. For example,
-//! `rule!("answers" => NftExpr::Established, Accept)` is a rule with the comment `answers` that
-//! accepts the packets of established connections. The priorities below decide in which order
-//! netpipe's chains and those of other programs see a packet.
-//!
-//! Two things are easy to overlook. A rule's comment is part of the kernel state that is compared,
-//! so rewording one makes each upgraded host rewrite the rules. And an `accept` ends only its own
-//! base chain, so drops in other tables still apply.
+//! A rule's comment is part of the kernel state that is compared, so rewording one makes each
+//! upgraded host rewrite the rules. An `accept` ends only its own base chain.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -99,7 +94,6 @@ pub fn table_owner_comment(store: StoreId) -> String {
     format!("{OWNER_MARK_PREFIX}{store}")
 }
 
-/// Returns a table that has the given chains and no sets.
 pub(crate) fn build_table(name: &'static str, store: StoreId, chains: Vec<NftChain>) -> NftTable {
     NftTable::new(name, table_owner_comment(store), chains)
 }

@@ -1,13 +1,5 @@
-//! Compares an nftables table in the kernel with the desired table, and plans the change that
-//! removes the difference.
-//!
-//! The table is on the host or in a *router*, the network namespace that connects a tenant's
-//! containers. If the table is missing or its rules differ, it is written as a whole. Most changes
-//! are smaller, though. When a container starts with `-p 8080:80`, the rules stay the same, and a
-//! map just lacks an element, which is then added in place.
-//!
-//! Each change comes with a description, which `netpipe check` shows to the user. Start at
-//! `plan_table_change`.
+//! Compares an nftables table in the kernel with the desired table, and plans the change. If only
+//! set elements differ, they are edited in place. Otherwise the table is written as a whole.
 
 use std::collections::BTreeSet;
 
@@ -23,8 +15,7 @@ use netpipe_sys::firewall::{
 };
 use netpipe_sys::netns::Netns;
 
-/// Reads an `inet` table in this thread's network namespace. Returns `None` if the table does not
-/// exist.
+/// Reads an `inet` table in this thread's network namespace.
 pub(crate) fn read_table(
     name: &'static str,
     with_elements: bool,
@@ -102,7 +93,6 @@ pub(crate) fn plan_table_change(
     }
 }
 
-/// Plans to apply `edit` to the set elements of the table `name`. Returns `None` if it is empty.
 fn plan_element_edit(
     netns: &HostOrRouterNetns,
     name: &'static str,
@@ -143,7 +133,6 @@ pub(crate) fn table_owned_by_other_store_error(name: &str, verb: &str) -> Error 
     Error::conflict(message).with_hint(hint)
 }
 
-/// Describes the first differing element, and counts the others. Returns `None` for an empty edit.
 fn describe_element_edit(table: &str, edit: &SetElementChanges) -> Option<String> {
     let first = edit.added.first().or(edit.removed.first())?;
     let description = match PortForward::from_element(first) {

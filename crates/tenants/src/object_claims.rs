@@ -1,17 +1,9 @@
-//! Decides when a shared network, bridge or tunnel (an *object*, in this file) may be removed.
+//! Decides when a shared network, bridge or tunnel (an *object*) may be removed.
 //!
-//! Suppose that the Compose projects `shop` and `blog` both declare the bridge `br0`. `shop` starts
-//! first and creates it. `docker compose down` in `shop` must not take it away from `blog`, yet it
-//! should not stay forever either. So each user has a *claim* on the object. When the creator
-//! leaves early, the object is marked as *inherited*, and whoever leaves last removes it.
-//!
-//! Users can be Compose services, Docker networks, *topologies* (the files of `netpipe apply`) and
-//! plain commands. A command such as `netpipe bridge add br0` never leaves, so its claim makes the
-//! object *permanent*: it stays until another command removes it.
-//!
-//! Other hosts can use the same network, and a local lock does not stop them. A record is therefore
-//! written only if it is unchanged since it was read, and otherwise the attempt is repeated. Start
-//! at `claim_for_topology_or_command` and `release_and_delete_if_last_user`.
+//! Each user has a *claim* on it. When the creator leaves early, the object becomes *inherited*,
+//! and whoever leaves last removes it. A plain command never leaves, so its claim is *permanent*.
+//! No local lock stops other hosts, so a record is written only if it is unchanged since it was
+//! read.
 
 pub use crate::object_usage::ownership::{
     NetworkBridgeOrTunnelName, ObjectUsage, ObjectUser, RecordedObjectUsers,
@@ -39,7 +31,7 @@ pub fn lock_all_claims_on_host(ctx: &Context) -> Result<FileLock> {
     lock::acquire_exclusive(&ctx.state_dir, "compose", "all", &ctx.interrupt)
 }
 
-/// Records the topology (the file of `netpipe apply`) that is being applied as a user of `objects`.
+/// Records the topology that is being applied as a user of `objects`.
 ///
 /// If no topology is being applied, records that a command uses them instead. Skips objects that
 /// have no record, or that are not removed with their last user anyway.
@@ -55,8 +47,6 @@ pub fn claim_for_topology_or_command(
             continue;
         };
         let usage = usage_reader.read_usage_for_record(object, Some(&record))?;
-        // Skip a claim that would change nothing, as when the same file is applied a second time.
-        // `usage.recorded` are the users that the object's record names now.
         if usage.users_after_claim(topology) == usage.recorded {
             continue;
         }
@@ -101,7 +91,6 @@ fn update_object_users_with_retry(
     object: &NetworkBridgeOrTunnelName,
     update: impl Fn(&ObjectUsage) -> RecordedObjectUsers,
 ) -> Result<()> {
-    // Each round is a compare-and-swap: read the record, and write it back unless it has changed.
     for _ in 0..MAX_CAS_ATTEMPTS {
         let Some(record) = NetworkBridgeOrTunnelRecord::find(ctx, object)? else {
             break;
@@ -157,7 +146,6 @@ pub fn release_and_delete_if_last_user(
     Err(concurrent_change_error(object))
 }
 
-/// The outcome of one attempt to release a claim.
 enum ReleaseAttempt {
     Removed,
     /// The object stays, or did not exist.
@@ -189,7 +177,6 @@ fn attempt_release(
         return attempt_removal(ctx, object, record.as_ref(), &usage_reader);
     }
 
-    // The object stays. Update its record if the release changes the recorded users.
     let remaining_users = usage.users_after_release(user, is_creator);
     if let Some(record) = record
         && remaining_users != recorded_users
@@ -215,9 +202,8 @@ fn attempt_removal(
         return Ok(ReleaseAttempt::NothingRemoved);
     }
 
-    // An unmanaged network, whose gateway netpipe does not provide, is only a record.
-    // `all_hosts_records` holds the Compose and Docker records of all hosts. The deletion fails if
-    // a host has started to use the network since those were read.
+    // An unmanaged network is only a record. The deletion fails if a host has started to use the
+    // network since `all_hosts_records` were read.
     if let Some(NetworkBridgeOrTunnelRecord::Network(name, network)) = record
         && !network.spec.is_managed()
         && let Some(usage_on_all_hosts) = &usage_reader.all_hosts_records
@@ -259,8 +245,6 @@ pub fn delete_object_despite_claims(
 
 /// Writes `users` into the object's record. Returns false if the record has changed since it was
 /// read.
-///
-/// Each kind of record stores the owning topology in its field `topology`.
 fn write_object_users_if_unchanged(
     ctx: &Context,
     record: &NetworkBridgeOrTunnelRecord,
@@ -288,7 +272,6 @@ fn write_object_users_if_unchanged(
     }
 }
 
-/// Writes `new_users` into a network's record, and updates the fields that depend on them.
 fn write_network_users_if_unchanged(
     ctx: &Context,
     registry: &Registry<'_>,

@@ -31,9 +31,7 @@ pub(super) fn converge_port_forwards(ctx: &Context, records: &[&AttachmentRecord
     let published = ctx.registry()?.attachments_publishing_ports()?;
     let forwards = managed_networks.build_port_forwards(&published);
 
-    // Plan the routers' changes.
     let mut changes = Vec::new();
-    // `flatten` skips the attachments without a tenant, which have no router.
     for tenant in tenants.into_iter().flatten() {
         // A port that is published on every host of a fabric needs extra rules, with which the
         // router answers through the host that the client has connected to.
@@ -72,7 +70,6 @@ pub(super) fn converge_port_forwards(ctx: &Context, records: &[&AttachmentRecord
     } else {
         ConvergePlan::from(changes).apply(ctx, ALL_NETWORKS_FATAL)?
     };
-    // The routers are ready, so the host can now forward the ports to them.
     let nat_plan = nat::compare::plan_published_port_changes(
         ctx,
         &managed_networks,

@@ -36,7 +36,6 @@ pub(super) fn remove_router_if_unused(
         );
     }
 
-    // The tenant has networks, but in a fabric this host may still have no need for its router.
     if !lookup::is_router_unused(ctx, &managed_networks, tenant)? {
         return Ok(false);
     }
@@ -44,7 +43,6 @@ pub(super) fn remove_router_if_unused(
     remove_idle_router(ctx, tenant)
 }
 
-/// Removes the router of a tenant that has networks, but does not need a router on this host.
 fn remove_idle_router(ctx: &Context, tenant: &TenantName) -> Result<bool> {
     // Check again under the locks, because a container may have been attached in the meantime.
     let (mut managed_networks, _locks) = lock_and_read_networks(ctx, Some(tenant), &[])?;

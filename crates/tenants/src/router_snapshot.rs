@@ -1,9 +1,4 @@
 //! The kernel state and the records of one tenant's router, read together for a comparison.
-//!
-//! A router is the network namespace that connects a tenant's containers. Comparing its access
-//! lists or its services takes the same input: the links and routes that it has now, and the
-//! records of the containers that should be plugged into it. A *routed attachment* is such a
-//! container's own veth pair to the router, as opposed to a port on a bridge.
 
 use crate::managed_network::{ManagedNetworks, TenantNameAndManagedNetworks};
 use netpipe_base::Result;
@@ -19,9 +14,8 @@ pub(crate) struct RouterSnapshot<'s> {
     pub tenant: &'s TenantName,
     /// The router's network namespace. `None` if the router does not exist yet.
     pub netns: Option<&'s Netns>,
-    /// The router's current links, addresses and routes.
     pub router_state: &'s RouterNetlinkDump,
-    /// The tenant's routed attachments on this host.
+    /// The tenant's attachments on this host that have their own veth pair to the router.
     pub routed_attachments: &'s [AttachmentRecord],
 }
 

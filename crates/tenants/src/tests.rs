@@ -44,7 +44,6 @@ fn sample_attachment(network: &str, address: &str, ports: &[&str]) -> Attachment
     serde_json::from_value(fields).unwrap()
 }
 
-/// Returns the networks of a host with the single network `shop` of tenant `acme`.
 fn one_tenant_networks() -> ManagedNetworks {
     let records = network_records_from_json(&[("shop", routed_network_json("acme", 1, 0))]);
     ManagedNetworks::from_records(records)

@@ -22,10 +22,8 @@ use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
 
-/// An attachment, and its network if the caller has read that already.
 pub type AttachmentAndNetwork<'a> = (&'a AttachmentRecord, Option<&'a NetworkSpec>);
 
-/// The table as read from a container.
 #[derive(Debug, Default)]
 pub struct GuardTableState(Option<NftTableSnapshot>);
 
@@ -252,7 +250,6 @@ fn update_guard(
     replace_or_delete_container_table(netns, GUARD_TABLE, desired)
 }
 
-/// The links in a container's network namespace.
 struct ContainerLinks<'a> {
     cookie: u64,
     present: &'a [Link],

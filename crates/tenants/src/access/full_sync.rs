@@ -1,15 +1,6 @@
-//! Compares a router's whole table of access lists with the records of all hosts.
-//!
-//! A label such as `netpipe.in: 5432 from api` gives a container an *access list*, which says who
-//! may connect to it. The lists are enforced by an nftables table in the tenant's *router*, the
-//! network namespace that connects its containers. When one container starts or stops, only its own
-//! entries are patched. This module does the slower comparison of everything, which is needed by
-//! `netpipe check`, for the first list of a tenant, and when the table is damaged.
-//!
-//! There is also a quick test, which reads only the *base ruleset*: the chains and elements that
-//! belong to no single container. Among them are the sets behind the keywords `lan` and `host`,
-//! with the host's subnets and its own addresses. The table's *skeleton* is smaller still: its base
-//! chain, and its sets without elements. Start at `plan_access_table_change`.
+//! Compares a router's whole access list table with the records of all hosts. This is slower than
+//! patching one container's entries, and is needed by `netpipe check`, for a tenant's first list,
+//! and when the table is damaged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -122,8 +113,8 @@ pub(super) fn is_base_ruleset_intact(
     Ok(patch.is_empty() && !table.is_dormant)
 }
 
-/// Gathers everything from which the router's table is computed. In a fabric, that includes the
-/// names of other hosts' containers, because a list here may admit them.
+/// In a fabric, the inputs include the names of other hosts' containers, because a list here may
+/// admit them.
 fn read_access_table_inputs<'f>(
     ctx: &Context,
     router: &RouterSnapshot<'f>,
@@ -204,7 +195,6 @@ pub fn reconverge_new_access_table(ctx: &Context, tenant: &TenantName) -> Result
     ConvergePlan::from(Vec::from_iter(change)).apply(ctx, None)
 }
 
-/// Reads the tenant's router afresh, and returns the change that its access list table needs.
 fn read_router_and_compare_in_full(
     ctx: &Context,
     tenant: &TenantName,

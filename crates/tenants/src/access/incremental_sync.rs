@@ -1,24 +1,8 @@
-//! Updates a router's table of access lists when a single container starts, stops or is renamed.
+//! Updates a router's access list table when a single container starts, stops or is renamed. Only
+//! the entries of its addresses are read and patched, so the cost does not grow with the table.
 //!
-//! Suppose that `db` has the list `5432 from api`, and that `api` starts with the address
-//! `10.1.0.5`. The rules of `db` need no change, because they look the client up in a set of names.
-//! So it is enough to add that `10.1.0.5` is called `api`, and the chains of any lists that `api`
-//! has itself. Only the entries of that address are read and patched, so the cost does not grow
-//! with the table, unless the table is missing or damaged.
-//!
-//! Addresses are reused, and the cleanup after `api` may run when `guest` already has `10.1.0.5`.
-//! So the table also records each address's *ownership*: the attachment (a container's interface)
-//! that has the address, and its names. A late removal leaves another owner's entries alone.
-//!
-//! An update therefore compares three views of an address:
-//!
-//! - The *former* records are those that the caller passes in. They say which addresses to look at.
-//! - The *current* records are reread from the store under the lock. They say what the entries
-//!   should be, and a detaching attachment has none.
-//! - The *table* in the kernel has the actual entries, and names their owner.
-//!
-//! `converge_attachment_access_lists` handles this host's attachments, and
-//! `apply_remote_container_name_changes` those of other hosts.
+//! Addresses are reused, and a container's cleanup may run when another already has its address. So
+//! the table records each address's owner, and a late removal leaves another owner's entries alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -40,7 +24,6 @@ use netpipe_spec::TenantName;
 use netpipe_sys::firewall::{DesiredChainsAndElements, NftTableSnapshot, OpenNftTable};
 use netpipe_sys::netlink::KernelResult;
 
-/// Values for the `is_local` argument of the functions that hash an address's owner.
 const ON_THIS_HOST: bool = true;
 const ON_OTHER_HOST: bool = false;
 
@@ -109,8 +92,7 @@ pub(crate) fn converge_renamed_attachment(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
 ) -> Result<bool> {
-    // There is nothing to do if the names and the owner are the same. Also skip a detaching
-    // attachment: it may still have its link, and so still needs its access lists.
+    // A detaching attachment may still have its link, and so still needs its access lists.
     if after.detaching
         || AttachmentIdAndAccessListNames::from_record(before)
             == AttachmentIdAndAccessListNames::from_record(after)
@@ -123,8 +105,8 @@ pub(crate) fn converge_renamed_attachment(
 
 /// Returns whether any of `records` has access lists and is not being detached.
 ///
-/// If `are_new`, the default lists of their networks count too, because the agent, netpipe's
-/// daemon, may not have written those yet.
+/// If `are_new`, the default lists of their networks count too, because the agent may not have
+/// written those yet.
 fn needs_access_table(ctx: &Context, records: &[&AttachmentRecord], are_new: bool) -> Result<bool> {
     let has_own_lists =
         |record: &&AttachmentRecord| record.inbound.is_some() || record.outbound.is_some();
@@ -226,7 +208,6 @@ fn patch_table_for_attachments(
     ConvergePlan::from(changes).apply(ctx, None)
 }
 
-/// The chains and set elements of some addresses: as the table has them, and as they should be.
 #[derive(Default)]
 struct ComparedEntries {
     actual: NftTableSnapshot,
@@ -299,8 +280,6 @@ fn has_passed_to_other_owner(
 ) -> Result<bool> {
     let is_table_owner =
         |record: &&AttachmentRecord| table_owner.matches_attachment(&record.owner, ON_THIS_HOST);
-    // If the table names one of the attachments that are being updated, the address has not passed
-    // to another owner.
     if former_records.iter().any(is_table_owner) {
         return Ok(false);
     }
@@ -314,8 +293,7 @@ fn has_passed_to_other_owner(
     }
 }
 
-/// Maps each address of `current_records` to its record. Maps to `None` each address that only
-/// `former_records` have.
+/// An address that only `former_records` have maps to `None`.
 fn current_record_by_address<'r>(
     former_records: &[&AttachmentRecord],
     current_records: &'r [AttachmentRecord],
@@ -334,7 +312,6 @@ fn current_record_by_address<'r>(
     by_address
 }
 
-/// Adds the desired chains and elements for one address of a local attachment to `desired`.
 fn add_desired_entries_for_ip(
     desired: &mut DesiredChainsAndElements,
     managed_networks: &ManagedNetworks,
@@ -432,8 +409,6 @@ pub(crate) fn apply_remote_container_name_changes(
     tenant: &TenantName,
     changes: &[MeshChange],
 ) -> Result<bool> {
-    // `Named` gives an address to a remote container with its names, and `Unnamed` takes it away
-    // again.
     let is_name_change =
         |change: &MeshChange| matches!(change, MeshChange::Named(..) | MeshChange::Unnamed(..));
     if !changes.iter().any(is_name_change) || !router_has_access_table(ctx, tenant)? {
@@ -467,7 +442,6 @@ pub(crate) fn apply_remote_container_name_changes(
     }
 }
 
-/// The result of replaying other hosts' name changes on what the table records.
 #[derive(Default)]
 struct NameReplay {
     /// The table's set elements for the addresses in `ownerships`.
@@ -478,7 +452,7 @@ struct NameReplay {
     first_disputed_ip: Option<IpAddr>,
 }
 
-/// Replays the name changes among `changes` in memory. Skips the addresses of local attachments.
+/// Replays the name changes in memory. Skips the addresses of local attachments.
 fn replay_name_changes(table: &mut OpenNftTable, changes: &[MeshChange]) -> Result<NameReplay> {
     let mut replay = NameReplay::default();
     for change in changes {
@@ -507,7 +481,6 @@ fn replay_name_changes(table: &mut OpenNftTable, changes: &[MeshChange]) -> Resu
     Ok(replay)
 }
 
-/// Applies a change on another host to the owner and names of the change's address.
 fn apply_name_change(ownership: &mut Option<AddressOwnerAndNames>, change: &MeshChange) {
     match change {
         MeshChange::Named(_, member) => {
@@ -527,7 +500,6 @@ fn apply_name_change(ownership: &mut Option<AddressOwnerAndNames>, change: &Mesh
     }
 }
 
-/// What the table has for one address.
 struct AddressEntries {
     ownership: Option<AddressOwnerAndNames>,
     /// The address's chains and set elements, including those that record `ownership`.
@@ -569,7 +541,6 @@ fn read_nft_entries_for_ip(table: &mut OpenNftTable, ip: IpAddr) -> KernelResult
         }
     }
 
-    // Finally, read the address's inbound and outbound chain, if it has them.
     for chain in access::desired::chain_names_for_address(ip) {
         if let Some(comments) = table.read_rule_comments(&chain)? {
             entries.chains.insert(chain, comments);

@@ -1,14 +1,5 @@
-//! Opens a router's table of access lists, and handles the parts of it that do not come from
-//! records.
-//!
-//! A router is the network namespace that connects a tenant's containers, and its nftables table
-//! enforces labels such as `netpipe.out: api.stripe.com:443`. nftables knows no DNS names. So when
-//! the container looks that name up, netpipe's DNS server adds the addresses of the answer to a set
-//! in the table. These are the *resolved addresses*, which messages call "learnt".
-//!
-//! Information also flows the other way: the rules log and count the packets that no list allows,
-//! and `netpipe denied` reads that log. Finally, the keywords `lan` and `host` depend on the host's
-//! current addresses, which are read here too.
+//! Opens a router's access list table, and handles the parts that do not come from records: the
+//! addresses resolved through DNS, the deny log, and the host's addresses behind `lan` and `host`.
 
 use ipnetwork::IpNetwork;
 

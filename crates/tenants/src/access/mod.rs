@@ -1,6 +1,5 @@
 //! Keeps the nftables table that holds a router's access lists in sync with the records, and reads
-//! the table's counters and deny log. An access list says which inbound or outbound connections a
-//! tenant's container is allowed.
+//! the table's counters and deny log.
 //!
 //! Every change to the table holds the routes lock, except for updates to the addresses resolved
 //! through DNS.

@@ -34,7 +34,6 @@ pub fn resolve_auto_addresses(
     Ok(requests)
 }
 
-/// Lists the addresses that the service has reserved in its network.
 pub fn list_reserved_addresses(
     ctx: &Context,
     record: &ComposeServiceRecord,

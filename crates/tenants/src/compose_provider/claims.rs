@@ -171,7 +171,6 @@ pub fn is_bridge_of_services(ctx: &Context, claim: &BridgeClaim) -> Result<bool>
     Ok(claim.created || config.is_some_and(|config| config.compose))
 }
 
-/// The current state of a Linux or Open vSwitch bridge.
 #[derive(Debug)]
 pub struct ObservedBridge {
     /// Zero for Open vSwitch, which recreates the link at each start.

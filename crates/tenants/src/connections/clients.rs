@@ -1,16 +1,8 @@
-//! Decides which connections `netpipe host drain` has to wait for, before the host's containers can
-//! be taken out of service.
+//! Decides which connections `netpipe host drain` has to wait for.
 //!
-//! For a *backend*, a container to which a service balances connections, the router's conntrack
-//! table already has the number of open connections. But waiting for all of them can take too long.
-//! Suppose that Traefik finds its servers through *discovery*, netpipe's list of the containers
-//! that can serve it. Such a client, called a *proxy* here, sends no further requests to a drained
-//! container, yet keeps its idle connections open for a long time.
-//!
-//! A router cannot tell such a connection from one with a pending request, but the container's own
-//! socket can. So this module enters each container's network namespace and lists its sockets, and
-//! leaves the idle connections of proxies out of the count. Other clients may use an idle
-//! connection again, so theirs still count. Start at `count_connections_blocking_host_drain`.
+//! A *proxy*, a client that finds its servers through discovery, sends no further requests to a
+//! drained container, yet keeps its idle connections open. Only the container's own sockets show
+//! which are idle, so they are listed. Other clients may use an idle connection again.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -33,7 +25,6 @@ const IDLE_THRESHOLD: Duration = Duration::from_secs(10);
 /// timeout.
 const UNCERTAIN_IDLE_THRESHOLD: Duration = Duration::from_secs(50);
 
-/// The maximum number of clients that a report lists for one container.
 const MAX_REPORTED_CLIENTS: usize = 8;
 
 /// The inbound connections of a backend, counted over all addresses by which clients reach it.
@@ -51,7 +42,6 @@ pub struct BackendConnectionCounts {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenAndIdleCounts {
     pub open: usize,
-    /// How many of the open connections are idle.
     pub idle: usize,
     /// Whether the client uses netpipe's discovery to find its servers.
     #[serde(rename = "asks")]
@@ -81,8 +71,7 @@ pub(super) fn count_connections_blocking_host_drain(
 }
 
 /// Returns how many connections of one container the drain waits for: all but the idle ones of
-/// proxies, the clients that use netpipe's discovery API. `tracked` is conntrack's count, if the
-/// container is a backend.
+/// proxies. `tracked` is conntrack's count, if the container is a backend.
 fn count_awaited_connections(
     connections: &[ClientConnection],
     tracked: Option<&BackendConnectionCounts>,
@@ -130,7 +119,6 @@ fn is_connection_idle(connection: &AcceptedConnection) -> bool {
     }
 }
 
-/// A TCP connection that a container has accepted.
 struct ClientConnection {
     socket: AcceptedConnection,
     client_uses_discovery: bool,
@@ -144,7 +132,6 @@ impl ClientConnection {
     }
 }
 
-/// Opens an attachment's network namespace. Returns `None` if the namespace cannot be found.
 fn open_attachment_netns(ctx: &Context, record: &AttachmentRecord, boot_id: &str) -> Option<Netns> {
     let path = ctx.find_netns_path(record.netns_cookie)?;
     let netns = Netns::open(&path).ok()?;
@@ -177,8 +164,6 @@ fn visit_drain_relevant_tcp_sockets(
     Ok(())
 }
 
-/// Returns whether the container finds its servers through netpipe's discovery API, as a reverse
-/// proxy such as Traefik does.
 fn uses_discovery(attachment: &AttachmentRecord) -> bool {
     attachment
         .listing
@@ -217,7 +202,6 @@ fn select_drain_relevant_connections(
     connections
 }
 
-/// Counts the connections of up to `MAX_REPORTED_CLIENTS` clients, except idle proxy connections.
 fn count_connections_of_first_clients(
     connections: &[ClientConnection],
 ) -> BTreeMap<IpAddr, OpenAndIdleCounts> {

@@ -1,15 +1,5 @@
-//! Reports how many connections a host's containers have, and lets one host ask the others for
-//! their reports.
-//!
-//! `netpipe host drain h2` takes the containers of `h2` out of service, and then waits for their
-//! open connections to end. `netpipe service list` shows the connections of each *backend*, a
-//! container to which a service balances connections. Either command may run on `h1`, but only the
-//! kernel of `h2` knows these numbers.
-//!
-//! So `h1` writes a query into the store that the hosts share, and the agent (netpipe's daemon) on
-//! `h2` writes a report back. The report also lists the ports that should be open on all hosts but
-//! are taken on `h2`. A query can ask a drained host to close its connections first. Start at
-//! `ask_hosts_to_count_or_close_flows`.
+//! Reports how many connections a host's containers have. Only that host's kernel knows, so another
+//! host writes a query into the store, and the agent writes a report back.
 
 mod clients;
 
@@ -35,7 +25,6 @@ use netpipe_sys::conntrack;
 #[serde(default)]
 pub struct HostConnectionCountsReport {
     version: u32,
-    /// The connection counts of each service backend on the host.
     pub connections: Vec<BackendConnectionCounts>,
     /// The ports that are published on all hosts, but that something else uses too on this host.
     pub conflicts: Vec<FabricPortConflict>,
@@ -48,8 +37,7 @@ pub struct HostConnectionCountsReport {
 }
 
 impl HostConnectionCountsReport {
-    /// Answers a query about this host. A `Close` query first closes the connections that delay the
-    /// host's drain.
+    /// A `Close` query first closes the connections that delay the host's drain.
     fn answer_query(ctx: &Context, query_kind: HostQueryKind) -> Result<Self> {
         let is_drained = ctx.registry()?.drained_hosts()?.contains_key(&ctx.host);
         let closed = if is_drained && query_kind == HostQueryKind::Close {
@@ -80,7 +68,6 @@ impl HostConnectionCountsReport {
     }
 }
 
-/// Returns an error's message and its hints as one line, for the report.
 fn format_with_hints(error: &Error) -> String {
     let mut parts = vec![error.to_string()];
     parts.extend_from_slice(error.hints());

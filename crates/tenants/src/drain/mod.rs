@@ -1,13 +1,6 @@
-//! Begins and ends the *drain* of a host, during which services send no new connections to the
-//! host's containers.
-//!
-//! An administrator runs `netpipe host drain h2` before maintenance, and
-//! `netpipe host drain h2 --undo` afterwards. A host also drains itself when it shuts down. That
-//! kind of drain carries the ID of the current boot, so that it ends with the next one.
-//!
-//! A drain is a single record in the store. The command that writes it updates the routers of its
-//! own host at once, and restores the record if that fails. The other hosts' agents (netpipe's
-//! daemons) see the record, and update their routers.
+//! Begins and ends the drain of a host, during which services send no new connections to its
+//! containers. A drain is one record in the store. The command that writes it updates its own
+//! host's routers, and the other hosts' agents update theirs.
 
 mod wait;
 
@@ -29,7 +22,6 @@ use netpipe_store::{Compare, Kv, Op, Revision, Txn};
 /// The modification revision of a key that does not exist.
 const MISSING_KEY_REVISION: Revision = 0;
 
-/// Returns the drain record of each drained host, by host name.
 pub fn list_drained_hosts(ctx: &Context) -> Result<BTreeMap<String, HostDrainRecord>> {
     ctx.registry()?.drained_hosts()
 }
@@ -43,7 +35,6 @@ pub fn begin_host_drain(ctx: &Context, host: &str, boot: Option<&str>) -> Result
     })
 }
 
-/// Ends a host's drain if `is_over` is true for its record. Returns whether anything changed.
 pub fn end_host_drain_if(
     ctx: &Context,
     host: &str,

@@ -1,17 +1,5 @@
-//! The part of `netpipe host drain h2` that warns of the consequences, and then waits until nobody
-//! uses the containers of `h2` any more.
-//!
-//! Clients reach those containers in two ways. A *service* has one address, whose connections are
-//! balanced across containers called *backends*. A reverse proxy may instead read *discovery*,
-//! netpipe's list of containers, and connect to them directly. A drain takes the host's containers
-//! out of both. If `h2` has the last healthy backend of `api`, the service then refuses new
-//! connections, so the user is warned.
-//!
-//! Connections that are open already go on. The command asks the drained host for their number
-//! twice a second, until none is left or the time is up. Proxies need a moment to notice the drain,
-//! so the command waits a few seconds even if nothing is open.
-//!
-//! Start at `HostDrainImpactOnServices::read` and `DrainWaitOptions::wait_until_drained`.
+//! The part of `netpipe host drain` that warns of services losing their last backend, and then
+//! waits until the host's containers have no connections left.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -28,7 +16,6 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::service::{BackendState, ServiceCatalog, ServiceId};
 use netpipe_spec::{escape_and_truncate, join_with_commas};
 
-/// The default time to wait for a drained host's connections to close.
 pub const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The time between two counts of open connections. The first count waits as long, to include
@@ -40,17 +27,9 @@ const CONNECTION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// resolve `tasks.NAME`, the DNS name for the healthy backends of the service NAME.
 pub const PROXY_GRACE_PERIOD: Duration = Duration::from_secs(4);
 
-/// The maximum number of containers or clients that a message lists by name.
 const MAX_NAMES_IN_MESSAGE: usize = 5;
 
 /// The backends of a host, and how their services are affected when the host is drained.
-///
-/// For a host that runs the service's backend `api-2`, and a container `docs` that is no backend
-/// but is listed in discovery:
-///
-/// - `backends` has `api-2`.
-/// - `awaited` has `api-2` and `docs`.
-/// - `replaced` has `api-2` if a healthy `api-1` runs on another host.
 #[derive(Debug, Default)]
 pub struct HostDrainImpactOnServices {
     /// The host's backends that are not stopped.
@@ -100,7 +79,6 @@ impl HostDrainImpactOnServices {
         catalog: &ServiceCatalog,
         unreachable: &BTreeSet<String>,
     ) {
-        // A replica counts even if this host cannot reach it, because clients elsewhere may.
         let no_hosts = BTreeSet::new();
         let has_replica = has_healthy_backend(catalog, &backends.elsewhere, &no_hosts);
         let has_reachable_replica = has_healthy_backend(catalog, &backends.elsewhere, unreachable);
@@ -190,7 +168,6 @@ impl HostDrainImpactOnServices {
     }
 }
 
-/// The backends of one service, on the drained host and on the other hosts.
 struct SplitBackends<'r> {
     on_host: Vec<&'r AttachmentRecord>,
     elsewhere: Vec<&'r AttachmentRecord>,
@@ -225,7 +202,6 @@ impl ConnectionsLeftOnDrainedHost {
     const UNKNOWN: Self = Self(None);
     const EMPTY: Self = Self(Some(Vec::new()));
 
-    /// Returns the number of open connections, or `None` if it is unknown.
     pub fn count(&self) -> Option<usize> {
         Some(self.0.as_ref()?.iter().map(|backend| backend.open).sum())
     }
@@ -280,7 +256,6 @@ impl ConnectionsLeftOnDrainedHost {
     }
 }
 
-/// Returns the attachment that has `client_ip` in the tenant of `server`.
 fn find_client<'r>(
     attachments: &'r [AttachmentRecord],
     server: &AttachmentId,
@@ -295,7 +270,6 @@ fn find_client<'r>(
     })
 }
 
-/// Says why a client's connections are still open, and what the user can do about it.
 fn explain_open_connections(client: &OpenAndIdleCounts) -> &'static str {
     if client.idle == client.open {
         "idle, and kept for reuse; shorten that client's keep-alive time"
@@ -314,7 +288,6 @@ fn describe_container(attachment: &AttachmentRecord) -> String {
     )
 }
 
-/// The options for waiting until a drained host has no connections.
 #[derive(Clone, Copy)]
 pub struct DrainWaitOptions<'a> {
     pub timeout: Duration,
@@ -346,8 +319,6 @@ impl DrainWaitOptions<'_> {
             let remaining = query_remaining_connections(ctx, host, backends)?;
             let now = Instant::now();
             let are_all_closed = remaining.count() == Some(0);
-            // Stop at the timeout, or earlier once nothing is open and the proxies have had their
-            // time.
             if now >= deadline || (are_all_closed && now >= grace_end) {
                 return Ok(remaining);
             }
@@ -426,7 +397,6 @@ fn find_hosts_unaware_of_drain(ctx: &Context, drained_host: &str) -> Result<BTre
     Ok(others)
 }
 
-/// Asks `host` how many connections its `backends` still have.
 fn query_remaining_connections(
     ctx: &Context,
     host: &str,

@@ -131,7 +131,6 @@ fn plan_port_isolation(ctx: &Context, on: bool) -> Result<Vec<PlannedChange>> {
     Ok(changes)
 }
 
-/// Returns whether a network needs the isolation, or the host still has its table.
 pub fn is_isolation_in_use(ctx: &Context) -> Result<bool> {
     Ok(DriverBridgeIsolation::read(ctx)?.is_needed() || matches!(read_table(), Ok(Some(_))))
 }

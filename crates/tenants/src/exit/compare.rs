@@ -1,15 +1,6 @@
-//! Compares what the host has set up for the tenants' exits with what the exits need.
-//!
-//! A tenant is an isolated group of networks, and its *exit* is the link or source address that all
-//! its outbound traffic must use. After `netpipe tenant set private --exit wg0`, for example, the
-//! host needs an nftables table that marks the tenant's packets and drops those that would leave
-//! another way, a routing table with a default route through `wg0`, and routing rules that lead the
-//! marked packets to that table.
-//!
-//! All of that depends on the host's current links, addresses and routes, which a VPN client may
-//! change at any time. So each comparison first reads them and *resolves* the exits again. The host
-//! recognises a tenant's packets by its *uplink*, the veth pair from the tenant's router. Start at
-//! `plan_exit_changes`.
+//! Compares the nftables table, routes and routing rules of the tenants' exits with what they need.
+//! A VPN client may change the host's links, addresses and routes at any time, so each comparison
+//! resolves the exits again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +22,6 @@ use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route::policy_routing::{self, NonMainTableRoute};
 use netpipe_sys::route::{route_get, tenant_exit_rule};
 
-/// The changes for the tenants' exits, which become part of the NAT plan.
 #[derive(Default)]
 pub(crate) struct ExitPlan {
     /// The changes to the exit nftables table, which must be applied before anything enables
@@ -39,7 +29,6 @@ pub(crate) struct ExitPlan {
     pub table_changes: Vec<PlannedChange>,
     /// The sysctls that must be set to 1, each with the link to which it belongs.
     pub sysctls: BTreeMap<String, IfName>,
-    /// The changes to the exits' routes and routing rules.
     pub routing: Vec<PlannedChange>,
 }
 
@@ -62,7 +51,6 @@ pub(crate) fn plan_exit_changes(
     let exits = managed_networks.resolve_exits(&routing_state);
     let table_changes = plan_exit_table_changes(ctx, managed_networks, nat, &exits, existing)?;
 
-    // Plan the routes, and then the rules that select their tables.
     let mut routing = plan_exit_route_changes(&exits, &existing_routes);
     routing.extend(plan_exit_ip_rule_changes(ctx, &exits)?);
     Ok(ExitPlan {
@@ -72,7 +60,6 @@ pub(crate) fn plan_exit_changes(
     })
 }
 
-/// Plans the nftables table, and the deletion of the connections that its change makes stale.
 fn plan_exit_table_changes(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
@@ -178,7 +165,6 @@ pub(crate) fn read_host_routing_state(
     Ok((state, exit_routes))
 }
 
-/// Returns the index of the link through which the host reaches external addresses of `family`.
 fn look_up_default_link(host: &mut NetlinkSocket, family: IpFamily) -> Option<u32> {
     let destination = sample_external_address(family == IpFamily::V6);
     let route = route_get::lookup_route_to_ip(host, destination, None).ok()?;
@@ -218,8 +204,6 @@ fn find_links_with_exit_address(
     Ok(found)
 }
 
-/// Resolves the exit of every tenant that has one against the host's current links, addresses and
-/// routes.
 pub fn read_and_resolve_exits(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
@@ -270,7 +254,6 @@ fn plan_stale_flow_deletion(
             // family.
             let address = managed_networks.snat_range.tenant_address(number, family);
             let exit = exits.iter().find(|exit| exit.address == address);
-            // The source is `None` if the tenant has no exit any more, or its exit is unavailable.
             let source = exit.and_then(|exit| Some(exit.egress_path.as_ref().ok()?.source));
             sources.insert(address, source);
             // Connections from before an upgrade still use the tenant's link-local address.
@@ -346,7 +329,6 @@ fn plan_exit_route_changes(
 fn plan_exit_ip_rule_changes(ctx: &Context, exits: &[ResolvedExit]) -> Result<Vec<PlannedChange>> {
     let mut host = ctx.open_host_netlink()?;
     let read_error = || "cannot read the routing rules".to_owned();
-    // Each desired rule is crossed off this set, so that the surplus rules remain.
     let mut unmatched_rules =
         BTreeSet::from_iter(tenant_exit_rule::list(&mut host).or_fail_with(read_error)?);
     let other_rules = if exits.is_empty() {
@@ -358,7 +340,6 @@ fn plan_exit_ip_rule_changes(ctx: &Context, exits: &[ResolvedExit]) -> Result<Ve
     let mut changes = Vec::new();
     for exit in exits {
         for rule in exit.desired_routing_rules(&other_rules) {
-            // A desired rule that cannot be crossed off is missing from the kernel.
             if !unmatched_rules.remove(&rule) {
                 let description = format!(
                     "the exit of tenant `{}` does not have the routing rule `{rule}`",

@@ -1,13 +1,6 @@
-//! Explains why a tenant's exit does not work on this host.
-//!
-//! An *exit* is the link or address that all outbound traffic of a tenant must use. After
-//! `netpipe tenant set private --exit wg0`, nothing leaves the tenant while `wg0` is down. That is
-//! intended, but from inside a container it just looks like a broken network. The cause is in the
-//! host's configuration, which no repair by netpipe changes, so each `ExitFault` comes with a hint
-//! for the user.
-//!
-//! A working exit can also break DNS: if the host's DNS server is in the LAN, queries that go into
-//! a VPN do not reach it. That case is reported separately.
+//! Explains why a tenant's exit does not work on this host, or does not reach the host's DNS
+//! server. The cause is in the host's configuration, which no repair changes, so each fault has a
+//! hint.
 
 use std::net::SocketAddr;
 
@@ -27,12 +20,11 @@ pub struct ExitFault {
 }
 
 impl ExitFault {
-    /// Formats the fault and its hint as one warning.
     pub fn format_warning(&self) -> String {
         format!("{}; {}", self.message, self.hint)
     }
 
-    /// Returns the fault of an exit in one IP family, or `None` if the exit works.
+    /// Returns `None` if the exit works in this IP family.
     pub fn detect(exit: &ResolvedExit) -> Option<Self> {
         let tenant = &exit.tenant;
         let family = IpFamily::from_ip(exit.address);
@@ -86,7 +78,6 @@ fn hint_for_unavailable_exit(exit: &ResolvedExit, reason: &ExitUnavailable) -> S
     }
 }
 
-/// The state of a tenant's exit on this host.
 #[derive(Debug)]
 pub struct ExitStatusReport {
     pub tenant: TenantName,
@@ -146,7 +137,6 @@ pub fn diagnose_exits_on_this_host(
     Ok(reports)
 }
 
-/// Describes an exit's source address and link. Returns `None` if the exit is unavailable.
 fn describe_egress_path(exit: &ResolvedExit) -> Option<String> {
     let source = exit.egress_path.as_ref().ok()?.source;
     let link_suffix = exit

@@ -1,4 +1,4 @@
-//! A tenant's *exit*: the host link or source address that the tenant's outbound traffic must use.
+//! A tenant's exit: the host link or source address that its outbound traffic must use.
 
 pub mod compare;
 pub mod desired;

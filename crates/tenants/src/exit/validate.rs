@@ -1,14 +1,7 @@
-//! Checks a tenant's new exit, and keeps the exit identical in the records of all the tenant's
-//! networks.
-//!
-//! An *exit* is the link or address that all outbound traffic of a tenant must use, as in
-//! `netpipe network add private --exit wg0`. A typo such as `wg1` would cut the tenant off, so a
-//! host on its own rejects an exit that it lacks, and suggests what it has. With several hosts, the
-//! exit may be meant for the others, so a missing one only causes a warning.
+//! Checks a tenant's new exit, and keeps it identical in the records of all the tenant's networks.
 //!
 //! A tenant has no record of its own, so each of its networks stores the exit. A network that joins
-//! the tenant inherits it, and a change has to be written to all of them. Start at
-//! `validate_network_exit`.
+//! the tenant inherits it, and a change has to be written to all of them.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -27,7 +20,6 @@ use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// The maximum number of links or addresses that a hint suggests.
 const MAX_CANDIDATES_IN_HINT: usize = 12;
 
 type NamedNetworkRecord = (NetworkName, NetworkRecord);
@@ -79,7 +71,6 @@ fn is_usable_as_exit(address: &InterfaceAddress) -> bool {
         && !names::uplink_supernet(IpFamily::from_ip(ip)).contains(ip)
 }
 
-/// Fails if the host has no link `name`. The hint suggests the links that have a usable address.
 fn require_link(
     host: &mut NetlinkSocket,
     name: &IfName,
@@ -99,7 +90,6 @@ fn require_link(
     Err(missing_exit_error(&message, "links", &candidates))
 }
 
-/// Fails if the host lacks one of `exit_ips`. The hint suggests its addresses of the same family.
 fn require_addresses(exit_ips: &[IpAddr], usable_addresses: &[InterfaceAddress]) -> Result<()> {
     let host_ips = Vec::from_iter(usable_addresses.iter().map(|address| address.ip.ip()));
     let Some(ip) = exit_ips.iter().find(|ip| !host_ips.contains(ip)) else {
@@ -125,7 +115,6 @@ fn find_exit_in_networks<'a>(
         .find_map(|(_, record)| record.spec.exit.as_ref())
 }
 
-/// Returns a tenant's current exit, or `None` if it has no exit.
 pub fn read_tenant_exit(ctx: &Context, tenant: &TenantName) -> Result<Option<TenantExitSelector>> {
     let (_, networks) = ctx.registry()?.networks_with_revision()?;
     Ok(find_exit_in_networks(&networks, Some(tenant)).cloned())
@@ -188,7 +177,6 @@ pub(crate) fn inherit_exit_find_stale_networks(
     networks.iter().filter(differs).cloned().collect()
 }
 
-/// Returns a copy of `record` with its exit replaced by `exit`.
 pub(crate) fn clone_network_record_with_exit(
     record: &NetworkRecord,
     exit: Option<&TenantExitSelector>,
@@ -201,7 +189,6 @@ pub(crate) fn clone_network_record_with_exit(
     record
 }
 
-/// Warns about every fault that stops a network's exit from working on this host.
 pub(crate) fn warn_of_exit_faults(ctx: &Context, spec: &NetworkSpec) {
     let (Some(tenant), Some(_)) = (&spec.tenant, &spec.exit) else {
         return;

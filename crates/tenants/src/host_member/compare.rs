@@ -1,21 +1,7 @@
-//! Keeps the host's filter rules and routes in step with its own connections to tenants.
+//! Keeps the host's filter table and routes in step with its own attachments to tenants' networks.
 //!
-//! A tenant's networks are normally unreachable from the host, except at published ports.
-//! `netpipe attach host net:shop` changes that by giving the host a link into `shop`, as if it were
-//! a container. Such an attachment is called a `member` here.
-//!
-//! The host then needs two more things. One is an nftables table that keeps others from using that
-//! link. The other is a route to each further subnet of the tenant. Tenants may choose their
-//! subnets freely, though, and a route to a tenant's `192.168.1.0/24` could cut the host off from
-//! its own LAN or DNS server. So a subnet gets no route if it overlaps anything that the host uses
-//! already:
-//!
-//! - its own addresses and specific routes, and those of its other members;
-//! - the address range in which it sees its tenants;
-//! - its DNS servers;
-//! - the other hosts of its fabric.
-//!
-//! Start at `converge_host_member`.
+//! Tenants choose their subnets freely, and a route to one could cut the host off from its LAN or
+//! DNS server. So a subnet gets no route if it overlaps anything that the host uses already.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -91,8 +77,8 @@ pub(crate) fn plan_host_filter_and_route_changes(ctx: &Context) -> Result<Vec<Pl
 
 /// Plans to delete the table of a host that is attached to no network.
 ///
-/// Keeps the table if it belongs to another store, which is another netpipe database on this host,
-/// or if the host still has a link into a tenant's network.
+/// Keeps the table if it belongs to another store or if the host still has a link into a tenant's
+/// network.
 fn plan_leftover_table_deletion(
     ctx: &Context,
     table: NftTableSnapshot,
@@ -111,8 +97,7 @@ fn plan_leftover_table_deletion(
     Ok(Some(deletion))
 }
 
-/// Plans the nftables table for `members`, the host's own attachments. Fails if the existing table
-/// belongs to another netpipe database on this host.
+/// Fails if the existing table belongs to another store on this host.
 fn plan_filter_table_change(
     ctx: &Context,
     existing: Option<NftTableSnapshot>,
@@ -139,7 +124,6 @@ fn plan_filter_table_change(
     ))
 }
 
-/// Returns the attachments that connect the host itself to a network.
 pub fn list_host_attachments(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
     Ok(ctx
         .registry()?
@@ -168,7 +152,6 @@ pub fn list_destinations_used_by_host(
         destinations.extend(other.addresses.iter().map(describe));
     }
 
-    // Add the host's specific routes and its addresses, except those on the link of `member`.
     let (main_routes, other_tables) = policy_routing::list_routes_and_rules(&mut host)
         .or_fail_with(|| "cannot read the host's routes".into())?;
     let routes = main_routes
@@ -183,7 +166,6 @@ pub fn list_destinations_used_by_host(
         .filter(|address| Some(address.link) != member_link)
         .map(|address| address.ip.ip());
     destinations.extend(host_ips.map(|ip| (ip.into(), format!("its address {ip}"))));
-    // Add the range of the source addresses under which the host sees its tenants.
     let range = tenant_snat_range::read_or_default(ctx).subnet(IpFamily::V4);
     destinations.push((range, format!("{range}, in which it sees its tenants")));
 
@@ -208,7 +190,6 @@ pub fn list_destinations_used_by_host(
     Ok(destinations)
 }
 
-/// Returns whether the host's route to `ip` leaves through the link with the index `link`.
 fn is_routed_via_link(host: &mut NetlinkSocket, ip: IpAddr, link: Option<u32>) -> bool {
     route_get::lookup_route_to_ip(host, ip, None).is_ok_and(|route| Some(route.link) == link)
 }
@@ -252,7 +233,6 @@ fn plan_host_routes_to_tenant_subnets(
 ) -> Result<Vec<PlannedChange>> {
     let mut host = ctx.open_host_netlink()?;
     let name = &member.owner.ifname;
-    // A link that is missing or down cannot have routes.
     let Some(link) = links::find(&mut host, name)?.filter(|link| link.up) else {
         return Ok(Vec::new());
     };
@@ -292,7 +272,6 @@ fn plan_host_routes_to_tenant_subnets(
     ))
 }
 
-/// Returns whether a link with `ips` and `routes` has everything that `member` records.
 fn has_recorded_addresses_and_routes(
     member: &AttachmentRecord,
     ips: &[IpNetwork],
@@ -306,7 +285,6 @@ fn has_recorded_addresses_and_routes(
             .all(|recorded| has_route(recorded.destination))
 }
 
-/// Returns whether `subnet` overlaps neither a `planned` subnet nor a `used` destination.
 fn is_subnet_free(
     subnet: IpNetwork,
     planned: &[IpNetwork],
@@ -319,7 +297,6 @@ fn is_subnet_free(
         .any(|taken| subnets_overlap(*taken, subnet))
 }
 
-/// Plans to delete the surplus routes on the host's `link`, and then to add the missing routes.
 fn plan_route_differences(
     link: &IfName,
     existing: &[StaticRoute<u32>],

@@ -1,14 +1,8 @@
-//! Computes the nftables table and the routes that the host needs after
-//! `netpipe attach host net:shop`.
+//! Computes the nftables table and the routes that the host needs as a member of a tenant's
+//! network.
 //!
-//! That command makes the host a *member* of a tenant's network, with a link and an address, like a
-//! container. Unlike a container, the host has other links and forwards packets, so it could become
-//! a way into the tenant for outsiders. The table therefore forbids forwarding through the link,
-//! and accepts new connections to its address only from the tenant and from the host itself. The
-//! routes lead to the tenant's other networks.
-//!
-//! The rest is up to the tenant's router. It sends only packets for the host's member addresses to
-//! the link, and applies the host's inbound access list.
+//! Unlike a container, the host has other links and forwards packets, so the table keeps it from
+//! becoming a way into the tenant. The tenant's router applies the host's inbound list.
 
 use ipnetwork::IpNetwork;
 
@@ -27,7 +21,6 @@ use netpipe_sys::route::static_route::StaticRoute;
 /// all networks are internal.
 pub const TABLE_NAME: &str = "netpipe-host";
 
-/// Builds the host's filter table for `members`, the attachments of the host itself.
 pub fn build_host_filter_table(store: StoreId, members: &[AttachmentRecord]) -> NftTable {
     // Never forward through the host's link into a tenant's network. NAT would give the packet the
     // host's address in that network, and thereby the host's rights in the access lists.

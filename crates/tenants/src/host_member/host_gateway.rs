@@ -1,23 +1,7 @@
-//! Lets a tenant's containers reach the host at the addresses where they expect it, such as
-//! `host.docker.internal`.
-//!
-//! Suppose that the user runs `netpipe attach host net:shop --in '11434 from
-//! webui'`. The host gets an address in `shop`, say `10.1.0.3`, and opens port 11434 there. But
-//! programs look for the host elsewhere: at their default gateway, or at Docker's `host-gateway`
-//! address from `/etc/hosts`, usually `172.17.0.1`. So a DNAT table in the tenant's router
-//! redirects the open ports at those addresses to `10.1.0.3`, where the host's inbound list applies
-//! as usual.
-//!
-//! Two terms for ports are easy to confuse:
-//!
-//! - An *open* port is one that the host's inbound list allows, such as 11434. It is redirected.
-//! - A *published* port is one that netpipe or a container engine forwards to a container. It has
-//!   to keep leading there, so it is not redirected even if it is open.
-//!
-//! Port 53 of the gateway is left alone too, because it is netpipe's DNS server.
-//!
-//! A `member` is the attachment that connects the host itself to the tenant's network. Start at
-//! `plan_router_dnat_table_change`.
+//! Lets a tenant's containers reach the host where they expect it: at their gateway, and at
+//! Docker's `host-gateway` address. A table in the router redirects the ports that the host's
+//! inbound list opens to the host's address in the tenant. Published ports have to keep leading to
+//! their containers, so they are exempt, as is the gateway's DNS port.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -44,7 +28,6 @@ use netpipe_sys::firewall::{
 };
 
 const TABLE_NAME: &str = "netpipe-host-gateway";
-/// The set of published ports, which are not redirected.
 const PUBLISHED_PORTS_SET: &str = "published";
 
 /// A range of ports, with both ends included.
@@ -64,8 +47,8 @@ impl OpenPortRange {
 /// Plans the change to the `host-gateway` DNAT table of a tenant's router. `records` must include
 /// the host's attachment, if there is one.
 ///
-/// If `is_check` is set and the agent, netpipe's daemon, is running, the published ports are not
-/// compared: Docker changes them in normal operation, and the agent applies those changes.
+/// If `is_check` is set and the agent is running, the published ports are not compared: Docker
+/// changes them in normal operation, and the agent applies those changes.
 pub(crate) fn plan_router_dnat_table_change(
     ctx: &Context,
     tenant: TenantNameAndManagedNetworks<'_>,
@@ -99,7 +82,6 @@ pub(crate) fn plan_router_dnat_table_change(
     ))
 }
 
-/// Returns the host's attachment to `tenant`, if its inbound list opens any port.
 fn find_member_with_open_ports<'r>(
     records: &'r [AttachmentRecord],
     tenant: &TenantName,
@@ -209,7 +191,6 @@ fn list_published_ports_exempt_from_dnat(
     let published = list_published_port_ranges(ctx)?;
 
     let mut elements = Vec::new();
-    // Intersect each open range with each published range, port by port.
     for open_range in allowed_inbound_port_ranges(member) {
         for published_range in &published {
             let protocol = published_range.protocol;
@@ -223,14 +204,12 @@ fn list_published_ports_exempt_from_dnat(
     Ok(elements)
 }
 
-/// Consecutive ports that the host publishes.
 struct PublishedPortRange {
     /// The IP protocol number.
     protocol: u8,
     ports: RangeInclusive<u16>,
 }
 
-/// Returns the ports that container engines, this host's attachments or the whole fabric publish.
 fn list_published_port_ranges(ctx: &Context) -> Result<Vec<PublishedPortRange>> {
     let mut ranges = Vec::new();
     // The container engines' ports are found in the DNAT rules of the host's firewall.
@@ -298,15 +277,13 @@ fn build_host_gateway_dnat_table(
     Ok(table)
 }
 
-/// Returns the addresses to redirect: the tenant's gateways, and those of Docker's `host-gateway`
-/// addresses that lie outside the tenant's subnets.
+/// Returns the tenant's gateways, and Docker's `host-gateway` addresses outside its subnets.
 fn list_redirected_ips(
     ctx: &Context,
     tenant: TenantNameAndManagedNetworks<'_>,
 ) -> Result<Vec<IpAddr>> {
     let mut ips = find_docker_host_gateway_ips(ctx)?;
     for (_, spec) in tenant.managed_networks.networks_of_tenant(tenant.name) {
-        // Within a network's subnets, only its gateways are redirected.
         ips.retain(|ip| !spec.subnets.iter().any(|subnet| subnet.contains(*ip)));
         ips.extend(&spec.gateways);
     }
@@ -318,7 +295,6 @@ fn redirect_map_name(family: IpFamily) -> String {
     NftSet::name_with_family_suffix("host", family)
 }
 
-/// Builds the rules that redirect connections to the host's open ports, after the exceptions.
 fn build_dnat_rules(member: &AttachmentRecord) -> Vec<firewall::NftRule> {
     // In this NAT chain, `Accept` means that the packet is not redirected.
     let from_uplink = match_ifname(Source, ROUTER_UPLINK_IFNAME);
@@ -372,7 +348,6 @@ fn parse_host_gateway_ips(text: &str) -> Vec<IpAddr> {
     text_after_each_option.flat_map(parse_leading_ips).collect()
 }
 
-/// Parses the addresses at the start of `text`, up to the first word that is no address.
 fn parse_leading_ips(text: &str) -> Vec<IpAddr> {
     let is_separator = |c: char| !c.is_alphanumeric() && !".:".contains(c);
     // Skip words of one character, such as JSON's colon and the `s` of `host-gateway-ips`.

@@ -1,16 +1,5 @@
-//! Compares this host's *hub* with the desired state, along with the host's nftables rules that
-//! protect the hub's tunnels.
-//!
-//! Hosts that share their tenants form a *fabric*. Each has a hub, a network namespace with the
-//! link on which the hosts ping each other, and with the GRE or WireGuard tunnels if the fabric
-//! uses those. When a host joins, the hubs get what they need to reach it. When this host leaves,
-//! its hub is removed. The hub is read and changed through the same `Router*` types as a tenant's
-//! router namespace.
-//!
-//! The pings carry one more piece of information. After a power cut, this host's records still call
-//! its containers healthy, although they are not running. Until that is corrected, the hub answers
-//! with a special TTL. It tells the other hosts that this one is not *ready*, so they do not trust
-//! those records.
+//! Compares this host's hub, and the host's nftables rules that protect its tunnels, with the
+//! desired state. The hub is read and changed through the same `Router*` types as a router.
 
 use super::desired::DesiredHub;
 use super::wireguard_sync;
@@ -29,7 +18,6 @@ use netpipe_sys::netns::Netns;
 use netpipe_sys::netns::named_netns;
 use netpipe_sys::sysctl;
 
-/// Brings the hub namespace to the desired state. Returns whether anything changed.
 pub(crate) fn converge_fabric_hub_netns(ctx: &Context) -> Result<bool> {
     let changes = plan_fabric_hub_netns_changes(ctx)?;
     if changes.is_empty() {
@@ -151,7 +139,6 @@ fn plan_router_tunnel_deletion(ctx: &Context) -> Result<Vec<PlannedChange>> {
     Ok(changes)
 }
 
-/// Computes the desired hub from the records of the fabric's hosts. `netns` is the existing hub.
 fn build_desired_hub(
     ctx: &Context,
     overlay: &LocalOverlayConfig,
@@ -161,7 +148,7 @@ fn build_desired_hub(
     let hosts = &mesh_snapshot.mesh.hosts;
     let mut hub = super::desired::build_desired_hub_netns_config(overlay, hosts, ctx.store_id()?);
 
-    // Once a host's health records can be trusted (it is "ready"), that holds until its next boot.
+    // A host is *ready* once its health records can be trusted, and stays so until its next boot.
     // So most plans need not read any attachments.
     let is_new_or_not_ready = match netns {
         Some(netns) => is_advertising_not_ready(netns)?,
@@ -249,7 +236,6 @@ fn plan_hub_netns_and_tunnel_removal(
         .collect())
 }
 
-/// Returns whether the hub's ping replies signal to other hosts that this host is not ready.
 pub fn is_advertising_not_ready(hub: &Netns) -> Result<bool> {
     let ttl = hub.run_inside(|| sysctl::get("net/ipv4/ip_default_ttl"))?;
     Ok(ttl.and_then(|ttl| ttl.parse().ok()) == Some(DesiredHub::TTL_NOT_READY))

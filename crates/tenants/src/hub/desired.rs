@@ -1,16 +1,8 @@
-//! Computes what this host's *hub* should contain: the network namespace through which it reaches
-//! the other hosts of its fabric.
+//! Computes what this host's hub should contain.
 //!
-//! A tenant's packets travel between hosts in VXLAN. With plain VXLAN, the hub has just one tunnel,
-//! on which the hosts ping each other to see who is alive. If the fabric uses GRE or WireGuard, the
-//! VXLAN packets are wrapped once more, and leave from the hub. Each host then has an inner address
-//! that is derived from its number, such as `100.64.0.2` for host 2, and the hub has a route to it
-//! through an *outer tunnel*. These tunnels are the hub's only way out, so no fault can send VXLAN
-//! outside them.
-//!
-//! The input is two records for each host: `node` has its number, and `vtep` has its tunnel
-//! endpoint. Two hosts that are both behind NAT may need a *relay*, a third host that forwards
-//! their WireGuard traffic.
+//! With GRE or WireGuard, VXLAN packets leave from the hub through an *outer tunnel*, to an inner
+//! address that is derived from the other host's number. These tunnels are the hub's only way out,
+//! so no fault can send VXLAN outside them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +17,6 @@ use netpipe_sys::route::static_route::StaticRoute;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DesiredHub {
-    /// The name of the hub's network namespace.
     pub netns: String,
     /// The hub's tunnel links. The GRE or WireGuard links come before the VXLAN link that they
     /// carry.
@@ -102,7 +93,6 @@ pub fn build_desired_hub_netns_config(
     hub
 }
 
-/// Adds one GRE link for each other host, and the route to that host's inner address.
 fn add_desired_gre_tunnels(
     overlay: &LocalOverlayConfig,
     hub: &mut DesiredHub,
@@ -132,7 +122,6 @@ fn add_desired_gre_tunnels(
     }
 }
 
-/// Adds the WireGuard link, its peers, and a route to each peer.
 fn add_desired_wireguard_tunnel(
     overlay: &LocalOverlayConfig,
     hub: &mut DesiredHub,
@@ -161,7 +150,6 @@ fn add_desired_wireguard_tunnel(
     add_routes_to_wireguard_peers(overlay, hub, hosts, &link);
 }
 
-/// Adds the routes through the WireGuard `link` to each host in `hub.peers`.
 fn add_routes_to_wireguard_peers(
     overlay: &LocalOverlayConfig,
     hub: &mut DesiredHub,

@@ -1,18 +1,8 @@
-//! Computes this host's WireGuard peers, in a fabric (a group of hosts) whose tunnels use
-//! WireGuard.
+//! Computes this host's WireGuard peers. Two hosts behind different NATs need a *relay*, a host
+//! that is not behind NAT and forwards between them.
 //!
-//! Each other host becomes one peer, built from its two records: `node` has its number, and `vtep`
-//! has its endpoint and key. The path between two hosts `h2` and `h3` is one of these:
-//!
-//! - At least one is not behind NAT: the other connects to it directly.
-//! - Both are behind NAT, but share a LAN: they use their LAN addresses.
-//! - Both are behind different NATs: they need a *relay*, a host such as `h1` that is not behind
-//!   NAT and forwards between them. On `h2`, the tunnel address of `h3` is then among the allowed
-//!   IPs of the peer `h1`.
-//!
-//! WireGuard accepts a source address from one peer only, so `h2` and `h3` must choose the same
-//! path. Each of them pings the candidates, and lists in its record who answers. Both then compute
-//! the path from the same two records. Start at `build_desired_peers`.
+//! WireGuard accepts a source address from one peer only, so both must choose the same path. Each
+//! lists in its record who answers its pings, and both compute the path from the same two records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -31,7 +21,6 @@ const MAX_RELAYS: usize = 3;
 
 type NodeAndVtepRecords = (NodeRecord, VtepRecord);
 
-/// Another host of the fabric, as a peer of the hub's WireGuard link.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WireguardPeer {
     pub settings: KernelWireguardPeer,
@@ -43,7 +32,6 @@ pub struct WireguardPeer {
     pub is_watched: bool,
 }
 
-/// Returns the desired WireGuard peers, by host number.
 pub fn build_desired_peers(
     overlay: &LocalOverlayConfig,
     hosts: &FabricHosts,
@@ -70,8 +58,6 @@ pub fn build_desired_peers(
         next_hops.push((node.number, next_hop.number));
     }
 
-    // Add each host's tunnel address to the WireGuard allowed IPs of its next hop: the host itself,
-    // or its relay.
     for (destination, next_hop) in next_hops {
         if let Some(peer) = peers.get_mut(&next_hop) {
             peer.settings
@@ -156,7 +142,6 @@ impl Endpoint {
     }
 }
 
-/// Returns the interval, in seconds, at which this host sends keepalives to the peer at `endpoint`.
 fn choose_keepalive(overlay: &LocalOverlayConfig, endpoint: Endpoint) -> u16 {
     // A host on another port than the fabric's default must send keepalives too: no firewall has
     // opened a port that the host chose itself.
@@ -180,7 +165,6 @@ pub fn relay_candidate_hosts(hosts: &FabricHosts) -> Vec<&NodeAndVtepRecords> {
     relays
 }
 
-/// Returns whether both hosts are behind NAT, so that they may be unable to reach each other.
 fn may_need_relay(a: &VtepRecord, b: &VtepRecord) -> bool {
     a.behind_nat && b.behind_nat
 }

@@ -1,15 +1,5 @@
 //! Compares this host's WireGuard link with the desired peers, and keeps the three copies of its
-//! key consistent.
-//!
-//! The link is in the *hub*, the network namespace with the tunnels to the other hosts of the
-//! fabric. Its private key is in the kernel and in a file in the state directory, and the other
-//! hosts read the public key from this host's `vtep` record in the store. Suppose that someone
-//! deletes the file. If the kernel still has the key that the others know, the file is restored
-//! from there. If not, a new key is generated and published.
-//!
-//! Not every difference in the peers is a fault. The kernel follows a peer that sends from a new
-//! address, so another endpoint is accepted as long as the peer answers pings there. And while the
-//! hosts' records may be outdated, peers are only added. Start at `plan_wireguard_change`.
+//! key consistent: in the kernel, in the state directory and, as the public key, in the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
@@ -32,7 +22,6 @@ use netpipe_sys::netns::Netns;
 use netpipe_sys::reachability;
 use netpipe_sys::wireguard::{self, KernelWireguardPeer, WireguardDevice};
 
-/// The maximum number of peers that are pinged concurrently.
 const MAX_CONCURRENT_PINGS: usize = 64;
 
 const MAX_PUBLISH_ATTEMPTS: usize = 4;
@@ -58,8 +47,6 @@ pub(crate) fn plan_wireguard_change(
     };
 
     let port = overlay.port.unwrap_or_default();
-    // A problem with this host's key is reported first. If the key is fine, a change is needed only
-    // if the port or the peers differ.
     let description = match describe_key_problem(ctx, overlay, &device, mesh_snapshot) {
         Some(problem) => problem,
         None if device.port == port && peer_changes.is_empty() => return Ok(None),
@@ -80,7 +67,6 @@ pub(crate) fn plan_wireguard_change(
     )))
 }
 
-/// The peers to add or update, and the public keys of the peers to remove.
 #[derive(Default)]
 struct PeerChanges {
     to_set: Vec<KernelWireguardPeer>,
@@ -100,7 +86,6 @@ impl PeerChanges {
         changes
     }
 
-    /// Adds the missing peers, updates those that differ, and removes the surplus ones.
     fn for_all_differences(
         netns: Option<&Netns>,
         hub: &DesiredHub,
@@ -111,7 +96,6 @@ impl PeerChanges {
             None => BTreeSet::new(),
         };
 
-        // Each desired peer is crossed off this map, so that the surplus peers remain.
         let mut unmatched_kernel_peers = BTreeMap::from_iter(&device.peers);
         let mut to_set = Vec::new();
         for (number, peer) in &hub.peers {
@@ -261,8 +245,8 @@ fn find_roaming_peers(
 /// Returns the host's fabric membership if the fabric uses WireGuard and the context's copy still
 /// matches the state directory.
 ///
-/// In the agent, netpipe's daemon, that copy may be stale, because the agent notices late that the
-/// host has left the fabric.
+/// In the agent, that copy may be stale, because the agent notices late that the host has left the
+/// fabric.
 fn read_membership_if_wireguard(ctx: &Context) -> Result<Option<FabricMembership>> {
     let membership = ctx.membership.as_deref();
     let Some(membership) =
@@ -290,7 +274,6 @@ pub(crate) fn repair_private_key_file(ctx: &Context) -> Result<()> {
     let device = read_wireguard_device(lookup::open_fabric_hub_netns(ctx)?.as_ref())?;
     let is_file_intact = saved_key.is_some();
     let kernel_has_other_key = device.private_key.is_some() && device.private_key != saved_key;
-    // The usual case: the file is there, and the kernel has the same key or none yet.
     if is_file_intact && !kernel_has_other_key {
         return Ok(());
     }
@@ -303,7 +286,6 @@ pub(crate) fn repair_private_key_file(ctx: &Context) -> Result<()> {
     let overlay = membership.overlay_config();
     let prefers_kernel_key = match overlay.find_own_host_records(&hosts) {
         Some((_, vtep)) => vtep.wireguard == device.public_key,
-        // If no key is published, keep an intact file, and otherwise use the kernel's key.
         None => !is_file_intact,
     };
 

@@ -1,14 +1,8 @@
-//! Creates and removes the tenant networks that users *declare* through Docker, without
-//! `netpipe network add`.
+//! Creates and removes the tenant networks that users *declare* in the options of
+//! `docker network create`. Such a network goes with the last Docker network that uses it.
 //!
-//! `docker network create -d netpipe -o tenant=acme vault` creates a Docker network, whose options
-//! describe a netpipe network. If `vault` does not exist yet, netpipe creates it. If the same
-//! command then runs on a second host, that host's Docker network joins `vault`, provided that its
-//! options match. The netpipe network is removed with the last Docker network that uses it.
-//!
-//! To know when that is, the network's `users` name the records of those Docker networks. A user
-//! counts only while its record exists, so removing a host only needs to delete the host's records.
-//! Start at `create_or_join_network`.
+//! The network's `users` name the records of those Docker networks. A user counts only while its
+//! record exists, so removing a host only needs to delete the host's records.
 
 use ipnetwork::IpNetwork;
 
@@ -114,7 +108,6 @@ fn with_user_added(ctx: &Context, record: &NetworkRecord, user: &str) -> Network
     record
 }
 
-/// Fails if the existing network does not satisfy `request`.
 fn require_network_matches_request(
     name: &NetworkName,
     existing: &NetworkSpec,
@@ -191,7 +184,6 @@ fn reject_mismatched_access_lists(
     )
 }
 
-/// Fails if the declared exit differs from the existing network's exit.
 fn reject_mismatched_exit(
     name: &NetworkName,
     existing: &NetworkSpec,

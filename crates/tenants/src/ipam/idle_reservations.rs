@@ -1,14 +1,6 @@
-//! Frees the addresses that would needlessly block the removal or the change of a network.
-//!
-//! A network cannot be removed while addresses are taken in it. But after `docker stop web`, the
-//! container's address stays reserved for it, and a service keeps its address when its last backend
-//! is gone. Docker's own networks can be removed despite stopped containers, so
-//! `netpipe network del shop` should work too. It therefore frees such *idle* addresses first, for
-//! all hosts, and removes the services that have no backends.
-//!
-//! Each reservation has a *note* that says for whom it was made, which is how the idle ones are
-//! recognised. The change may still fail afterwards, so everything that is freed goes into an undo
-//! log. Start at `with_reservation_rollback`.
+//! Frees the *idle* addresses that would block the removal or change of a network: those of stopped
+//! containers and of services without backends. Docker's own networks can be removed despite
+//! stopped containers, too. The change may still fail, so all that is freed goes into an undo log.
 
 use std::cell::RefCell;
 use std::net::IpAddr;
@@ -20,8 +12,6 @@ use netpipe_registry::reservation_note::{DockerContainerReservation, Reservation
 use netpipe_registry::service::{ServiceId, ServiceRecord};
 use netpipe_spec::{NetworkName, escape_and_truncate};
 
-/// Releases reservations and services for a change to networks, and keeps them so that they can be
-/// restored.
 pub(super) struct ReleasedReservationsUndoLog<'c> {
     ctx: &'c Context,
     reservations: RefCell<Vec<Reservation>>,
@@ -106,7 +96,6 @@ impl ReleasedReservationsUndoLog<'_> {
         Ok(())
     }
 
-    /// Fails if `note` says that a running Docker container has `ip`.
     fn reject_running_container(
         &self,
         network: &NetworkName,
@@ -166,8 +155,7 @@ impl ReleasedReservationsUndoLog<'_> {
             registry.add_service(id, record)?;
         }
         for Reservation { network, ip, note } in reservations {
-            // Restore the reservation only if its subnet exists: the rollback may have failed to
-            // restore the network.
+            // The rollback may have failed to restore the network, and with it the subnet.
             let spec = registry.network(&network)?;
             if spec.is_some_and(|spec| spec.subnets.iter().any(|subnet| subnet.contains(ip))) {
                 registry.add_reservation(&network, ip, Some(&note))?;

@@ -82,7 +82,6 @@ impl EarlyMembers {
     }
 }
 
-/// Returns the members, on all hosts, that changing the network to `new` may affect.
 pub fn list_affected_members(
     ctx: &Context,
     name: &NetworkName,
@@ -132,8 +131,6 @@ pub fn change_affects_attachments(old: &NetworkSpec, new: &NetworkSpec) -> bool 
         || old.gives_default_route() != new.gives_default_route()
         || old.default_route_via != new.default_route_via
         || old.tenant != new.tenant
-        // The last two tests are for an old subnet that is changed or gets another gateway, and for
-        // a subnet of a new IP family, such as a first IPv6 subnet.
         || old
             .subnets
             .iter()

@@ -1,22 +1,9 @@
-//! Works out how an attached container has to change when its network changes. Does no I/O.
+//! Works out how a network's member has to change when its network changes. Does no I/O.
 //!
-//! Suppose that `web` was attached with `auto`, which asks netpipe to choose the address, and got
-//! `10.0.0.2/24` with the gateway `10.0.0.1`. The user now runs `netpipe network add` with
-//! `--exact`, to widen the subnet to `/23` and move the gateway. `web` has only *inherited* its
-//! prefix length and its gateway, so both follow the network. Had the user given `web` a gateway
-//! with `--gateway`, that would be its *own* setting, and would stay.
-//!
-//! To tell the two apart, the record of such a *member* of the network keeps a value that is passed
-//! around as `inherited`. Its `own_*` fields say what the user specified. The code compares up to
-//! three versions of the network:
-//!
-//! - `network` is the new version, which the member has to follow.
-//! - `inherited.settings` is the version that the member last saw.
-//! - `original` stands in for that version if the member is *old*: it has no `inherited`, because
-//!   it was attached before the network was registered, or adopted by a repair. It is kept in the
-//!   network's record, and whatever equals it counts as inherited.
-//!
-//! Start at `build_updated_attachment_record`.
+//! *Inherited* settings follow the network, and the member's *own*, which the user gave, stay.
+//! `inherited.settings` is the version of the network that the member last saw. An *old* member has
+//! no `inherited`, because it was attached before the network was registered, or adopted by a
+//! repair. For it, whatever equals the `original` settings in the network's record is inherited.
 
 use std::net::IpAddr;
 
@@ -76,7 +63,6 @@ pub fn can_follow_tenant(record: &AttachmentRecord, network: &NetworkSpec) -> bo
     can_follow && is_in_vlan_of(record, network)
 }
 
-/// Returns whether the attachment is a port in the network's VLAN.
 pub(super) fn is_in_vlan_of(record: &AttachmentRecord, network: &NetworkSpec) -> bool {
     record.kind.has_host_end()
         && network.bridge.as_ref() == Some(&record.link)
@@ -95,9 +81,7 @@ fn update_port_security(
         return;
     }
 
-    // Turning port security on leaves an explicit setting of the attachment alone. Turning it off
-    // clears the setting, unless the user has asked for it. `None` leaves port security at its
-    // default.
+    // `None` leaves port security at its default.
     if network.port_security {
         record.port_security.get_or_insert(true);
     } else if !inherited.own_port_security && record.port_security == Some(true) {
@@ -164,8 +148,6 @@ pub(super) fn settings_inherited_by_old_attachments(
     }
 
     let mut current = InheritedNetworkSettings::from(&network.spec);
-    // If the network has no earlier settings on record, its attachments have inherited the present
-    // ones.
     let Some(original) = network.original.as_deref() else {
         return Some(current);
     };
@@ -193,7 +175,6 @@ fn still_has_settings(
 ) -> bool {
     let inherited = find_inherited_settings(member, Some(original)).unwrap_or_default();
     is_on_old_bridge_or_vlan(member, original, current)
-        // The member is also out of date if updating it would change its record.
         || preview_updated_attachment_record(member, &inherited, current) != *member
 }
 
@@ -235,8 +216,6 @@ fn member_supports_ipv6(record: &AttachmentRecord) -> bool {
     record.mtu >= IPV6_MIN_MTU && !disables_ipv6
 }
 
-/// Returns the subnets of a newly added IP family in which the attachment still needs an automatic
-/// address.
 pub fn list_subnets_needing_address(
     record: &AttachmentRecord,
     inherited: &InheritedAndOwnSettings,
@@ -295,7 +274,6 @@ fn drop_addresses_of_removed_family(
     }
 
     let mut kept = record.addresses.clone();
-    // Keep an address if the network still has its family, or if the user may have chosen it.
     kept.retain(|address| {
         includes_ip_family_of(&network.subnets, address.ip())
             || !was_chosen_by_auto(record, inherited, address.ip())
@@ -311,7 +289,6 @@ fn was_chosen_by_auto(
     inherited: &InheritedAndOwnSettings,
     ip: IpAddr,
 ) -> bool {
-    // An address that the user has specified or reserved was not chosen by `auto`.
     if inherited.own_addresses.contains(&ip) || record.reserved.contains(&ip) {
         return false;
     }
@@ -360,8 +337,6 @@ fn resize_record_prefixes_to_new_subnets(
         let is_automatic = record.auto && !inherited.own_addresses.contains(&ip);
         let old_subnet = find_containing_subnet(&inherited.settings.subnets, ip);
 
-        // Resize only an address that has had the prefix length of its old subnet, and that still
-        // lies in one of the network's subnets.
         if (is_automatic || network.is_routed())
             && old_subnet.is_some_and(|old| old.prefix() == address.prefix())
             && let Some(subnet) = find_containing_subnet(&network.subnets, ip)
@@ -403,8 +378,6 @@ fn replace_inherited_gateways_in_record(
         return;
     }
 
-    // Drop the inherited gateways. Then add the network's, but only for an IP family in which the
-    // attachment has no gateway left.
     let gateways = &mut updated.gateways;
     gateways.retain(|ip| inherited.own_gateways.contains(ip) || !old_gateways.contains(ip));
     for gateway in new_gateways {
@@ -414,7 +387,6 @@ fn replace_inherited_gateways_in_record(
     }
 }
 
-/// Returns the network's gateway for each of the attachment's addresses that has one.
 fn list_gateways(record: &AttachmentRecord, network: &NetworkSpec) -> Vec<IpAddr> {
     let addresses = record.addresses.iter();
     addresses

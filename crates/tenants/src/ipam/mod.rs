@@ -1,10 +1,7 @@
 //! IP address management: networks, their subnets, and who has which address.
 //!
-//! The functions in this file serve container engines that create a container's link themselves,
-//! and ask netpipe only for the address. There is no netpipe attachment to own such an address. So
-//! it is stored as a *reservation*, whose `note` field names this host and the owner. When the
-//! engine asks again for the same owner, the note leads to the same address, and a release finds
-//! the address by its note too.
+//! This file serves engines that create a container's link themselves. No attachment owns such an
+//! address, so it is a reservation, whose `note` names this host and the owner.
 
 pub mod container_addresses;
 pub mod docker_declared;
@@ -43,7 +40,6 @@ fn format_reservation_owner_tag(ctx: &Context, owner: &str) -> String {
     format!("{OWNER_MARK_PREFIX}{}/{owner}", ctx.host)
 }
 
-/// Returns a registered network's spec. Fails if no network has that name.
 pub fn get_network_spec_or_fail(ctx: &Context, name: &NetworkName) -> Result<NetworkSpec> {
     network::find(ctx, name)?.ok_or_else(|| {
         Error::not_found(format!("no such network: {name}")).with_hint(format!(
@@ -107,8 +103,6 @@ fn addresses_owned_before_outage(
         .collect())
 }
 
-/// Returns the address and note of each reservation that no attachment uses and whose note
-/// satisfies `note_matches`.
 fn find_unattached_reservations_by_note(
     ctx: &Context,
     name: &NetworkName,

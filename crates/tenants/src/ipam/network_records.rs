@@ -1,15 +1,8 @@
-//! Writes and deletes the records of networks, and updates the host to match.
+//! Writes and deletes the records of networks, and converges the host, or else undoes the change.
 //!
-//! `netpipe network add shop` has to choose a free subnet, and a number for the new tenant. Another
-//! host that shares the store may be doing the same. So the record is written only if no network
-//! has changed since those choices, and otherwise they are made again. If netpipe provides the
-//! network's gateway (a *managed* network), the host is then *converged*: its kernel is made to
-//! match the records. If that fails, the change is undone, and the host is converged once more.
-//!
-//! A tenant has no record of its own. Each of its networks stores the tenant's number, in the field
-//! `router`, and the tenant's *exit*, the link or address for its outbound traffic. So a new exit
-//! for one network is written to its *siblings*, the tenant's other networks, in the same
-//! transaction. Start at `store_network_and_converge_host`.
+//! Another host may be choosing the same subnet or tenant number, so a record is written only if no
+//! network has changed since the choice. A new exit is written to the network's *siblings*, the
+//! tenant's other networks, in the same transaction.
 
 use super::late_members::EarlyMembers;
 use super::nat_gateways::{self, InboundRouting};
@@ -31,7 +24,6 @@ use netpipe_spec::{NetworkName, NetworkRequest, NetworkSpec, TenantName};
 use netpipe_store::Kv;
 use netpipe_sys::capability::{self, Capability};
 
-/// The result of [`store_network_and_converge_host`].
 pub(super) enum NetworkWriteOutcome {
     Written(Box<NetworkSpec>),
     /// Nothing was written, because the network already exists.
@@ -100,8 +92,7 @@ pub(super) fn store_network_and_converge_host(
 
     let registry = ctx.registry()?;
     for _ in 0..MAX_CAS_ATTEMPTS {
-        // Read all networks, and fill in what the request leaves open. `revision` lets the write
-        // below detect a concurrent change.
+        // `revision` lets the write below detect a concurrent change.
         let (revision, networks) = registry.networks_with_revision()?;
         let mut spec =
             resolve_request::complete_network_spec(ctx, name, request.clone(), &networks)?;
@@ -123,7 +114,6 @@ pub(super) fn store_network_and_converge_host(
             };
         }
 
-        // Changing a network that is or was managed changes the host, which needs privileges.
         if spec.is_managed() || before.is_some_and(|previous| previous.spec.is_managed()) {
             require_net_admin()?;
         }
@@ -139,15 +129,12 @@ pub(super) fn store_network_and_converge_host(
         };
         nat_gateways::check_new_gateways(ctx, before.map(|record| &record.spec), &spec, inbound)?;
 
-        // All networks of a tenant must have the same exit for outbound traffic. `siblings` are the
-        // tenant's other networks whose exit has to be rewritten.
         let siblings =
             exit::validate::inherit_exit_find_stale_networks(name, &mut spec, before, &networks);
         let numbering = choose_tenant_number(ctx, spec.tenant.as_ref(), &networks)?;
         let mut record = complete_record(template, name, spec, numbering.number, &networks);
         guard_setters::note_changed_guards(ctx, &mut record, before, &networks);
 
-        // Write the records, or start over if any network has changed in the meantime.
         ctx.interrupt.fail_if_interrupted()?;
         let last_to_join = LastToJoin::begin(ctx, before.map(|old| &old.spec), &record.spec)?;
         let to_write = list_records_to_write(name, &record, &siblings);
@@ -165,7 +152,6 @@ pub(super) fn store_network_and_converge_host(
             ctx.warn(format!("cannot wait for the other hosts: {error}"));
         }
 
-        // The records are written. Now make the host's kernel match them.
         let change = RecordChange {
             old: &Vec::from_iter(stored.map(|previous| (name.clone(), previous))),
             new: &[(name.clone(), record.clone())],
@@ -199,8 +185,6 @@ fn is_record_unchanged(
     stored == before || stored == before_with_exit.as_ref()
 }
 
-/// Returns `template` with `spec`, the tenant's number, the layer 2 segment's number, and the
-/// limits that the tenant's networks share.
 fn complete_record(
     template: &NetworkRecord,
     name: &NetworkName,
@@ -240,7 +224,6 @@ fn complete_record(
     }
 }
 
-/// Returns `record`, followed by copies of `siblings` that have been given the exit of `record`.
 fn list_records_to_write(
     name: &NetworkName,
     record: &NetworkRecord,
@@ -255,7 +238,6 @@ fn list_records_to_write(
     records
 }
 
-/// Warns about other hosts that do not yet enforce the access lists or the exit in `spec`.
 fn warn_if_hosts_lag_behind_restrictions(ctx: &Context, spec: &NetworkSpec) {
     let restricts_traffic = !spec.default_access_lists().is_empty() || spec.exit.is_some();
     if restricts_traffic && let Some(tenant) = &spec.tenant {
@@ -263,7 +245,6 @@ fn warn_if_hosts_lag_behind_restrictions(ctx: &Context, spec: &NetworkSpec) {
     }
 }
 
-/// The number chosen for a network's tenant.
 #[derive(Default)]
 struct TenantNumbering {
     /// `None` if the network has no tenant.
@@ -336,8 +317,8 @@ fn do_all_hosts_run_agents(kv: &dyn Kv) -> Result<bool> {
 
 /// Deletes all of `networks` or none. Fails if an address is in use in any of them.
 ///
-/// If all of `networks` are managed (have a tenant or NAT), first releases the addresses of stopped
-/// Docker containers and of services without backends.
+/// If all of `networks` are managed or have a bridge or parent, first releases the addresses of
+/// stopped Docker containers and of services without backends.
 pub(super) fn delete_networks(ctx: &Context, networks: &[NamedNetworkRecord]) -> Result<()> {
     if networks.iter().any(|(_, record)| record.spec.is_managed()) {
         require_net_admin()?;
@@ -345,7 +326,6 @@ pub(super) fn delete_networks(ctx: &Context, networks: &[NamedNetworkRecord]) ->
     ctx.interrupt.fail_if_interrupted()?;
 
     let names: Vec<_> = networks.iter().map(|(name, _)| name).collect();
-    // Whatever is released through `undo_log` is put back if a later step fails.
     idle_reservations::with_reservation_rollback(ctx, |undo_log| {
         if networks.iter().all(|(_, record)| record.spec.has_link()) {
             undo_log.release_idle_addresses(&names, |_| true)?;
@@ -391,8 +371,7 @@ pub(super) fn mark_network_permanent(ctx: &Context, name: &NetworkName) -> Resul
     };
 
     let after = NetworkRecord {
-        // Without `users`, the network no longer counts as declared by Docker, so it is not removed
-        // with its last Docker network.
+        // Without `users`, the network no longer counts as declared by Docker.
         users: Vec::new(),
         ..before.clone()
     };
@@ -505,7 +484,6 @@ fn converge_or_roll_back(
         return Ok(());
     };
 
-    // Undo the change, and do not let a signal interrupt that.
     let ctx = ctx.to_uninterruptible();
     let rollback = network_rollback::restore_records(&ctx, change)
         .and_then(|restored| apply(&ctx, change.new, &restored));

@@ -1,13 +1,6 @@
-//! Changes a network that may have containers in it.
-//!
-//! Suppose that the user shrinks `10.0.0.0/23` to `10.0.0.0/24`. A container at `10.0.0.5` can
-//! follow, but one at `10.0.1.7` cannot, because attachments are not renumbered. So before anything
-//! is written, the new record of each *member* (an attachment in the network, on any host) is
-//! computed, and the change is refused if one of them cannot follow. Docker adds obstacles of its
-//! own: it cannot change its copy of a network, and a stopped container may insist on its `--ip`.
-//!
-//! Throughout, `before` and `after` are the network's records, and `old` and `new` its specs.
-//! Start at `replace_network_and_update_members`.
+//! Changes a network that may have members. Before anything is written, the new record of each
+//! member on any host is computed, and the change is refused if one cannot follow. Attachments are
+//! not renumbered, and Docker cannot change its copy of a network.
 
 use std::net::IpAddr;
 
@@ -54,9 +47,6 @@ pub fn replace_network_and_update_members(
     let mut after = after.clone();
     after.original = find_original_network_settings(ctx, name, before, &after.spec)?;
 
-    // `validate` checks the network's attachments, and frees the reservations and services that the
-    // new spec cannot keep. It then requires that the remaining addresses lie in the new subnets
-    // and that the new gateways are free. If the change fails, `undo_log` restores what was freed.
     idle_reservations::with_reservation_rollback(ctx, |undo_log| {
         let validate = |new: &NetworkSpec| {
             let released = validate_network_change(ctx, name, before, new, moving)?;
@@ -89,17 +79,14 @@ fn release_what_cannot_stay(
     new: &NetworkSpec,
     released: &[IpAddr],
 ) -> Result<()> {
-    // Services survive if the network keeps its tenant, and its traffic still passes the tenant's
-    // router. Otherwise all of them (`|_| true`) have to be removed, which fails if one has a
-    // backend.
+    // Services survive only if the network keeps its tenant, and its traffic still passes the
+    // router.
     let keeps_services = old.tenant == new.tenant && supports_services(new);
     if supports_services(old) && !keeps_services {
         undo_log.remove_affected_services(&[name], |_| true)?;
     }
 
     if old.has_link() {
-        // An address has to be freed here if the new network could not assign it, unless a member
-        // gives it up anyway.
         let is_removed = |ip| !is_assignable_address(new, ip) && !released.contains(&ip);
         undo_log.release_idle_addresses(&[name], is_removed)?;
     }
@@ -118,7 +105,6 @@ pub fn find_original_network_settings(
     before: &NetworkRecord,
     new: &NetworkSpec,
 ) -> Result<Option<Box<InheritedNetworkSettings>>> {
-    // A change that leaves the attachments alone keeps the record's `original` settings.
     if !change_affects_attachments(&before.spec, new) {
         return Ok(before.original.clone());
     }
@@ -148,8 +134,6 @@ pub fn validate_network_change(
     new: &NetworkSpec,
     moving: &[AttachmentId],
 ) -> Result<Vec<IpAddr>> {
-    // Check the access lists and the exit first. Nothing else needs checking if the attachments are
-    // not affected.
     let old = &network::resolve_bridge_altname(ctx, before.spec.clone())?;
     if old != new {
         ctx.records.reject_outdated_agents()?;
@@ -162,13 +146,10 @@ pub fn validate_network_change(
         return Ok(Vec::new());
     }
 
-    // Check the bridge, and the Docker networks that depend on the present settings.
     validate_bridge_change(ctx, name, old, new)?;
     reject_change_to_docker_network(ctx, name, old, new)?;
     reject_subnet_change_of_docker_pool(name, before, new)?;
 
-    // Work out what would become of each member. The error explains the first that cannot follow,
-    // and names the others.
     let preview = preview_member_updates(ctx, name, before, old, new, moving)?;
     if let Some((first, others)) = preview.blockers.split_first() {
         let error = blocked_by_member_error(ctx, name, &first.member, &first.obstacle);
@@ -199,7 +180,6 @@ fn validate_bridge_change(
     Ok(())
 }
 
-/// What a change of a network would do to its members.
 #[derive(Default)]
 struct MemberPreview {
     /// The addresses that the members would give up.
@@ -207,14 +187,12 @@ struct MemberPreview {
     blockers: Vec<BlockingMember>,
 }
 
-/// A member that cannot follow a change.
 struct BlockingMember {
     member: AttachmentRecord,
     /// The reason, phrased as the end of a sentence.
     obstacle: String,
 }
 
-/// Computes the new record of each member that is not in `moving`, and collects the outcome.
 fn preview_member_updates(
     ctx: &Context,
     name: &NetworkName,
@@ -231,7 +209,6 @@ fn preview_member_updates(
         if moving.contains(&member.owner) {
             continue;
         }
-        // Compute the member's new record, and note the addresses that it would give up.
         let inherited = find_inherited_settings(&member, original.as_ref()).unwrap_or_default();
         let updated = preview_updated_attachment_record(&member, &inherited, new);
         let overlap = find_overlap_with_other_interface(ctx, &member, &updated)?;
@@ -246,8 +223,6 @@ fn preview_member_updates(
     Ok(preview)
 }
 
-/// Adds hints to the error about the first member that blocks a change. `others` are the remaining
-/// members that block it, each with its reason.
 fn add_blocked_change_hints(
     ctx: &Context,
     mut error: Error,
@@ -288,8 +263,6 @@ fn reject_loss_of_docker_static_ips(
 ) -> Result<()> {
     let mut lost = Vec::new();
     for (_, ip, address_record) in ctx.registry()?.used_addresses(Some(name))? {
-        // Look for addresses that are kept for a Docker container with a `fixed` address, and that
-        // the new network could not assign.
         if let Some(ReservationNote::Docker(host, container)) =
             address_record.note.as_deref().map(ReservationNote::from)
             && container.fixed
@@ -364,7 +337,6 @@ fn reject_change_to_docker_network(
     )))
 }
 
-/// Returns whether `docker` has a copy of settings of the network `name` that the change replaces.
 fn is_docker_network_outdated(
     docker: &DockerNetworkRecord,
     name: &NetworkName,
@@ -390,7 +362,6 @@ fn is_docker_network_outdated(
         && (docker.subnets.iter().any(is_changed) || old.gains_tenant_in_place(new))
 }
 
-/// Returns whether `docker` uses the network: by its name, or through its bridge and VLAN.
 fn uses_network(docker: &DockerNetworkRecord, name: &NetworkName, spec: &NetworkSpec) -> bool {
     match docker.link_arg() {
         Ok(LinkArg::Network(network)) => network == *name,
@@ -437,7 +408,6 @@ pub fn reject_unmanaging_if_docker_uses(
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) -> Result<()> {
-    // Only a change from a managed network to an unmanaged one matters here.
     if !old.is_managed() || new.is_managed() {
         return Ok(());
     }

@@ -9,7 +9,6 @@ use netpipe_registry::outdated_hosts::require_agents_to_read;
 use netpipe_registry::record::{AttachmentRecord, VERSION_WITH_OWN_ROUTER};
 use netpipe_spec::{NetworkName, NetworkSpec};
 
-/// Checks a network that is added, or that changes from `old`.
 pub(super) fn validate_network(
     ctx: &Context,
     name: &NetworkName,

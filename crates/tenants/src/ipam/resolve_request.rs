@@ -1,14 +1,6 @@
 //! Fills in what the user has left open in `netpipe network add`, and checks the result for
-//! conflicts.
-//!
-//! `netpipe network add shop` names no subnet and no gateway, and `--vlan auto` names no VLAN. The
-//! subnet and the gateway are chosen only for a *managed* network, one whose gateway netpipe
-//! provides. The subnet must not hide anything that the containers will want to reach, so it avoids
-//! the other networks, the host's addresses, routes and DNS servers, and the LANs of the other
-//! hosts of a fabric.
-//!
-//! The same command must give the same result when it is repeated. So if the network exists
-//! already, its present subnet, gateway and VLAN are reused. Start at `complete_network_spec`.
+//! conflicts. An existing network supplies its subnet, gateway and VLAN, so that a repeated command
+//! gives the same result.
 
 use ipnetwork::IpNetwork;
 
@@ -38,9 +30,6 @@ use netpipe_sys::{link, ovsdb};
 const AUTO_VLAN_IDS: std::ops::RangeInclusive<u16> = 2..=4094;
 
 /// Resolves a request to a complete network spec, given all registered `networks`. Changes nothing.
-///
-/// An existing network of the same name supplies what the request leaves open, so that repeating a
-/// request gives the same spec.
 pub fn complete_network_spec(
     ctx: &Context,
     name: &NetworkName,
@@ -54,12 +43,10 @@ pub fn complete_network_spec(
         ipv4,
         ..
     } = request.validated()?;
-    // The user may have named the bridge by an alternative name, so store its canonical one.
     for link in spec.bridge.iter_mut().chain(&mut spec.parent) {
         *link = ctx.canonical_link_name(link)?;
     }
 
-    // Separate the network of this name, if it is registered, from all others.
     let specs = || networks.iter().map(|(name, record)| (name, &record.spec));
     let existing = specs()
         .find(|(other_name, _)| *other_name == name)
@@ -92,7 +79,6 @@ pub fn complete_network_spec(
     reject_network_in_used_vlan(ctx, name, &spec, existing, &resolver.others)?;
     netpipe_host::recorded_loops::check_network(ctx, name, existing, &spec)?;
 
-    // An unmanaged network, whose gateway netpipe does not provide, gets no subnet or gateway.
     if !spec.is_managed() {
         // Repeating an existing network unchanged needs no check.
         if existing != Some(&spec) {
@@ -127,7 +113,6 @@ fn has_subnet_of(spec: &NetworkSpec, family: IpFamily) -> bool {
         .any(|subnet| IpFamily::from_ip(subnet.ip()) == family)
 }
 
-/// The registered networks, against which the request for the network `name` is resolved.
 struct RequestResolver<'a> {
     ctx: &'a Context,
     name: &'a NetworkName,
@@ -266,7 +251,6 @@ impl RequestResolver<'_> {
         Ok(())
     }
 
-    /// Rejects a managed network that conflicts with another network or with the host.
     fn reject_conflicts(
         &self,
         netlink: &mut NetlinkSocket,
@@ -350,13 +334,11 @@ fn require_fabric_mtu_for_ipv6(ctx: &Context, spec: &NetworkSpec) -> Result<()> 
     .with_hint("omit IPv6, or use a fabric with IPv4 addresses or with --transport wireguard"))
 }
 
-/// Returns the LAN subnets that the fabric's hosts have published.
 fn read_lan_subnets_of_fabric_hosts(ctx: &Context) -> Result<Vec<IpNetwork>> {
     if ctx.fabric_overlay().is_none() {
         return Ok(Vec::new());
     }
     let hosts = FabricHosts::read(ctx.records.kv()?)?.0.into_values();
-    // `vtep` describes a host's tunnel endpoint, and lists the subnets of its LANs.
     Ok(hosts.flat_map(|(_, vtep)| vtep.subnets).collect())
 }
 
@@ -370,8 +352,6 @@ struct HostAddressUsage {
 }
 
 impl HostAddressUsage {
-    /// Reads the host's addresses and routes for each IP family in which the network has a subnet,
-    /// and for the `missing_families`.
     fn read(
         netlink: &mut NetlinkSocket,
         spec: &NetworkSpec,
@@ -423,8 +403,6 @@ impl HostAddressUsage {
         ipv6: bool,
         taken: impl Iterator<Item = IpNetwork>,
     ) -> Result<IpNetwork> {
-        // Collect what to avoid: routed destinations, DNS servers, the gateways of the host's
-        // routes, and the host's own addresses.
         let route_destinations = route::list_destinations_in_all_tables(netlink)
             .or_fail_with(|| "cannot read the host's routes".into())?
             .into_iter()
@@ -449,7 +427,6 @@ impl HostAddressUsage {
         })
     }
 
-    /// Returns whether `address` is on the network's bridge and has exactly this subnet.
     fn is_bridge_address_in_subnet(&self, address: &InterfaceAddress, subnet: IpNetwork) -> bool {
         Some(address.link) == self.bridge
             && address.ip.prefix() == subnet.prefix()

@@ -1,9 +1,5 @@
-//! The operations behind `netpipe tenant`: listing, changing and removing tenants.
-//!
-//! A tenant is an isolated group of networks with a common *router*, a network namespace. It has no
-//! record of its own. The tenant `acme` exists as long as some network was added with
-//! `--tenant acme`. So a setting such as `netpipe tenant set acme --max-connections 50000` is
-//! written into each of its networks, and `netpipe tenant del acme` deletes those networks.
+//! The operations behind `netpipe tenant`. A tenant has no record of its own, and exists as long as
+//! a network names it. So each of its settings is written into all of its networks.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +25,6 @@ pub struct LocalTenantOverview {
     pub networks: Vec<(NetworkName, NetworkSpec)>,
     /// The name of the router's network namespace in /run/netns.
     pub router: String,
-    /// Whether the router exists on this host.
     pub is_up: bool,
     /// Whether this host needs the router. In a fabric, a host usually needs it only while it runs
     /// the tenant's containers.
@@ -101,8 +96,7 @@ pub fn require_local_overview(ctx: &Context, name: &TenantName) -> Result<LocalT
     )
 }
 
-/// Sets or removes a tenant's exit: the link or source address for its outbound traffic. Writes the
-/// exit to one of the tenant's networks, which also updates the tenant's other networks.
+/// Writes the exit to one of the tenant's networks, which also updates the others.
 pub fn set_exit(ctx: &Context, name: &TenantName, exit: Option<TenantExitSelector>) -> Result<()> {
     let (_, networks) = ctx.registry()?.networks_with_revision()?;
     let tenant_networks = networks
@@ -192,7 +186,7 @@ fn set_limit<T: Copy + PartialEq>(
     })
 }
 
-/// Changes a limit in all of a tenant's networks, and returns the previous limit.
+/// Returns the previous limit.
 fn write_limit<T: Copy>(
     ctx: &Context,
     name: &TenantName,

@@ -1,14 +1,5 @@
-//! Explains why an attached container stands in the way of a change to its network.
-//!
-//! `netpipe network add` with `--exact` can change a network while containers, its *members*, are
-//! attached. Often they can follow. But suppose that `web` has `10.0.0.127/24`, and the subnet is
-//! to shrink to `10.0.0.0/25`, in which that is the broadcast address. Or suppose that the gateway
-//! moves, while the user has given `web` a route through the old one. The change is then refused,
-//! with a sentence that names the container and the obstacle.
-//!
-//! Throughout, `old` and `new` are the network's specs before and after the change, and `member`
-//! and `updated` are the attachment's records before and after it. Start at
-//! `why_member_blocks_update`.
+//! Explains why a member stands in the way of a change to its network. `old` and `new` are the
+//! network's specs, and `member` and `updated` the attachment's records, before and after it.
 
 use std::net::IpAddr;
 
@@ -29,17 +20,6 @@ use netpipe_spec::{
 
 /// Returns why `member` cannot be updated to the `new` network, phrased as the end of a sentence,
 /// or `None` if it can. `updated` is the record that the member would have afterwards.
-///
-/// The first of these obstacles is reported:
-///
-/// - A setting changes that no member can follow, such as the tenant.
-/// - The member would stay behind on its bridge or VLAN.
-/// - It cannot take the new MTU or DNS servers while it runs.
-/// - It cannot keep an address, as when the subnet shrinks.
-/// - It would lose a gateway or the next hop of a route.
-/// - It publishes a port on an address of an IP family that it would lose.
-/// - It has `--default-route`, and would lose the gateway for that.
-/// - Port security could not be enforced on it.
 pub(super) fn why_member_blocks_update(
     member: &AttachmentRecord,
     updated: &AttachmentRecord,
@@ -84,15 +64,11 @@ pub(super) fn why_member_blocks_update(
     port_security_check.err().map(|error| error.to_string())
 }
 
-/// Returns why the attachment `member` blocks the change, if the network moves to another bridge or
-/// VLAN, or gets its first bridge, and `member` would not be there.
 fn why_link_blocks_update(
     member: &AttachmentRecord,
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) -> Option<String> {
-    // A member stays behind if it is on the bridge or VLAN that the network leaves, or if the
-    // network gets its first bridge and the member is somewhere else.
     let is_in_new = new.host_link() == Some(&member.link) && new.vlan == member.access_vlan();
     let gains_bridge = old.host_link().is_none() && new.host_link().is_some();
     let misses_router = old.gains_tenant_in_place(new) && !is_in_vlan_of(member, new);
@@ -132,7 +108,6 @@ fn why_mtu_or_dns_blocks_update(
         .then(|| format!("its {engine} cannot change the DNS servers of a running container"))
 }
 
-/// Returns why `member` blocks the change, if the network gets a tenant or another own router.
 fn why_router_blocks_update(
     member: &AttachmentRecord,
     updated: &AttachmentRecord,
@@ -147,7 +122,6 @@ fn why_router_blocks_update(
     Some(format!("as the router {ip}, it needs --no-port-security"))
 }
 
-/// Returns whether the member would lose its last address of the IP family of `ip`.
 fn loses_family_of(member: &AttachmentRecord, updated: &AttachmentRecord, ip: IpAddr) -> bool {
     includes_ip_family_of(&member.addresses, ip) && !includes_ip_family_of(&updated.addresses, ip)
 }
@@ -242,7 +216,6 @@ fn why_address_blocks_update(
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) -> Option<String> {
-    // An address outside the old subnets, or in a subnet that stays as it is, is not affected.
     let old_subnet = find_containing_subnet(&old.subnets, ip)?;
     if !changes_subnet_or_gateway(old, new, old_subnet) {
         return None;
@@ -296,7 +269,6 @@ pub(super) fn blocked_by_member_error(
     ))
 }
 
-/// Returns whether `subnet`, one of the old subnets, is removed, resized or gets another gateway.
 pub(super) fn changes_subnet_or_gateway(
     old: &NetworkSpec,
     new: &NetworkSpec,
@@ -331,7 +303,6 @@ pub(super) fn disruptive_setting_change_name(
         .find_map(|(differs, setting)| differs.then_some(setting))
 }
 
-/// Returns the text " on host `<host>`" for messages, or an empty string if `host` is this host.
 pub(super) fn format_remote_host_suffix(ctx: &Context, host: &str) -> String {
     if host == ctx.host {
         String::new()
@@ -340,7 +311,6 @@ pub(super) fn format_remote_host_suffix(ctx: &Context, host: &str) -> String {
     }
 }
 
-/// Returns whether `ip` is a host address in one of the network's subnets.
 pub(super) fn is_assignable_address(network: &NetworkSpec, ip: IpAddr) -> bool {
     let address = find_containing_subnet(&network.subnets, ip)
         .and_then(|subnet| IpNetwork::new(ip, subnet.prefix()).ok());

@@ -1,14 +1,6 @@
-//! Gathers the records of the *managed* networks, those whose gateway netpipe provides.
-//!
-//! There are two kinds. A network that was added with `--tenant acme` has its gateway in the
-//! *router* of `acme`, a network namespace. A network that was added with `--nat` has its gateway
-//! on a bridge of the host, like Docker's own networks. Any other network just describes addresses
-//! on some link, and is left out here.
-//!
-//! `ManagedNetworks` holds these networks together with the few facts about the host that matter
-//! for them. It is the main input from which the routers and the host's NAT are computed. A tenant
-//! has no record of its own, so its number, its limits and its exit are collected from
-//! its networks.
+//! Gathers the records of the managed networks, from which the routers and the host's NAT are
+//! computed. A tenant has no record of its own, so its number, limits and exit come from its
+//! networks.
 
 pub mod nat;
 
@@ -32,7 +24,6 @@ use netpipe_sys::firewall::ConntrackHelper;
 #[derive(Debug, Default)]
 pub struct ManagedNetworks {
     pub networks: BTreeMap<NetworkName, NetworkSpec>,
-    /// The number of each tenant.
     pub tenants: BTreeMap<TenantName, u16>,
     /// The networks created for CNI's `ipMasq`. Other machines may route into them, as Kubernetes
     /// nodes do, but tenants may not.
@@ -40,14 +31,11 @@ pub struct ManagedNetworks {
     /// The number that identifies each layer 2 network within its tenant, for carrying the network
     /// across the fabric.
     pub segments: BTreeMap<NetworkName, u8>,
-    /// This host's overlay configuration. `None` if the host is in no fabric.
+    /// `None` if the host is in no fabric.
     pub overlay: Option<LocalOverlayConfig>,
     /// The connection limit of each tenant that has an explicit limit.
     pub limits: BTreeMap<TenantName, u32>,
-    /// The rate limit of each tenant that has one.
     pub rates: BTreeMap<TenantName, BytesPerSecond>,
-    /// The exit of each tenant that has one: the source address or link that the tenant's outbound
-    /// traffic must use.
     pub exits: BTreeMap<TenantName, TenantExitSelector>,
     /// The capacity of the host's conntrack table. `None` if it is unknown or there are no tenants.
     pub conntrack_size: Option<u32>,
@@ -73,7 +61,6 @@ impl ManagedNetworks {
         }
     }
 
-    /// Returns the number of the network's tenant, or `None` if the network has no tenant.
     pub(crate) fn tenant_number_of(&self, spec: &NetworkSpec) -> Option<u16> {
         self.tenants.get(spec.tenant.as_ref()?).copied()
     }
@@ -89,7 +76,6 @@ impl ManagedNetworks {
         managed
     }
 
-    /// Notes the settings that `record` holds besides the network's spec, and its tenant's exit.
     fn add_settings(&mut self, name: &NetworkName, record: &NetworkRecord) {
         if record.is_for_cni() {
             self.routable_from_outside.insert(name.clone());
@@ -117,7 +103,6 @@ impl ManagedNetworks {
         }
     }
 
-    /// Adds a NAT network, or a tenant's network together with its tenant.
     fn add_network_if_managed(&mut self, name: NetworkName, record: NetworkRecord) {
         if let Some(tenant) = &record.spec.tenant {
             // The record's field `router` holds the tenant's number.
@@ -141,7 +126,6 @@ impl ManagedNetworks {
             .filter(move |(_, spec)| spec.tenant.as_ref() == Some(tenant))
     }
 
-    /// Returns whether any of a tenant's networks has outbound access in this IP family.
     pub(crate) fn has_outbound_access(&self, tenant: &TenantName, ipv6: bool) -> bool {
         self.networks_of_tenant(tenant)
             .filter(|(_, spec)| spec.has_outbound_nat())
@@ -150,7 +134,6 @@ impl ManagedNetworks {
     }
 }
 
-/// Describes a network's router as the attach point: the object to which containers are attached.
 /// Returns `None` if the network has no tenant.
 pub fn network_to_router_attach_point(
     name: &NetworkName,
@@ -211,9 +194,7 @@ pub fn ipv6_subnet_routes_via_gateway(spec: &NetworkSpec) -> Vec<RouteSpec> {
     routes
 }
 
-/// Returns the lower and the upper half of `subnet`.
 fn split_in_halves(subnet: Ipv6Network) -> [IpNetwork; 2] {
-    // The upper half starts at the address whose first bit after the prefix is set.
     let length = subnet.prefix().saturating_add(1).min(Ipv6Addr::BITS as u8);
     let upper_half_bit = 1 << (Ipv6Addr::BITS - u32::from(length));
     let lower = subnet.network();
@@ -221,5 +202,4 @@ fn split_in_halves(subnet: Ipv6Network) -> [IpNetwork; 2] {
     [lower, upper].map(|first| names::build_ip_network(IpAddr::V6(first), length))
 }
 
-/// A network's name and spec.
 pub type NamedNetworkSpec = (NetworkName, NetworkSpec);

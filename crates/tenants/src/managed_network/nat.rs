@@ -1,11 +1,7 @@
 //! Computes which subnets the host has to masquerade, and which gateways it has to provide.
 //!
-//! Containers' packets reach the host in two ways. After `netpipe network add lan --bridge br0
-//! --subnet 10.0.0.0/24 --nat`, the host itself is the gateway on `br0`, and masquerades that
-//! subnet. A tenant's containers are behind a router instead, a network namespace that has already
-//! translated their addresses. Their packets arrive on the router's *uplink*, a veth pair, from an
-//! address range that all tenants share. So one entry per IP family, with a name pattern that
-//! matches all uplinks, covers every tenant.
+//! Tenants' packets arrive on the uplinks from one shared address range, so one entry per IP
+//! family, with a name pattern that matches all uplinks, covers every tenant.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,7 +48,6 @@ impl ManagedNetworks {
         nat
     }
 
-    /// Adds a network whose gateway is the host's own `bridge`.
     fn add_nat_network(
         &self,
         nat: &mut HostNatConfig,
@@ -71,7 +66,6 @@ impl ManagedNetworks {
         }
     }
 
-    /// Adds a network whose gateway is a tenant's router.
     fn add_tenant_network(&self, nat: &mut HostNatConfig, spec: &NetworkSpec) {
         for &subnet in &spec.subnets {
             if let Some(bridge) = &spec.bridge {
@@ -114,7 +108,6 @@ impl HostNatConfig {
         !self.sources.is_empty() || !self.bridged.is_empty()
     }
 
-    /// Returns whether any tenant has outbound access over IPv4.
     pub fn has_ipv4_tenant_uplinks(&self) -> bool {
         self.sources
             .iter()
@@ -125,7 +118,6 @@ impl HostNatConfig {
         self.gateways.iter().any(|(_, bridge, _)| bridge == link)
     }
 
-    /// Returns whether the host must forward packets of this IP family.
     pub fn needs_forwarding(&self, ipv6: bool) -> bool {
         self.sources
             .iter()

@@ -1,14 +1,8 @@
-//! Stores which reused addresses are cut off from which other hosts, and builds the nftables rules
-//! that enforce that.
+//! Stores which reused addresses `address_reuse` has cut off from which other hosts, and builds the
+//! nftables rules that enforce that.
 //!
-//! Suppose that `10.1.0.5` passes from the container `api` to `guest`, while the host `h2` cannot
-//! reach the store. `h2` would give `guest` the access that `api` had. So this host's router drops
-//! the packets between that address and `h2`, until `h2` has caught up. The module `address_reuse`
-//! decides when.
-//!
-//! A packet between hosts carries the containers' addresses, not the hosts'. So the rules recognise
-//! the other host by the source MAC of an arriving frame, and by the next hop of a leaving packet.
-//! Both are derived from the host's number.
+//! A packet between hosts carries only the containers' addresses. So the rules recognise the other
+//! host by the source MAC of an arriving frame, and by the next hop of a leaving packet.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -79,8 +73,6 @@ pub(crate) fn write_reused_ip_blocklist_file(
     remove_dir_with_retries(&fallback_dir)
 }
 
-/// Returns the two nftables sets of blocked pairs of host and address: for arriving packets, and
-/// for leaving packets.
 pub(crate) fn build_host_and_reused_ip_sets(family: IpFamily) -> [NftSet; 2] {
     [arriving_pairs_set(family), leaving_pairs_set(family)]
 }
@@ -142,8 +134,6 @@ pub(crate) fn build_reused_ip_nft_drop_rules() -> ([NftRule; 2], [NftChain; 2]) 
     (jumps, chains)
 }
 
-/// Returns the elements that a tenant's router needs in its sets of blocked pairs of host and
-/// reused address.
 pub(crate) fn build_host_and_reused_ip_elements(
     ctx: &Context,
     tenant: &TenantName,

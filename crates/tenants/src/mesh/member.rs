@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::IfName;
 
-/// An attachment's identity, and the names by which other attachments' access lists refer to it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachmentIdAndAccessListNames {
     pub owner: AttachmentId,

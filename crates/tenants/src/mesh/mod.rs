@@ -1,23 +1,8 @@
-//! Reads the *mesh*: what this host needs to know about the other hosts of its fabric, and about
-//! their containers and services.
+//! Reads the *mesh*: what this host needs to know about its fabric's other hosts, and about their
+//! containers and services.
 //!
-//! Hosts in a *fabric* share their tenants. If `db` runs on `h2` with the address `10.1.0.7`, the
-//! tenant's router on `h1` needs a route to that address through `h2`, and its access lists need to
-//! know the name `db`.
-//!
-//! Containers must stay connected when the hosts' shared store fails, so the mesh has three
-//! sources:
-//! - Normally it is read from the store.
-//! - During an outage, it comes from the *cache* that the agent (netpipe's daemon) keeps in memory.
-//! - Without a filled cache, it comes from the copy that the agent has *saved* in the state
-//!   directory.
-//!
-//! A mesh from the cache or the saved copy is marked as not current, so that callers add to the
-//! kernel's state but remove nothing.
-//!
-//! A store that is restored from a backup lacks the newer containers, until each host has written
-//! its own records again. Until then that host is *awaited*, and what this host has saved about it
-//! stays in the mesh. Start at `read_hosts_and_container_locations`.
+//! Containers must stay connected when the store fails. The mesh then comes from the agent's cache,
+//! or else from the copy in the state directory, and is marked as not current.
 
 pub mod blocked_addresses;
 pub mod member;
@@ -47,7 +32,6 @@ use netpipe_store::{CacheContents, KeyValue, Kv, KvCache};
 use restore_pending::{HostsPendingRepublish, MeshStateFileContents};
 use services::MeshServices;
 
-/// The mesh as it was read, and whether it can be trusted to be complete.
 pub struct MeshSnapshot {
     pub mesh: Mesh,
     /// False if the data about the other hosts and their containers may be stale. Callers then add
@@ -111,7 +95,6 @@ enum MeshPart<'a> {
     Services,
 }
 
-/// Reads the fabric's hosts, and `part` of the mesh.
 fn read_from_store_or_cache(ctx: &Context, part: MeshPart<'_>) -> Result<MeshSnapshot> {
     let kv = ctx.records.kv()?;
     if ctx.records.is_offline() {
@@ -159,8 +142,6 @@ fn find_awaited_hosts(
         return Ok(None);
     };
 
-    // Start from the hosts that this host has been waiting for since that restore, and drop those
-    // that need no more waiting.
     let mut awaited = HostsPendingRepublish::read(&ctx.state_dir, &restore);
     if !awaited.is_empty() {
         let agents = host::list_running_agents(kv)?;
@@ -170,7 +151,6 @@ fn find_awaited_hosts(
     Ok(Some(awaited))
 }
 
-/// Fills in `part` of `mesh`.
 fn read_part_from_store(
     mesh: &mut Mesh,
     part: MeshPart<'_>,
@@ -243,7 +223,6 @@ fn drop_removed_hosts(mesh: &mut Mesh, state_dir: &Path, own_host: &str) {
     backends.retain(|backend| hosts.contains_key(&backend.owner.host));
 }
 
-/// Drops this host's containers, because the mesh describes just those of the other hosts.
 fn drop_own_containers(mesh: &mut Mesh, own_host: &str) {
     for locations in mesh.locations.values_mut() {
         locations.retain(|_, host| host != own_host);
@@ -255,7 +234,6 @@ fn drop_own_containers(mesh: &mut Mesh, own_host: &str) {
     backends.retain(|backend| backend.owner.host != own_host);
 }
 
-/// Returns whether the host `name` is among the mesh's hosts.
 fn lists_host(mesh: &Mesh, name: &str) -> bool {
     let FabricHosts(hosts) = &mesh.hosts;
     hosts.contains_key(name)
@@ -314,7 +292,6 @@ fn decode_remote_attachment_names_by_ip<'k>(
     by_tenant
 }
 
-/// Raw store keys with their values.
 type KeyValuePairs = Vec<(Vec<u8>, Vec<u8>)>;
 
 fn iter_key_values(pairs: &[(Vec<u8>, Vec<u8>)]) -> impl Iterator<Item = (&[u8], &[u8])> {
@@ -355,7 +332,6 @@ impl UndecodedMesh {
             Vec::from_iter(pairs.map(|(key, value)| (key.to_vec(), value.into_owned())))
         };
 
-        // Copy the address records of each network that belongs to a tenant.
         let mut addresses = BTreeMap::new();
         for (key, value) in contents.iter_prefix(&keys::networks_prefix()) {
             let record = decode::<NetworkRecord>(key, &value);
@@ -373,8 +349,6 @@ impl UndecodedMesh {
             attachments = copy_prefix(keys::all_attachments_prefix());
         }
 
-        // After a restore, find the hosts that have yet to republish their records. A host with a
-        // running agent has done so.
         let restore_record = contents
             .get(&keys::last_restore_key())
             .and_then(|value| RestoreRecord::decode(&value));
@@ -400,7 +374,6 @@ impl UndecodedMesh {
         }
     }
 
-    /// Returns the raw attachment records of all hosts except `own_host`.
     pub fn remote_attachments(&self, own_host: &str) -> SavedRemoteAttachments {
         let own_prefix = keys::one_host_attachments_prefix(own_host);
         let to_text = |bytes| String::from_utf8_lossy(bytes).into_owned();
@@ -455,7 +428,6 @@ impl UndecodedMesh {
     }
 }
 
-/// Reads the mesh that the agent last saved in the state directory.
 pub fn read_saved_mesh(state_dir: &Path) -> Option<Mesh> {
     MeshStateFileContents::read(state_dir).map(|saved| saved.mesh)
 }

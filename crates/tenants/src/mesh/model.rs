@@ -1,10 +1,4 @@
-//! What this host's routers need to know about the rest of the *fabric*, the group of hosts that
-//! share their tenants.
-//!
-//! Suppose that `db` starts on the host `h2` with the address `10.1.0.7`. The tenant's router on
-//! this host then needs a route to that address through `h2`, and needs the name `db` for its
-//! access lists. A `Mesh` is the whole of that knowledge, and a `MeshChange` is one such piece of
-//! news.
+//! The mesh, and the changes to it that a router can apply one by one.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -65,7 +59,6 @@ pub fn remote_host_of_address<'h>(record: &'h AddressRecord, own_host: &str) -> 
 }
 
 impl Mesh {
-    /// Returns the routes to a network's containers on other hosts.
     pub fn routes_to_remote_containers<'m>(
         &'m self,
         overlay: &'m LocalOverlayConfig,

@@ -1,14 +1,8 @@
-//! Decides which service gets a port that is published on every host of a fabric.
+//! Decides which service gets a port that is published on every host of a fabric. The store has one
+//! record of these *claims*, which is changed by compare-and-swap.
 //!
-//! With the label `netpipe.publish: fabric:443:8000`, port 443 of all hosts leads to the *backends*
-//! (the containers) of one service. Two services on different hosts may ask for that port at the
-//! same moment. So the store has a single record of all such ports, which is changed by
-//! compare-and-swap. An entry of it, such as "443/tcp belongs to `api`", is a *claim*.
-//!
-//! A port is claimed after its backend's record is written. So a claim without a backend record is
-//! stale, and any host may remove it or take it over. If a live claim is removed by mistake, the
-//! backend's host claims the port again. Each host also saves the claims in a file, so that the
-//! ports stay open while the store is unreachable or has lost records.
+//! A port is claimed after its backend's record is written, so a claim without one is stale, and
+//! any host may remove it. If a live claim is removed by mistake, its host claims the port again.
 
 use super::restore_pending::HostsPendingRepublish;
 use netpipe_base::{Error, ErrorKind, Result, unix_now_secs};
@@ -106,7 +100,6 @@ pub fn claim_fabric_ports(ctx: &Context, record: &AttachmentRecord) -> Result<()
         return Ok(());
     }
 
-    // Retry whenever another host has changed the claims between the read and the write.
     let registry = ctx.registry()?;
     while !ctx.records.is_offline() {
         ctx.interrupt.fail_if_interrupted()?;
@@ -193,7 +186,6 @@ pub fn restore_missing_claims(ctx: &Context) -> Result<()> {
 /// Removes the port claims that no backend on any host publishes, and returns them. Removes nothing
 /// while the store is unreachable or may be incomplete.
 pub fn delete_unused_claims(ctx: &Context) -> Result<FabricPortClaims> {
-    // Retry whenever another host has changed the claims between the read and the write.
     while let Some(registry) = ctx.records.up_to_date_registry()? {
         ctx.interrupt.fail_if_interrupted()?;
         let (claims, revision) = registry.read_port_claims()?;
@@ -219,7 +211,6 @@ pub fn delete_unused_claims(ctx: &Context) -> Result<FabricPortClaims> {
     Ok(FabricPortClaims::default())
 }
 
-/// Describes an attachment for messages, with its service if it has one.
 pub fn describe_attachment(record: &AttachmentRecord) -> String {
     let attachment = format!("`{}` on `{}`", record.owner.target, record.link_label());
     match record.published_ports_service_id() {
@@ -244,7 +235,6 @@ pub fn published_port_taken_error(
     .with_hint("publish another port, or free this one there")
 }
 
-/// Fails if `claims` has more ports than a fabric supports.
 pub fn check_fabric_port_limit(claims: &FabricPortClaims) -> Result<()> {
     let FabricPortClaims(service_by_port) = claims;
     let count = service_by_port.len();

@@ -1,15 +1,7 @@
 //! Keeps other hosts' containers reachable after the store has been restored from a backup.
 //!
-//! Suppose that `db` started on `h2` after the backup was made. The restored store knows nothing of
-//! it, so this host would delete its route to `db`, and break working connections. `h2` will write
-//! its records into the store again, but that takes a moment, or longer if its agent (netpipe's
-//! daemon) is down.
-//!
-//! This host has its own saved copy of the *mesh*: the fabric's hosts with their containers and
-//! service backends. So for each host that has not republished its records, called *pending* or
-//! *awaited*, the saved data is merged into what the store says. An agent registers as running only
-//! after its host has republished, which is the sign to stop waiting. The wait also ends if the
-//! host is removed or replaced, or stays missing from the store for too long.
+//! Until a host has republished its records, it is *pending* or *awaited*, and this host's saved
+//! mesh fills in for it. An agent registers as running only after its host has republished.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -45,7 +37,6 @@ impl MeshStateFileContents {
     /// Returns whether the saved mesh may know something that the backup lacks, because the mesh
     /// was saved after the backup and before `restore`.
     fn may_add_to_backup(&self, restore: &RestoreRecord) -> bool {
-        // A mesh of unknown age may be useful.
         let Some((last_restore_time, revision)) = self.moment else {
             return true;
         };
@@ -143,8 +134,6 @@ impl HostsPendingRepublish {
                 let is_same_host = node.key == saved_node.key;
                 return is_same_host && !has_republished(name);
             }
-            // The store lacks the host. Keep waiting if the host has yet to appear there, the
-            // restore is recent, and no other host has taken its number.
             let number_is_taken = stored_numbers.contains(&saved_node.number);
             restore_is_recent && self.unknown.contains(name) && !number_is_taken
         };
@@ -154,7 +143,6 @@ impl HostsPendingRepublish {
         self.forget_data_of_resolved_hosts();
     }
 
-    /// Forgets the containers and backends of the hosts that are no longer pending.
     fn forget_data_of_resolved_hosts(&mut self) {
         let Mesh {
             hosts: FabricHosts(pending),
@@ -164,8 +152,6 @@ impl HostsPendingRepublish {
         } = &mut self.mesh;
 
         self.unknown.retain(|name| pending.contains_key(name));
-        // `locations` has the host of each address, by network, and `members` has the container at
-        // each address, by tenant. Drop the networks and tenants that become empty too.
         locations.retain(|_, entries| {
             entries.retain(|_, host| pending.contains_key(host));
             !entries.is_empty()

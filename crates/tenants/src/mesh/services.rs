@@ -1,10 +1,5 @@
-//! The services and their backends, reduced to what every host's routers need.
-//!
-//! A *service* gives replicas one address. Three containers with the label `netpipe.service: api`
-//! are the *backends* of `api`, and may run on three hosts. The router on the client's host picks
-//! one of them for each connection, so every host has to know the healthy backends of all others,
-//! and which hosts are *drained*, or taken out of service. These types are saved to disk, so that
-//! services also work after a boot without the store.
+//! The services and their backends, reduced to what every host's routers need. These types are
+//! saved to disk, so that services also work after a boot without the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,7 +11,6 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::service::{FabricServicePortRange, ServiceCatalog};
 use netpipe_spec::{PortMapping, TenantName};
 
-/// A service backend, reduced to what every host's routers need.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeshBackend {
     pub tenant: TenantName,
@@ -46,7 +40,6 @@ impl MeshBackend {
         })
     }
 
-    /// Converts an attachment's record. Returns `None` unless the attachment is a healthy backend.
     pub fn from_record_if_healthy(record: &AttachmentRecord) -> Option<Self> {
         if !record.is_healthy_backend() {
             return None;
@@ -55,14 +48,12 @@ impl MeshBackend {
     }
 }
 
-/// The services of all tenants. The agent saves them as part of the mesh.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeshServices {
     /// The virtual addresses of each tenant's services.
     pub addresses: BTreeMap<TenantName, BTreeSet<IpAddr>>,
     /// The fabric-wide ports, which every host opens.
     pub ports: Vec<FabricServicePortRange>,
-    /// The names of the drained hosts.
     pub drained: BTreeSet<String>,
     /// The healthy backends on the other hosts, including hosts that are drained or unreachable.
     pub backends: Vec<MeshBackend>,

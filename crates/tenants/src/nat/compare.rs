@@ -1,23 +1,7 @@
 //! Compares the host's NAT setup with what the networks need, and plans the changes.
 //!
-//! The first `netpipe network add shop` has to change the host itself. It needs an nftables table,
-//! accept rules in iptables' FORWARD chain, and forwarding sysctls. A network with `--nat` also
-//! needs its gateway address on a bridge, and a tenant with an *exit* (a fixed link or address for
-//! its outbound traffic) needs routing rules. When the last network goes, all that should disappear
-//! again, but a sysctl that the administrator had turned on must stay on. So a file, the *undo
-//! state*, lists the addresses and sysctls that netpipe itself has changed.
-//!
-//! There are four ways to compare:
-//!
-//! - `plan_nat_changes`, full (start reading here): covers all of the above, the published ports,
-//!   and the *tunnel guard*, the set elements that keep containers' packets out of the host's
-//!   tunnels.
-//! - `plan_nat_changes`, quick: reads no attachments or tunnels, and only tells whether something
-//!   is wrong.
-//! - `plan_published_port_changes`: covers the table and the sysctls that published ports need, for
-//!   example when a container starts.
-//! - `plan_container_to_tunnel_drop_rules`: covers the table alone, to bring the tunnel guard up to
-//!   date.
+//! When the last network goes, a sysctl that the administrator had turned on must stay on. So a
+//! file, the *undo state*, lists the addresses and sysctls that netpipe itself has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,7 +47,6 @@ pub(crate) fn plan_nat_changes(
     }
 }
 
-/// The desired NAT, and what the host has of it.
 struct NatComparison<'a> {
     ctx: &'a Context,
     managed_networks: &'a ManagedNetworks,
@@ -89,9 +72,8 @@ impl<'a> NatComparison<'a> {
         let old_undo_state = NatUndoState::read(ctx)?;
         let with_elements = is_full;
         let read_result = nft_diff::read_table(NAT_TABLE, with_elements);
-        // If no network needs NAT and there is no trace of an earlier setup, there is nothing to
-        // do. A read error is ignored in that case: the process may lack the permission to read
-        // nftables.
+        // Without a need for NAT or a trace of it, a read error is ignored: the process may lack
+        // the permission to read nftables.
         let has_table = matches!(read_result, Ok(Some(_)));
         if !nat.is_needed() && old_undo_state.is_none() && !has_table {
             return Ok(None);
@@ -125,7 +107,6 @@ impl<'a> NatComparison<'a> {
         }))
     }
 
-    /// Plans all changes. Planning updates a copy of the undo state along the way.
     fn into_plan(mut self) -> Result<ConvergePlan> {
         let ctx = self.ctx;
         let forwards = self.list_forwards_to_compare()?;
@@ -135,8 +116,6 @@ impl<'a> NatComparison<'a> {
         };
         let host = &mut ctx.open_host_netlink()?;
 
-        // First the bridges' gateway addresses: remove the obsolete ones, then add the missing
-        // ones.
         let old_state = undo_state.clone();
         let mut changes = plan_obsolete_gateway_removal(host, &self.nat, &mut undo_state)?;
         changes.extend(ovs_link::plan_links_down(
@@ -148,8 +127,6 @@ impl<'a> NatComparison<'a> {
         let gateways = plan_gateway_setup(ctx, host, &self.nat, &old_state, &mut undo_state)?;
         changes.extend(gateways.changes);
 
-        // Then forwarding: the sysctls for NAT and for the tenants' exits, iptables' accept rules,
-        // and the exits' routing.
         let mut sysctls = self.list_required_sysctls(host, &forwards)?;
         let exits = self.plan_exits()?;
         sysctls.extend(exits.sysctls);
@@ -188,7 +165,6 @@ impl<'a> NatComparison<'a> {
         })
     }
 
-    /// Returns the host's port forwards, or none if the comparison is not full.
     fn list_forwards_to_compare(&self) -> Result<BTreeSet<PortForward>> {
         if !self.is_full {
             return Ok(BTreeSet::new());
@@ -212,7 +188,6 @@ impl<'a> NatComparison<'a> {
         Ok(sysctls)
     }
 
-    /// Plans the tenants' exits, unless another state directory owns the host's NAT table.
     fn plan_exits(&self) -> Result<exit::compare::ExitPlan> {
         if self.is_table_foreign {
             return Ok(exit::compare::ExitPlan::default());
@@ -220,7 +195,6 @@ impl<'a> NatComparison<'a> {
         exit::compare::plan_exit_changes(self.ctx, self.managed_networks, &self.nat, self.is_full)
     }
 
-    /// Plans `sysctls`, the tenants' uplinks with their routes, and global IPv6 forwarding.
     fn plan_forwarding(
         &self,
         host: &mut NetlinkSocket,
@@ -246,8 +220,6 @@ impl<'a> NatComparison<'a> {
         Ok(changes)
     }
 
-    /// Plans to delete unused bridges and to update iptables' accept rules, and reports if the range
-    /// of the tenants' addresses has yet to be chosen.
     fn plan_bridges_iptables_and_range(
         &self,
         host: &mut NetlinkSocket,
@@ -300,7 +272,6 @@ impl<'a> NatComparison<'a> {
     }
 }
 
-/// Returns whether a tenant has a router on this host, but no network in `managed_networks`.
 fn has_router_without_networks(ctx: &Context, managed_networks: &ManagedNetworks) -> Result<bool> {
     let tenants = lookup::list_tenants_with_router(ctx)?;
     Ok(tenants
@@ -453,7 +424,6 @@ pub(crate) fn plan_container_to_tunnel_drop_rules(ctx: &Context) -> Result<Conve
     table
         .elements
         .extend(desired_guard_elements(ctx, Some(&existing))?);
-    // `Vec::from_iter` turns the optional change into a list of one change or none.
     Ok(ConvergePlan::from(Vec::from_iter(plan_nat_table_change(
         &nat,
         Some(existing),
@@ -485,7 +455,6 @@ fn build_desired_nat_table(
     Ok(table)
 }
 
-/// Plans to turn the `existing` NAT table into `table`. Returns `None` if they do not differ.
 fn plan_nat_table_change(
     nat: &HostNatConfig,
     existing: Option<NftTableSnapshot>,
@@ -500,7 +469,6 @@ fn plan_nat_table_change(
     )
 }
 
-/// Returns the tunnel guard's set elements that the kernel's table has now.
 fn existing_tunnel_guard_elements(existing: &NftTableSnapshot) -> impl Iterator<Item = SetElement> {
     existing
         .elements
@@ -539,7 +507,7 @@ fn desired_tunnel_guard_elements(
         ));
     }
 
-    // Add the tunnel ports that netpipe owns in Open vSwitch. The empty slice is the list of peers.
+    // The empty slice is the list of peers.
     match ovs_tunnel::list(ctx) {
         Ok(ports) => {
             let owned_ports = ports.iter().filter(|port| port.owned);
@@ -556,7 +524,6 @@ fn desired_tunnel_guard_elements(
     Ok(elements)
 }
 
-/// Returns the addresses of the host's link `name`, or none if there is no such link.
 fn read_link_addresses(host: &mut NetlinkSocket, name: &IfName) -> Result<Vec<IpNetwork>> {
     let Some(link) = links::find(host, name)? else {
         return Ok(Vec::new());
@@ -614,11 +581,9 @@ fn plan_obsolete_gateway_removal(
     Ok(changes)
 }
 
-/// The changes that bring up the NAT networks' bridges and gateways.
 #[derive(Default)]
 struct GatewayPlan {
     changes: Vec<PlannedChange>,
-    /// The bridges whose setup could not be planned.
     failed_bridges: BTreeSet<IfName>,
 }
 

@@ -1,18 +1,8 @@
 //! Keeps netpipe's containers out of the networks of Docker, Podman and CNI.
 //!
-//! A tenant's container should not be able to connect to `172.17.0.2` on Docker's bridge. But an
-//! engine may rely on the drop policy of iptables' FORWARD chain for that, which netpipe's accept
-//! rules bypass, or may have no rules at all. So netpipe drops such packets itself.
-//!
-//! The hard part is to tell which bridges are the engines', because they can have any name. The
-//! clues are the engine's firewall rules, the bridge's name, the names of its ports, its queue
-//! length, and Podman's files. Docker 28 and later protects its own bridges, and is called
-//! *guarded* here.
-//!
-//! Normally the result is a list of blocked bridges. With an *unguarded* Docker, a new Docker
-//! network would be open until that list is next updated. So on such a host the list is turned
-//! around, and names the bridges that are allowed. Start at
-//! `EngineBridgeFilter::from_host_bridges`.
+//! An engine may rely on the drop policy of iptables' FORWARD chain for that, which netpipe's
+//! accept rules bypass, or may have no rules at all. Its bridges can have any name, so they are
+//! recognised by firewall rules, their own and their ports' names, queue length and Podman's files.
 
 use std::cell::LazyCell;
 use std::net::IpAddr;
@@ -82,8 +72,6 @@ impl EngineBridgeFilter {
         let podman_bridges =
             LazyCell::new(|| PodmanNetworkDirs::detect_under_root(Path::new("/")).list_bridges());
 
-        // Identify each bridge's engine, first by the firewall's rules and then by the bridge's
-        // name.
         let nat_bridges = Vec::from_iter(nat.gateways.iter().map(|(_, link, _)| link.to_string()));
         let bridge_links =
             link::list_bridges(&mut host).or_fail_with(|| "cannot list the bridges".into())?;
@@ -100,8 +88,6 @@ impl EngineBridgeFilter {
             });
         }
 
-        // If rules and name reveal no engine, and netpipe has not marked the bridge as its own,
-        // look at the bridge itself and at Podman's files.
         let owners = Vec::from_iter(bridges.iter().filter_map(|bridge| bridge.owner));
         let has_docker = is_docker_running(&owners, Path::new("/run"));
         let has_guarded_docker = owners.contains(&BridgeOwner::GuardedDocker);
@@ -146,7 +132,6 @@ impl EngineBridgeFilter {
         }
         listed.extend(bridges.into_iter().map(|bridge| bridge.name));
 
-        // The set has keys but no values, hence the empty slice.
         let element = |name| SetElement::new(BRIDGES_SET, &[NftValue::Link(name)], &[]);
         Self {
             has_unguarded_docker,
@@ -154,7 +139,6 @@ impl EngineBridgeFilter {
         }
     }
 
-    /// Builds the chain that drops packets to a blocked bridge.
     pub(super) fn build_drop_chain(&self) -> NftChain {
         let set = BRIDGES_SET.into();
         let key = vec![SetKeyField::Link(Destination)];
@@ -180,7 +164,6 @@ impl EngineBridgeFilter {
 /// - No engine and no subnets: on neither list, and so blocked only when the allowlist is in use.
 struct HostBridge {
     name: String,
-    /// The engine that uses the bridge, if any.
     owner: Option<BridgeOwner>,
     /// Whether the bridge has the host's default route or a gateway of netpipe. This filter never
     /// blocks such a bridge, even if an engine uses it too.
@@ -191,13 +174,10 @@ struct HostBridge {
 }
 
 impl HostBridge {
-    /// Returns whether the bridge needs a closer look: it has subnets and is not shared, but no
-    /// engine has been identified so far.
     fn may_have_unknown_engine(&self) -> bool {
         self.owner.is_none() && self.has_subnets && !self.is_shared
     }
 
-    /// Returns whether this filter lets containers connect into the bridge.
     fn belongs_on_allowlist(&self) -> bool {
         self.is_shared
             || match self.owner {
@@ -348,7 +328,6 @@ fn identify_bridge_owner_by_rules(
         .copied())
 }
 
-/// Identifies the engine whose firewall rules match a flow within `bridge` from and to `ip`.
 fn identify_owner_of_ip(
     simulator: &mut FirewallSimulator,
     bridge: &str,
@@ -357,8 +336,6 @@ fn identify_owner_of_ip(
     let to_docker = NftVerdict::Jump("DOCKER".into());
     let docker_nft_chain = format!("filter-forward-in__{bridge}");
     let flow = SimulatedFlow::new_routed(bridge, ip, bridge, ip);
-    // The closure returns the verdicts of those rules in a table's chain that certainly match the
-    // flow.
     let mut verdicts_in = |table, chain| simulator.certain_verdicts_in_chain(&flow, table, chain);
 
     // Docker before 28 jumps to its chain straight from FORWARD.

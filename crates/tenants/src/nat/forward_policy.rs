@@ -8,7 +8,6 @@ use netpipe_plan::{HostOrRouterNetns, RouterStep};
 use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::firewall::{self, AcceptRuleMatch, LinkAndSubnetMatch};
 
-/// Plans to add the missing accept rules to iptables' FORWARD chain.
 pub(crate) fn plan_missing_iptables_accept_rules(
     nat: &HostNatConfig,
 ) -> Result<Option<PlannedChange>> {

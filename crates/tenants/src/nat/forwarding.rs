@@ -1,15 +1,8 @@
-//! Enables IP forwarding on the host while NAT needs it, and disables it afterwards.
+//! Enables IP forwarding on the host while NAT or a direct route needs it, and afterwards turns off
+//! only what netpipe has turned on.
 //!
-//! The obvious way would be to set `net.ipv4.ip_forward`. But Docker sets the FORWARD policy to
-//! DROP only if it finds that sysctl off, so netpipe leaves it to the container engines. Instead,
-//! forwarding is enabled on individual links, such as `eth0`, where the replies arrive. The host's
-//! NAT table then stops those links from routing other traffic. For IPv6, older kernels have no
-//! such setting for a link, so there forwarding is enabled globally.
-//!
-//! netpipe turns off only what it has turned on. The *undo state* remembers that: the links'
-//! sysctls in `enabled_sysctls`, and in `ipv6` the values from before global IPv6 forwarding was
-//! turned on. A *direct route*, which is a route between hosts that netpipe has added, needs the
-//! same sysctls, so they stay on until neither needs them.
+//! Docker sets the FORWARD policy to DROP only if it finds `net.ipv4.ip_forward` off, so forwarding
+//! is enabled on individual links instead. For IPv6, older kernels have only the global setting.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +25,6 @@ use netpipe_sys::forwarding::{DEFAULT_CONF_INTERFACE, global_sysctl_key, link_sy
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{link, sysctl};
 
-/// Values for the `ipv6` argument of the functions that handle both IP families.
 const IPV4: bool = false;
 const IPV6: bool = true;
 
@@ -67,8 +59,6 @@ fn list_links_needing_forwarding(
         .collect();
     addresses.retain(|address| !gateways.contains(&address.ip));
 
-    // Also ignore the addresses with link scope, and those on the uplinks, the veth pairs between
-    // the host and the tenants' routers.
     let uplink_supernet = names::uplink_supernet(IpFamily::from_is_ipv6(ipv6));
     addresses.retain(|address| !address.link_scope && !uplink_supernet.contains(address.ip.ip()));
 
@@ -77,8 +67,6 @@ fn list_links_needing_forwarding(
     for index in BTreeSet::from_iter(address_links.chain(routes.iter().map(|route| route.link))) {
         let link = link::get_by_index(host, index)
             .or_fail_with(|| "cannot look up the host's links".into())?;
-        // Skip `lo`, the links through which the host itself is a member of a tenant's network, and
-        // any link that has vanished or whose name is not a valid `IfName`.
         if let Some(link) = link
             && !link.is_loopback()
             && !names::is_host_member_ifname(&link.name)
@@ -108,7 +96,6 @@ pub(crate) fn required_forwarding_sysctls(
             continue;
         }
 
-        // The bridges that have a NAT network's gateway need forwarding in any case.
         let gateways = nat.gateways.iter().filter(|(.., ip)| ip.is_ipv6() == ipv6);
         let mut link_names: BTreeSet<_> = gateways.map(|(_, bridge, _)| bridge.clone()).collect();
         // If the global sysctl is on, another program has enabled forwarding, so leave the other
@@ -170,7 +157,6 @@ pub(crate) fn plan_sysctl_changes(
         }
     }
 
-    // Forget the sysctls that nothing needs any more, and turn off those that are still on.
     let is_obsolete = |key: &String, _: &mut IfName| {
         may_turn_off(key) && !needed.contains_key(key) && !route_sysctls.contains_key(key)
     };
@@ -194,15 +180,14 @@ fn is_link_sysctl_off(key: &str, link: &IfName) -> bool {
     value.is_some_and(|value| value == "0")
 }
 
-/// Returns whether `key` is a link's IPv4 forwarding, and another program has enabled it globally.
 fn is_forced_by_global_forwarding(key: &str) -> bool {
     key.starts_with("net/ipv4/")
         && key.ends_with("forwarding")
         && !is_sysctl_off(global_sysctl_key(IPV4))
 }
 
-/// Plans to turn forwarding back on for the tenants' uplinks, the veth pairs to their routers,
-/// which lose it when the global sysctl is turned off.
+/// Plans to turn forwarding back on for the tenants' uplinks, which lose it when the global sysctl
+/// is turned off.
 ///
 /// This is part of the NAT plan because comparing all routers at each change of the host's routing
 /// would be too expensive.
@@ -274,10 +259,6 @@ fn is_ipv6_forwarding_set_by_netpipe(undo_state: &NatUndoState) -> bool {
 
 /// Plans to turn global IPv6 forwarding on or off. Does nothing on Linux 6.17 and later, which can
 /// enable IPv6 forwarding for individual links.
-///
-/// - NAT needs IPv6 forwarding, and it is off: turns it on, and saves the old values.
-/// - Neither NAT nor a direct route needs it: restores the saved values.
-/// - Otherwise: leaves the sysctls as they are.
 pub(crate) fn plan_global_ipv6_forwarding(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -312,7 +293,6 @@ pub(crate) fn plan_global_ipv6_forwarding(
     Ok(None)
 }
 
-/// Plans to turn global IPv6 forwarding on, and saves the current sysctls in `undo_state`.
 fn plan_global_ipv6_enable(
     host: &mut NetlinkSocket,
     undo_state: &mut NatUndoState,
@@ -327,7 +307,6 @@ fn plan_global_ipv6_enable(
     Ok(PlannedChange::new(description, steps))
 }
 
-/// Plans to restore the sysctls that `undo_state` has saved, and takes them out of it.
 fn plan_global_ipv6_disable(
     host: &mut NetlinkSocket,
     undo_state: &mut NatUndoState,
@@ -345,7 +324,6 @@ fn plan_global_ipv6_disable(
     Ok((!steps.is_empty()).then(|| PlannedChange::new(description, steps)))
 }
 
-/// Reads the host's links and addresses, and returns the steps that `plan` derives from them.
 fn with_ipv6_planner(
     host: &mut NetlinkSocket,
     plan: impl FnOnce(&ForwardingPlanner<'_>) -> Vec<Step>,

@@ -1,12 +1,4 @@
-//! Builds the host's nftables table `netpipe-nat`, which connects containers to the outside. Start
-//! at `build_nft_table`.
-//!
-//! Suppose that `web` runs in a tenant with `-p 8080:80`. Its packets reach the host through an
-//! *uplink*, the veth pair from the tenant's router. (In a network with `--nat`, they would come
-//! from a bridge.) The table masquerades what `web` sends out, and translates port 8080 towards the
-//! router. Other ways are closed: `web` cannot reach the host's own services or Docker's
-//! containers, and nobody can route into the tenant. And where forwarding is on only for NAT, the
-//! table keeps the host from becoming a router for anyone else.
+//! Builds the host's nftables table `netpipe-nat`, which connects containers to the outside.
 //!
 //! The base chains, in the order in which they see a packet:
 //!
@@ -64,7 +56,6 @@ pub struct LinksForwardingOnlyForNat {
     pub all_ipv6_but: Option<BTreeSet<IfName>>,
 }
 
-/// Builds the rules that DNAT the host's own connections to published ports.
 fn build_output_dnat_rules() -> Vec<NftRule> {
     // Do not DNAT connections to ::1, because the kernel cannot send from ::1 to another link. The
     // client is refused at once, and then tries 127.0.0.1.
@@ -78,11 +69,8 @@ fn ipv6_link_local_subnet() -> IpNetwork {
 }
 
 impl HostNatConfig {
-    /// Builds the whole table, except for the set elements of published ports, tunnels and the store.
-    ///
-    /// In the builders below, `rule!("text" => …)` is a rule with the comment `text`, followed by
-    /// its matches and its action. Applied to a link, `Source` means the link on which a packet has
-    /// arrived, and `Destination` the link on which it leaves.
+    /// Builds the whole table, except for the set elements of published ports, tunnels and the
+    /// store.
     pub fn build_nft_table(
         &self,
         store: StoreId,
@@ -94,8 +82,6 @@ impl HostNatConfig {
             .as_ref()
             .map(|rates| rates.build_chains_and_sets());
 
-        // The regular chains, to which the base chains jump. The one for IPv6 between bridges
-        // exists only if netpipe has enabled IPv6 forwarding globally.
         let tunnel_chain = tunnel_guard::build_drop_from_containers_chain();
         let engine_chain = engine_filter.build_drop_chain();
         let inter_bridge_chain = nat_only
@@ -156,8 +142,6 @@ impl HostNatConfig {
             chains.push(chain);
         }
 
-        // The maps for published ports and the sets for tunnels are declared without elements here.
-        // The set of bridges has keys but no values, hence the empty slice.
         let mut sets = DnatPortMapKind::build_all_nft_maps();
         sets.extend(tunnel_guard::build_nft_sets());
         sets.extend(store_guard::build_nft_sets());
@@ -174,7 +158,6 @@ impl HostNatConfig {
         }
     }
 
-    /// Builds the rules that DNAT connections from other machines and containers to published ports.
     fn build_prerouting_dnat_rules(&self) -> Vec<NftRule> {
         let mut rules = Vec::new();
         // Check the rate limit in this NAT chain, which sees only the first packet of each
@@ -197,15 +180,12 @@ impl HostNatConfig {
         rules
     }
 
-    /// Builds the jumps to the chains that must see a packet after source NAT.
     fn build_rules_after_snat(
         &self,
         tunnel_chain: &NftChain,
         inter_bridge_chain: Option<&NftChain>,
     ) -> Vec<NftRule> {
         let mut rules = Vec::new();
-        // Send the containers' packets, except TCP, through the chain that keeps them out of the
-        // host's tunnels.
         for name in self.uplink_and_bridge_names() {
             let is_not_tcp = NftExpr::NotProtocol(L4Protocol::Tcp as u8);
             let from = match_ifname(Source, name);
@@ -221,8 +201,7 @@ impl HostNatConfig {
         rules
     }
 
-    /// Returns the links on which packets from netpipe's containers arrive: the uplinks' name
-    /// pattern, and the names of the bridges that have a gateway.
+    /// Returns the links on which packets from netpipe's containers arrive.
     fn uplink_and_bridge_names(&self) -> BTreeSet<&str> {
         let bridges = self.gateways.iter().map(|(_, bridge, _)| bridge.as_str());
         bridges.chain([UPLINK_IFNAME_PATTERN]).collect()
@@ -241,8 +220,6 @@ impl HostNatConfig {
     /// packets from or to a loopback address, and leave tenants' bridged frames untracked.
     fn build_raw_prerouting_rules(&self) -> Vec<NftRule> {
         let mut rules = uplink_seal::build_unseal_rules(self.needs_forwarding(true));
-        // Each rule is built twice: for the packet's source address, and for its destination
-        // address.
         for side in [Source, Destination] {
             for name in self.uplink_and_bridge_names() {
                 let loopback_precheck = NftExpr::MayBeLoopback(side);
@@ -264,8 +241,7 @@ impl HostNatConfig {
         rules
     }
 
-    /// Builds the rules of the `forward` chain. `engine_chain` is the name of the chain that drops
-    /// packets to the engines' bridges.
+    /// `engine_chain` is the name of the chain that drops packets to the engines' bridges.
     fn build_forward_rules(
         &self,
         nat_only: &LinksForwardingOnlyForNat,
@@ -285,13 +261,11 @@ impl HostNatConfig {
             rules.extend(self.build_inbound_block_rules(bridge, subnet));
         }
 
-        // Restrict what netpipe's containers send.
         for link in self.uplink_and_bridge_names() {
             rules.push(build_invalid_packet_drop_rule(link));
             rules.extend(build_engine_isolation_rules(link, engine_chain));
         }
 
-        // Finally, stop the host from routing for anyone else where forwarding is on only for NAT.
         rules.extend(build_nat_only_link_drop_rules(nat_only));
         if let Some(direct_route_links) = &nat_only.all_ipv6_but {
             rules.extend(self.build_global_ipv6_rules(direct_route_links));
@@ -299,7 +273,6 @@ impl HostNatConfig {
         rules
     }
 
-    /// Builds the rules that block new connections into a NAT network's `subnet` on `bridge`.
     fn build_inbound_block_rules(&self, bridge: &str, subnet: IpNetwork) -> Vec<NftRule> {
         let inbound_rule = |comment, from, verdict| {
             let to = match_ifname(Destination, bridge);
@@ -372,7 +345,6 @@ impl HostNatConfig {
         let allow_masquerade = |condition| rule!("may be masqueraded" => condition, Accept);
         let keep_source = |condition, family| rule!("keeps its address" => condition, NftExpr::KeepSource(family));
 
-        // Leave alone what is not for a tenant, or comes from this host or its containers.
         let mut rules = vec![
             allow_masquerade(match_not_ifname(Destination, UPLINK_IFNAME_PATTERN)),
             allow_masquerade(NftExpr::FromLocal),
@@ -395,7 +367,6 @@ impl HostNatConfig {
                 build_ip_network(ip, length),
             )));
         }
-        // All remaining clients keep their addresses.
         for family in IpFamily::ALL {
             rules.push(keep_source(NftExpr::IsFamily(family), family));
         }
@@ -467,7 +438,6 @@ fn build_engine_isolation_rules(link: &str, engine_chain: &'static str) -> Vec<N
     rules
 }
 
-/// Builds the rules that stop the links that forward only for NAT from routing other traffic.
 fn build_nat_only_link_drop_rules(nat_only: &LinksForwardingOnlyForNat) -> Vec<NftRule> {
     let mut rules = Vec::new();
     for (link, family) in &nat_only.links {

@@ -98,7 +98,7 @@ pub(super) fn build_fabric_marker_rule(bridge: &str, subnet: IpNetwork) -> NftRu
     rule!("the fabric's store" => to_port, from_bridge, Within(Source, subnet), mark)
 }
 
-/// Builds the same rules for all packets that match `from`.
+/// Like `build_fabric_marker_rule`, but for all packets that match `from`.
 pub(crate) fn build_fabric_marker_rules_for_link(from: &NftExpr) -> [NftRule; 2] {
     IpFamily::ALL.map(|family| {
         let mark = NftExpr::SetHops(family, TENANT_MARKER_TTL);

@@ -1,10 +1,5 @@
-//! Stops containers from injecting packets into the tunnels of `netpipe tunnel`.
-//!
-//! Suppose that this host has a VXLAN tunnel to `192.0.2.2`. Any container could build a VXLAN
-//! packet and send it to the tunnel's UDP port there. NAT would give the packet this host's
-//! address, which the remote end trusts, so the container's frame would appear inside the tunnel's
-//! network. The chain built here drops such packets, and all GRE from containers if the host has a
-//! GRE tunnel.
+//! Stops containers from injecting packets into the tunnels of `netpipe tunnel`. NAT would give
+//! such a packet this host's address, which the remote end trusts.
 //!
 //! The tunnels are stored as set elements, so adding a tunnel does not replace the table.
 

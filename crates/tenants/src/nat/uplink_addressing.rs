@@ -1,16 +1,8 @@
 //! Chooses the range of source addresses that tenants' packets have when they reach the host.
 //!
-//! Two tenants may both use `10.1.0.0/24`, so each tenant's router translates its containers'
-//! addresses to one address that stands for the tenant. Until a range is chosen, that is the
-//! link-local address of the router's *uplink*, its veth pair to the host. A private range is
-//! better, because the host's firewall rules for private addresses then apply to tenants too. So
-//! when a tenant first needs IPv4 access to the outside, netpipe picks a private range that the
-//! host does not use, and saves it.
-//!
-//! A host may already have tenants on the link-local addresses, and its administrator may have
-//! written rules for those. Moving the tenants would then cut them off, or let them past a rule
-//! that is meant to block them. Such a host keeps the link-local range. Start at
-//! `choose_and_store_range`.
+//! Until then, a tenant has the link-local address of its uplink. A private range is better,
+//! because the host's firewall rules for private addresses then apply to tenants too. But a host
+//! keeps the link-local range if its administrator may have written rules for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -37,7 +29,6 @@ use netpipe_sys::route::{policy_routing, static_route};
 /// or one half of a VPN's split default route.
 const MIN_NON_DEFAULT_PREFIX_LEN: u8 = 8;
 
-/// Returns whether the tenants' address range is needed, and has yet to be chosen.
 pub(crate) fn needs_range_choice(ctx: &Context, managed_networks: &ManagedNetworks) -> bool {
     tenant_snat_range::read_saved(ctx).is_none()
         && managed_networks.nat_config().has_ipv4_tenant_uplinks()
@@ -82,8 +73,7 @@ pub(crate) fn release_range_if_unused(
 ) -> Result<()> {
     let is_unused = tenant_snat_range::read_saved(ctx).is_some()
         && !managed_networks.nat_config().has_ipv4_tenant_uplinks();
-    // Delete the range only if every router belongs to a known tenant. A router whose tenant has no
-    // network records may still use the range.
+    // A router whose tenant has no network records may still use the range.
     if is_unused
         && lookup::list_tenants_with_router(ctx)?
             .iter()
@@ -178,7 +168,6 @@ fn list_subnets_used_on_host(
             .map(|address| address.ip),
     );
     used.extend(UpstreamDnsConfig::read_nameserver_ips().map(IpNetwork::from));
-    // In a fabric, add the addresses at which the hosts reach each other.
     if ctx.fabric_overlay().is_some() {
         let hosts = mesh::read_fabric_hosts(ctx)?.0.into_values();
         used.extend(hosts.map(|(_, vtep)| IpNetwork::from(vtep.address)));
@@ -223,7 +212,6 @@ fn admin_rules_use_link_local_range(ctx: &Context) -> Result<bool> {
     }
 }
 
-/// Returns the source and destination addresses that the host's routing rules select.
 fn list_addresses_in_routing_rules(ctx: &Context) -> Result<Vec<(PacketSide, IpAddr)>> {
     let rules = policy_routing::list_rules_except_tenant_exits(&mut ctx.open_host_netlink()?)
         .or_fail_with(|| "cannot read the routing rules".into())?;

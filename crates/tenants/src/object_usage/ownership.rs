@@ -1,13 +1,6 @@
-//! The rules for who keeps a shared network, bridge or tunnel (an *object*) alive. Does no I/O.
-//!
-//! Suppose that a Docker network creates the bridge `br0`, and a *topology*, a file for
-//! `netpipe apply`, then declares the same bridge. Both are now its users. When the Docker network
-//! is removed, the bridge has to stay, and becomes *inherited*: its creator has let go, so whoever
-//! uses it last removes it. Here the topology is the only user left, so it also becomes the owner.
-//!
-//! Had somebody run `netpipe bridge add br0` in between, the bridge would be *permanent*, and stay
-//! until a command removes it. An object that a command has created in the first place, or that is
-//! not netpipe's at all, outlives its users anyway, and records none.
+//! The rules for who keeps a shared network, bridge or tunnel alive. Does no I/O. `object_claims`
+//! explains *inherited* and *permanent*. An object that a command has created, or that is not
+//! netpipe's at all, outlives its users anyway, and records none.
 
 use std::fmt;
 

@@ -1,19 +1,8 @@
-//! Finds out who uses a network, bridge or tunnel (an *object*), so that it is not removed too
-//! early.
+//! Finds out who uses a network, bridge or tunnel, so that it is not removed too early.
 //!
-//! No single record has the answer. For the bridge `br0` or the network `shop`, the users are found
-//! in these places:
-//!
-//! - A topology (a file for `netpipe apply`), or a command that has made the object permanent: in
-//!   the object's own record.
-//! - A Compose service or a Docker network: in its own record, so those records have to be
-//!   searched. For a network, that includes the records of all hosts, whereas bridges and tunnels
-//!   belong to one host.
-//! - A container engine's address pool: in the list `users` of the network's record.
-//!
-//! A user that is just being removed no longer counts. An unreadable record that mentions the
-//! object's name does count, to be safe. An *inherited* object is one that its last user removes,
-//! whoever created it. Start at `ObjectUsageReader::read_usage`.
+//! Topologies, commands and address pools are in the object's own record, but Compose services and
+//! Docker networks only in theirs. A user that is just being removed no longer counts. An
+//! unreadable record that mentions the object's name does, to be safe.
 
 use super::ownership::{NetworkBridgeOrTunnelName, ObjectUsage, ObjectUser, RecordedObjectUsers};
 use netpipe_base::Result;
@@ -27,7 +16,6 @@ use netpipe_registry::record::NetworkRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{LinkArg, NetworkName};
 
-/// The record of a network, bridge or tunnel, as read from the store.
 pub(crate) enum NetworkBridgeOrTunnelRecord {
     Network(NetworkName, Box<NetworkRecord>),
     Bridge(Box<BridgeRecord>),
@@ -54,8 +42,6 @@ impl NetworkBridgeOrTunnelRecord {
         })
     }
 
-    /// Returns the users that the record itself names: the owning topology, and those who share the
-    /// object.
     pub(crate) fn recorded_users(&self) -> RecordedObjectUsers {
         let (owner, sharing) = match self {
             Self::Network(_, record) => (&record.topology, &record.sharing),
@@ -108,7 +94,6 @@ impl<'a> ObjectUsageReader<'a> {
         }
     }
 
-    /// Reads the record of `object`, and finds all users of the object.
     pub fn read_usage(&mut self, object: &NetworkBridgeOrTunnelName) -> Result<ObjectUsage> {
         self.read_usage_for_record(
             object,
@@ -116,8 +101,7 @@ impl<'a> ObjectUsageReader<'a> {
         )
     }
 
-    /// Works like `read_usage`, for a caller that has read the object's `record` already. `None`
-    /// means that the object has no record.
+    /// A `record` of `None` means that the object has no record.
     pub(crate) fn read_usage_for_record(
         &mut self,
         object: &NetworkBridgeOrTunnelName,
@@ -174,8 +158,6 @@ fn object_name(object: &NetworkBridgeOrTunnelName) -> &str {
     }
 }
 
-/// Adds the Docker networks that use `object` to `usage`, and notes whether one of them has created
-/// the object.
 fn add_docker_users(
     ctx: &Context,
     usage: &mut ObjectUsage,
@@ -242,7 +224,6 @@ fn add_compose_users(
     }
 }
 
-/// Adds the engines' address pools that the network's record lists to `usage`.
 fn add_address_pool_users(usage: &mut ObjectUsage, network: &NetworkRecord) {
     for user in &network.users {
         // Only a network that was created for an engine lists users.
@@ -291,7 +272,6 @@ pub fn links_and_networks_of_docker_network(
     docker_network: &DockerNetworkRecord,
 ) -> Result<Vec<(NetworkBridgeOrTunnelName, bool)>> {
     let mut objects = links_of_docker_network(ctx, docker_network)?;
-    // Add the netpipe networks. Those whose records cannot be read are skipped.
     for (name, network) in ctx.registry()?.network_record_results()? {
         if network.is_ok_and(|network| {
             docker_network_uses_netpipe_network(docker_network, &name, &network)
@@ -332,9 +312,8 @@ fn links_of_docker_network(
     let bridge = match docker_network.link_arg() {
         _ if docker_network.is_unmanaged_mirror() => None,
         Ok(LinkArg::Link(link)) => Some(link.name),
-        // A Docker network that refers to a plain registered network, one without netpipe's
-        // gateway, uses that network's bridge. A `declaration` would mean that the Docker network
-        // declares a tenant's network instead.
+        // A Docker network that refers to an unmanaged network uses that network's bridge. A
+        // `declaration` would mean that it declares a tenant's network instead.
         Ok(LinkArg::Network(name)) if docker_network.declaration.is_none() => {
             let network = ctx.registry()?.network(&name)?;
             network
@@ -356,8 +335,6 @@ fn links_of_docker_network(
         .collect())
 }
 
-/// Returns whether `docker_network` counts as a user of the netpipe network called `name`, whose
-/// record is `network`.
 fn docker_network_uses_netpipe_network(
     docker_network: &DockerNetworkRecord,
     name: &NetworkName,
@@ -370,7 +347,6 @@ fn docker_network_uses_netpipe_network(
             || network.users.contains(&docker_network.network_user_id());
     }
 
-    // The Docker network may name the network as its link, or in its `network` option.
     if let Ok(LinkArg::Network(referenced_name)) = docker_network.link_arg() {
         return referenced_name == *name;
     }

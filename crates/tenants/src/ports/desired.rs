@@ -1,15 +1,7 @@
 //! Computes the DNAT map elements for published ports.
 //!
-//! Suppose that `web` has the address `10.1.0.5` in a tenant, and runs with `-p 8080:80`. The host
-//! cannot translate port 8080 straight to `10.1.0.5`, because another tenant may use that address
-//! too. So there are two steps. The host translates to the address that stands for the tenant,
-//! still with port 8080, and sends the packet over the *uplink*, the veth pair to the tenant's
-//! router. The router then translates port 8080 to `10.1.0.5:80`. In a network without a tenant,
-//! the first step leads directly to the container.
-//!
-//! The router sees only the port number, not the host's address to which the client connected. So
-//! if one tenant publishes both `127.0.0.1:8080` and `192.0.2.1:8080`, the second gets another
-//! number on the uplink. Start at `build_port_forwards`.
+//! Tenants may use the same addresses, so there are two steps: the host translates to the address
+//! that stands for the tenant, and the tenant's router to the container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -99,7 +91,6 @@ impl ManagedNetworks {
                 .tenant
                 .and_then(|tenant| self.tenants.get_key_value(tenant));
             let Some((tenant, &tenant_number)) = numbered_tenant else {
-                // Without a tenant, the host forwards directly to the container.
                 maps.host.insert(direct_forward);
                 continue;
             };
@@ -107,7 +98,6 @@ impl ManagedNetworks {
                 continue;
             };
 
-            // Step one: the host forwards to the address that stands for the tenant.
             let family = IpFamily::from_is_ipv6(host_port.ipv6);
             let tenant_ip = self.snat_range.tenant_address(tenant_number, family);
             maps.host.insert(PortForward {
@@ -115,7 +105,6 @@ impl ManagedNetworks {
                 ..direct_forward
             });
 
-            // Step two: the tenant's router forwards to the containers.
             maps.add_router_forwards(tenant, uplink_port, publishers);
         }
         maps
@@ -169,7 +158,6 @@ pub(crate) fn build_direct_forwards<'p>(
     forwards
 }
 
-/// Returns a forward to `container_ip` for each port in the range of `mapping`.
 fn build_forwards_of_mapping(
     mapping: &PortMapping,
     container_ip: IpAddr,
@@ -194,7 +182,6 @@ struct PortPublishers<'u> {
     forwards: Vec<(&'u AttachmentId, PortForward)>,
 }
 
-/// Identifies a port that the host publishes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct HostPort {
     ipv6: bool,
@@ -204,7 +191,6 @@ struct HostPort {
     address: Option<IpAddr>,
 }
 
-/// Identifies a port on a tenant's uplink.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct UplinkPort<'u> {
     tenant: &'u TenantName,
@@ -214,8 +200,6 @@ struct UplinkPort<'u> {
 }
 
 impl<'u> UplinkPort<'u> {
-    /// Returns the port on the tenant's uplink that has the same family, protocol and number as
-    /// `host_port`.
     fn with_number_of(tenant: &'u TenantName, host_port: HostPort) -> Self {
         Self {
             tenant,
@@ -226,8 +210,9 @@ impl<'u> UplinkPort<'u> {
     }
 }
 
-/// Chooses the uplink port for each host port, normally the one with the same number. If a tenant
-/// publishes the same number on two host addresses, the second gets an unused substitute.
+/// Chooses the uplink port for each host port, normally the one with the same number. The router
+/// cannot see the host's address, so if a tenant publishes the same number on two of them, the
+/// second gets an unused substitute.
 struct UplinkPortAllocator<'u> {
     /// The ports that some host port prefers, which are never a substitute.
     preferred: BTreeSet<UplinkPort<'u>>,
@@ -250,8 +235,6 @@ impl<'u> UplinkPortAllocator<'u> {
 
     /// Returns the number of the uplink port for `host_port`, or `None` if no port is left.
     fn assign(&mut self, tenant: &'u TenantName, host_port: HostPort) -> Option<u16> {
-        // Take the host port's own number if that is still free. Otherwise count down from 65535 to
-        // a free port that no other host port prefers.
         let same_number = UplinkPort::with_number_of(tenant, host_port);
         let substitutes = (1..=u16::MAX)
             .rev()
@@ -269,7 +252,6 @@ impl<'u> UplinkPortAllocator<'u> {
 }
 
 impl PortForwardMaps {
-    /// Adds the router's forwards from `uplink_port` to each of the `publishers`.
     fn add_router_forwards(
         &mut self,
         tenant: &TenantName,

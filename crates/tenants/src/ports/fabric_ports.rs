@@ -1,18 +1,6 @@
-//! Works out which of the fabric-wide ports this host can open.
-//!
-//! With the label `netpipe.publish: fabric:443:8000`, port 443 of every host in the fabric should
-//! lead to one service. But no host knows the others' sockets, so each host decides for itself:
-//!
-//! - Nothing else uses the port: the port leads to the service.
-//! - A container publishes the port on this host only: the container keeps it.
-//! - A program, such as a web server, has bound a socket before the port was opened: the program
-//!   keeps it.
-//! - A program binds a socket afterwards: the service keeps the port.
-//!
-//! The last three cases are reported as conflicts. Start at `LocalFabricPorts::new`.
-//!
-//! This module also plans the *ingress table* of a tenant's router, which lets a client that has
-//! connected to one host be served by a container on another: see the module `ingress`.
+//! Works out which of the fabric-wide ports this host can open, and plans the routers' ingress
+//! tables. No host knows the others' sockets, so each decides for itself. A local container keeps
+//! its port, and so does a program that has bound it before the port was opened.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -78,7 +66,6 @@ impl fmt::Display for FabricPortConflict {
     }
 }
 
-/// The state, on this host, of the ports that are published on all hosts of the fabric.
 #[derive(Debug, Default)]
 pub struct LocalFabricPorts {
     /// The port forwards that the host's NAT table needs for the fabric-wide ports.
@@ -91,8 +78,6 @@ pub struct LocalFabricPorts {
 }
 
 impl LocalFabricPorts {
-    /// Works out the state of each fabric-wide port.
-    ///
     /// `publishers` are this host's attachments with published ports, and `nat_table` is the host's
     /// NAT table, read with its elements.
     pub(crate) fn new(
@@ -147,7 +132,6 @@ impl LocalFabricPorts {
         Ok(local_ports)
     }
 
-    /// Works like `new`, but reads the networks, the attachments and the NAT table itself.
     pub fn read_for_host(ctx: &Context) -> Result<Self> {
         if !has_fabric_ports(ctx)? {
             return Ok(Self::default());
@@ -165,7 +149,6 @@ impl LocalFabricPorts {
     }
 }
 
-/// Whatever on this host competes with a service for a fabric-wide port.
 enum LocalPortUser<'r> {
     Attachment(&'r AttachmentRecord),
     Socket,
@@ -198,7 +181,6 @@ impl<'r> LocalPortUser<'r> {
     }
 }
 
-/// Returns the fabric-wide ports to which a local socket is bound.
 fn find_bound_ports(FabricPortClaims(claims): &FabricPortClaims) -> BTreeSet<(PortProtocol, u16)> {
     let mut bound_ports = BTreeSet::new();
     for protocol in PortProtocol::ALL {
@@ -209,7 +191,6 @@ fn find_bound_ports(FabricPortClaims(claims): &FabricPortClaims) -> BTreeSet<(Po
     bound_ports
 }
 
-/// Returns whether an attachment publishes `port` on this host only.
 fn publishes_on_this_host(record: &AttachmentRecord, protocol: PortProtocol, port: u16) -> bool {
     !record.detaching
         && record.publish.iter().any(|mapping| {
@@ -229,8 +210,6 @@ pub fn has_fabric_ports(ctx: &Context) -> Result<bool> {
 /// socket.
 pub fn find_ports_taken_on_this_host(ctx: &Context) -> Result<Vec<FabricPortConflict>> {
     let mut conflicts = LocalFabricPorts::read_for_host(ctx)?.conflicts;
-    // A conflict with a socket has just a placeholder as its `holder`. Replace that with a
-    // description of the process.
     for conflict in conflicts
         .iter_mut()
         .filter(|conflict| conflict.holder == UNNAMED_SOCKET_OWNER_TEXT)
@@ -270,15 +249,12 @@ pub(crate) fn plan_ingress_table_change(
 
     let step_netns = HostOrRouterNetns::Router(names::router_netns_name(tenant.name, store));
     let managed_networks = tenant.managed_networks;
-    // The tenant needs no table if it has no fabric-wide port, or if this host is in no fabric.
-    // Delete a leftover table then.
     let desired =
         hosts.and_then(|hosts| managed_networks.build_ingress_table(tenant.name, hosts, store));
     let Some(desired) = desired else {
         return Ok(existing.is_some().then(|| plan_table_deletion(&step_netns)));
     };
 
-    // The ingress table's change names no subnets behind its NAT.
     let translated_subnets = Vec::new();
     Ok(nft_diff::plan_table_change(
         &step_netns,
@@ -311,7 +287,6 @@ pub(crate) fn plan_ingress_setup_or_teardown(
     let Some(netns) = lookup::open_router_netns(ctx, tenant)? else {
         return Ok(Vec::new());
     };
-    // A host without an `overlay` is in no fabric, and so has no fabric-wide ports.
     if managed_networks.overlay.is_none() {
         return Ok(Vec::new());
     }

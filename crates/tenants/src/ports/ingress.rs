@@ -1,25 +1,9 @@
-//! Builds the rules and routes with which a tenant's routers serve a port that is published on
-//! every host.
+//! Builds the rules and routes with which a tenant's routers serve a port published on every host.
 //!
-//! Suppose that a client connects to port 443 of `h1`, the *ingress host*, whose router picks a
-//! *backend* (a container of the service) on `h2`. The backend should see the client's real
-//! address, so only the destination is translated. That leaves the router on `h2` with two
-//! problems. An external source address arrives from another host, which normally counts as forged.
-//! And the replies must go back through `h1`, which alone can undo the translation, instead of
-//! straight to the client.
-//!
-//! The chains of `build_ingress_table` solve both in the backend's router. They use the *fwmark*, a
-//! number on a single packet, and the *connmark*, a number that conntrack keeps for a whole
-//! connection:
-//!
-//! 1. `source` recognises an external client's packet from another host, and sets its fwmark.
-//!    `zones` then puts it into the conntrack zone of the ingress host.
-//! 2. `arriving` passes the packet to `senders`, which records the ingress host in the connmark.
-//! 3. `arriving`, or `own` for the router's own packets, copies that connmark to the fwmark of each
-//!    reply. The fwmark selects the route to the ingress host, and `leaving` clears it again.
-//!
-//! In the sending router, `forward` and `members` stop containers from posing as external clients,
-//! and `translate` gives the ingress host's own clients an address that is unique in the fabric.
+//! A client connects to the *ingress host*, whose router may pick a backend on another host. The
+//! backend should see the client's address, so its router must exempt that address from the source
+//! check. And replies must go back through the ingress host, which alone can undo the translation:
+//! the connmark records that host, and is copied to each reply's fwmark, which selects the route.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -46,7 +30,6 @@ pub const TABLE_NAME: &str = "netpipe-ingress";
 /// external client's packet that arrives from another host.
 pub(crate) const PUBLISHED_PORT_CONNMARK: u32 = 0x7000_0000;
 
-/// The priority that nft calls `mangle`.
 const MANGLE_PRIORITY: i32 = libc::NF_IP_PRI_MANGLE;
 
 /// The priority of the chain that marks external clients. It runs just before the router's source
@@ -54,7 +37,7 @@ const MANGLE_PRIORITY: i32 = libc::NF_IP_PRI_MANGLE;
 const BEFORE_SOURCE_CHECK_PRIORITY: i32 = RAW_PRIORITY - 1;
 
 /// The bit that is set in the IPv6 SNAT address of a host's own clients, so that the address
-/// differs from those of the veth pairs between host and routers (uplinks).
+/// differs from those of the uplinks.
 const LOCAL_CLIENT_ADDRESS_BIT: u128 = 1 << 32;
 
 impl ManagedNetworks {
@@ -81,7 +64,6 @@ impl ManagedNetworks {
                 port,
             ),
         };
-        // The booleans are the values of `ipv6`: first IPv4, then IPv6.
         [false, true]
             .into_iter()
             .filter(has_outbound_access)
@@ -135,7 +117,6 @@ impl ManagedNetworks {
         store: StoreId,
     ) -> Option<NftTable> {
         let overlay = self.overlay.as_ref()?;
-        // The regular chains `senders`, `zones` and `members`, to which the base chains jump.
         let senders_chain = build_ingress_connmark_chain(overlay, hosts);
         let zones_chain = build_conntrack_zone_chain(overlay, hosts);
         let members_chain = self.build_member_source_check_chain(tenant);
@@ -234,12 +215,9 @@ fn local_client_snat_address(host_number: u16) -> Ipv6Addr {
         // The IPv6 supernet is never IPv4.
         IpAddr::V4(_) => 0,
     };
-    // The address is the uplinks' prefix, plus a bit that no uplink has, plus the host's number.
     Ipv6Addr::from_bits(uplinks_prefix | LOCAL_CLIENT_ADDRESS_BIT | u128::from(host_number))
 }
 
-/// Builds the rules that mark the packets of external clients that arrive from another host, and
-/// send them to the chain `zones`.
 fn build_external_client_rules(zones_chain: &'static str) -> Vec<NftRule> {
     let from_other_host = || match_overlay_link(Source);
     // A client is external if the route to its address leads through the uplink. No address of the
@@ -261,8 +239,6 @@ fn build_reply_fwmark_rule() -> NftRule {
     rule!("the way back" => is_reply, match_published_port_connmark(), NftExpr::Mark(FwmarkExpr::FromConnection), Accept)
 }
 
-/// Builds the rules that mark replies, and that send the packets of other hosts' clients to the
-/// chain `senders`.
 fn build_prerouting_set_mark_nft_rules(senders_chain: &'static str) -> Vec<NftRule> {
     let sent_by_client = || NftExpr::Connection(ConntrackExpr::SentBy(Source));
     // The subnet of all hosts' next hop addresses, starting at the address for the host number 0.

@@ -1,13 +1,6 @@
-//! Binds a socket to each published port, just to keep other programs off it.
-//!
-//! A port such as `-p 8080:80` works through DNAT, so as far as sockets go, 8080 is still free. A
-//! program could bind it without an error, and would then wait in vain for connections. So the
-//! agent, netpipe's daemon, holds a socket for each published port. These sockets carry no traffic.
-//!
-//! Restarting the agent should not open a gap, so on its way out it hands the sockets to systemd's
-//! file descriptor store, from which the next agent takes them. Both the number of sockets and the
-//! number handed over are limited, and single ports are preferred to large ranges. Start at
-//! `sync_sockets_with_published_ports`.
+//! Binds a socket in the agent to each published port. A port works through DNAT, so another
+//! program could otherwise bind it, and would wait in vain for connections. Across a restart of the
+//! agent, the sockets are kept in systemd's file descriptor store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -102,7 +95,6 @@ pub fn sync_sockets_with_published_ports(
             .any(|&(protocol, address)| fd_store_name(protocol, address) == *name)
     });
 
-    // Reuse each existing socket, and bind the missing ones.
     for (protocol, address) in desired {
         let socket = sockets.entry((protocol, address)).or_default();
         if socket.is_none() {
@@ -149,7 +141,6 @@ fn fd_store_name(protocol: L4Protocol, address: SocketAddr) -> String {
     format!("{}{protocol:?}{address}", fd_store::RESERVED_PORT_FD_PREFIX).replace(':', "_")
 }
 
-/// Consecutive published ports.
 struct PublishedRange {
     protocol: PortProtocol,
     /// The host's address on which the ports are published, or `None` for all addresses.

@@ -1,19 +1,8 @@
 //! Compares a tenant's router with the desired state, and plans how to create, repair or remove it.
 //!
-//! The *router* is the network namespace that serves as the gateway of a tenant's networks. Its
-//! *uplink* is a veth pair to the host. A *port* is the router's end of a container's veth pair,
-//! and a *VLAN link* is a veth pair into a VLAN of a host bridge. The desired state has two parts:
-//! `inside` for the namespace, and `outside` for the uplink's end on the host. In both, adding an
-//! object replaces any other with the same *replacement key*, such as a route to the same
-//! destination.
-//!
-//! One comparison serves every purpose. For `netpipe network add shop`, everything is missing, and
-//! the plan creates the router. For `netpipe check`, the plan is the list of faults. After the
-//! tenant's last network is deleted, the plan removes the router.
-//!
 //! The order of a plan matters. The access lists come before anything that forwards packets. The
 //! main nftables table comes last, so that its existence shows that the router is complete, even
-//! after a crash. Start at `plan_router_changes`. The module `uplink` compares `outside`.
+//! after a crash.
 
 use std::collections::BTreeSet;
 
@@ -48,14 +37,6 @@ use netpipe_sys::netns::named_netns;
 
 /// Controls whether a plan may create or remove a router, and how thoroughly it compares the
 /// router.
-///
-/// The variants differ in three questions, which the methods below answer:
-///
-/// - Is a missing router created although nothing on this host needs it yet? Only with `Create`.
-/// - Is a router without networks removed although it has containers? With `Force` and `Repair`.
-/// - Are the access list table and the service table compared in full, or just their *skeleton*,
-///   the base rules? `None` and `Force` compare both in full, `Create` only the service table, and
-///   the others neither.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RouterCreateOrRemovePolicy {
     /// The default comparison: checks the router's whole kernel state against the records. A router
@@ -128,8 +109,7 @@ pub(crate) fn plan_router_changes(
         None => RouterNetlinkDump::default(),
     };
 
-    // Delete the surplus links first. `desired` is `None` if the tenant has no networks, and then
-    // the whole router goes.
+    // `desired` is `None` if the tenant has no networks, and then the whole router goes.
     let desired = managed_networks.build_desired_router(tenant, store);
     let mut changes = plan_extra_link_deletion(
         ctx,
@@ -149,7 +129,6 @@ pub(crate) fn plan_router_changes(
         ));
     };
 
-    // Create the namespace if it is missing, and plan its contents.
     if handle.is_none() {
         changes.push(netns_diff::plan_empty_netns_creation(&netns_name));
     }
@@ -158,7 +137,6 @@ pub(crate) fn plan_router_changes(
         tenant,
         netns: handle.as_ref().map(|handle| &handle.netns),
         router_state: &router_state,
-        // The containers on the router's ports.
         routed_attachments: &router_snapshot::list_routed_attachments(
             ctx,
             managed_networks.for_tenant(tenant),
@@ -180,7 +158,6 @@ pub(crate) fn plan_router_changes(
     Ok(changes)
 }
 
-/// Plans everything inside a router: its access lists, links, routes, services and other tables.
 fn plan_router_contents(
     ctx: &Context,
     snapshot: &RouterSnapshot<'_>,
@@ -219,9 +196,8 @@ fn plan_extra_link_deletion(
     desired: Option<&DesiredRouter>,
     removed_networks: &[NamedNetworkSpec],
 ) -> Vec<PlannedChange> {
-    // Start with all of the router's links to the host, tunnels and bridges. Add the VLAN links of
-    // the removed networks, whose ports may remain in Open vSwitch after the links are gone. Then
-    // spare every link that should be up.
+    // The ports of removed networks' VLAN links may remain in Open vSwitch after the links are
+    // gone.
     let present =
         netns_diff::link_names_matching(router_state, names::is_uplink_vlan_tunnel_or_bridge);
     let mut surplus =
@@ -345,7 +321,6 @@ fn plan_links_routes_and_tables(
     } = *snapshot;
     let mut host = ctx.open_host_netlink()?;
 
-    // The desired objects are the router's own, plus those of the containers' ports.
     let mut desired = &desired_router.inside
         | &desired_container_veth_config(managed_networks, routed, router_state);
     // Keep the existing routes of service addresses: they are compared together with the service
@@ -377,7 +352,6 @@ fn plan_links_routes_and_tables(
     Ok(changes)
 }
 
-/// The information about the fabric's other hosts that was read while planning a router.
 struct FabricView {
     /// False if the records of the other hosts may be stale.
     is_current: bool,
@@ -649,8 +623,6 @@ pub fn is_container_veth_or_lo_in_sync(
             )?);
     }
 
-    // Any other link should be a container's port. Find its attachment by the link's name, and
-    // compare that one port.
     let routed = ctx
         .registry()?
         .find_attachments(&[AttachmentFilter::HostEnd(&link.name)])?;
@@ -665,7 +637,6 @@ pub fn is_container_veth_or_lo_in_sync(
             .is_empty())
 }
 
-/// Returns whether each address that was added to the router's loopback is one of the gateways.
 fn has_only_gateway_addresses(
     managed_networks: &ManagedNetworks,
     tenant: &TenantName,

@@ -1,13 +1,7 @@
-//! Limits how many outbound connections a tenant may have open.
+//! Limits how many outbound connections a tenant may have open. Each takes an entry in the host's
+//! conntrack table and one of the host's ports, so one runaway container could starve all tenants.
 //!
-//! Each connection takes an entry in the host's conntrack table, and one of the host's ports, so a
-//! single runaway container could starve all other tenants. The tenant's router therefore counts
-//! the connections, and drops new ones above the limit, which
-//! `netpipe tenant set acme --max-connections 50000` changes.
-//!
-//! The kernel walks a whole count for each new connection, so one large count would be slow. The
-//! connections are therefore dealt out in turn to many small groups, each with its share of the
-//! limit.
+//! The connections are dealt out in turn to many small groups, each with its share of the limit.
 
 use crate::connection_rate_limit;
 use crate::managed_network::ManagedNetworks;
@@ -19,7 +13,6 @@ use netpipe_sys::firewall::{
 };
 use netpipe_sys::netns::Netns;
 
-/// The chain in a router's table that drops connections above the tenant's limit.
 const CONNECTION_LIMIT_CHAIN: &str = "connections";
 
 /// The default connection limit of a tenant: a quarter of the ports that NAT can use towards one

@@ -1,22 +1,8 @@
-//! Computes what a tenant's *router* should look like: the network namespace that is the gateway of
-//! all the tenant's networks.
+//! Computes what a tenant's router should look like. Of a veth pair to the host, `inside` is the
+//! router's end and `outside` the host's.
 //!
-//! Take a network with the subnet `10.1.0.0/24`. Where its gateway `10.1.0.1` goes depends on the
-//! kind of network:
-//!
-//! - *Routed*, the default: there is no bridge, and each container has a veth pair of its own to
-//!   the router. The gateway is on the router's loopback, and a blackhole route covers the unused
-//!   addresses.
-//! - With `--layer2`: the gateway is on a bridge inside the router.
-//! - With `--bridge` and `--vlan`: the gateway is on a veth pair from the router into that VLAN of
-//!   a host bridge.
-//! - *Stretched*, one layer 2 segment across several hosts: the gateway is on a bridge inside the
-//!   router, whose ports include a VXLAN link, and the veth pair into the VLAN if there is one.
-//!
-//! Unless all its networks are `--internal`, the router also has an *uplink*, a veth pair to the
-//! host with the default route. In a *fabric* of several hosts, VXLAN links join it to the same
-//! tenant's routers on the other hosts. Of a veth pair to the host, `inside` is the router's end
-//! and `outside` the host's end. Start at `build_desired_router`.
+//! A routed network has its gateway on the loopback, and a VLAN on a veth pair into the host's
+//! bridge. A layer 2 network, or one *stretched* across hosts, has it on a bridge in the router.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -38,13 +24,10 @@ use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::firewall::NftTable;
 use netpipe_sys::qdisc::SharedRateLimit;
 
-/// A veth pair between a router and the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RouterToHostVethPair {
-    /// The name of the router's end.
     pub inside: IfName,
     pub inside_mac: Mac,
-    /// The name of the host's end.
     pub outside: IfName,
     /// The MAC of the host's end. It identifies the link as netpipe's until the link has its owner
     /// mark.
@@ -93,7 +76,6 @@ pub struct RouterVlanLink {
 /// `desired_objects_for_container_port` adds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DesiredRouter {
-    /// The name of the router's network namespace.
     pub netns: String,
     /// The owner mark that the router's links on the host have as their alias.
     pub mark: String,
@@ -119,7 +101,6 @@ pub struct DesiredRouter {
     pub rules_only_tables: Vec<NftTable>,
 }
 
-/// The parts of a router that its networks contribute.
 #[derive(Default)]
 struct NetworkParts {
     inside: BTreeSet<NetnsConfigObject>,
@@ -128,7 +109,6 @@ struct NetworkParts {
 }
 
 impl ManagedNetworks {
-    /// Builds the links, addresses and routes that a tenant's networks need inside the router.
     fn build_network_parts(
         &self,
         tenant: &TenantName,
@@ -187,7 +167,6 @@ impl ManagedNetworks {
         } = self.build_network_parts(tenant, tenant_number, &mark, store);
         inside.insert(NetnsConfigObject::Up(names::lo_ifname()));
 
-        // Sort the subnets by whether they have outbound access: `translated` ones do, through NAT.
         let mut translated = Vec::new();
         let mut internal = Vec::new();
         let mut behind_own_router = Vec::new();
@@ -206,7 +185,6 @@ impl ManagedNetworks {
         let has_ipv6 = translated.iter().chain(&internal).any(IpNetwork::is_ipv6);
         inside.extend(desired_sysctls(has_ipv6));
 
-        // Add the uplink, if any subnet has outbound access.
         let new_uplink = || {
             RouterToHostVethPair::new(
                 &mark,
@@ -226,8 +204,6 @@ impl ManagedNetworks {
             translated: &translated,
             internal: &internal,
             behind_own_router: &behind_own_router,
-            // `private` is the source address for the router's IPv4 NAT, and `helpers` are the
-            // host's conntrack helpers.
             private: self.snat_range.tenant_private_ipv4(tenant_number),
             helpers: &self.helpers,
             overlay: self.overlay.as_ref(),
@@ -255,8 +231,6 @@ impl ManagedNetworks {
         })
     }
 
-    /// Builds the uplink's addresses, routes and settings, for the IP families of
-    /// `outbound_subnets`.
     fn build_uplink_objects(
         &self,
         pair: &RouterToHostVethPair,
@@ -399,7 +373,6 @@ impl NetworkParts {
         });
     }
 
-    /// Adds the VXLAN link that joins a network's `bridge` to the other hosts' routers.
     fn add_layer2_tunnel(
         &mut self,
         network: &NetworkName,
@@ -417,7 +390,6 @@ impl NetworkParts {
         self.tunnels.push(tunnel);
     }
 
-    /// Adds the gateway addresses and the routes of a network whose containers have routed ports.
     fn add_routed_network(&mut self, spec: &NetworkSpec) {
         for &gateway in &spec.gateways {
             self.inside.insert(NetnsConfigObject::Address(
@@ -461,7 +433,6 @@ fn address_and_subnet_route(link: &IfName, ip: IpNetwork) -> [NetnsConfigObject;
     let subnet = names::build_ip_network(ip.network(), ip.prefix());
     [
         NetnsConfigObject::Address(link.clone(), ip),
-        // The route has no gateway (`None`), because the subnet is directly on the link.
         build_route_object(subnet, Some(link), None),
     ]
 }
@@ -511,14 +482,12 @@ fn desired_sysctls(has_ipv6: bool) -> Vec<NetnsConfigObject> {
     sysctls
 }
 
-/// The desired state of the two ends of an uplink.
 struct UplinkObjects {
     inside: BTreeSet<NetnsConfigObject>,
     outside: BTreeSet<NetnsConfigObject>,
 }
 
 impl UplinkObjects {
-    /// Returns the sysctls, addresses and routes for the IP families of `subnets`.
     fn with_ip_config(
         pair: &RouterToHostVethPair,
         tenant_number: u16,
@@ -548,7 +517,6 @@ impl UplinkObjects {
         objects
     }
 
-    /// Adds both ends' addresses, and the router's default route, in the family of `unspecified`.
     fn add_addresses_and_default_route(
         &mut self,
         pair: &RouterToHostVethPair,

@@ -84,7 +84,6 @@ pub(super) fn plan_pin_step(
     Ok(Some(Step::Vlan(VlanStep::PinMac { port, vlan, mac })))
 }
 
-/// Returns whether `step` is one of this module's.
 pub(super) fn is_own_step(step: &Step) -> bool {
     match step {
         Step::Vlan(VlanStep::PinMac { .. }) | Step::Ovs(OvsStep::PinMac { .. }) => true,

@@ -1,12 +1,8 @@
-//! Lets a router distinguish frames addressed to a container's neighbours, the other containers of
-//! its network, from frames addressed to the gateway.
+//! Gives a container's neighbours in a routed network another MAC than its gateway, although the
+//! router answers ARP for both. Frames for that MAC pass only within the sender's network.
 //!
-//! In a routed network, each container has its own link to the router, which answers ARP for all
-//! other containers. It would do that with the port's MAC, which is also the gateway's MAC. Now say
-//! that a container has a default route via `10.1.0.9`, a VPN container. Its frames would look like
-//! frames for the gateway, and the router would send them out through the host, past the VPN. So
-//! these nftables tables give neighbours a different MAC in ARP replies, and accept frames for that
-//! MAC only within the sender's network.
+//! Otherwise the frames of a container whose default route leads through a VPN container would look
+//! like frames for the gateway, and the router would send them out past the VPN.
 
 use std::net::IpAddr;
 
@@ -36,7 +32,6 @@ pub(crate) fn build_nft_tables<'s>(
     ]
 }
 
-/// Builds the table that lets a frame for `PROXY_ARP_MAC` pass only within one network.
 fn build_frame_filter_table(store: StoreId, networks: &[&NetworkSpec]) -> NftTable {
     let mut rules = Vec::new();
     for spec in networks {
@@ -64,7 +59,6 @@ fn build_frame_filter_table(store: StoreId, networks: &[&NetworkSpec]) -> NftTab
     build_table(NEIGHBOURS_NFT_TABLE, store, chains)
 }
 
-/// Builds the table that puts `PROXY_ARP_MAC` into the ARP replies for all but the gateways.
 fn build_arp_rewrite_table(store: StoreId, networks: &[&NetworkSpec]) -> NftTable {
     let mut rules = Vec::new();
     for gateway in networks.iter().flat_map(|spec| &spec.gateways) {

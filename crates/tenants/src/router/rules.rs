@@ -1,14 +1,6 @@
-//! Builds the main nftables table of a tenant's *router*, the network namespace that is the gateway
-//! of the tenant's containers.
-//!
-//! The router's way to the outside is its *uplink*, a veth pair to the host. The table makes it
-//! behave much like a home router. Containers can connect to the outside, with their source address
-//! translated, and from the outside only replies and published ports get in.
-//!
-//! On top of that, a container cannot forge its source address, cannot reach link-local addresses
-//! or a cloud's metadata service, and cannot get out at all if its network was added with
-//! `--internal`. What containers may do among themselves is left to the access lists, which have a
-//! table of their own.
+//! Builds the main nftables table of a tenant's router. Outbound connections are translated, and
+//! only replies and published ports get in. A container cannot forge its source address, cannot
+//! reach link-local addresses or a cloud's metadata service, and cannot leave an internal network.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -69,7 +61,6 @@ pub(crate) struct RouterTableInputs<'t> {
     pub behind_own_router: &'t [IpNetwork],
     /// The source address for the router's IPv4 NAT. `None` means the uplink's own address.
     pub private: Option<Ipv4Addr>,
-    /// The conntrack helpers that are loaded on the host.
     pub helpers: &'t [ConntrackHelper],
     /// This host's overlay configuration. `None` outside a fabric.
     pub overlay: Option<&'t LocalOverlayConfig>,
@@ -122,7 +113,6 @@ fn to_uplink() -> NftExpr {
     match_ifname(Destination, ROUTER_UPLINK_IFNAME)
 }
 
-/// Builds the rules that drop packets with a forged source.
 fn build_source_check_rules(overlay: Option<&LocalOverlayConfig>) -> Vec<NftRule> {
     let mut rules = Vec::new();
     if let Some(overlay) = overlay {

@@ -1,5 +1,4 @@
-//! Plans the addresses, routes and settings of the host's end of a router's *uplink*, the veth pair
-//! between a tenant's router and the host.
+//! Plans the addresses, routes and settings of the host's end of a router's uplink.
 
 use std::collections::BTreeSet;
 
@@ -32,7 +31,6 @@ pub(super) fn plan_uplink_changes(
     }
     changes.extend(rate_limits);
 
-    // A link that is about to be created needs all of its settings.
     let Some(link) = host_end.link else {
         for object in &router.outside {
             changes.push(
@@ -43,7 +41,6 @@ pub(super) fn plan_uplink_changes(
         return Ok(changes);
     };
 
-    // The link exists: add what it lacks, and delete its surplus addresses and routes.
     let name: IfName = link.name.parse()?;
     let actual = UplinkState::read(host, router, &link, &name)?;
     changes.extend(plan_ipv6_forwarding_reset(router, &name));
@@ -67,8 +64,6 @@ fn plan_ipv6_forwarding_reset(router: &DesiredRouter, uplink: &IfName) -> Option
         sysctl::get(&format!("net/ipv6/conf/{link}/force_forwarding"))
             .is_some_and(|value| value == "1")
     };
-    // A reset is needed if IPv6 should be disabled on the uplink, yet the uplink forwards it, and
-    // that is not merely the host's default for new links.
     let needs_reset = router.outside.contains(&ipv6_sysctl("disable_ipv6", "1"))
         && is_forwarding(uplink.as_str())
         && !is_forwarding("default");
@@ -80,7 +75,6 @@ fn plan_ipv6_forwarding_reset(router: &DesiredRouter, uplink: &IfName) -> Option
     Some(PlannedChange::for_missing_object(&HostOrRouterNetns::Host, &reset).without_description())
 }
 
-/// What the uplink's end on the host currently has.
 struct UplinkState {
     objects: BTreeSet<NetnsConfigObject>,
     /// The addresses and routes among `objects` that netpipe deletes unless they are desired.

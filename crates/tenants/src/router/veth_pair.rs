@@ -1,11 +1,8 @@
-//! Plans a veth pair between the host and a *router*, the network namespace that is a tenant's
-//! gateway.
+//! Plans a veth pair between the host and a router.
 //!
-//! The host's end has a fixed name, such as `npr1` for the uplink of tenant number 1, and a link of
-//! that name may exist already. If it leads to this router, it is kept. Otherwise it is either
-//! netpipe's own leftover, which is replaced, or somebody else's link, which must not be touched.
-//! The *owner mark* in the link's alias tells them apart. A crash can leave a link without its
-//! mark, and the link's MAC identifies it then.
+//! A link may have the host end's name already. It is kept if it leads to this router, replaced if
+//! it is netpipe's leftover, and otherwise not touched. A crash can leave a link without its owner
+//! mark, and its MAC identifies it then.
 
 use super::desired::{DesiredRouter, RouterToHostVethPair};
 use netpipe_base::{Error, Result, command};
@@ -16,7 +13,6 @@ use netpipe_plan::{HostOrRouterNetns, NetnsSide, RouterStep, Step};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// The state of a veth pair's end on the host, and the steps that it needs.
 pub(crate) struct HostVethEndPlan {
     /// The existing link on the host. `None` if the pair has to be created.
     pub link: Option<Link>,

@@ -1,14 +1,5 @@
-//! Connects a tenant's router to a VLAN of a host bridge, and creates and deletes the bridges that
-//! networks need.
-//!
-//! Suppose that the network `office` of the tenant `acme` is added with `--bridge br0 --vlan 10`.
-//! The machines in VLAN 10 of `br0` should then have the *router* of `acme`, a network namespace,
-//! as their gateway. So the router gets a veth pair whose host end is an untagged port of `br0` in
-//! VLAN 10. A new port of a Linux bridge starts in the default VLAN, so the link is brought up only
-//! after it has been moved.
-//!
-//! The bridge, called an `AttachPoint` here, can be a Linux or an Open vSwitch bridge. If it does
-//! not exist, it is created as an *automatic* bridge, which goes again when nothing uses it.
+//! Connects a tenant's router to a VLAN of a Linux or Open vSwitch bridge, and creates and deletes
+//! the bridges that networks need.
 
 use std::collections::BTreeSet;
 
@@ -175,8 +166,6 @@ fn plan_vlan_link_steps(
         plan_fitting_veth_pair(ctx, host, router, router_state, vlan_link, &attach_point)?;
     *is_new_pair = host_end.link.is_none();
 
-    // `host_end.steps` create the veth pair, if necessary. For Open vSwitch, the port is added
-    // after them. A Linux bridge may need steps both before and after them.
     if let AttachPoint::Ovs(switch) = &attach_point {
         steps.extend(host_end.steps);
         steps.extend(add_veth_to_ovs_vlan_steps(
@@ -294,9 +283,8 @@ fn prepare_linux_bridge_steps(
 ) -> Result<Vec<Step>> {
     let existing = attach_point.host_link();
     let mut steps = Vec::new();
-    // Turn on VLAN filtering, unless the bridge has it already. For a bridge that netpipe did not
-    // create, the check asks for the option `--vlan-filtering`. No such option is passed here, so
-    // the hint shows how to turn filtering on by hand.
+    // No `--vlan-filtering` is passed here, so for a bridge that netpipe did not create, the hint
+    // shows how to turn filtering on by hand.
     if !existing.is_some_and(|link| link.vlan_filtering) {
         // The hint below must not advise what would cut the host off.
         netpipe_host::bridge::host_paths::check_vlan_filtering(host, name, &[])?;
@@ -314,8 +302,7 @@ fn prepare_linux_bridge_steps(
         steps.push(Step::Vlan(VlanStep::new_enable_filtering(name)));
     }
 
-    // `nf_call` says whether the bridge passes its frames to iptables. Add the accept rules that
-    // the bridge then lacks.
+    // `nf_call` says whether the bridge passes its frames to iptables.
     let nf_call = existing.map_or_default(|link| link.nf_call);
     let rules = firewall::missing_bridge_accept_rules(name.as_str(), nf_call)?;
     if !rules.is_empty() {
@@ -324,7 +311,6 @@ fn prepare_linux_bridge_steps(
     Ok(steps)
 }
 
-/// The steps to run before and after those that create a veth pair.
 #[derive(Default)]
 struct PortSteps {
     before_creation: Vec<Step>,
@@ -380,8 +366,6 @@ fn linux_bridge_port_steps(
     Ok(steps)
 }
 
-/// Returns the step that makes the link's host end an untagged port of its VLAN alone, or `None` if
-/// its `current` VLANs are like that already.
 fn set_access_vlan_step(vlan_link: &RouterVlanLink, current: PortVlans) -> Option<Step> {
     let desired = PortVlans::for_access_port(vlan_link.vlan);
     if current == desired {
@@ -497,7 +481,6 @@ pub(crate) fn plan_gateway_announcements(
     changes
 }
 
-/// Returns the names of the routers' VLAN links for `removed_networks`.
 pub(crate) fn vlan_veth_names_of_networks(
     removed_networks: &[NamedNetworkSpec],
 ) -> impl Iterator<Item = IfName> {

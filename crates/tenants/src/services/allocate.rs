@@ -1,18 +1,8 @@
-//! Creates a service when its first container arrives, and removes services that have none left.
+//! Creates a service when its first backend arrives, and removes services that have none left.
 //!
-//! A container with the label `netpipe.service: api` is a *backend* of the service `api`, whose
-//! address the tenant's routers balance across all its backends. No command creates the service.
-//! The first backend does, by reserving an address from the top of its network, such as
-//! `10.1.0.254` in `10.1.0.0/24`. Later backends, on any host, find that record and copy the
-//! address into their own.
-//!
-//! The service outlives its last backend, so that its address stays the same when the containers
-//! are recreated. It is removed later, for example by `netpipe gc`, or when the network is full and
-//! the address is needed.
-//!
-//! Code that makes an attachment a backend must call `ensure_backend_services`. The `check_…`
-//! functions change nothing. They tell beforehand whether a network allows backends at all and, for
-//! a dry run, whether it has addresses for the new services.
+//! A service outlives its last backend, so that its address stays the same when the containers are
+//! recreated. It is removed later, such as by `netpipe gc` or when its network is full. Code that
+//! makes an attachment a backend must call `ensure_backend_services`.
 
 use std::net::IpAddr;
 
@@ -135,13 +125,6 @@ pub fn recreate_services_if_removed(ctx: &Context, record: &AttachmentRecord) ->
 
 /// Returns the addresses of one service. Creates the service if necessary, and then adds it to
 /// `created`.
-///
-/// - The store has the service, as for its second container: its addresses are returned.
-/// - The service is new: free addresses are chosen in the backend's network.
-/// - The store has lost the service, but the backend's record has its addresses: those are tried
-///   first.
-/// - The store is unreachable: a backend keeps the addresses in its record, and no service can be
-///   created.
 fn find_or_create_service(
     ctx: &Context,
     backend: &AttachmentRecord,
@@ -245,7 +228,6 @@ pub fn find_missing_services(
     Ok(missing)
 }
 
-/// Fails if `network` cannot have backends of the services `names`. Changes nothing.
 pub fn check_network_allows_backends(
     names: &[ServiceName],
     network: Option<NamedNetworkRef<'_>>,
@@ -272,7 +254,6 @@ pub fn check_network_allows_backends(
     Ok(())
 }
 
-/// Looks up a network by name, and calls [`check_network_allows_backends`].
 pub fn check_named_network_allows_backends(
     ctx: &Context,
     names: &[ServiceName],
@@ -301,8 +282,6 @@ pub fn check_services_can_be_allocated(
         return Ok(());
     };
 
-    // Choose an address for each missing service as a real run would, and count it as taken for the
-    // next one.
     let mut taken_ips = Vec::from_iter(backend_addresses.iter().map(IpNetwork::ip));
     for name in names {
         if ctx.registry()?.service(tenant, name)?.is_none() {
@@ -320,8 +299,6 @@ pub fn check_services_can_be_allocated(
     Ok(())
 }
 
-/// Calls [`check_services_can_be_allocated`] for a record that has not been written yet, whose
-/// network is among `networks`.
 pub fn check_record_services_allocatable(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -354,7 +331,6 @@ fn choose_service_addresses(
     lost_races: u32,
 ) -> Result<ServiceRecord> {
     let registry = ctx.registry()?;
-    // The closure gives the address pool a copy of the network that has just the one subnet.
     let choose_in_subnet = |subnet: IpNetwork| {
         let network = NetworkSpec {
             subnets: vec![subnet],
@@ -402,7 +378,6 @@ fn choose_in_first_subnet_with_room(
     choose(last)
 }
 
-/// Returns whether a choice of addresses has failed because no address is free.
 fn is_full<T>(choice: &Result<T>) -> bool {
     choice
         .as_ref()

@@ -1,21 +1,5 @@
-//! Compares a router's whole service table with the records of all hosts.
-//!
-//! The *router* is the network namespace that connects a tenant's containers. Its service table
-//! leads each *frontend*, such as the address `10.1.0.254` of the service `api` or a published
-//! port, to the healthy *backends*, the containers behind it on any host. One container's start
-//! only patches its own frontends. This module does the complete comparison, as after a host is
-//! drained or becomes unreachable, or for `netpipe check`.
-//!
-//! That needs the *mesh*, the store's view of the other hosts, which is expensive to read. So two
-//! cheap tests come first:
-//!
-//! - `vips_have_routes_and_backends_veths`, unless a full comparison is requested: the table agrees
-//!   with the router's routes and ports, and is then trusted.
-//! - `tenant_has_no_services`, if the router has no table: none is needed.
-//!
-//! If the mesh may be outdated, as during an outage of the store, the remote backends that are in
-//! the table already are kept. Start at `plan_service_changes`, which plans for one router, or at
-//! `converge_all_routers`, which also applies the changes.
+//! Compares a router's whole service table with the records of all hosts, as after a host is
+//! drained or becomes unreachable. The mesh is expensive to read, so cheap tests come first.
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -166,14 +150,11 @@ fn desired_frontends(
         BackendsByFrontend::from_set_elements(&actual_table.elements)
     };
 
-    // Start with the backends on the other hosts, taking into account which hosts are unreachable.
     let mesh_services = &mesh_snapshot.mesh.services;
     let unreachable = unreachable_hosts::read_from_state_file(&ctx.state_dir);
     let mut frontends =
         mesh_services.frontends_with_remote_backends(router.tenant, &unreachable, kept_frontends);
 
-    // Add this host's backends. One gets new connections if it is healthy and its port exists,
-    // unless this host is drained.
     let router_links = netns_diff::link_names_matching(router.router_state, |_| true);
     let is_host_drained = mesh_services.drained.contains(&ctx.host);
     let is_eligible = |record: &AttachmentRecord| {
@@ -181,7 +162,6 @@ fn desired_frontends(
             && local_backends::router_port_if_healthy(record)
                 .is_some_and(|port| router_links.contains(port))
     };
-    // Pair each local attachment with whether it should get new connections.
     let eligibility: Vec<_> = router
         .routed_attachments
         .iter()
@@ -190,7 +170,6 @@ fn desired_frontends(
         .collect();
     local_backends::add_to_frontends(&mut frontends, &eligibility);
 
-    // Finally, add the frontends for the host ports that a service's backends publish together.
     let publishers =
         local_backends::read_port_publishing_attachments(ctx, router.routed_attachments)?;
     let tenant = router.managed_networks.for_tenant(router.tenant);

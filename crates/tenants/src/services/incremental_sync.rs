@@ -1,15 +1,8 @@
-//! Updates a router's service table when a few containers change, without reading the rest of it.
+//! Updates a router's service table when a few containers change. Only their frontends are read and
+//! patched, so the cost does not grow with the number of other services.
 //!
-//! Suppose that one of the three *backends* (containers) of the service `api` fails its health
-//! check. It has to be taken out of each *frontend* that leads to it: the service's address, and
-//! any published port. Those frontends are read from the kernel, edited in memory, and written back
-//! as one patch, so the cost does not grow with the number of other services. If the table is
-//! missing, or the patch fails, the whole table is compared instead.
-//!
-//! `sync_services_of_local_attachments` handles this host's backends, and
-//! `apply_mesh_changes_to_frontends` those of other hosts. A *shared port* is one that several
-//! backends of one service publish on this host only. The *hairpin set* holds the address of each
-//! active local backend, and so also shows whether an address belongs to such a backend.
+//! A *shared port* is one that several backends of one service publish on this host only. The
+//! hairpin set holds each active local backend's address, and so also shows which are active.
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -137,7 +130,6 @@ struct PartialTableReader {
     snapshot: NftTableSnapshot,
 }
 
-/// The result of comparing some of a router's frontends.
 enum IncrementalPlan {
     Changes(Vec<PlannedChange>),
     /// The service table is missing, or switched off with `flags dormant`, so a full comparison is
@@ -182,7 +174,6 @@ impl PartialTableReader {
             .read_related_chains_and_elements(&before, &after, base_chains.keys())
             .or_fail_with(SERVICES_TABLE.read_error_message())?;
 
-        // Patch the part of the table that has been read, and the routes to the service addresses.
         let mut desired = after.build_chains_and_elements(&reader.snapshot);
         desired.chains.extend(base_chains);
         let change = SERVICES_TABLE.plan_patch(store, tenant, &reader.snapshot, desired);
@@ -242,7 +233,6 @@ impl PartialTableReader {
         after: &BackendsByFrontend,
         base_chains: impl Iterator<Item = &'f String>,
     ) -> KernelResult<()> {
-        // Collect what to read, starting with the local backends' elements in the hairpin set.
         let mut local_ips = local_backend_ips(before);
         local_ips.extend(local_backend_ips(after));
         let mut keys = Vec::from_iter(local_ips.into_iter().map(hairpin_set_and_key));
@@ -257,8 +247,7 @@ impl PartialTableReader {
             keys.push((verdict_map, jump.key));
         }
 
-        // Read the collected elements and chains, as far as they exist. A chain is represented by
-        // its rules' comments.
+        // A chain is represented by its rules' comments.
         for (set, key) in keys {
             if let Some(element) = self.table.get_element(&set, &key)? {
                 self.snapshot.elements.insert(element);
@@ -293,7 +282,6 @@ impl PartialTableReader {
     }
 }
 
-/// Returns the addresses of this host's backends behind the service addresses among `frontends`.
 fn local_backend_ips(BackendsByFrontend(frontends): &BackendsByFrontend) -> BTreeSet<IpAddr> {
     let mut ips = BTreeSet::new();
     for (frontend, backends) in frontends {
@@ -340,7 +328,6 @@ fn error_needs_full_sync(error: &Error) -> bool {
     !matches!(error.kind(), ErrorKind::Interrupted(_)) && !fault_injection::is_injected_error(error)
 }
 
-/// Returns whether an attachment publishes a port on this host only.
 fn attachment_has_non_fabric_ports(record: &AttachmentRecord) -> bool {
     record.publish.iter().any(|port| !port.fabric)
 }
@@ -382,7 +369,6 @@ fn desired_attachment_frontends(
     let mut frontends = read_frontends_of_attachments(reader, &all_versions, has_host_ports)
         .or_fail_with(SERVICES_TABLE.read_error_message())?;
 
-    // Remove the changed attachments from their frontends, and add back those that still serve.
     let is_host_drained = is_this_host_drained(ctx)?;
     let owners = BTreeSet::from_iter(
         all_versions
@@ -430,7 +416,6 @@ fn read_frontends_of_attachments(
     reader.read_frontends(backends.iter().flat_map(MeshBackend::frontends))
 }
 
-/// Returns whether the caller's version of `record`, among `changed_records`, is detaching.
 fn is_marked_as_detaching(
     record: &AttachmentRecord,
     changed_records: &[&AttachmentRecord],

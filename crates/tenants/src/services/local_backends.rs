@@ -1,9 +1,5 @@
-//! Adds this host's containers to the load balancing of a tenant's router.
-//!
-//! A container with the label `netpipe.service: api` is a *backend*, and clients reach it through
-//! *frontends*: the service's address, and its published ports. The backend is *eligible* for new
-//! connections while it is healthy, its link exists, and this host is not drained. A frontend is
-//! added even if none of its backends is eligible, so that its clients are refused.
+//! Adds this host's backends to the load balancing of a tenant's router. A frontend is added even
+//! if none of its backends is eligible for new connections, so that its clients are refused.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +28,6 @@ pub(super) fn router_port_if_healthy(record: &AttachmentRecord) -> Option<&IfNam
 /// Attachments of one tenant, each paired with whether it should get new connections.
 pub(super) type BackendsWithEligibility<'r> = [(&'r AttachmentRecord, bool)];
 
-/// Adds the local backends to the frontends of their service addresses and fabric-wide ports.
 pub(super) fn add_to_frontends(
     frontends: &mut BackendsByFrontend,
     backends: &BackendsWithEligibility<'_>,

@@ -1,14 +1,8 @@
 //! Decides whether other hosts may send connections to this host's containers after a reboot.
 //!
-//! Suppose that this host loses power and boots again. The store still lists its containers as
-//! healthy, both as *backends* of services and in *discovery*, netpipe's list of containers for
-//! proxies. None of them runs yet, but the host answers pings, so the other hosts would send it
-//! their clients.
-//!
-//! Until the records are corrected, the host therefore signals "not ready" in each reply to another
-//! host's ping. The signal is kernel state of the *hub*, the namespace with the fabric's tunnels.
-//! So it needs neither a running agent nor the store, and even a very quick reboot cannot go
-//! unnoticed.
+//! After a power cut, the store still lists them as healthy. Until that is corrected, the hub
+//! signals "not ready" in its replies to pings. That is kernel state, so it needs neither an agent
+//! nor the store, and even a very quick reboot cannot go unnoticed.
 
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -49,7 +43,6 @@ pub fn has_no_stale_pre_reboot_health(ctx: &Context) -> Result<bool> {
     Ok(true)
 }
 
-/// Returns whether `current` has a healthy backend with the addresses and services of `old`.
 fn has_restarted(old: &AttachmentRecord, current: &[AttachmentRecord]) -> bool {
     current.iter().any(|new| {
         new.is_healthy_backend()

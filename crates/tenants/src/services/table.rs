@@ -1,9 +1,5 @@
-//! Reads a router's service table, and orders the changes to that table and to its routes.
-//!
-//! The table is in the *router*, the network namespace that connects a tenant's containers. It
-//! translates a service's address, such as `10.1.0.254`, to one of the containers behind the
-//! service. No link has that address, so the router also has a route to it through `lo`, which
-//! makes the router answer ARP for it. A route and its entry in the table come and go together.
+//! Reads a router's service table, and orders the changes to that table and to its routes. No link
+//! has a service's address, so a route through `lo` makes the router answer ARP for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -1,10 +1,4 @@
-//! Compares the host's nftables table `netpipe-fabric` with what the fabric needs.
-//!
-//! Hosts in a *fabric* exchange their tenants' packets through tunnels, and VXLAN or GRE would
-//! accept such packets from anyone. So the table admits them only from the fabric's hosts, and has
-//! to follow when a host joins or leaves. This file gathers the table's inputs: the hosts' tunnel
-//! endpoints from their `vtep` records in the store, the ports from the *membership* (this host's
-//! own record of its fabric), and the links that lead to the hosts.
+//! Gathers the inputs of the host's nftables table `netpipe-fabric`, and compares the table.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -1,33 +1,11 @@
-//! Builds the nftables rules that protect a *fabric*, a group of hosts that exchange their tenants'
-//! packets through tunnels.
+//! Builds the nftables rules that protect a fabric, on the host and in the routers.
 //!
-//! VXLAN and GRE do not authenticate, so whoever can send a tunnel packet to a host could inject
-//! traffic into any tenant. The host's table therefore accepts such packets only from the fabric's
-//! hosts. That is not enough, though, because NAT gives a container's packets the address of its
-//! host, so containers must be kept from sending tunnel packets too. The rules recognise the
-//! fabric's packets by their VNI or GRE key, so other tunnels on the same port are not affected.
+//! VXLAN and GRE do not authenticate, so their packets are accepted only from the fabric's hosts.
+//! NAT gives a container's packets its host's address, so containers must not send any either. The
+//! rules match the fabric's VNIs or GRE key, so other tunnels on the same port are not affected.
 //!
-//! NAT causes a second problem. A container on `h1` may use the published ports of `h2`, but not
-//! its SSH server, and `h2` cannot tell that container from `h1` itself. So `h1` gives its tenants'
-//! packets a special TTL, and `h2` drops those that are for its own services.
-//!
-//! Start at `build_host_nft_table`, whose chains are:
-//!
-//! | Chain | Job |
-//! |---|---|
-//! | `source`, `forged` | drop arriving tunnel packets that fail the reverse path check |
-//! | `own` | keeps this host's tunnel packets out of conntrack, and on the right link |
-//! | `input` | accepts tunnel packets only from the fabric's hosts, and guards the host's services |
-//! | `forward`, `services` | keep tenants away from the other hosts' services |
-//! | `leaving`, `routed` | drop tunnel packets that containers send through NAT |
-//!
-//! The `build_unverified_*` functions and `build_tenant_encap_drop_rule` build rules for a tenant's
-//! *router*, the network namespace that connects its containers. Its veth pair to the host is the
-//! *uplink*.
-//!
-//! `rule!("text" => …)` is a rule with the comment `text`, followed by its matches and its action.
-//! Applied to a link, `Source` means the link of arrival, and `Destination` the link on which a
-//! packet leaves.
+//! NAT also keeps a host from telling another host from its containers. So tenants' packets get a
+//! special TTL, and the receiving host drops those that are for its own services.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -82,7 +60,6 @@ const MAX_CLIENT_CONNECTIONS_PER_IP: u32 = 512;
 /// The maximum number of connections from one address to the store's peer port.
 const MAX_PEER_CONNECTIONS_PER_IP: u32 = 64;
 
-/// The nftables set of the links in `ControlPlanePortsAndLanLinks::lans`.
 const LAN_LINKS_SET: &str = "lans";
 
 /// The inputs of the host's nftables table for the fabric, other than the hosts and the tunnel's
@@ -103,7 +80,6 @@ pub struct ControlPlanePortsAndLanLinks {
 
 const ANTI_SPOOF_RULE_COMMENT: &str = "no container sends as a host";
 
-/// Builds the host's nftables table for the fabric.
 pub fn build_host_nft_table(
     overlay: &LocalOverlayConfig,
     hosts: &FabricHosts,
@@ -186,7 +162,6 @@ fn build_lan_link_element(link: &IfName) -> SetElement {
     SetElement::new(LAN_LINKS_SET, &[NftValue::Link(link.to_string())], &[])
 }
 
-/// Builds the rule that accepts packets which have arrived on a LAN that has a host of the fabric.
 fn build_lan_accept_rule() -> NftRule {
     rule!("a LAN of the fabric" => NftExpr::In(LAN_LINKS_SET.into(), vec![SetKeyField::Link(Source)]), Accept)
 }
@@ -222,7 +197,6 @@ fn build_drop_from_containers_chain() -> NftChain {
     )
 }
 
-/// Declares a set of addresses, whose name is `stem` with a suffix for the IP family.
 fn build_nft_address_set(stem: &str, family: IpFamily) -> NftSet {
     NftSet::new(
         NftSet::name_with_family_suffix(stem, family),
@@ -231,7 +205,6 @@ fn build_nft_address_set(stem: &str, family: IpFamily) -> NftSet {
     )
 }
 
-/// Matches a packet that is addressed to any address of a fabric host.
 fn match_fabric_host_destination(family: IpFamily) -> NftExpr {
     let set = build_nft_address_set("addresses", family);
     NftExpr::In(set.name, vec![SetKeyField::Address(family, Destination)])
@@ -327,7 +300,6 @@ pub(crate) fn build_tenant_encap_drop_rule(overlay: &LocalOverlayConfig) -> Opti
     rule_for_tunnel_packets(overlay, ANTI_SPOOF_RULE_COMMENT, &terms)
 }
 
-/// Builds the rules for the tunnel packets that this host sends.
 fn build_output_rules(
     overlay: &LocalOverlayConfig,
     control_plane: &ControlPlanePortsAndLanLinks,
@@ -349,10 +321,7 @@ fn build_output_rules(
     untracked.into_iter().chain(drop_on_other_links).collect()
 }
 
-/// Builds the rules for tenants' packets to the fabric's hosts.
 fn build_forward_rules(tenant_to_host_chain: &'static str) -> Vec<NftRule> {
-    // Let everything pass that does not come from a tenant. Send a tenant's packets for a fabric
-    // host to the `services` chain.
     let from_other_link = match_not_ifname(Source, UPLINK_IFNAME_PATTERN);
     let is_not_confined = NftExpr::NotPriority(CONFINED_SENDER_SKB_PRIORITY);
     let mut rules = vec![rule!("no tenant" => from_other_link, is_not_confined, Accept)];
@@ -432,14 +401,11 @@ fn build_sender_elements(
 /// Builds the chain for a tenant's packets to another fabric host.
 ///
 /// Only the receiving host knows which of its ports are published. So these rules mark the packets
-/// with a special TTL, and the receiver's `input` chain drops marked packets. Hosts of earlier
-/// releases ignore the mark.
+/// with a special TTL, and the receiver's `input` chain drops marked packets.
 fn build_tenant_to_peer_host_chain(
     overlay: &LocalOverlayConfig,
     control_plane: &ControlPlanePortsAndLanLinks,
 ) -> NftChain {
-    // First drop the packets for the fabric's own ports: the store's, the control port, and the
-    // tunnel's.
     let drop_port = |(protocol, port)| rule!("the fabric's ports" => NftExpr::Port(protocol, Destination, port), Drop);
     let mut rules: Vec<_> = control_plane
         .store_ports
@@ -451,7 +417,6 @@ fn build_tenant_to_peer_host_chain(
         .map(drop_port)
         .collect();
 
-    // Mark all other packets with the special TTL, and let them pass.
     let mark =
         |family| rule!("from a tenant" => NftExpr::SetHops(family, TENANT_MARKER_TTL), Accept);
     rules.extend(IpFamily::ALL.map(mark));
@@ -491,7 +456,6 @@ fn build_sender_check_rules(overlay: &LocalOverlayConfig, senders_set: &NftSet) 
 fn build_host_service_rules() -> Vec<NftRule> {
     let mut rules = vec![rule!("answers" => Established, Accept)];
     for family in IpFamily::ALL {
-        // Match a range of TTLs, because each router on the way lowers the TTL by one.
         let is_from_tenant = NftExpr::Hops(family, MIN_TENANT_MARKER_TTL, TENANT_MARKER_TTL);
         rules.push(rule!("the host's own services" => is_from_tenant, Drop));
     }

@@ -1,22 +1,8 @@
-//! Builds the part of a router's access list table that finds the right list for each packet.
-//!
-//! Suppose that `api` connects to `db`, whose *inbound list* is `5432 from api`. The packet enters
-//! the chain `forward` of the tenant's router. Unless its connection is already marked as allowed,
-//! it goes on to `judge` (`DISPATCH_CHAIN`). What happens there depends on where the server is:
-//!
-//! - Behind this router: the packet goes to the list of `db`, or else to the default list of that
-//!   container's network.
-//! - On another host of the tenant: the packet is accepted here, and judged there.
-//! - Outside the tenant, behind the router's *uplink* to the host: the packet goes to `leaving`
-//!   (`OUTBOUND_CHAIN`), and from there to the client's *outbound list*.
+//! Builds the *base ruleset* of a router's access list table: the chains, sets and default lists
+//! that belong to no single container, and that find the right list for each packet.
 //!
 //! Client and server are taken from conntrack, so both directions of a connection meet the same
-//! list. In conntrack expressions, `Source` means the client and `Destination` the server. That
-//! fails in a *simultaneous open*, where containers on two hosts both send first. The *reverse
-//! check* then applies a list with client and server swapped: see the module `simultaneous_open`.
-//!
-//! These chains, the sets and the networks' default lists belong to no single container, and are
-//! called the *base ruleset*. Start at `build_base_ruleset`.
+//! list. In conntrack expressions, `Source` means the client and `Destination` the server.
 
 use ipnetwork::IpNetwork;
 
@@ -61,7 +47,6 @@ pub fn build_nft_table_skeleton(store: StoreId) -> NftTable {
         build_forward_chain_nft_rules(),
     );
     NftTable {
-        // `is_patched` means that the table is changed chain by chain, instead of being replaced.
         is_patched: true,
         sets: all_set_definitions(),
         ..build_table(TABLE_NAME, store, vec![base])
@@ -72,8 +57,8 @@ pub fn build_nft_table_skeleton(store: StoreId) -> NftTable {
 /// inbound list has already allowed.
 ///
 /// That verdict depends only on the addresses and the table, so it can be reused. A packet that
-/// leaves through the uplink, the router's link to the host, never skips the lists: a route change
-/// may have moved its server out of the tenant, and then the client's outbound list decides.
+/// leaves through the uplink never skips the lists: a route change may have moved its server out of
+/// the tenant, and then the client's outbound list decides.
 fn build_forward_chain_nft_rules() -> Vec<NftRule> {
     build_skip_if_allowed_nft_rules(
         DISPATCH_CHAIN,
@@ -98,7 +83,6 @@ fn all_set_definitions() -> Vec<NftSet> {
     sets
 }
 
-/// Returns the `lan` and `host` sets, whose elements come from `build_base_ruleset`.
 pub fn lan_and_host_sets() -> impl Iterator<Item = NftSet> {
     let sets_of_family = |family| [lan_subnets_nft_set(family), host_address_set(family)];
     IpFamily::ALL.into_iter().flat_map(sets_of_family)
@@ -135,8 +119,6 @@ pub fn build_base_ruleset(
             .map(|&(direction, subnet)| DefaultList { direction, subnet }),
     );
 
-    // The chains that check a simultaneous open, with client and server swapped, also have to know
-    // which subnets have a default inbound list.
     let subnets_with_inbound_list = subnets_with_list(&default_lists, AccessDirection::In);
     ruleset
         .chains
@@ -157,13 +139,11 @@ pub fn build_base_ruleset(
     ruleset
 }
 
-/// Identifies the chain of a network's default list for one of the network's subnets.
 struct DefaultList {
     direction: AccessDirection,
     subnet: IpNetwork,
 }
 
-/// Adds a chain for each default list of each of the tenant's subnets, and returns those lists.
 fn add_default_list_chains(
     ruleset: &mut DesiredChainsAndElements,
     managed_networks: &ManagedNetworks,
@@ -171,8 +151,6 @@ fn add_default_list_chains(
 ) -> Vec<DefaultList> {
     let mut defaults = Vec::new();
     for (_, spec) in managed_networks.networks_of_tenant(tenant) {
-        // A network may have a default list for either direction. Each subnet gets chains of its
-        // own, with the rules for its IP family.
         let lists = (spec.inbound.as_ref(), spec.outbound.as_ref());
         for &subnet in &spec.subnets {
             let family = IpFamily::from_ip(subnet.ip());
@@ -199,7 +177,7 @@ fn subnets_with_list(
         .map(|list| list.subnet)
 }
 
-/// Builds `DISPATCH_CHAIN`. A container's own list takes precedence over its network's default.
+/// A container's own list takes precedence over its network's default.
 fn build_dispatch_chain_rules(defaults: &[DefaultList]) -> Vec<NftRule> {
     let mut rules = build_rules_before_inbound_lists();
     rules.extend(container_list_dispatch_rules(AccessDirection::In));
@@ -207,8 +185,8 @@ fn build_dispatch_chain_rules(defaults: &[DefaultList]) -> Vec<NftRule> {
     rules
 }
 
-/// Builds `OUTBOUND_CHAIN`. A container's own list takes precedence over its network's default, and
-/// a client that has no list is accepted.
+/// A container's own list takes precedence over its network's default, and a client that has no
+/// list is accepted.
 fn build_outbound_chain_rules(defaults: &[DefaultList]) -> Vec<NftRule> {
     let mut rules = Vec::from(container_list_dispatch_rules(AccessDirection::Out));
     rules.extend(default_list_dispatch_rules(AccessDirection::Out, defaults));
@@ -216,7 +194,6 @@ fn build_outbound_chain_rules(defaults: &[DefaultList]) -> Vec<NftRule> {
     rules
 }
 
-/// Builds the rules that send a packet to the default list of its subnet.
 fn default_list_dispatch_rules(
     direction: AccessDirection,
     defaults: &[DefaultList],
@@ -262,15 +239,13 @@ fn build_rules_before_inbound_lists() -> Vec<NftRule> {
     rules
 }
 
-/// Builds the rule that accepts the ICMP errors of tracked connections.
 fn accept_icmp_errors(family: IpFamily) -> NftRule {
     let related = NftExpr::Connection(ConntrackExpr::Related);
     let icmp = NftExpr::Protocol(icmp_protocol_number(family));
     rule!("errors" => related, icmp, NftExpr::Accept)
 }
 
-/// Builds the rule that drops untracked packets. Without a known client and server, they would
-/// bypass every access list.
+/// Untracked packets have no known client and server, so they would bypass every access list.
 fn drop_untracked_packets() -> NftRule {
     let untracked = NftExpr::Connection(ConntrackExpr::Untracked);
     rule!("no connection" => untracked, NftExpr::Drop)
@@ -290,8 +265,6 @@ fn drop_simultaneous_tcp_open(overlay_link: &str) -> NftRule {
 ///
 /// Replies set the mark too, because the connection may be older than the table.
 fn mark_published_port_connections() -> [NftRule; 2] {
-    // The first rule matches the client's packets as they arrive on the uplink, and the second the
-    // server's replies as they leave by it.
     [Source, Destination].map(|side| {
         let sent_by = NftExpr::Connection(ConntrackExpr::SentBy(side));
         let on_uplink = match_ifname(side, names::ROUTER_UPLINK_IFNAME);
@@ -326,7 +299,6 @@ fn build_rules_for_servers_behind(
     [requests_leaving_by_link, replies_arriving_by_link]
 }
 
-/// Builds the rules that send a packet to the container's own list, if the address has one.
 fn container_list_dispatch_rules(direction: AccessDirection) -> [NftRule; 2] {
     IpFamily::ALL.map(|family| {
         let key = vec![SetKeyField::Peer(family, direction.filtered_connection_end())];

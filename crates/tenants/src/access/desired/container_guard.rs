@@ -32,7 +32,6 @@ const OUTBOUND_CHAIN: &str = "leaving";
 /// The ports of the client and the server, for DHCP (RFC 2131) and DHCPv6 (RFC 8415).
 const DHCP_PORTS: [[u16; 2]; 2] = [[68, 67], [546, 547]];
 
-/// One of netpipe's links in a container.
 #[derive(Debug, Clone, Default)]
 pub struct GuardedLink {
     /// The link's index in the container, or `None` if the link is missing.

@@ -1,25 +1,8 @@
 //! Builds the chains that handle a packet which no entry of an access list allows, and parses the
-//! log that they write.
+//! *deny log*: nftables sets to which those chains add an element for each flow.
 //!
-//! Suppose that `db` has the list `5432 from api`, and `proxy` connects to it. The packet falls
-//! through to the end of the list, where it is counted, logged and dropped. If the list is in
-//! *watch mode*, the packet is logged and accepted instead. `netpipe denied` later shows the user a
-//! row for `proxy`, `db` and port 5432.
-//!
-//! No process has to listen for this. The *deny log* consists of nftables sets, to which the rules
-//! themselves add one element for each flow, with a packet counter and a timeout. New flows are
-//! logged at a limited rate for each container, so that a port scan of one container does not crowd
-//! out everything else.
-//!
-//! The names and comments in the kernel say "note" for logging, and "pair" for a flow. For an
-//! inbound list and IPv4, the chains are:
-//!
-//! - `deny-in4` counts the packet, jumps to the logging chain, and then drops or rejects the
-//!   packet. `watch-in4` accepts it instead.
-//! - `note-deny-in4` adds the flow to the log, and returns.
-//! - `note-deny-in4-outside` does the same for a client that has come through a published port.
-//!
-//! Start at `build_unmatched_packet_chains`.
+//! New flows are logged at a limited rate for each container, so that a port scan of one does not
+//! crowd out the others. Names in the kernel say "note" for logging, and "pair" for a flow.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -54,8 +37,6 @@ const OUTBOUND_FLAG: u32 = 1;
 const WATCH_MODE_FLAG: u32 = 2;
 const VIA_PUBLISHED_PORT_FLAG: u32 = 4;
 
-/// Builds the chains that deny or, in watch mode, accept a packet that matches no access list
-/// entry.
 pub(super) fn build_unmatched_packet_chains() -> BTreeMap<String, Vec<NftRule>> {
     all_unmatched_packet_actions()
         .map(|(action, family)| {
@@ -67,7 +48,6 @@ pub(super) fn build_unmatched_packet_chains() -> BTreeMap<String, Vec<NftRule>> 
         .collect()
 }
 
-/// Builds the chains that add an unmatched packet to the deny log, and give no verdict.
 pub(super) fn build_log_only_chains() -> BTreeMap<String, Vec<NftRule>> {
     let mut chains = BTreeMap::new();
     for (action, family) in all_unmatched_packet_actions() {
@@ -97,17 +77,13 @@ pub struct DeniedFlowLogEntry {
     pub is_watched: bool,
     /// Whether the client connected through a published port, on any host.
     pub is_from_outside: bool,
-    /// The client's address.
     pub from: IpAddr,
-    /// The server's address.
     pub to: IpAddr,
-    /// The IP protocol number.
     pub protocol: u8,
     /// The port on which the server listens; 0 unless the protocol is TCP or UDP.
     pub port: u16,
     /// The number of packets, counting both directions.
     pub packets: u64,
-    /// The time since the last packet.
     pub age: Duration,
 }
 
@@ -116,8 +92,7 @@ impl DeniedFlowLogEntry {
     /// layout.
     pub fn from_set_element(element: &ExpiringSetElement) -> Option<Self> {
         use NftValue::{Address, Number, Port, Protocol};
-        // The key is that of `deny_log_key_fields`. It ends with a port for TCP and UDP, and
-        // without one otherwise.
+        // The key is that of `deny_log_key_fields`.
         let [
             Number(flags),
             Address(from),
@@ -208,14 +183,12 @@ fn all_unmatched_packet_actions() -> impl Iterator<Item = (UnmatchedPacketAction
     actions.into_iter()
 }
 
-/// How a logged flow's client has reached the server.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ClientPath {
     Direct,
     PublishedPort,
 }
 
-/// Which of a family's two deny log sets holds a flow. Only TCP and UDP flows have a port.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FlowKind {
     WithPort,
@@ -228,7 +201,6 @@ impl UnmatchedPacketAction {
         NftSet::name_with_family_suffix(&format!("{verb}-{}", self.direction.as_str()), family)
     }
 
-    /// Builds the rules that count and log an unmatched packet, and then give the verdict.
     fn build_verdict_rules(self, family: IpFamily) -> Vec<NftRule> {
         let jump_to_log = NftVerdict::Jump(format!("note-{}", self.chain_name(family)));
         let mut rules = vec![rule!("no entry" => NftExpr::Count, NftExpr::Verdict(jump_to_log))];
@@ -259,12 +231,10 @@ impl UnmatchedPacketAction {
                 rules.extend([reset, rule!("tells the client" => NftExpr::Prohibit)]);
             }
         }
-        // Whatever the rules above have not stopped is dropped.
         rules.push(rule!("denied" => drop_verdict()));
         rules
     }
 
-    /// Returns the first field of the deny log's keys for this action.
     fn key_flags(self, path: ClientPath) -> u32 {
         let mut flags = 0;
         if self.direction == AccessDirection::Out {
@@ -279,7 +249,6 @@ impl UnmatchedPacketAction {
         flags
     }
 
-    /// Builds the rules that add a flow of any protocol to the deny log.
     fn build_logging_rules(self, family: IpFamily, path: ClientPath) -> Vec<NftRule> {
         let flags = self.key_flags(path);
         let tcp = [NftExpr::Protocol(IPPROTO_TCP)];
@@ -341,8 +310,6 @@ impl UnmatchedPacketAction {
     }
 }
 
-/// Returns the fields that identify a flow in the log: flags, client, server, protocol and, if
-/// there is one, the server's port.
 fn deny_log_key_fields(family: IpFamily, flags: u32, kind: FlowKind) -> Vec<SetKeyField> {
     let [from, to] = [Source, Destination].map(|side| SetKeyField::Peer(family, side));
     let mut key = vec![SetKeyField::Number(flags), from, to, SetKeyField::Protocol];

@@ -1,31 +1,8 @@
-//! Builds the complete table of access lists for a tenant's router, and describes how the kernel's
-//! table differs from it.
+//! Builds a router's complete access list table, and describes how the kernel's differs from it.
 //!
-//! An access list, such as `5432 from api`, says who may connect to a container. The table is
-//! mostly a plain translation of the records: chains for each local container's lists, and the
-//! names of the containers on all hosts. Two situations take more care.
-//!
-//! First, two records may list `10.1.0.5`, because a removed container's record is still there when
-//! a new container gets the address. A `ClaimRank` decides whose lists apply. From strongest to
-//! weakest:
-//!
-//! - The attachment is just being set up, so its link may not exist yet.
-//! - The router's route to the address leads to the attachment's port.
-//! - The attachment's port exists.
-//! - The port is gone, but the attachment is not being detached, and no other container uses the
-//!   address.
-//!
-//! Second, a record may be lost or unreadable while its container still runs. Deleting that
-//! container's lists would leave it unprotected, and they cannot be rebuilt. A patch deletes
-//! whatever the snapshot of the kernel's table has and the desired table lacks. So the code *hides*
-//! such entries: it removes them from the snapshot, and the patch never learns of them. What is
-//! hidden depends on what is lost:
-//!
-//! - An attachment's record: the chains and set elements of its address.
-//! - A network's record: the network's default lists, and the container chains that
-//!   `preserve_lost_network_chains` selects.
-//!
-//! Start at `build_desired_ruleset`.
+//! A record may be lost while its container still runs. Its lists cannot be rebuilt, and deleting
+//! them would leave it unprotected. So they are *hidden*: removed from the snapshot of the kernel's
+//! table, because a patch deletes only what the snapshot has.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -61,7 +38,6 @@ pub fn has_access_lists<'r>(
             .any(|record| record.inbound.is_some() || record.outbound.is_some())
 }
 
-/// Everything from which a router's access list table is computed.
 pub struct AccessTableInputs<'f> {
     pub managed_networks: &'f ManagedNetworks,
     pub tenant: &'f TenantName,
@@ -117,15 +93,11 @@ impl AccessTableInputs<'_> {
         let has_lists = has_access_lists(self.managed_networks, self.tenant, records);
         let keeps_chains = self.hide_chains_without_records(snapshot, &local_addresses);
         let kept_defaults = self.hide_lost_network_defaults(snapshot);
-        // No table is needed if no record has a list, and the kernel has no list that must outlive
-        // its lost record.
         if !has_lists && !keeps_chains && kept_defaults.is_empty() {
             return None;
         }
         hide_elements_of_addresses(snapshot, &local_addresses.unrecorded);
 
-        // Build the shared chains first, then each local container's lists, and last the names of
-        // all containers.
         let mut ruleset = build_base_ruleset(
             self.managed_networks,
             self.tenant,
@@ -142,7 +114,6 @@ impl AccessTableInputs<'_> {
         Some(ruleset)
     }
 
-    /// Pairs each local address with its record, and notes the routed addresses that have none.
     fn find_local_addresses(&self) -> LocalAddresses<'_> {
         let attachments = self.local_attachments_by_address();
         let routed_ips = self.routes.keys().copied();
@@ -167,8 +138,7 @@ impl AccessTableInputs<'_> {
             }
         }
 
-        // Sort by rank: if several attachments claim an address, the highest-ranked claim is
-        // inserted into the map last, and wins.
+        // The highest-ranked claim to an address is inserted last, and wins.
         claims.sort_by_key(|(rank, ..)| *rank);
         claims
             .into_iter()
@@ -205,7 +175,6 @@ impl AccessTableInputs<'_> {
         local_addresses: &LocalAddresses<'_>,
     ) -> bool {
         let chains_before = snapshot.chains.len();
-        // The attachment's record is lost: keep all chains of its address.
         for ip in &local_addresses.unrecorded {
             for chain in chain_names_for_address(*ip) {
                 snapshot.chains.remove(&chain);
@@ -288,8 +257,6 @@ impl AccessTableInputs<'_> {
             .map(|(ip, member)| (*ip, AddressOwnerAndNames::new(member, is_local)))
             .collect();
         if !self.is_current {
-            // The records may be stale, so let the kernel's entries for remote containers override
-            // them.
             let mut in_kernel = AddressOwnerAndNames::parse_map_elements(&snapshot.elements);
             in_kernel.retain(|_, ownership| !ownership.owner.is_local());
             ownerships.extend(in_kernel);
@@ -298,7 +265,6 @@ impl AccessTableInputs<'_> {
     }
 }
 
-/// Parses the chain name of a network's default list. Returns `None` for any other chain.
 fn parse_default_list_chain(chain: &str) -> Option<(AccessDirection, IpNetwork)> {
     let (direction, address_or_subnet) = parse_chain_direction_and_address(chain)?;
     // A network's chain is named after a subnet, and a container's after a bare address.
@@ -313,13 +279,11 @@ fn parse_default_list_chain(chain: &str) -> Option<(AccessDirection, IpNetwork)>
 fn hide_elements_of_addresses(snapshot: &mut NftTableSnapshot, ips: &BTreeSet<IpAddr>) {
     snapshot.elements.retain(|element| {
         let container_ip = address_in_list_element(element).or_else(|| address_in_element(element));
-        // An element that belongs to no container, such as a `lan` subnet, stays in the snapshot.
         container_ip.is_none_or(|ip| !ips.contains(&ip))
     });
 }
 
-/// Returns the container's address in an element that selects its lists. `address_in_element` does
-/// the same for the elements that record its owner and names.
+/// Returns the container's address in an element that selects its lists.
 fn address_in_list_element(element: &SetElement) -> Option<IpAddr> {
     match (&element.key[..], &element.value[..]) {
         // An element of a map from addresses to chains, or of the set of backends that may connect
@@ -351,7 +315,6 @@ fn describe_element(element: &SetElement) -> String {
     }
 }
 
-/// Describes, for the user, the difference that `patch` removes.
 pub fn describe_access_list_drift(patch: &NftTablePatch) -> String {
     let chains = patch
         .changed_chain_names()
@@ -363,7 +326,6 @@ pub fn describe_access_list_drift(patch: &NftTablePatch) -> String {
         .chain(&changes.removed)
         .map(describe_element);
 
-    // Name the first difference, and just count the others.
     let differences = BTreeSet::from_iter(chains.chain(elements));
     let first = differences.first().map_or("", String::as_str);
     let description =

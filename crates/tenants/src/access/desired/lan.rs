@@ -22,7 +22,6 @@ pub const HOST_LOOPBACK_SNAT_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 64, 0);
 /// The host's addresses. `host` means them and `HOST_LOOPBACK_SNAT_ADDRESS`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostLanAddresses {
-    /// The host's addresses, each with its prefix length.
     addresses: BTreeSet<IpNetwork>,
 }
 

@@ -1,26 +1,7 @@
-//! Translates one access list into the rules of an nftables chain.
+//! Translates one access list into the rules of an nftables chain, such as `in-10.1.0.5`.
 //!
-//! Suppose that the container at `10.1.0.5` has the inbound list `5432 from api`. That becomes the
-//! chain `in-10.1.0.5`, with a rule that allows TCP port 5432 from containers named `api`, a rule
-//! that allows their pings, and a last rule that sends everything else off to be denied. A
-//! network's default list is translated in the same way, into one chain for each subnet.
-//!
-//! An inbound chain also starts with rules for the *reverse check*. When containers on two hosts
-//! send UDP to each other between the same ports, each router may take its own container for the
-//! client. The packet is then marked, and run through the list with client and server swapped.
-//! Conntrack calls the client `Source` and the server `Destination`, so the reverse check finds
-//! each on the other side.
-//!
-//! A rule lets a packet through in one of three ways:
-//!
-//! - `build_connection_accept_rule`, for inbound entries: the whole connection is remembered as
-//!   allowed.
-//! - `build_packet_accept_rule`, for outbound entries: just this packet passes, and the next is
-//!   checked again.
-//! - `build_reverse_accept_rule`, for the reverse check: just this packet passes, and its mark is
-//!   cleared.
-//!
-//! Start at `add_desired_chains_for_attachment_ip` and `access_lists_to_nft_rules`.
+//! An inbound entry allows the whole connection, but an outbound entry only the packet. An inbound
+//! chain starts with rules for the reverse check, which `simultaneous_open` explains.
 
 use std::net::IpAddr;
 
@@ -82,8 +63,7 @@ impl Check {
     }
 }
 
-/// Adds the chains for one address of a local attachment to `ruleset`. A network's default lists
-/// apply by subnet, so only an address outside the network's subnets needs a copy of them.
+/// Adds the chains for one address of a local attachment to `ruleset`.
 pub fn add_desired_chains_for_attachment_ip(
     ruleset: &mut DesiredChainsAndElements,
     managed_networks: &ManagedNetworks,
@@ -133,8 +113,6 @@ fn select_lists_needing_chains(
     if let Some(spec) = network {
         lists = spec.effective_access_lists(lists);
     }
-    // The network's default lists are selected by subnet, so they would miss an address outside the
-    // subnets. Such an address gets chains for the default lists too.
     if is_outside_subnets {
         return lists;
     }
@@ -149,7 +127,6 @@ fn select_lists_needing_chains(
     lists
 }
 
-/// Adds the chain of one of the lists of `ip`, and the map element that leads to the chain.
 fn add_chain_and_map_element(
     ruleset: &mut DesiredChainsAndElements,
     direction: AccessDirection,
@@ -184,7 +161,6 @@ pub fn nft_set_keys_for_address(ip: IpAddr) -> [(NftSet, Vec<NftValue>); 3] {
     [inbound, outbound, hairpin]
 }
 
-/// Parses the name of an access list's chain into its direction and its address or subnet, as text.
 pub(super) fn parse_chain_direction_and_address(chain: &str) -> Option<(AccessDirection, String)> {
     let (prefix, address) = chain.split_once('-')?;
     let direction = AccessDirection::BOTH
@@ -194,17 +170,13 @@ pub(super) fn parse_chain_direction_and_address(chain: &str) -> Option<(AccessDi
     Some((direction, address.replace('_', ":")))
 }
 
-/// Returns the names of the inbound and outbound chains that `ip` may have.
 pub fn chain_names_for_address(ip: IpAddr) -> [String; 2] {
     AccessDirection::BOTH.map(|direction| chain_name_for_ip_or_subnet(direction, ip))
 }
 
-/// Keeps an address's copies of its network's default lists if the network's record is lost or
-/// unreadable.
-///
-/// Such copies exist for an address outside the network's subnets. This function removes their
-/// chains from `snapshot`, so that the patch does not delete them. Returns whether there were any
-/// such chains.
+/// Removes from `snapshot` an address's copies of its network's default lists if the network's
+/// record is lost or unreadable, so that the patch keeps them. Returns whether there were any. Such
+/// copies exist for an address outside the network's subnets.
 pub fn preserve_lost_network_chains(
     snapshot: &mut NftTableSnapshot,
     managed_networks: &ManagedNetworks,
@@ -212,7 +184,6 @@ pub fn preserve_lost_network_chains(
     ip: IpAddr,
 ) -> bool {
     let network = record.network.as_ref();
-    // Nothing is lost if the attachment has no network, or the network's record is there.
     if network.is_none_or(|name| managed_networks.networks.contains_key(name)) {
         return false;
     }
@@ -243,13 +214,11 @@ pub fn preserve_lost_network_chains(
     has_copies
 }
 
-/// Returns the rules of each access list that is `Some`, with the list's direction.
 pub(super) fn access_lists_to_nft_rules(
     tenant: TenantNameAndManagedNetworks<'_>,
     (inbound, outbound): (Option<&InboundList>, Option<&OutboundList>),
     family: IpFamily,
 ) -> Vec<(AccessDirection, Vec<NftRule>)> {
-    // Each list ends with this rule, which hands on a packet that no entry has allowed.
     let unmatched_rule = |direction, is_watched| {
         let action = UnmatchedPacketAction {
             direction,
@@ -349,7 +318,6 @@ fn client_conditions(
                 .filter_map(|subnet| subnet_match_exprs(family, side, *subnet))
                 .collect()
         }
-        // Match a client that is a container with this name.
         InboundSource::Name(name) => vec![vec![match_member_name(family, side, name.as_str())]],
     }
 }
@@ -423,7 +391,6 @@ fn build_udp_simultaneous_open_rules(
     }
 
     let mut rules = Vec::new();
-    // Add one rule for each combination of a client and a UDP port range.
     for entry in &list.entries {
         let port_conditions = reverse_udp_port_conditions(&entry.ports);
         let clients = entry
@@ -454,7 +421,6 @@ fn reverse_udp_port_conditions(ranges: &[PortRange]) -> Vec<Condition> {
         .collect()
 }
 
-/// Builds a rule that accepts a matching packet during the reverse check, and ends that check.
 fn build_reverse_accept_rule(ports: &[NftExpr], client: &[NftExpr]) -> NftRule {
     let in_reverse_check = [simultaneous_open::match_reverse_check_fwmark()];
     let end_reverse_check = [simultaneous_open::clear_fwmark_expr()];
@@ -479,7 +445,6 @@ fn inbound_list_to_nft_rules(
             .iter()
             .flat_map(|source| client_conditions(tenant, source, family, Check::Normal));
         for client in clients {
-            // An entry without ports allows everything from this client, including pings.
             if entry.ports.is_empty() {
                 rules.push(build_connection_accept_rule("entry", &[&client]));
                 continue;
@@ -506,12 +471,9 @@ fn inbound_list_to_nft_rules(
     rules
 }
 
-/// Builds the rules for an outbound list's entries. Each accepts single packets, not the
-/// connection.
 fn outbound_list_to_nft_rules(list: &OutboundList, family: IpFamily) -> Vec<NftRule> {
     let mut rules = Vec::new();
     for entry in &list.entries {
-        // An entry without ports gets the empty condition, which matches every packet.
         let ports = entry
             .ports
             .map_or_default(|range| match_server_ports(range, Destination));
@@ -522,7 +484,6 @@ fn outbound_list_to_nft_rules(list: &OutboundList, family: IpFamily) -> Vec<NftR
             OutboundDestination::Internet => vec![vec![match_not_nearby(family, Destination)]],
             OutboundDestination::Subnet(subnet) => Vec::from_iter(match_subnet(*subnet)),
             OutboundDestination::Domain(domain) => {
-                // A domain has no fixed addresses, so it gets rules of another kind.
                 rules.extend(build_domain_accept_rules(domain, &ports, family));
                 continue;
             }

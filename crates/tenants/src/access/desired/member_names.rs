@@ -1,15 +1,8 @@
-//! Stores in nftables the names by which access lists refer to a tenant's *members*: its
-//! containers, and the host if it is connected.
+//! Stores in nftables the names by which access lists refer to a tenant's members.
 //!
-//! The list `5432 from api` must follow `api` to whichever addresses it has. So its rule contains
-//! no address. It looks up the hash of `api`, joined with the client's address, in a set of names.
-//! When `api` starts at `10.1.0.5`, one element is added to that set, and no other container's
-//! chain changes.
-//!
-//! When the container goes, its elements have to be found again, but the kernel cannot search that
-//! set by address. So the *owner map*, called `holders` in nftables, serves as an index. Under the
-//! key `10.1.0.5` and position 0, it has a hash of the attachment that owns the address. From
-//! position 1 on, it has the hashes of the names.
+//! A rule looks up a name's hash and the client's address in a set, so a starting container changes
+//! no other's chain. The kernel cannot search that set by address, so the *owner map* is an index:
+//! it has an address's owner at position 0, and the hashes of its names from position 1 on.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -27,8 +20,6 @@ use netpipe_sys::firewall::{
 /// The bit of an ID hash that is set if the attachment is on this host.
 const IS_LOCAL_BIT: u32 = 1;
 
-/// The position at which the owner map stores an address's owner. The map's key is an address and a
-/// position.
 const OWNER_POSITION: u32 = 0;
 
 /// Identifies the attachment that owns an address.
@@ -62,8 +53,7 @@ impl AddressOwnerHash {
         }
     }
 
-    /// Returns whether this is the hash of the attachment `owner`. `is_local` says whether that
-    /// attachment is on this host.
+    /// `is_local` says whether the attachment `owner` is on this host.
     pub fn matches_attachment(self, owner: &AttachmentId, is_local: bool) -> bool {
         self.id_hash == Self::hash_attachment_id(owner, is_local)
     }
@@ -100,13 +90,11 @@ pub(super) fn ip_to_owner_and_names_nft_map(family: IpFamily) -> NftSet {
     )
 }
 
-/// Returns the owner map, and the key of the entry for `ip` at `position`.
 pub fn owner_map_key_at_position(ip: IpAddr, position: u32) -> (NftSet, Vec<NftValue>) {
     let key = vec![NftValue::Address(ip), NftValue::Number(position)];
     (ip_to_owner_and_names_nft_map(IpFamily::from_ip(ip)), key)
 }
 
-/// Matches a connection whose `side` is a container with this name.
 pub(super) fn match_member_name(family: IpFamily, side: PacketSide, name: &str) -> NftExpr {
     let key = NameHash::from_name(name).lookup_key_with(&[SetKeyField::Peer(family, side)]);
     NftExpr::In(name_hash_and_ip_pairs_set(family).name, key)
@@ -160,8 +148,6 @@ impl AddressOwnerAndNames {
         ownerships
     }
 
-    /// Returns, for each name of `ip`, the nftables set of names and the key of that name's
-    /// element.
     pub fn name_set_keys(&self, ip: IpAddr) -> impl Iterator<Item = (NftSet, Vec<NftValue>)> {
         self.names.iter().map(move |name| {
             let key = [&name.to_nft_values()[..], &[NftValue::Address(ip)]].concat();

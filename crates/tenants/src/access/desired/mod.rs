@@ -1,15 +1,6 @@
-//! Builds the nftables table that enforces a tenant's access lists, as a pure function of the
-//! records.
-//!
-//! An access list is a container's firewall. With the label `netpipe.in: 5432 from api`, only
-//! containers called `api` may connect, and only to port 5432. `netpipe.out` limits the connections
-//! that leave the tenant in the same way. A container without a list of its own gets its network's
-//! default, and a list in *watch mode* only logs what it would deny.
-//!
-//! The table is in the tenant's *router*, the network namespace through which the containers'
-//! packets pass. Each list becomes a chain, such as `in-10.1.0.5`, and a verdict map leads from the
-//! container's address to that chain. This file has the names and helpers that the submodules
-//! share. `docs/design/access.md` explains the design.
+//! Builds the nftables table that enforces a tenant's access lists in its router, as a pure
+//! function of the records. Each list becomes a chain, to which a verdict map leads from the
+//! container's address. `docs/design/access.md` explains the design.
 
 mod base_ruleset;
 mod container_guard;
@@ -55,7 +46,6 @@ use netpipe_sys::firewall::{
 
 pub const TABLE_NAME: &str = "netpipe-access";
 
-/// Selects the inbound or the outbound access list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AccessDirection {
@@ -106,7 +96,6 @@ impl NameHash {
         self.0.map(NftValue::Number)
     }
 
-    /// Returns a set key that consists of this hash followed by `rest`.
     fn lookup_key_with(self, rest: &[SetKeyField]) -> Vec<SetKeyField> {
         [&self.0.map(SetKeyField::Number)[..], rest].concat()
     }
@@ -122,8 +111,7 @@ fn address_to_chain_map(direction: AccessDirection, family: IpFamily) -> NftSet 
     )
 }
 
-/// Returns the name of the chain with the access list of an address or subnet. Colons are replaced,
-/// because nft cannot parse them in a name.
+/// Colons are replaced, because nft cannot parse them in a name.
 fn chain_name_for_ip_or_subnet(
     direction: AccessDirection,
     ip_or_subnet: impl std::fmt::Display,
@@ -135,7 +123,6 @@ fn goto_verdict(chain: String) -> NftExpr {
     NftExpr::Verdict(NftVerdict::Goto(chain))
 }
 
-/// Matches a TCP segment that has SYN set and ACK clear.
 fn match_initial_syn() -> [NftExpr; 2] {
     const TCP_FLAGS_OFFSET: u32 = 13;
     const SYN: u8 = 0x02;
@@ -146,7 +133,6 @@ fn match_initial_syn() -> [NftExpr; 2] {
     ]
 }
 
-/// Returns the IP protocol number of ICMP or ICMPv6.
 fn icmp_protocol_number(family: IpFamily) -> u8 {
     match family {
         IpFamily::V4 => libc::IPPROTO_ICMP as u8,

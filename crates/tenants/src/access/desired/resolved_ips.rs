@@ -1,14 +1,8 @@
-//! Makes DNS names usable in outbound access lists, by storing the addresses to which containers
-//! have resolved them.
+//! Makes DNS names usable in outbound access lists.
 //!
-//! Suppose that the container `10.1.0.5` has the label `netpipe.out: api.example.com:443`. nftables
-//! cannot match a name. But the container asks netpipe's DNS server, and before that server answers
-//! `192.0.2.7`, it adds an element to a set in the router: a hash of the list's domain, `10.1.0.5`
-//! and `192.0.2.7`. The list's rule allows a packet if that element exists, so an answer opens the
-//! address only for the container that asked.
-//!
-//! The elements time out, and each packet renews its element. A connection also gets a mark, so it
-//! survives even if its element goes.
+//! Before netpipe's DNS server answers, it adds a hash of the list's domain, the client's address
+//! and the resolved address to a set in the router. So an answer opens the address only for the
+//! container that asked.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -38,7 +32,6 @@ const MAX_ENTRIES: u32 = 1 << 20;
 /// free for other uses.
 const ALLOWED_BY_DNS_CONNMARK_BIT: u32 = 1 << 31;
 
-/// What a DNS answer has told a container.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ResolvedIpOrCnameTarget {
     Address(IpAddr),

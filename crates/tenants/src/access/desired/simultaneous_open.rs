@@ -1,11 +1,9 @@
 //! Applies access lists when two containers on different hosts both send first, between the same
 //! pair of ports.
 //!
-//! An access list says who may connect to a container, and is applied by the router on the server's
-//! host. Say that A on the host `h1` and B on `h2` send UDP to each other, both from port 5000 to
-//! port 5000. A's router tracks A as the client and takes B's packets for replies, and B's router
-//! does the opposite. Each leaves the decision to the other, so the two could talk although neither
-//! inbound list allows it. Therefore:
+//! The router on the server's host applies the inbound list. If A and B send UDP to each other,
+//! each router takes its own container for the client and leaves the decision to the other.
+//! Therefore:
 //!
 //! 1. When A sends, A's router runs the *reverse check*: it applies A's inbound list to B.
 //! 2. If that list does not allow B, A's packet cannot be a legitimate reply. The router flags the

@@ -90,8 +90,7 @@ fn sample_attachment(
     serde_json::from_value(record).unwrap()
 }
 
-/// Builds the access list table of a router whose container `db`, at 10.0.0.5, has an inbound list.
-/// `change` edits the inputs first.
+/// Builds the table of a router whose container `db`, at 10.0.0.5, has an inbound list.
 fn build_sample_ruleset(
     snapshot: &mut NftTableSnapshot,
     change: impl FnOnce(&mut AccessTableInputs<'_>),
@@ -117,7 +116,6 @@ fn build_sample_ruleset(
     inputs.build_desired_ruleset(snapshot)
 }
 
-/// Builds the sample table for a router that has no table yet.
 fn build_fresh_ruleset(
     change: impl FnOnce(&mut AccessTableInputs<'_>),
 ) -> Option<DesiredChainsAndElements> {

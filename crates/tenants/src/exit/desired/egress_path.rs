@@ -1,20 +1,8 @@
-//! Works out what a tenant's exit means on this host: which source address its outbound packets
-//! get, and through which link they leave.
+//! Resolves a tenant's exit, for each IP family, to a source address and, where needed, a link.
 //!
-//! The user names either a link or addresses, which makes three cases:
-//!
-//! - `--exit wg0`: packets must leave through `wg0`, with one of that link's addresses as their
-//!   source.
-//! - `--exit 192.0.2.11`, in the usual case: this just sets the source, and leaves the routing to
-//!   the host.
-//! - `--exit 192.0.2.11`, if that address is on a second internet link, such as `eth1` with its own
-//!   default route: the packets have to leave there too, because the provider of the first link
-//!   would drop them.
-//!
-//! Where a link is required, the tenant gets a routing table of its own, whose routes are derived
-//! from those that the link has.
-//!
-//! Each IP family is resolved separately, and may be unavailable. Start at `resolve_egress_path`.
+//! An exit that names a link requires that link. One that names addresses leaves the routing to the
+//! host, unless the address is on a secondary internet link. A required link gets a routing table
+//! whose routes are derived from the link's own.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -31,7 +19,6 @@ use netpipe_sys::route::Route;
 /// the remaining routes go to the link's gateway.
 const MAX_COPIED_ROUTES: usize = 64;
 
-/// The host's links, addresses and routes, from which exits are resolved.
 #[derive(Debug, Default)]
 pub struct HostRoutingState {
     /// The host's links: at least those that an exit names, or that have an address that an exit
@@ -53,7 +40,6 @@ pub struct EgressSourceIpAndLink {
     pub required_link: Option<EgressLink>,
 }
 
-/// The only link by which a tenant's packets may leave.
 #[derive(Debug, PartialEq, Eq)]
 pub struct EgressLink {
     pub link: IfName,
@@ -65,7 +51,6 @@ pub struct EgressLink {
     pub has_carrier: bool,
 }
 
-/// The reason why an exit cannot be used for an IP family.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ExitUnavailable {
     NoLink(IfName),
@@ -108,13 +93,11 @@ impl HostRoutingState {
     /// duplicate address detection counts, because NAT does not need to bind it.
     fn usable_addresses(&self, ipv6: bool) -> impl DoubleEndedIterator<Item = &InterfaceAddress> {
         self.addresses.iter().filter(move |address| {
-            // Leave out link-local addresses, and those that duplicate address detection has found
-            // on another host.
+            // `duplicate` means that detection has found the address on another host.
             address.ip.is_ipv6() == ipv6 && !address.link_scope && !address.duplicate
         })
     }
 
-    /// Resolves an exit that names a link. The source is one of the link's addresses.
     fn resolve_link_exit(
         &self,
         name: &IfName,
@@ -148,7 +131,6 @@ impl HostRoutingState {
                 .rev()
                 .min_by_key(|address| (is_deprecated(address), is_private(address.ip.ip())))
         } else {
-            // For IPv4, take the first address that the kernel lists.
             link_addresses.next()
         };
         let source = source.ok_or_else(|| ExitUnavailable::NoAddressOn(name.clone()))?;
@@ -212,7 +194,6 @@ impl HostRoutingState {
         let [ipv4_primary, ipv6_primary] = self.default_links;
         let primary_link = if ipv6 { ipv6_primary } else { ipv4_primary };
         let has_default_route = self.routes_on_link(link, ipv6).any(Route::is_default);
-        // The link is not secondary if it has no default route, or is the host's own way out.
         if !has_default_route || primary_link == Some(link.index) {
             return None;
         }
@@ -285,7 +266,6 @@ impl HostRoutingState {
     }
 }
 
-/// Returns a route to `destination` with the link, the gateway and the `onlink` flag of `original`.
 fn copy_next_hop(original: &Route, destination: IpNetwork) -> Route {
     Route {
         onlink: original.onlink,

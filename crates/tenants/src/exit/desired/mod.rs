@@ -1,15 +1,6 @@
-//! Computes the routes and routing rules that send a tenant's outbound traffic through its *exit*.
+//! Computes the routes and routing rules that send a tenant's outbound traffic through its exit.
 //!
-//! With `netpipe tenant set private --exit wg0`, everything from the tenant `private` has to leave
-//! through `wg0`, and the host's own traffic is unaffected. An exit can also be a source address.
-//! For each IP family, the user's choice is *resolved* against the host's links into a source
-//! address and, where needed, a required link.
-//!
-//! The host sees all packets of a tenant come from one address. If `private` has the tenant number
-//! 1, a routing rule sends the marked packets from that address to the routing table 7110001, whose
-//! default route leads through `wg0`. VPN programs add routing rules too, so the rule's priority is
-//! chosen to come before any that could take the packets.
-//!
+//! A rule leads the marked packets from the tenant's address to the tenant's own routing table.
 //! docs/design/routers.md explains why a missing piece never lets a packet bypass the exit.
 
 mod egress_path;
@@ -40,7 +31,6 @@ const ROUTING_RULE_PRIORITY: u32 = 5000;
 /// The ID of the `local` routing table, which has the host's own addresses (linux/rtnetlink.h).
 const RT_TABLE_LOCAL: u32 = 255;
 
-/// Returns whether a routing table ID belongs to a tenant's exit.
 pub fn is_exit_routing_table(table: u32) -> bool {
     (ROUTING_TABLE_BASE + 1..=ROUTING_TABLE_BASE + u32::from(names::MAX_TENANTS)).contains(&table)
 }
@@ -51,7 +41,6 @@ pub struct ResolvedExit {
     pub tenant: TenantName,
     /// The tenant's number, from which its uplink's name and its routing table's ID are derived.
     pub number: u16,
-    /// The exit as the user specified it.
     pub exit: TenantExitSelector,
     /// The source address that the tenant's packets have when they reach the host.
     pub address: IpAddr,
@@ -105,7 +94,6 @@ impl ResolvedExit {
         vec![outbound_rule, reply_rule]
     }
 
-    /// Returns `ROUTING_RULE_PRIORITY`, or the priority just ahead of an earlier competing rule.
     fn choose_rule_priority(&self, others: &[RoutingRule]) -> u32 {
         let mut priority = ROUTING_RULE_PRIORITY;
         for rule in others.iter().filter(|rule| self.could_be_routed_by(rule)) {

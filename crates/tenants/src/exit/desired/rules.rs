@@ -1,26 +1,8 @@
-//! Builds the host's nftables table that keeps a tenant's outbound traffic from leaving by any way
-//! but its *exit*.
+//! Builds the host's nftables table that marks and translates a tenant's packets for its exit, and
+//! drops those about to leave another way, even if the VPN is down or the routes have changed.
 //!
-//! The exit is a link or a source address. With `--exit wg0`, for example, the user relies on
-//! nothing leaking to `eth0`, even when the VPN is down or someone changes the routes. So the table
-//! does more than mark the tenant's packets for the exit's routing table and translate their
-//! source. It also checks each packet on its way out, and drops those that are about to leave
-//! differently. Replies from the tenant's published ports are exempt.
-//!
-//! A packet arrives on the uplink, the veth pair from the tenant's router, and passes these chains:
-//!
-//! 1. `unseal` makes the router's frame one that the host forwards.
-//! 2. `steer` sets the fwmark that selects the exit's routing table.
-//! 3. `forward` rejects the packet unless it is about to leave through the exit.
-//! 4. `translate` gives it the exit's source address.
-//! 5. `leaving` drops it if it still has another source address.
-//!
-//! The last three jump to `on_host`, which exempts packets to this host's own containers. The bit
-//! `EXIT_FWMARK` has two uses. As a packet's fwmark, it selects the exit's routing table. As a
-//! connmark, it remembers that a packet of the connection has arrived through the exit.
-//!
-//! In `rule!("text" => …)`, the text is the rule's comment, and the rest are its matches and
-//! actions. For a link, `Source` is the input link, and `Destination` the output link.
+//! As a packet's fwmark, `EXIT_FWMARK` selects the exit's routing table. As a connmark, it
+//! remembers that a packet of the connection has arrived through the exit.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -102,7 +84,6 @@ pub fn build_exit_nft_table(
     table
 }
 
-/// Returns the name of the uplink to which an element of the exit table belongs.
 pub fn parse_uplink_from_set_element(element: &SetElement) -> Option<&str> {
     match element.key.first()? {
         NftValue::Link(name) => Some(name),
@@ -110,18 +91,14 @@ pub fn parse_uplink_from_set_element(element: &SetElement) -> Option<&str> {
     }
 }
 
-/// Builds the rule that accepts the packets that do not come from a tenant with an exit, so that
-/// they skip the rest of the chain.
 fn build_non_exit_accept_rule() -> NftRule {
     rule!("no tenant with an exit" => NftExpr::NotIn(TENANT_UPLINKS_SET.into(), vec![SetKeyField::Link(Source)]), Accept)
 }
 
-/// Builds the rule that accepts packets from a connection's server, here a tenant's container.
 fn build_reply_accept_rule() -> NftRule {
     rule!("answers of published ports" => NftExpr::Connection(ConntrackExpr::SentBy(Destination)), Accept)
 }
 
-/// Builds the rule that sends packets with a translated destination to `LOCAL_CONTAINERS_CHAIN`.
 fn build_local_container_jump_rule() -> NftRule {
     rule!("published ports" => Translated, Jump(LOCAL_CONTAINERS_CHAIN))
 }
@@ -141,7 +118,6 @@ fn build_fwmark_rules(exits: &[ResolvedExit]) -> Vec<NftRule> {
     let mark = || NftExpr::AddMark(EXIT_FWMARK);
     let mut rules = Vec::new();
     for exit in exits {
-        // An exit that just sets the source address has no link whose packets need marking.
         let Some(egress) = exit.required_egress_link() else {
             continue;
         };
@@ -208,14 +184,12 @@ fn build_forward_only_via_exit_rules(exits: &[ResolvedExit]) -> Vec<NftRule> {
     rules
 }
 
-/// Builds the chain `translate`, which gives each tenant's packets the source address of its exit.
 fn build_snat_chain(exits: &[ResolvedExit]) -> NftChain {
     let mut rules = vec![
         build_non_exit_accept_rule(),
         build_local_container_jump_rule(),
     ];
     for exit in exits {
-        // An unavailable exit has no source address to translate to.
         let Ok(egress_path) = &exit.egress_path else {
             continue;
         };
@@ -278,7 +252,6 @@ fn build_local_container_accept_rules(nat: &HostNatConfig) -> Vec<NftRule> {
     link_patterns.into_iter().map(accept).collect()
 }
 
-/// Adds the set of the tenants' uplinks, and the sets that pair each uplink with its source address.
 fn add_sets_and_elements(table: &mut NftTable, exits: &[ResolvedExit]) {
     let sources_set_name = |family| NftSet::name_with_family_suffix(SOURCE_ADDRESSES_SET, family);
 

@@ -57,7 +57,6 @@ pub fn cache_link_altnames(
     Ok(())
 }
 
-/// Returns `ip` with the prefix length of the network's subnet that contains it.
 pub fn address_with_subnet_prefix(
     spec: &NetworkSpec,
     name: &NetworkName,
@@ -165,10 +164,7 @@ pub fn list_allocated_addresses(
 
     let mut allocated = Vec::with_capacity(used.len());
     for (space, ip, address_record) in used {
-        // An address that was allocated to several owners is listed once for each.
         for owner_record in address_record.into_owners() {
-            // An address of the host is listed under the network whose subnet contains it, which
-            // may not be `name`.
             if let Some(host_link) = &owner_record.host_link {
                 let network =
                     choose_network_for_host_ip(&registry, &networks, &host_link.segment(), ip);
@@ -201,7 +197,6 @@ fn find_host_address_space(
         .then(|| NetworkName::for_host_addresses(&link))
 }
 
-/// Returns the network under which the host's own address `ip` on `segment` is listed.
 fn choose_network_for_host_ip(
     registry: &Registry<'_>,
     networks: &[(NetworkName, NetworkSpec)],

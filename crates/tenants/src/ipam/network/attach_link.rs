@@ -12,7 +12,6 @@ use netpipe_spec::{
     VethPeerSpec, VlanId, join_with_commas,
 };
 
-/// A `LINK` command-line argument, resolved to a link and its network on this host.
 #[derive(Debug)]
 pub struct ResolvedAttachLinkArg {
     pub link: LinkSpec,
@@ -23,7 +22,6 @@ pub struct ResolvedAttachLinkArg {
     pub gives_default_route: bool,
 }
 
-/// Resolves a `LINK` command-line argument on this host.
 pub fn resolve_attach_link_arg(ctx: &Context, arg: LinkArg) -> Result<ResolvedAttachLinkArg> {
     let without_network = |link| ResolvedAttachLinkArg {
         link,
@@ -61,7 +59,6 @@ pub fn resolve_attach_link_arg(ctx: &Context, arg: LinkArg) -> Result<ResolvedAt
     }
 }
 
-/// Resolves a network's name to its bridge or card and VLAN, or to its router if it is routed.
 fn resolve_network_to_link(ctx: &Context, name: NetworkName) -> Result<ResolvedAttachLinkArg> {
     let Some(spec) = find(ctx, &name)? else {
         if list_unregistered(ctx).is_ok_and(|names| names.contains(&name)) {
@@ -144,7 +141,6 @@ pub fn choose_network_name_by_link_and_vlan(
         _ => {}
     }
 
-    // With several candidates, a static address selects its network. Only `auto` is ambiguous.
     let static_ip = request.addresses.iter().find_map(|address| match address {
         AddressSpec::Static(address) => Some(address.ip.ip()),
         _ => None,

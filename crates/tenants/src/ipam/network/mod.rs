@@ -1,20 +1,8 @@
-//! The operations behind `netpipe network`: registering, deleting and finding networks.
+//! The operations behind `netpipe network`: registering, deleting and finding networks. Repeating a
+//! command is safe, and finishes the work of one that was killed.
 //!
-//! A network can be a mere record. Suppose that `netpipe network add` has registered `lan` with
-//! `--bridge br0` and a subnet. A container can then be attached to `net:lan`, which
-//! `resolve_attach_link_arg` turns into the bridge `br0`. With `--tenant` or `--nat`, the network
-//! is *managed*: netpipe also provides its gateway, so `add` and `delete` change the host too.
-//! Repeating a command is safe, and finishes the work of one that was killed. Container engines
-//! learn of the networks through generated files, such as those of the Container Device Interface
-//! (CDI), which are updated after a change.
-//!
-//! Each network records its addresses in an *address space* of the same name. But if `lan` and
-//! `lab` are both on `br0`, they share one layer 2 *segment*, on which `10.0.0.5` can have just one
-//! owner. So a check for a free address covers all address spaces of the segment. It also
-//! *reclaims* an address whose recorded owner no longer exists.
-//!
-//! `attach_link` finds the link or network that an attach request means, and `addresses` reserves
-//! and lists addresses.
+//! Each network records its addresses in an *address space* of the same name. Networks may share a
+//! segment, so a check for a free address covers all address spaces of the segment.
 
 mod addresses;
 mod attach_link;
@@ -47,7 +35,7 @@ pub use attach_link::{
 /// network is new.
 ///
 /// Repeating the same definition succeeds, even if the repeat omits the network's access lists and
-/// its exit (the link or address for outbound traffic).
+/// its exit.
 pub fn add(ctx: &Context, name: &NetworkName, request: impl Into<NetworkRequest>) -> Result<bool> {
     let engine_users = [];
     add_on_behalf_of_engine(ctx, name, request, &engine_users)
@@ -154,7 +142,6 @@ fn require_same_definition(
         return Err(owned_by_other_tenant_error(name, &existing));
     }
 
-    // A repeat may omit the exit and the access lists, so fill them in before comparing.
     requested.exit = requested.exit.or_else(|| existing.exit.clone());
     let lists = requested
         .default_access_lists()
@@ -200,8 +187,6 @@ pub fn validate_new_network(ctx: &Context, name: &NetworkName, spec: &NetworkSpe
     nat_gateways::check_new_gateways(ctx, no_earlier_spec, spec, InboundRouting::Closed)
 }
 
-/// Checks a new network's access lists, exit, port security and gateway addresses, without checking
-/// its bridge.
 fn validate_new_network_and_reclaim_ips(
     ctx: &Context,
     name: &NetworkName,
@@ -222,8 +207,6 @@ fn validate_new_network_and_reclaim_ips(
     reclaim_and_check_gateway_ips(ctx, name, spec, &spec.gateways)
 }
 
-/// Updates the container engines' generated files, and warns of anything that will keep the new
-/// network from working.
 fn sync_cdi_and_warn_of_network_problems(
     ctx: &Context,
     name: &NetworkName,
@@ -365,7 +348,6 @@ pub(super) fn reject_non_bridge_link(
     )
 }
 
-/// Replaces an alternative name of the network's bridge with the bridge's canonical name.
 pub fn resolve_bridge_altname(ctx: &Context, mut spec: NetworkSpec) -> Result<NetworkSpec> {
     if let Some(bridge) = &mut spec.bridge {
         *bridge = ctx.canonical_link_name(bridge)?;

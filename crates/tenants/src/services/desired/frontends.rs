@@ -1,13 +1,4 @@
 //! Converts a router's load balancing to and from the set elements of its nftables table.
-//!
-//! A *frontend* is what clients connect to: a service's address, such as `10.1.0.254`, or a
-//! published port. Its *backends* are the containers that get the connections, say `10.1.0.5` and
-//! `10.1.0.6`. The kernel picks one by drawing a random *position*, here 0 or 1, so three maps
-//! describe a frontend:
-//!
-//! - frontend → number of backends
-//! - frontend and position → the backend's *target*, the address to which connections go
-//! - frontend and position → the backend's *owner*, a hash of its attachment
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -22,8 +13,7 @@ use netpipe_sys::firewall::{
     SetElementChanges,
 };
 
-/// Some or all frontends of a router, each with the backends that get its new connections. A
-/// frontend is a service address or a published port.
+/// Some or all frontends of a router, each with the backends that get its new connections.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BackendsByFrontend(pub BTreeMap<Frontend, BTreeMap<SocketAddr, BackendOwnerHash>>);
 
@@ -86,7 +76,6 @@ impl BackendsByFrontend {
         }
     }
 
-    /// Removes from all frontends the backends whose owner satisfies `predicate`.
     pub fn remove_backends_if(&mut self, predicate: impl Fn(BackendOwnerHash) -> bool) {
         for backends in self.0.values_mut() {
             backends.retain(|_, owner| !predicate(*owner));
@@ -99,7 +88,6 @@ impl BackendsByFrontend {
             .retain(|frontend, _| !matches!(frontend, Frontend::Port(..)));
     }
 
-    /// Returns each distinct number of backends that a frontend has.
     pub fn distinct_backend_counts(&self) -> BTreeSet<u32> {
         self.0
             .values()
@@ -147,7 +135,6 @@ impl BackendsByFrontend {
     }
 }
 
-/// Builds a frontend's set elements: its backend count, and each backend's address and owner.
 fn build_frontend_elements(
     frontend: Frontend,
     backends: &BTreeMap<SocketAddr, BackendOwnerHash>,
@@ -178,7 +165,6 @@ fn build_frontend_elements(
     elements
 }
 
-/// Describes, for the user, the difference that `patch` removes.
 pub fn describe_nft_table_difference(patch: &NftTablePatch) -> String {
     let frontends: BTreeSet<_> = patch
         .element_changes
@@ -198,7 +184,6 @@ pub fn describe_nft_table_difference(patch: &NftTablePatch) -> String {
     }
 }
 
-/// Returns each backend address in `elements`, with its frontend.
 fn backends_in_elements(elements: &[SetElement]) -> BTreeSet<(Frontend, SocketAddr)> {
     elements
         .iter()
@@ -209,7 +194,6 @@ fn backends_in_elements(elements: &[SetElement]) -> BTreeSet<(Frontend, SocketAd
         .collect()
 }
 
-/// Returns the service addresses for which `elements` has a non-zero backend count.
 fn addresses_with_backends(elements: &[SetElement]) -> BTreeSet<IpAddr> {
     elements
         .iter()

@@ -1,14 +1,8 @@
-//! Defines the nftables maps with which a tenant's router balances connections, and their keys and
-//! values.
+//! Defines the nftables maps with which a tenant's router balances connections.
 //!
-//! Suppose that the service `api` has the address `10.1.0.254` (a *frontend*), and the containers
-//! `10.1.0.5` and `10.1.0.6` (its *backends*). The map `count4` then leads from `10.1.0.254` to 2.
-//! The map `backends4` leads from that address and a *position*, 0 or 1, to a backend's address, so
-//! a rule just has to draw a random position. A third map, `holders4`, notes whose address that is,
-//! so that a late removal does not hit another container that has the address by now.
-//!
-//! Published ports can be frontends too. Each kind of frontend has its own three maps in each IP
-//! family.
+//! Each kind of frontend has three maps in each IP family. One has its number of backends, so that
+//! a rule can draw a random *position*. The others lead from a position to the backend's address,
+//! and to its owner.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -44,7 +38,6 @@ pub(super) enum FrontendKind {
 }
 
 impl FrontendKind {
-    /// Returns the prefix of the names of this kind's nftables maps.
     fn map_name_prefix(self) -> &'static str {
         match self {
             Self::Address => "",
@@ -76,7 +69,6 @@ impl FrontendNftMaps {
         self.kind != FrontendKind::Address
     }
 
-    /// Returns the packet fields that identify a packet's frontend.
     pub fn key_fields(self) -> Vec<SetKeyField> {
         if self.is_keyed_by_port() {
             vec![
@@ -106,7 +98,6 @@ impl FrontendNftMaps {
         )
     }
 
-    /// Returns the map from each frontend to its number of backends.
     pub fn backend_count_map(self) -> NftSet {
         self.build_map_definition("count", None, &[NftDataType::Number])
     }
@@ -156,13 +147,10 @@ impl Frontend {
         }
     }
 
-    /// Returns the map, and the key in it, that hold this frontend's number of backends.
     pub fn backend_count_key(self) -> (NftSet, Vec<NftValue>) {
         (self.nft_maps().backend_count_map(), self.map_key())
     }
 
-    /// Returns the maps and keys that hold the address and the owner of this frontend's backend at
-    /// `position`.
     pub fn backend_slot_keys(self, position: u32) -> [(NftSet, Vec<NftValue>); 2] {
         let key = [self.map_key(), vec![NftValue::Number(position)]].concat();
         let maps = self.nft_maps();
@@ -233,7 +221,6 @@ impl fmt::Display for Frontend {
     }
 }
 
-/// Parses the backend's address from the value of a map element.
 pub(super) fn backend_address_in_element(element: &SetElement) -> Option<SocketAddr> {
     match element.value[..] {
         [NftValue::Address(ip)] => Some(SocketAddr::new(ip, 0)),
@@ -269,7 +256,6 @@ pub struct BackendOwnerHash {
 /// The host hash of a local backend. No other host has this hash.
 const THIS_HOST: u32 = 0;
 
-/// Returns a 32-bit hash of `text` that is never 0.
 fn nonzero_hash(text: &str) -> u32 {
     let hash = Sha256::digest(text);
     u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]).max(1)
@@ -286,7 +272,6 @@ impl BackendOwnerHash {
         }
     }
 
-    /// Identifies an attachment on another host by its ID.
     pub fn for_remote_attachment(owner: &AttachmentId) -> Self {
         Self {
             host: nonzero_hash(&owner.host),

@@ -1,9 +1,4 @@
-//! Works out which of other hosts' containers a tenant's router balances connections to.
-//!
-//! A *frontend* is what clients connect to: the address of a service, or a port that the service
-//! publishes on all hosts. The *backends* are the containers behind it. If `api` has a replica on
-//! `h2`, the router on this host lists that replica too, unless `h2` is drained for maintenance or
-//! does not answer. The input is the *mesh*, this host's view of the others.
+//! Works out which of other hosts' backends a tenant's router balances connections to.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -99,7 +94,6 @@ impl MeshServices {
     }
 }
 
-/// Returns the frontends of a range of fabric-wide ports, in both IP families.
 fn fabric_port_frontends(
     protocol: PortProtocol,
     ports: RangeInclusive<u16>,

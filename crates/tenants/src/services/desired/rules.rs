@@ -1,15 +1,8 @@
-//! Builds the nftables chains with which a tenant's router balances connections across the
-//! containers of a service.
+//! Builds the nftables chains with which a tenant's router balances connections.
 //!
-//! Suppose that a client connects to `10.1.0.254`, the address of a service with three healthy
-//! containers. Such an address, or a published port, is a *frontend*, and the containers are its
-//! *backends*. The chain `choose` looks up the number of backends, puts it into the packet's mark,
-//! and jumps to the chain `one_of_3`. That chain draws a position below 3, and translates the
-//! destination to the backend at that position. `one_of_0` refuses the connection. All these are
-//! NAT chains, so only the first packet of a connection passes them.
-//!
-//! A backend may call its own service and draw itself. Such a *hairpin* gets the service's address
-//! as its source, because the backend would drop a packet from its own address.
+//! The chain `choose` puts the frontend's number of backends into the packet's mark, and jumps to a
+//! chain such as `one_of_3`, which draws a backend. `one_of_0` refuses the connection. All are NAT
+//! chains, so only the first packet of a connection passes them.
 
 use super::TABLE_NAME;
 use super::maps::{FrontendKind, FrontendNftMaps, hairpin_set};
@@ -112,7 +105,6 @@ fn build_random_dnat_rules(comment: &'static str, count: u32) -> impl Iterator<I
     })
 }
 
-/// Builds the two chains that every service table has: backend selection and hairpin SNAT.
 pub fn build_dnat_and_hairpin_chains() -> DesiredChainsAndElements {
     let chains = [
         (
@@ -192,7 +184,6 @@ pub fn build_balancer_chain(count: u32) -> ((String, Vec<NftRule>), (NftSet, Set
     ((name, rules), (map, element))
 }
 
-/// Parses the number of backends from a balancer chain's name.
 pub(super) fn backend_count_in_chain_name(chain: &str) -> Option<u32> {
     chain.strip_prefix(BALANCER_CHAIN_PREFIX)?.parse().ok()
 }
