@@ -1,16 +1,7 @@
-//! The client with which a manager administers the fabric's store.
+//! The client with which a manager administers the store's users, roles and Raft members.
 //!
-//! A fabric is a cluster of hosts that share their records in one store. Its managers are the hosts
-//! that may change its membership. They also run the store, as members of a Raft group, unless the
-//! fabric uses an external etcd.
-//!
-//! An ordinary host should not be able to overwrite another host's records. So when `h4` joins, a
-//! manager creates a store user for it, with two roles. The common role `hosts` reads everything,
-//! and writes the records that all hosts share, such as networks and addresses. A role of its own
-//! writes the records of `h4`. `netpipe host del h4` deletes that user again.
-//!
-//! This file has those operations on users and roles, and the ones on Raft members. Other files of
-//! the crate add larger procedures to `FabricAdminClient`, such as admitting a host.
+//! No host may overwrite another's records, so each has a store user with two roles. The common
+//! role `hosts` reads everything and writes the shared records, and its own role writes the host's.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -31,17 +22,14 @@ use netpipe_store::proto::authpb::{Permission, UserAddOptions};
 use netpipe_store::proto::etcdserverpb as pb;
 use netpipe_store::{Compare, Kv as _, Op, Txn, prefix_range_end};
 
-/// The store role with the permissions that every host has.
 const HOSTS_ROLE: &str = "hosts";
 
 /// The maximum request timeout for one store member. A request that the store is unavailable for is
 /// retried for three times the timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The maximum number of attempts at a compare-and-swap.
 pub(super) const MAX_CAS_ATTEMPTS: usize = 16;
 
-/// A connection to the fabric's store with a manager's permissions.
 pub struct FabricAdminClient {
     pub(super) kv: EtcdKv,
     /// Whether the fabric runs its own store. In an external etcd, netpipe manages no users or
@@ -51,7 +39,6 @@ pub struct FabricAdminClient {
     renewed_roles: BTreeSet<String>,
 }
 
-/// Calls a gRPC method of the store.
 macro_rules! call_store_rpc {
     ($admin:expr, $service:ident.$method:ident($request:expr)) => {{
         let request = $request;
@@ -86,7 +73,6 @@ pub(super) fn store_client_config_as_manager(
     }
 }
 
-/// Builds a permission for a single key.
 fn key_permission(kind: Type, key: Vec<u8>) -> Permission {
     Permission {
         perm_type: kind.into(),
@@ -95,7 +81,6 @@ fn key_permission(kind: Type, key: Vec<u8>) -> Permission {
     }
 }
 
-/// Builds a permission for all keys that start with `prefix`.
 fn prefix_permission(kind: Type, prefix: Vec<u8>) -> Permission {
     Permission {
         perm_type: kind.into(),
@@ -200,7 +185,6 @@ impl FabricAdminClient {
         update_record_with_cas(&self.kv, key, change)
     }
 
-    /// Creates the store role `name` unless it exists, and grants it `permissions`.
     fn add_role(&self, name: &str, permissions: Vec<Permission>) -> Result<()> {
         let role = pb::AuthRoleAddRequest { name: name.into() };
         ignore_exists_or_not_found(call_store_rpc!(self, auth.role_add(role)))?;
@@ -262,7 +246,6 @@ impl FabricAdminClient {
         Ok(())
     }
 
-    /// Creates the store user `name`, without a password, unless it exists, and grants it `roles`.
     fn add_user(&self, name: &str, roles: &[&str]) -> Result<()> {
         let user = pb::AuthUserAddRequest {
             name: name.into(),

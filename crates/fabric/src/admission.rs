@@ -1,18 +1,8 @@
-//! Admits a host to the fabric (a cluster of hosts), and undoes the admission after a failure.
+//! The manager's side of a join: admits a host to the fabric, and undoes that after a failure.
 //!
-//! When a user runs `netpipe fabric join` with a token on `h4`, that host contacts a manager, one
-//! of the hosts that may change the fabric's membership. This code runs on the manager. `h4` may
-//! already have networks and containers, so it brings records that must be merged into the fabric's
-//! store.
-//!
-//! `validate_join_hello` first checks the token, the host's clock and its name. `add_joining_host`
-//! then looks for conflicts among the records while nothing has changed yet. After that it
-//! registers the host, lets it write to the store, and imports its records. Those are separate
-//! writes, so an `AdmissionUndoLog` remembers what to take back.
-//!
-//! Registering writes two records: a `NodeRecord` with the host's number and key, and a
-//! `VtepRecord` with its tunnel endpoint. `FabricHosts` maps each name to that pair. A host that
-//! presents the same name and key again is repeating its join, and keeps its number.
+//! Conflicts among the records are looked for while nothing has changed yet. Registering the host,
+//! granting it access and importing its records are separate writes, so each is undone separately.
+//! A host that presents the same name and key again is repeating its join, and keeps its number.
 
 use std::sync::Mutex;
 
@@ -35,7 +25,6 @@ use netpipe_registry::{
 use netpipe_spec::{HexBytes32, escape_and_truncate, is_valid_name};
 use netpipe_store::{Compare, Kv as _, Op, RangeRequest, Txn};
 
-/// The name for the fabric's store in conflict errors.
 const STORE_LABEL_IN_ERRORS: &str = "the fabric";
 
 /// The allowed clock skew between two hosts, in seconds.
@@ -50,7 +39,6 @@ const FIRST_RESTORE_BLOCK_START: u16 = 2000;
 const RESTORE_BLOCK_SIZE: u16 = 100;
 const RESTORE_BLOCK_COUNT: u64 = 300;
 
-/// A host that is requesting to join the fabric.
 pub struct JoiningHost<'a> {
     pub name: &'a str,
     /// The digest of the host's public key.
@@ -59,13 +47,10 @@ pub struct JoiningHost<'a> {
     pub token: Option<Vec<u8>>,
 }
 
-/// What admitting a host changed, so that it can be rolled back.
 pub struct AdmissionUndoLog {
-    /// The host's number in the fabric.
     pub number: u16,
     /// Whether this admission registered the host. False if it had joined before.
     is_new: bool,
-    /// What the import of the host's records has written.
     imported: ImportUndoLog,
 }
 
@@ -144,7 +129,6 @@ impl FabricAdminClient {
         };
         reject_loop()?;
 
-        // Register the host, grant it access, and import its records.
         let mut undo_log = self.register_host(joining_host, &request.vtep)?;
         let result = self
             .grant_host_access(joining_host.name, joining_host.key)
@@ -227,7 +211,6 @@ impl FabricAdminClient {
         Err(too_many_conflicts_error())
     }
 
-    /// Makes `txn` enrol a new host under `number`, and count the use of its token.
     fn add_enrolment_to_txn(
         &self,
         joining_host: &JoiningHost<'_>,
@@ -348,13 +331,6 @@ fn check_clock_skew(host_clock: u64, now: u64) -> Result<()> {
 
 /// Returns the host's number if it has joined before, or `None` if it is new. Fails if the name is
 /// invalid.
-///
-/// The name and the key decide:
-///
-/// - Both belong to one registered host: that host is repeating its join.
-/// - The name is taken by a host with another key: an error.
-/// - The key is taken by a host with another name, as after cloning a disk: an error.
-/// - Neither is known: the host is new.
 fn find_rejoining_host_number(
     hosts: &FabricHosts,
     name: &str,
@@ -425,14 +401,11 @@ pub(super) fn pick_free_host_number(
                 + RESTORE_BLOCK_SIZE * (restore_time % RESTORE_BLOCK_COUNT) as u16
         }
     };
-    // Take the first free number from there on, and wrap around to the low numbers if there is
-    // none.
     (first..=MAX_HOSTS)
         .chain(1..first)
         .find(|number| !used.contains(number))
 }
 
-/// Chooses a new host's number, given the store's `fabric_records`. Fails if the fabric is full.
 fn choose_new_host_number(
     hosts: &FabricHosts,
     fabric_records: &[netpipe_store::KeyValue],

@@ -1,17 +1,11 @@
 //! The fabric's certificate authority (CA), as each host stores it in its state directory.
 //!
-//! The hosts of a fabric (a cluster of netpipe hosts) recognize each other by TLS certificates from
-//! one CA. Each host has the CA's certificate. The managers, the hosts that may change the fabric's
-//! membership, have its private key too.
+//! A host trusts exactly one CA, and may miss a rotation. So each CA signs its successor's key, and
+//! hosts present these cross-signatures in their TLS chains. An earlier CA then verifies a later
+//! one, but not the reverse.
 //!
-//! `netpipe fabric rotate-ca` replaces the CA, and a host that is switched off at the time misses
-//! that. It trusts exactly one CA, the old one, and yet has to recognize a manager when it returns.
-//! So each CA signs the key of its successor, and hosts present these cross-signatures in their TLS
-//! chains. A host that still trusts an earlier CA can then verify a host with a later CA, but not
-//! the reverse.
-//!
-//! Installing a CA changes several files that have to match. The new CA is therefore first saved in
-//! one pending file, from which the installation is finished after a crash.
+//! A CA has several files that must match, so it is first saved in one pending file, from which the
+//! installation is finished after a crash.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -31,7 +25,6 @@ use netpipe_sys::signal::Interrupt;
 /// that webpki follows.
 const MAX_MISSED_ROTATIONS: usize = 6;
 
-/// A host's copy of the fabric's CA.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct FabricCa {
     pub certificate: String,
@@ -111,7 +104,6 @@ impl CaRotationHistory {
 }
 
 impl FabricCa {
-    /// Builds the first CA of a new fabric.
     pub fn from_initial_signer(authority: &CaSigner) -> Self {
         Self {
             certificate: authority.certificate.clone(),
@@ -135,7 +127,7 @@ impl FabricCa {
         certificate_digest(&self.certificate)
     }
 
-    /// Returns the CA's signer, or `None` on a host without the CA's key.
+    /// Returns `None` on a host without the CA's key.
     pub fn signer(&self) -> Result<Option<CaSigner>> {
         let open = |key: &String| CaSigner::from_pem(self.certificate.clone(), key);
         self.key.as_ref().map(open).transpose()
@@ -148,8 +140,7 @@ impl FabricCa {
         })
     }
 
-    /// Returns whether the host with the public key digest `manager` was a manager when this CA
-    /// replaced its predecessor.
+    /// `manager` is the digest of a host's public key.
     pub(super) fn was_manager_at_rotation(&self, manager: HexBytes32) -> bool {
         self.history.managers.contains(&manager)
     }

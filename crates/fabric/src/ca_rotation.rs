@@ -1,24 +1,8 @@
-//! Replaces the certificate authority (CA) of a fabric, a cluster of netpipe hosts.
-//!
-//! The user runs `netpipe fabric rotate-ca` on a manager, one of the hosts that hold the CA's key.
-//! The command (`rotate_ca`) does not create the CA itself. It sets `due` in the store's
-//! `CaRecord`, and waits until the running hosts report that they have a new CA.
-//!
-//! The work is done by the acting manager, the one that currently maintains the fabric, between two
-//! changes of the store's voting members (`reconcile_ca`). It generates the new CA, writes the CA's
-//! digest and its own name into the record, and installs the CA on its own disk. The other hosts
-//! then fetch the CA (see `membership_check`).
+//! Replaces a fabric's CA. `rotate_ca` only sets `due` in the store's `CaRecord`, and waits. The
+//! acting manager creates the CA between two changes of the voters, and the other hosts fetch it.
 //!
 //! The record holds a digest, but not the CA. If the manager that made the CA is removed before it
-//! has passed the CA on, the record names a CA that is lost. The acting manager then rotates once
-//! more.
-//!
-//! The record has these fields:
-//!
-//! - `digest`: identifies the current CA.
-//! - `due`: whether a rotation has been requested.
-//! - `maker`: the name of the manager that created the CA.
-//! - `holders`: the hosts that may have the key of this CA, because they have been managers.
+//! has passed the CA on, the acting manager rotates once more.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -42,7 +26,6 @@ const ROLLOUT_TIMEOUT: Duration = Duration::from_mins(1);
 /// connection.
 const ROLLOUT_POLL_INTERVAL: Duration = Duration::from_millis(150);
 
-/// The outcome of a CA rotation.
 pub struct CaRotationOutcome {
     /// The digest of the new CA's certificate.
     pub ca: HexBytes32,
@@ -50,7 +33,6 @@ pub struct CaRotationOutcome {
     pub outdated_hosts: Vec<String>,
 }
 
-/// Returns the digests of the managers' public keys.
 fn manager_key_digests(hosts: &FabricHosts) -> BTreeSet<HexBytes32> {
     hosts
         .0
@@ -124,8 +106,6 @@ impl FabricAdminClient {
             let (before, revision) = self.read_ca_record_with_revision()?;
             let mut after = before.clone();
             change(&mut after);
-            // A change that changes nothing needs no write. After a conflict, read the record and
-            // apply the change again.
             if after == before || self.compare_and_swap_ca_record(revision, &after, None)? {
                 return Ok(after);
             }
@@ -134,7 +114,7 @@ impl FabricAdminClient {
     }
 
     /// Records which hosts hold the CA's key, and rotates the CA if that is due. Runs on the acting
-    /// manager, the one that currently maintains the fabric. Returns whether it attempted a write.
+    /// manager. Returns whether it attempted a write.
     ///
     /// `may_replace` allows the rotation. It is false while a store member awaits removal, because
     /// that member's host would not get the new key.
@@ -158,7 +138,6 @@ impl FabricAdminClient {
         }
         drop(ca_files);
 
-        // Without a rotation, only record any new managers as holders of the key.
         if manager_keys.is_subset(&record.holders) {
             return Ok(false);
         }
@@ -199,8 +178,7 @@ impl FabricAdminClient {
     /// Requests a CA rotation, and waits up to `ROLLOUT_TIMEOUT` until the running hosts have the
     /// new CA. Fails if this host does not have it by then.
     pub fn rotate_ca(&self, ctx: &Context) -> Result<CaRotationOutcome> {
-        // Note the hosts that are running now, because the command waits only for those, and then
-        // mark the rotation as due.
+        // The command waits only for the hosts that are running now.
         let (hosts, running_hosts, old_ca) = self.retry_while_unreachable(ctx, |admin| {
             let hosts = admin.read_hosts()?;
             let agents = host::list_running_agents(&admin.kv)?;
@@ -282,8 +260,6 @@ fn read_rotation_progress(ctx: &Context) -> Result<(CaRotationOutcome, BTreeSet<
     let kv = remote.connect(&membership.name, Some(Duration::from_secs(1)))?;
 
     let ca = CaRecord::read(&*kv, &membership.fabric)?.digest;
-    // Each host reports the digest of its CA in its `vtep` record, the one with its tunnel
-    // endpoint.
     let outdated_hosts = FabricHosts::read(&*kv)?
         .0
         .into_iter()

@@ -1,13 +1,6 @@
-//! Starts, supervises and stops a host's fabric controller, the process that keeps the host in its
-//! fabric.
-//!
-//! A fabric is a group of hosts joined by tunnels and a shared store. The controller runs as
-//! `netpipe fabric controller`, and on some hosts it has a server of that store, the *store
-//! member*, as its child. It is started by a command such as `netpipe fabric join`, or by the
-//! *agent*, netpipe's daemon, and outlives whichever started it.
-//!
-//! So a later process must be able to find it. The controller holds a lock on a file in the state
-//! directory, and that file contains its PID. The lock also keeps a second controller from running.
+//! Starts, supervises and stops a host's controller, which outlives the command or agent that
+//! started it. It holds a lock on a file with its PID, by which a later process finds it, and which
+//! keeps a second controller from running.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -43,7 +36,6 @@ pub(super) fn try_lock_instance(state_dir: &Path) -> Result<Option<PidFileLock>>
     lock::try_acquire_pid_lock(state_dir, LOCK_CLASS, "")
 }
 
-/// Returns the PID of the controller, or `None` if none is running.
 pub fn running_pid(state_dir: &Path) -> Option<u32> {
     lock::read_pid_lock_holder(state_dir, LOCK_CLASS, "")?
         .trim()

@@ -1,19 +1,6 @@
-//! The steps that `netpipe fabric init` and `netpipe fabric join` share to bring this host into a
-//! fabric.
-//!
-//! A fabric is a group of hosts joined by tunnels and one store. Until now the host has kept its
-//! records in a store of its own, and may have running containers. The command locks the host, and
-//! reads those records so that they can be imported. It then checks that the fabric's ports are
-//! free and that the kernel can create the tunnels. That yields the host's tunnel endpoint (VTEP):
-//! its address on the *underlay*, the network that carries the tunnels.
-//!
-//! `LockedLocalHost::switch_to_fabric_store` makes the switch. It writes the *membership*, the file
-//! that says that this host is in a fabric. It starts the *controller*, the process that keeps the
-//! host there, and waits for the store. On a *voter*, a host that runs a voting *member* (server)
-//! of the store, that member may have to start first. Then it builds the *hub*, the namespace that
-//! holds the host's end of the tunnels.
-//!
-//! If a step fails, `LockedLocalHost::roll_back_after_error` returns the host to its own store.
+//! The steps that `netpipe fabric init` and `netpipe fabric join` share to bring this host, with
+//! the records of its running containers, into a fabric. If a step fails,
+//! `LockedLocalHost::roll_back_after_error` returns the host to its own store.
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -157,7 +144,6 @@ impl UnderlayOptions {
     }
 }
 
-/// The result of a successful `init` or `join`.
 pub struct EnrolmentOutcome {
     /// A context on the fabric's store.
     pub ctx: Context,
@@ -375,10 +361,9 @@ impl<'o> LockedLocalHost<'o> {
             return_to_etcd = ReturnToEtcd::delete_leftovers(self, membership)?;
             membership.write(state_dir)?;
         }
-        // Tests can make the command fail here.
         fault_injection::inject_if_due("the membership")?;
 
-        // Start the controller, unless a running agent under systemd will, and wait for the store.
+        // A running agent under systemd starts the controller itself.
         let ctx = self.open_context(StoreAccessMode::Claim)?;
         let has_units =
             setup.as_ref().is_some_and(|plan| plan.paths.is_host) && systemd::is_init_system();
@@ -394,7 +379,6 @@ impl<'o> LockedLocalHost<'o> {
                 "the last changes in the former store may be missing: {error}; see `netpipe check`"
             ));
         }
-        // Build the hub, the namespace with this host's end of the tunnels.
         netpipe_tenants::converge(&ctx, ConvergeScope::Component(&ConvergeComponentId::Hub))?;
 
         if let Some(plan) = setup {
@@ -481,7 +465,6 @@ fn install_and_start_agent(
     Ok(())
 }
 
-/// Warns if the host's firewall would block the fabric's traffic, or its networks' outbound access.
 fn warn_of_blocking_firewall_rules(ctx: &Context) {
     firewall_check::warn_of_blocking_rules(ctx, |survey| {
         survey.check_fabric(mesh::read_fabric_hosts(ctx)?)?;
@@ -535,7 +518,6 @@ fn require_free_ports(membership: &FabricMembership) -> Result<()> {
     Ok(())
 }
 
-/// Builds this host's tunnel endpoint record. The caller fills in `wireguard`.
 fn build_vtep_without_wireguard_key(membership: &FabricMembership) -> Result<VtepRecord> {
     Ok(VtepRecord {
         version: RECORD_VERSION,
@@ -584,7 +566,6 @@ fn try_out_tunnels(
     Ok(public_key)
 }
 
-/// Waits until the store responds, and returns a context for it.
 pub(super) fn wait_for_store(base_ctx: &Context) -> Result<Context> {
     // Wait longer on a voter, whose own store member may still be starting.
     let is_voter = base_ctx
@@ -649,7 +630,6 @@ pub(super) fn converge_host_or_warn(ctx: &Context) {
     ctx.records.refresh_local_copy(&Ok(()));
 }
 
-/// Counts the attachments and networks among `records`.
 pub(super) fn count_attachments_and_networks(records: &[(String, String)]) -> usize {
     records
         .iter()

@@ -21,7 +21,6 @@ use netpipe_context::{HostGlobalOptions, SharedStoreConfig};
 use netpipe_registry::fabric::{self, FabricRecord};
 use netpipe_spec::escape_and_truncate;
 
-/// An external etcd's settings, with the contents of its TLS files and its password.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub struct EtcdCredentials {
     pub etcd: ExternalEtcdConfig,
@@ -137,7 +136,6 @@ impl EtcdCredentials {
         fabric::read_fabric_record(&*kv)
     }
 
-    /// Takes the URLs and the prefix of `etcd`.
     #[must_use]
     pub fn with_location_of(mut self, etcd: &ExternalEtcdConfig) -> Self {
         self.etcd.urls.clone_from(&etcd.urls);
@@ -215,7 +213,6 @@ impl EtcdCredentials {
         Ok(())
     }
 
-    /// Returns whether the etcd accepts these credentials, and has `fabric`.
     fn try_out(&self, state_dir: &Path, fabric: &FabricRecord) -> Result<bool> {
         // The controller ignores hidden files, and a command may try credentials at the same time.
         let name = format!(".trial-{}", std::process::id());

@@ -1,19 +1,8 @@
-//! Removes a host from the fabric, and revokes its access, for example for `netpipe host del h3`.
+//! Removes a host from the fabric, and revokes its access.
 //!
-//! The hosts of a fabric share a store, and recognise each other by their keys. Deleting the
-//! records of `h3` is not enough, because `h3` may still be running, or may be switched on again
-//! later. So a removal first writes a *removal record*, which bans the host's key.
-//!
-//! Two kinds of host need more care. A *manager* administers the fabric and has the key of its
-//! certificate authority (CA), so the CA may have to be replaced after its removal. A *voter* runs
-//! a server of the store that votes in Raft, so a forced removal first checks that the other voters
-//! have a majority without it.
-//!
-//! Four methods remove a host, and each builds on those above it:
-//! - `deregister_host` revokes access and deletes the records. The host may join again.
-//! - `remove_host` writes the removal record first.
-//! - `force_remove_host` is for a host whose *agent*, its netpipe daemon, may be running.
-//! - `remove_stopped_host` is for a host whose agent is not running.
+//! The host may still run, or be switched on again, so a *removal record* first bans its key. A
+//! manager has the CA's key, so the CA may have to be replaced after its removal. A voter's forced
+//! removal first checks that the other voters have a majority without it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -52,14 +41,12 @@ impl FabricAdminClient {
         host: &str,
         delete_records: impl FnOnce(&Registry<'_>) -> Result<()>,
     ) -> Result<bool> {
-        // A host that is not enrolled, or no longer, has no key to ban.
         if let Some(node) =
             fabric::get_and_decode_by_key(&self.kv, &keys::node_enrolment_key(host))?
         {
             self.kv.txn(&Txn::unconditional(
                 self.save_ca_owner_and_plan_removal(host, &node)?,
             ))?;
-            // Tests can make the command fail at points like this one.
             fault_injection::inject_if_due("the record of the removal")?;
         }
 
@@ -81,8 +68,6 @@ impl FabricAdminClient {
         fault_injection::inject_if_due("the revocation")?;
 
         delete_records(&self.hostless_registry())?;
-        // Delete what the fabric knows of the host: its enrolment, its tunnel endpoint (VTEP), and
-        // the marker that says it is drained.
         let ops = [
             keys::node_enrolment_key(host),
             keys::vtep_key(host),
@@ -99,7 +84,6 @@ impl FabricAdminClient {
         Ok(node.is_some())
     }
 
-    /// Returns a registry that belongs to no host, for deleting another host's records.
     fn hostless_registry(&self) -> Registry<'_> {
         Registry::new(&self.kv, "")
     }
@@ -110,13 +94,12 @@ impl FabricAdminClient {
     fn save_ca_owner_and_plan_removal(&self, host: &str, node: &NodeRecord) -> Result<Vec<Op>> {
         if node.manager {
             self.update_ca_record(|record| {
-                // `holders` lists the hosts that may have the CA's private key.
                 record.holders.insert(node.key);
             })?;
         }
 
-        // The host's address is optional in the removal record, so an unreadable tunnel endpoint
-        // (VTEP) record does not stop the removal.
+        // The host's address is optional in the removal record, so an unreadable VTEP record does
+        // not stop the removal.
         let vtep = fabric::get_and_decode_by_key::<VtepRecord>(&self.kv, &keys::vtep_key(host));
         let record = HostRemovalRecord {
             version: RECORD_VERSION,
@@ -179,8 +162,6 @@ impl FabricAdminClient {
         self.retry_while_unreachable(ctx, |admin| {
             // The host's records are deleted last, below, after its removal has been published.
             admin.remove_host(host, |registry| registry.announce_departure(host))?;
-            // If the host was a manager, make the store's servers reject its manager certificate
-            // too.
             admin.revoke_removed_managers(&RemovedHosts::read(&admin.kv)?)?;
 
             // Revoke the agent's lease, which also deletes the host's announced services.
@@ -208,7 +189,6 @@ impl FabricAdminClient {
         let retry_timer = ctx.interrupt.retry_timer(QUORUM_TIMEOUT, RETRY_INTERVAL);
 
         loop {
-            // Find the hosts that are voters. A store member votes unless it is a Raft learner.
             let (hosts, members) = self.retry_while_unreachable(ctx, |admin| {
                 Ok((admin.read_hosts()?, admin.list_members()?))
             })?;
@@ -227,7 +207,6 @@ impl FabricAdminClient {
                 return Ok(());
             };
 
-            // Probe the store member of each other voter, and collect those that do not respond.
             let mut unresponsive = Vec::new();
             for (name, (_, endpoint)) in &voters {
                 // This host's own member is taken to respond, without a probe.
@@ -260,8 +239,6 @@ impl FabricAdminClient {
         // Save the removals now, because the removed host may contact this manager before its
         // controller has seen the record.
         removed_hosts::add_to_removed_hosts_file(&ctx.state_dir, &removed)?;
-        // Removals are listed by the digest of the host's key, and `ca.holders` has the digests of
-        // the hosts that may have the CA's private key.
         Ok(removed
             .0
             .iter()
@@ -308,7 +285,6 @@ impl FabricAdminClient {
     }
 }
 
-/// Builds the error for a voter that cannot be removed while the `unresponsive` voters are down.
 fn no_majority_error(host: &str, unresponsive: &[&String]) -> Error {
     let mut error = Error::conflict(format!(
         "the store has no majority without `{}`, so nothing has changed",
@@ -323,7 +299,6 @@ fn no_majority_error(host: &str, unresponsive: &[&String]) -> Error {
     error.with_hint("or cut that host off, and first run this here: netpipe fabric init --recover")
 }
 
-/// Returns the hosts that have no running agent, except the `removed` host.
 fn remaining_hosts_without_agent(
     hosts: FabricHosts,
     agents: &BTreeMap<String, host::AgentRecord>,
@@ -341,7 +316,6 @@ fn remaining_hosts_without_agent(
 pub fn change_etcd_credentials_hint(etcd: &SharedStoreConfig) -> String {
     let access = &etcd.access;
     let members = etcd.format_member_urls();
-    // The hosts may log in to etcd with a password, a client certificate, both or neither.
     let user = access.user.as_ref().map(|user| {
         let name = &user.name;
         format!(

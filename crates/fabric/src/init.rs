@@ -1,22 +1,9 @@
-//! `netpipe fabric init`: creates a fabric with this host as its first manager. Start at `init`.
+//! `netpipe fabric init`: creates a fabric with this host as its first manager. The host is
+//! admitted like any other, with the records that it already has, and is rolled back after a
+//! failure.
 //!
-//! A fabric is a group of hosts joined by tunnels and one store, and a *manager* is a host that
-//! admits the others. The store is an external etcd if the host is configured with one. Otherwise
-//! the fabric runs its own, in which each manager runs a *member* process. A member that votes in
-//! Raft is a *voter*.
-//!
-//! The command first plans the fabric and checks the host. Then it writes the keys and a new
-//! certificate authority (CA), starts or opens the store, and admits this host like any other, with
-//! the records that it already has. Finally the host switches to that store. After a failure, the
-//! host is rolled back.
-//!
-//! This file uses two addresses of the host, and three sets of options:
-//! - `local` is the host's source address.
-//! - `address` is the one that it advertises to the others. It differs from `local` if, for
-//!   example, `--advertise` names a router that forwards to the host.
-//! - `HostGlobalOptions` apply to any command, such as the state directory.
-//! - `FabricInitOptions` apply to the whole fabric, such as the kind of tunnel.
-//! - `UnderlayOptions` describe this host on the *underlay*, the network that carries the tunnels.
+//! The store is an external etcd if the host is configured with one, and otherwise the fabric's
+//! own.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -46,12 +33,9 @@ use netpipe_sys::signal::Interrupt;
 const DEFAULT_TRANSPORT: FabricTransport = FabricTransport::Wireguard;
 const DEFAULT_CONTROL_PORT: u16 = 7471;
 
-/// How long to wait for a newly started store member to respond.
 const MEMBER_START_TIMEOUT: Duration = Duration::from_secs(30);
-/// The timeout of one attempt to connect to a newly started store member.
 const MEMBER_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Creates a fabric. On a host that is already in one, applies the options to it instead.
 pub fn init(
     options: &HostGlobalOptions,
     init_options: FabricInitOptions,
@@ -59,7 +43,6 @@ pub fn init(
     interrupt: &Interrupt,
 ) -> Result<EnrolmentOutcome> {
     let host = LockedLocalHost::open_with_recovery(options, interrupt)?;
-    // The host is in a fabric already: the user repeats `init`, or runs `init --recover`.
     if let Some(membership) = &host.membership {
         return update_fabric(&host, membership, init_options, underlay_options);
     }
@@ -70,7 +53,6 @@ pub fn init(
     create_fabric(&host, init_options, underlay_options)
 }
 
-/// Applies the options of a repeated `init`.
 fn update_fabric(
     host: &LockedLocalHost<'_>,
     membership: &FabricMembership,
@@ -99,13 +81,11 @@ fn update_fabric(
     Ok(outcome)
 }
 
-/// Creates a new fabric on a host that is in none, and rolls back after a failure.
 fn create_fabric(
     host: &LockedLocalHost<'_>,
     init_options: FabricInitOptions,
     underlay_options: UnderlayOptions,
 ) -> Result<EnrolmentOutcome> {
-    // Plan the fabric and check the host, without changing anything.
     let authority = CaSigner::generate()?;
     let local_records = host.read_local_records()?;
     let (membership, etcd) = plan_membership(host, init_options, underlay_options, &authority)?;
@@ -117,11 +97,9 @@ fn create_fabric(
     let joining_host = JoiningHost {
         name: &membership.name,
         key: PublicKey::from_pair(&host_key).digest(),
-        // Later hosts present a join token, but the first host has none.
         token: None,
     };
 
-    // Write the host's files and the store's first records, then switch to that store.
     // `created` is filled in as the store gains records, so that the rollback below knows what to
     // delete.
     let mut created: Option<CreatedFabric> = None;
@@ -137,7 +115,6 @@ fn create_fabric(
             credentials.save(state_dir)?;
         }
 
-        // The host joins with its tunnel endpoint (VTEP) and the records that it had before.
         let join_request = JoinRequest {
             vtep,
             records: local_records,
@@ -196,7 +173,6 @@ fn plan_membership(
         fixed: pinned_underlay,
         etcd: etcd.as_ref().map(|credentials| credentials.etcd.clone()),
         address,
-        // If the fabric runs its own store, this host is its first voter.
         votes: etcd.is_none(),
         ..FabricMembership::new(fabric, &host.standalone_ctx.host, local, mtu)
     };
@@ -314,7 +290,6 @@ impl CreatedFabric {
     }
 }
 
-/// Writes the host's key, the fabric's CA, and the certificates as a host and as a manager.
 fn write_keys_and_certificates(
     state_dir: &Path,
     authority: &CaSigner,
@@ -377,7 +352,6 @@ pub(super) fn start_or_open_store(
     loop {
         let connection = store_config.connect(&membership.name, Some(MEMBER_CONNECT_TIMEOUT));
         let MemberProcess(child) = &mut member;
-        // `try_wait` yields `Ok(None)` while the member's process has not exited.
         let is_running = matches!(child.try_wait(), Ok(None));
         let error = match connection {
             Ok(_connection) => {
@@ -420,7 +394,6 @@ fn bootstrap_store_with_first_host(
     join_request: &JoinRequest,
     created: &mut Option<CreatedFabric>,
 ) -> Result<()> {
-    // Create the fabric's record, unless the store has one.
     let (admin, _member) = start_or_open_store(host, host.state_dir(), membership)?;
     let if_no_fabric = Txn::when([Compare::key_missing(keys::fabric_settings_key())]);
     let put = Op::put(keys::fabric_settings_key(), encode(&membership.fabric)?);

@@ -1,21 +1,7 @@
-//! `netpipe fabric join`: adds this host to a fabric, a group of hosts joined by tunnels and one
-//! store. Start at `join`.
+//! `netpipe fabric join`: adds this host to a fabric. `protocol` has the join's five messages.
 //!
-//! The user brings a *token* from a *manager*, a host that admits others. The token holds a secret
-//! and the managers' addresses. The host and a manager then exchange these messages on one TLS
-//! connection:
-//! - `JoinHello`: the host presents the secret.
-//! - `JoinOffer`: the manager answers with the fabric's settings and certificate authority (CA).
-//!   The host checks that it can run those settings.
-//! - `JoinRequest`: the host asks for admission, sending the records that it already has, and its
-//!   tunnel endpoint (VTEP).
-//! - `JoinResponse`: the manager admits the host, and returns its certificate and number.
-//! - `JoinCommitOrRollback`: the host says whether to keep or to undo the admission, because its
-//!   switch to the fabric's store can still fail.
-//!
-//! The command may be repeated on a host that is already in the fabric. That finishes an
-//! interrupted join, or applies options such as a new `--advertise` address. The *membership* is
-//! the local file in which the host keeps those settings.
+//! On a host that is already in the fabric, the command finishes an interrupted join, or applies
+//! options such as a new `--advertise` address.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -38,8 +24,6 @@ use netpipe_spec::{FabricTransport, HexBytes32};
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::mesh;
 
-/// Adds this host to the token's fabric. On a host that is already in it, applies the options
-/// instead.
 pub fn join(
     options: &HostGlobalOptions,
     token: &JoinToken,
@@ -68,8 +52,7 @@ pub fn join(
         key,
     };
 
-    // Present the token to a manager, and get its offer. `token.fabric` is the digest of the
-    // fabric's CA, by which the host authenticates the manager.
+    // `token.fabric` is the digest of the fabric's CA, by which the host authenticates the manager.
     let hello = ControlRequest::Join(JoinHello {
         secret: token.secret,
         expires: token.expires,
@@ -84,7 +67,6 @@ pub fn join(
     )?;
     offer.check_ca(&channel.peer_certificate_chain())?;
 
-    // Check that this host can run the offered configuration.
     let mut membership =
         build_membership_from_offer(&host, &offer, channel.local, underlay_options)?;
     let (vtep, wireguard_key) =
@@ -92,7 +74,6 @@ pub fn join(
     let setup = host.plan_setup()?;
     let imported_count = enrolment::count_attachments_and_networks(&records);
 
-    // Request admission, save what the manager returns, and switch to the fabric's store.
     // `is_admitted` tells the error handling below how far `enrol` got.
     let mut is_admitted = false;
     let enrol = || {
@@ -121,8 +102,6 @@ pub fn join(
         Err(error) => error,
     };
 
-    // The manager has admitted the host, but a later step has failed, so both sides undo their
-    // part.
     if is_admitted {
         let remote_rollback = channel.send_and_receive(&JoinCommitOrRollback::Undo);
         return Err(host.roll_back_after_error(error, remote_rollback));
@@ -132,7 +111,6 @@ pub fn join(
     if error.kind() == netpipe_base::ErrorKind::Unreachable {
         return Err(error.with_hint("run the same command again"));
     }
-    // The host was not admitted, so just its own files need to be removed.
     let nothing_to_undo_remotely = Ok(());
     Err(host.roll_back_after_error(error, nothing_to_undo_remotely))
 }
@@ -153,8 +131,6 @@ fn save_admission(
         FabricFileName::WireguardKey.write(state_dir, key.to_string())?;
     }
 
-    // If the fabric keeps its records in an external etcd, the manager has sent the credentials for
-    // it.
     membership.etcd = response
         .etcd
         .map(|credentials| credentials.save(state_dir))
@@ -249,21 +225,17 @@ fn build_membership_from_offer(
 
     require_configured_store_has_fabric(host, &offer.fabric)?;
 
-    // Without `--mtu`, measure the MTU by pinging some of the fabric's hosts.
     let mtu = underlay_options
         .mtu
         .map_or_else(|| underlay::probe_path_mtu(local, &offer.peers), Ok)?;
     Ok(FabricMembership {
         address,
         behind_nat,
-        // `fixed` holds the settings that the host keeps when its network changes.
         fixed: underlay_options.choose_pinned_underlay(host, &offer.fabric, local)?,
         ..FabricMembership::new(offer.fabric.clone(), &host.standalone_ctx.host, local, mtu)
     })
 }
 
-/// Builds the error for a host with the address `source`, which the manager has `observed` as
-/// another.
 fn behind_nat_error(source: IpAddr, observed: IpAddr) -> Error {
     Error::failed(format!(
         "this host is behind NAT: it has {source}, and the manager sees {observed}"
@@ -283,7 +255,6 @@ fn require_configured_store_has_fabric(
     let Some(remote) = host.standalone_ctx.records.shared_store_config() else {
         return Ok(());
     };
-    // Connect without a special time limit (`None`), and see which fabric that store has, if any.
     let stored = fabric::read_fabric_record(&*remote.connect(&host.standalone_ctx.host, None)?)?;
     if stored.is_none_or(|fabric| fabric.id != offered.id) {
         return Err(other_store_configured_error());
@@ -336,7 +307,6 @@ pub(super) fn reject_new_name_or_taken_address(
         .with_hint("omit --host-name; for another name, first run: netpipe fabric leave"));
     }
 
-    // There is no address to check unless `--advertise` names a new one.
     let Some(address) = underlay_options
         .advertise
         .filter(|address| *address != membership.address)
@@ -353,8 +323,7 @@ pub(super) fn reject_new_name_or_taken_address(
             .hosts
     };
     let hosts = mesh::read_fabric_hosts(&ctx).unwrap_or_else(read_saved_hosts);
-    // If this host is not in the list, its new tunnel endpoint (VTEP) cannot be built for the
-    // comparison.
+    // If this host is not in the list, its new VTEP cannot be built for the comparison.
     let Some((_, vtep)) = hosts.0.get(&membership.name) else {
         return Ok(());
     };
@@ -409,8 +378,6 @@ pub(super) fn apply_options_and_finish_enrolment(
         || etcd_credentials::adopt_named_credentials(host.state_dir(), host.options);
     let early_adoption = adopt_credentials();
 
-    // Repeat the last step of `init` and `join` with the saved settings, which also finishes an
-    // interrupted run.
     let updated =
         FabricMembership::read(host.state_dir())?.ok_or_else(crate::not_in_fabric_error)?;
     let imported_count = 0;

@@ -1,24 +1,8 @@
-//! `netpipe fabric leave`: takes this host out of its *fabric*, the group of hosts that share a
-//! store. Start at `leave`.
+//! `netpipe fabric leave`: takes this host out of its fabric, while its containers keep running.
 //!
-//! The host's containers keep running, so their records must move to the *embedded*, or local,
-//! store, which is the host's own database. Before that, the other hosts must stop depending on
-//! this one. It is *drained*, so that its service backends get no new connections. If it is a
-//! *manager*, one of the hosts that administer the store, it sets the `leaving` flag in its store
-//! record and waits for the other managers to take over its role.
-//!
-//! The host then switches to its embedded store, and only afterwards asks a manager to remove it.
-//! The command may be interrupted in between, so the file `leaving.json` records what remains to be
-//! done. That file is not the `leaving` flag.
-//!
-//! `leave` meets these cases:
-//! - A host among others leaves as described above.
-//! - The last host has nobody to hand over to, so it switches stores at once, and the fabric ends.
-//! - With `--force`, no manager is contacted. The records come from the *local copy*, the copy of
-//!   the fabric's store that the host keeps for outages.
-//! - A host that `netpipe host del` has already removed also uses its local copy.
-//! - After an interrupted `leave`, the host may have switched stores already. It then just has to
-//!   be removed from the fabric.
+//! The host is first drained, and a manager hands over its role. The host then moves its records to
+//! its embedded store, and only afterwards asks a manager to remove it. `leaving.json` lets a later
+//! command finish that. A forced leave, or a removed host, takes the records from the local copy.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -60,7 +44,6 @@ pub fn count_connected_containers(options: &HostGlobalOptions) -> Result<usize> 
     }
     let records = ctx.registry()?.attachments()?.records;
     let boot_id = ctx.boot_id()?;
-    // Count each container once, if it has an attachment to a tenant from the current boot.
     let targets: BTreeSet<_> = records
         .iter()
         .filter(|record| record.tenant.is_some() && record.boot_id == boot_id)
@@ -82,8 +65,7 @@ pub fn leave(
     let was_in_fabric =
         host.membership.is_some() || FabricFileName::Leaving.path(state_dir).exists();
 
-    // Leave the fabric. `is_removed` says whether the fabric has certainly stopped listing this
-    // host.
+    // `is_removed` says whether the fabric has certainly stopped listing this host.
     let is_removed = match &host.membership {
         Some(membership) => {
             let ctx = options.build_context(StoreAccessMode::Claim, interrupt.clone())?;
@@ -161,7 +143,6 @@ fn set_store_data_aside(host: &LockedLocalHost<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Adds hints on how to leave anyway, if `error` says that the fabric is unreachable.
 fn add_force_hint(error: Error, is_voter: bool) -> Error {
     match error.kind() {
         ErrorKind::Unreachable if is_voter => error
@@ -225,7 +206,6 @@ fn switch_to_embedded_store(
     Ok(())
 }
 
-/// How far `drain_and_leave` got.
 #[derive(PartialEq, Eq)]
 enum Departure {
     /// The host has left, and uses its local store.
@@ -360,7 +340,6 @@ struct PendingLeave {
     is_last: bool,
 }
 
-/// Switches this host to its local store, and then removes the host from the fabric.
 fn switch_store_and_deregister(
     host: &LockedLocalHost<'_>,
     ctx: &Context,
@@ -383,7 +362,6 @@ fn switch_store_and_deregister(
         FabricFileName::Leaving.write(state_dir, encode(&pending_leave)?)
     })?;
 
-    // Tests can make the command fail here.
     let removal = fault_injection::inject_if_due("the membership")
         .and_then(|()| deregister_and_delete_key(host, &pending_leave));
     if removal.is_err() {
@@ -479,7 +457,6 @@ fn delete_fabric_from_etcd(
     Ok(())
 }
 
-/// Sets or clears the `leaving` flag in this host's tunnel endpoint (VTEP) record in the store.
 fn write_leaving_flag(ctx: &Context, is_leaving: bool) -> Result<()> {
     let change = |vtep: &mut VtepRecord| vtep.leaving = is_leaving;
     update_record_with_cas(ctx.records.kv()?, &keys::vtep_key(&ctx.host), change)
@@ -554,8 +531,6 @@ fn replace_embedded_store_records(
     retain_records_of_leaving_host(&mut pairs, name, all_networks, &old_keys)?;
     former_stores::remember_departure_from_etcd(host, &pairs)?;
 
-    // Make the local store equal to `pairs`: delete the other keys, and write the rest in batches
-    // that fit a transaction.
     let stale_keys = old_keys.iter().filter(|key| !pairs.contains_key(*key));
     let mut ops = Vec::from_iter(stale_keys.cloned().map(Op::delete));
     ops.extend(pairs.into_iter().map(|(key, value)| Op::put(key, value)));

@@ -1,11 +1,6 @@
 //! The control plane of a fabric: its hosts, its certificates, and the members of its store. It
 //! must not know container engines or the agent.
 //!
-//! A *fabric* is a group of hosts that share a store of records. A user creates one with
-//! `netpipe fabric init`, and adds a host by running `netpipe fabric join TOKEN` there. A few of
-//! the hosts, the *managers*, admit new hosts and run the store's Raft members, unless the store is
-//! an external etcd.
-//!
 //! Each host runs one `controller`. The managers' controllers accept joins, and one of them adds
 //! and removes the store's voters. Container traffic does not depend on the control plane. See
 //! `docs/design/fabric.md`.
@@ -92,7 +87,6 @@ pub fn sync_ca_and_detect_own_removal(
     removed_hosts::is_this_host_removed(state_dir).then(removed_hosts::host_removed_error)
 }
 
-/// Builds the error for a command that needs a fabric, on a host that is in none.
 pub fn not_in_fabric_error() -> Error {
     Error::not_found("this host is not in a fabric").with_hint(
         "create one with `netpipe fabric add HOST` or `netpipe fabric init`, or join one \

@@ -1,16 +1,9 @@
 //! Finds a store that was recovered or restored elsewhere, by asking other hosts where the managers
-//! are.
+//! are. A newer fabric record is adopted once a manager has confirmed it.
 //!
-//! A host reaches its fabric's store at the addresses of the *managers*, the hosts that run it.
-//! Suppose that those were lost, and that the user has run `netpipe fabric restore` on `h4`. The
-//! host `h5` still knows only the old addresses. It therefore asks the other hosts for their
-//! *fabric record*, which lists the managers and has a generation number, and adopts a newer one
-//! once a manager has confirmed it.
-//!
-//! Any host asks while it cannot reach the store. A *voter*, a host that runs a voting member of
-//! the store, also asks before its store member starts. It also asks each host that seems
-//! unreachable, because that host may have moved to another store. Otherwise the former voters
-//! might keep a quorum of their own, and never notice that the real store has moved.
+//! Any host asks while it cannot reach the store. A voter also asks before its member starts, and
+//! asks each host that seems unreachable. Otherwise the former voters might keep a quorum of their
+//! own, and never notice that the real store has moved.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -171,7 +164,6 @@ struct PeerAnswer {
     is_from_manager: bool,
 }
 
-/// Asks the host at `ip` for its fabric record.
 fn sync_ca_and_ask_peer_for_fabric_record(
     state_dir: &Path,
     membership: &FabricMembership,

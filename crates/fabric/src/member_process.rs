@@ -1,9 +1,5 @@
-//! Starts and stops this host's *member*, its Raft server of the fabric's store, and looks after
-//! the member's data directory.
-//!
-//! A user never starts a member by hand. When a host becomes one of those that run the store,
-//! netpipe runs `netpipe kv serve` there as a child process, with flags derived from the host's
-//! place in the fabric. The child exits with its parent.
+//! Runs this host's store member, `netpipe kv serve`, as a child process that exits with its
+//! parent, and looks after the member's data directory.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -82,7 +78,6 @@ pub fn install_restored_data(state_dir: &Path) -> Result<()> {
     std::fs::rename(&from, to).or_file_error("move", &from)
 }
 
-/// Builds the command-line flags of `netpipe kv serve` for this host's member.
 fn build_member_flags(
     state_dir: &Path,
     membership: &FabricMembership,
@@ -128,7 +123,6 @@ fn build_member_flags(
     ];
     let mut flags = Vec::from(flags.map(|(name, value)| format!("--{name}={value}")));
 
-    // Clients and peers use the same TLS files.
     let certificate = path(FabricFileName::ManagerCertificate);
     for side in ["", "peer-"] {
         flags.extend([

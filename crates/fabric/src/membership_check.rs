@@ -1,15 +1,5 @@
-//! Asks the managers whether this host was removed from the fabric, or whether the fabric's CA was
-//! *rotated*, that is, replaced by a new one.
-//!
-//! A *fabric* is a group of hosts that share a store and a CA. Suppose that `h3` is switched off
-//! while the CA is rotated, or while the user removes it with `netpipe host del`. When it comes
-//! back, the store refuses it, and so cannot tell it what has happened. `h3` therefore asks the
-//! *managers*, the hosts that have the CA's key, at the addresses in its *membership*, the local
-//! file that describes its place in the fabric. They reply with the record of its removal, or with
-//! the new CA and a new certificate.
-//!
-//! `sync_ca_and_removal_from_managers` asks once, and `RemovalAndCaPoller` keeps asking in the
-//! background.
+//! Asks the managers whether this host was removed from the fabric, or the CA was rotated. If the
+//! host was off meanwhile, the store refuses it, and so cannot tell it what has happened.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -37,11 +27,9 @@ pub(super) struct RemovalAndCaPoller {
     mode_tx: Sender<PollMode>,
 }
 
-/// What the poller's thread should do.
 #[derive(PartialEq, Eq)]
 enum PollMode {
     Paused,
-    /// Polls the managers at these addresses.
     Polling(Vec<SocketAddr>),
 }
 
@@ -53,7 +41,6 @@ impl RemovalAndCaPoller {
         Self { mode_tx }
     }
 
-    /// Starts polling the [`other_manager_addresses`].
     pub fn resume_polling(
         &self,
         membership: &FabricMembership,
@@ -112,8 +99,6 @@ pub(super) fn sync_ca_and_removal_from_managers(state_dir: &Path, managers: &[So
     });
 }
 
-/// Logs a failed query: as a warning if its kind is `Failed`, and at debug level for other kinds,
-/// such as an unreachable manager.
 fn log_query_error(manager: SocketAddr, error: &Error) {
     if error.kind() == ErrorKind::Failed {
         tracing::warn!("cannot get the membership from manager {manager}: {error}");
@@ -144,8 +129,6 @@ fn ask_manager_and_apply_reply(state_dir: &Path, manager: SocketAddr) -> Result<
     }
 }
 
-/// Replaces the CA that has the digest `old_digest` with `new_ca`, and installs the host
-/// `certificate` that the new CA has issued.
 fn install_rotated_ca(
     state_dir: &Path,
     old_digest: HexBytes32,
@@ -182,7 +165,6 @@ pub(super) fn sync_ca_and_match_token(state_dir: &Path, token: &JoinToken) -> Re
     is_current_or_past_ca(state_dir, token_ca)
 }
 
-/// Returns whether `digest` is that of this host's CA, or of a CA that it has replaced.
 fn is_current_or_past_ca(state_dir: &Path, digest: HexBytes32) -> Result<bool> {
     let ca = FabricCa::recover_and_read(state_dir)?;
     Ok(ca.digest()? == digest || ca.is_successor_of(digest))

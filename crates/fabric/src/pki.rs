@@ -1,14 +1,5 @@
-//! The keys and certificates of a *fabric*, a group of hosts that netpipe has joined with tunnels
-//! and a shared store.
-//!
-//! Each fabric has its own certificate authority (CA), whose key is kept by the *managers*, the
-//! hosts that admit others. A host that runs `netpipe fabric join` generates a key, and presents it
-//! in a self-signed certificate. A manager then issues a real certificate for that key. The host is
-//! identified by its public key from then on, and the private key never leaves the host.
-//!
-//! A certificate's common name is also a user name in the store: `host-` and 32 digits of the key's
-//! digest for an ordinary host, and `root` for a manager. Certificates last 90 days, and are
-//! renewed after 45.
+//! The keys and certificates of a fabric. A host is identified by its public key, and its private
+//! key never leaves it. A certificate's common name is also a user name in the store.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -121,7 +112,6 @@ fn certificate_params(name: &str, lifetime_secs: u64) -> CertificateParams {
     params
 }
 
-/// Creates the self-signed certificate with which a joining host presents its key.
 pub fn self_signed_cert_for_joining_host(key: &KeyPair) -> Result<CertificateDer<'static>> {
     let certificate = certificate_params("netpipe", SECONDS_PER_DAY)
         .self_signed(key)
@@ -129,7 +119,6 @@ pub fn self_signed_cert_for_joining_host(key: &KeyPair) -> Result<CertificateDer
     Ok(certificate.der().clone())
 }
 
-/// The fabric's certificate authority (CA), with its private key.
 pub struct CaSigner {
     /// The CA's certificate, in PEM.
     pub certificate: String,

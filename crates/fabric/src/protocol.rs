@@ -1,22 +1,8 @@
-//! The protocol with which the hosts of a fabric talk to each other: length-prefixed JSON over TLS.
+//! The protocol for what a fabric's hosts cannot do through the store, such as joining or renewing
+//! a certificate: length-prefixed JSON over TLS.
 //!
-//! A *fabric* is a group of hosts that share a store and a certificate authority (CA). Most
-//! coordination goes through that store. This protocol is for what cannot, such as joining in the
-//! first place or renewing a certificate. Each host's *controller*, the process that keeps it in
-//! its fabric, answers these requests. When the user runs `netpipe fabric join` on `h4`, for
-//! example, `h4` sends `ControlRequest::Join` with the token's secret to a *manager*, a host that
-//! admits others, and in the end gets a certificate.
-//!
-//! Anybody who can reach the port can connect. A connection therefore starts with an allowance of
-//! 16 KiB and five seconds, which is raised once the peer has been authenticated.
-//!
-//! The file has three parts: the messages, starting with `ControlRequest`; `ControlChannel`, a
-//! connection with limits on size and time; and three functions that send a request to a manager:
-//! - `call_first_reachable_manager` takes the addresses and the credentials from its caller, as a
-//!   joining host needs, and leaves the connection open.
-//! - `call_managers_as_host` takes the addresses, and reads the credentials from this host's files.
-//! - `call_known_managers` also finds the addresses, in the host's saved fabric settings (its
-//!   *membership*).
+//! Anybody who can reach the port can connect. A connection therefore starts with small limits on
+//! bytes and time, which are raised once the peer has been authenticated.
 
 use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 use std::io::{self, Read, Write};
@@ -100,7 +86,6 @@ pub enum ControlRequest {
     EtcdCredentials,
 }
 
-/// The response to `ControlRequest::CheckRemovalAndCa`.
 #[derive(Serialize, Deserialize)]
 pub enum RemovalOrCaChangeReply {
     Unchanged,
@@ -117,7 +102,6 @@ pub enum RemovalOrCaChangeReply {
 /// Step 1 of a join: the joining host presents its token, and its name.
 #[derive(Serialize, Deserialize)]
 pub struct JoinHello {
-    /// The secret from the join token.
     pub secret: [u8; 16],
     /// The token's expiry, in seconds since the Unix epoch.
     pub expires: u64,
@@ -161,7 +145,6 @@ impl JoinOffer {
 /// Step 3 of a join: the host asks to be admitted.
 #[derive(Serialize, Deserialize)]
 pub struct JoinRequest {
-    /// The host's tunnel endpoint (VTEP), which has the address at which the others reach it.
     pub vtep: VtepRecord,
     /// The keys and values of the host's local store.
     pub records: Vec<(String, String)>,
@@ -170,7 +153,6 @@ pub struct JoinRequest {
 /// Step 4 of a join: the manager has admitted the host.
 #[derive(Serialize, Deserialize)]
 pub struct JoinResponse {
-    /// The joining host's number in the fabric.
     pub number: u16,
     pub certificate: String,
     /// The credentials of the external etcd, or `None` if the fabric runs its own store.
@@ -185,7 +167,6 @@ pub enum JoinCommitOrRollback {
     Undo,
 }
 
-/// The response to `ControlRequest::Renew`: a new host certificate, and the fabric's settings.
 #[derive(Serialize, Deserialize)]
 pub struct CertRenewalResponse {
     pub certificate: String,
@@ -256,7 +237,6 @@ struct LimitedTcpStream {
 }
 
 impl LimitedTcpStream {
-    /// Returns the time until the deadline. Fails once the deadline has passed.
     fn time_left(&self) -> io::Result<Duration> {
         let remaining = self.deadline.checked_duration_since(Instant::now());
         remaining.ok_or_else(|| io::ErrorKind::TimedOut.into())
@@ -309,7 +289,6 @@ pub struct ControlChannel {
 }
 
 impl ControlChannel {
-    /// Performs the TLS handshake.
     pub fn handshake(tcp: TcpStream, tls: impl Into<Connection>) -> io::Result<Self> {
         tcp.set_nodelay(true)?;
         // `to_canonical` turns an IPv4-mapped IPv6 address, such as `::ffff:10.0.0.1`, into plain
@@ -364,7 +343,6 @@ impl ControlChannel {
         }
     }
 
-    /// Returns the peer's certificate chain.
     pub fn peer_certificate_chain(&self) -> CertificateChain {
         self.tls.peer_certificates().unwrap_or_default().into()
     }
@@ -374,7 +352,6 @@ impl ControlChannel {
         self.socket.deadline = Instant::now() + AUTHENTICATED_TIMEOUT;
     }
 
-    /// Switches to the limits for an authenticated peer.
     pub fn use_authenticated_limits(&mut self) {
         self.socket.bytes_left = MAX_AUTHENTICATED_BYTES;
         self.extend_deadline();
@@ -465,7 +442,6 @@ pub fn read_tls_identity(state_dir: &Path) -> Result<HostTlsIdentity> {
         None => FabricFileName::Certificate.read(state_dir)?,
     };
     Ok(HostTlsIdentity {
-        // The chain starts with the host's own certificate, followed by the current and past CAs.
         chain: [
             vec![pki::pem_to_der(&certificate)?],
             ca::read_current_and_past_ca_chain(state_dir)?,
@@ -518,8 +494,6 @@ pub fn call_first_reachable_manager<T: DeserializeOwned>(
         .unwrap_or_else(|| no_manager_responds_error(managers, &unreachable_reasons)))
 }
 
-/// Connects to `address`, and fails unless the peer is a manager under the CA with the digest
-/// `trusted`.
 fn connect_to_manager(
     address: SocketAddr,
     identity: &HostTlsIdentity,
@@ -531,7 +505,6 @@ fn connect_to_manager(
     Ok(channel)
 }
 
-/// Builds the error for when all `managers` are unreachable. `failures` has the reason for each.
 fn no_manager_responds_error(managers: &[SocketAddr], failures: &[String]) -> Error {
     let port = managers.first().map_or(0, SocketAddr::port);
     Error::unreachable(format!(

@@ -68,7 +68,6 @@ pub(super) fn recover_as_sole_voter(
     membership: &FabricMembership,
 ) -> Result<()> {
     let state_dir = host.state_dir();
-    // The fabric uses an external etcd, so no host runs a member that could be recovered.
     if membership.etcd.is_some() {
         return Err(
             Error::failed("this fabric is in an etcd, so no host has a copy of the store")
@@ -150,7 +149,6 @@ fn build_dropped_request_error(state_dir: &Path, earlier_archives: &BTreeSet<Pat
     error.with_hint(format_restore_hint(state_dir, "if the store stays down"))
 }
 
-/// Lists the directories to which the data of this host's former members was moved.
 fn list_member_archives(state_dir: &Path) -> BTreeSet<PathBuf> {
     let entries = std::fs::read_dir(backup_dir_path(state_dir));
     let paths = entries

@@ -1,15 +1,6 @@
-//! Checks whether a host could enter a fabric, without changing the host.
-//!
-//! A *fabric* is a group of hosts that share a store and are connected by tunnels, and a *manager*
-//! is a host that admits others. `netpipe fabric add h2` installs netpipe on another host over SSH
-//! and joins it. Problems should show before anything has been installed: a kernel without the
-//! tunnel's module, a port that is in use, a firewall that drops the traffic, or a manager that
-//! cannot be reached. The checks reuse the code of a real join, on a trial *membership* (a host's
-//! settings for its fabric) that is never saved.
-//!
-//! The checks are methods of `FabricPreflightConfig`. It describes either an existing fabric
-//! (`from_membership`) or a planned one (`plan_fabric_and_listen`). Once the hosts have passed the
-//! checks, `create_fabric` creates the planned fabric; only that method changes the host.
+//! Checks whether a host could enter an existing or a planned fabric, before `netpipe fabric add`
+//! has installed anything. The checks reuse the code of a real join, on a trial membership that is
+//! never saved. Only `create_fabric` changes the host.
 
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -28,7 +19,6 @@ use netpipe_spec::{FabricTransport, HexBytes32, join_with_commas};
 use netpipe_sys::reachability::{self, TcpProbeResult};
 use netpipe_sys::signal::Interrupt;
 
-/// The number of attempts to connect to a manager.
 const CONNECT_ATTEMPTS: usize = 3;
 
 /// The settings of a fabric that decide which ports and kernel modules its hosts need. They contain
@@ -39,7 +29,6 @@ pub struct FabricPreflightConfig {
     etcd: Option<ExternalEtcdConfig>,
 }
 
-/// The rules that a host's firewall lacks for fabric traffic.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct MissingFirewallRules {
     /// The commands that add the missing rules.
@@ -50,7 +39,6 @@ pub struct MissingFirewallRules {
 }
 
 impl FabricPreflightConfig {
-    /// Describes the existing fabric of the host that has this `membership` file.
     pub fn from_membership(membership: &FabricMembership) -> Self {
         let fabric = membership.fabric.clone();
         let etcd = membership.etcd.clone();
@@ -83,7 +71,6 @@ impl FabricPreflightConfig {
         self.fabric.managers = vec![address];
     }
 
-    /// Creates the planned fabric.
     pub fn create_fabric(
         &self,
         options: &HostGlobalOptions,
@@ -135,7 +122,6 @@ impl FabricPreflightConfig {
         Ok(membership)
     }
 
-    /// Fails unless this host can bind the fabric's ports and create its tunnels at `local`.
     fn try_out_ports_and_tunnels(&self, ctx: &Context, local: IpAddr) -> Result<()> {
         let membership = self.build_trial_membership(ctx, local)?;
         enrolment::probe_ports_and_kernel_and_build_vtep(ctx, &membership)?;
@@ -149,7 +135,6 @@ impl FabricPreflightConfig {
         self.try_check_firewall(ctx, peers).unwrap_or_default()
     }
 
-    /// Does the work of `check_firewall`, but fails if the firewall or the routes cannot be read.
     fn try_check_firewall(&self, ctx: &Context, peers: &[IpAddr]) -> Result<MissingFirewallRules> {
         // The firewall check needs a fabric membership, so build a provisional one if this host is
         // in no fabric yet.
@@ -181,7 +166,6 @@ impl FabricPreflightConfig {
         Ok(MissingFirewallRules { rules, blocked })
     }
 
-    /// Checks that this host can connect to a manager's control port.
     pub fn check_manager_reachable(&self) -> Result<()> {
         let accepts = |ip: &IpAddr| {
             reachability::probe_tcp_port(SocketAddr::new(*ip, self.fabric.control_port))

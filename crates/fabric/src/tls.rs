@@ -1,15 +1,9 @@
-//! TLS between the hosts of a *fabric*, a group of hosts that share a store and a certificate
-//! authority (CA).
+//! TLS between the hosts of a fabric.
 //!
-//! The handshake accepts every certificate, and only proves that each side has the key of the one
-//! that it presents. That is deliberate. A host that runs `netpipe fabric join` has no certificate
-//! from the CA yet, and a host that was switched off for months has an expired one, but both must
-//! be able to talk to a *manager*, a host that admits others. A failed handshake would also tell
-//! the user very little.
-//!
-//! So the code that uses the connection authenticates the peer afterwards, where the request needs
-//! it. `verify_manager_chain` does so for a manager, and can name the cause of a rejection, such as
-//! another fabric or a wrong clock.
+//! The handshake accepts every certificate, and only proves that each side has its key. A joining
+//! host has no certificate from the CA yet, one that was off for months has an expired one, and a
+//! failed handshake would tell the user very little. So the code that uses the connection
+//! authenticates the peer afterwards, as with `verify_manager_chain`.
 
 use std::sync::Arc;
 
@@ -32,7 +26,6 @@ use netpipe_spec::HexBytes32;
 
 pub type CertificateChain = Vec<CertificateDer<'static>>;
 
-/// A certificate chain with its private key.
 pub struct HostTlsIdentity {
     pub chain: CertificateChain,
     pub key: KeyPair,

@@ -1,10 +1,5 @@
-//! The token with which a host joins a *fabric*, a group of hosts that share tunnels and a store.
-//!
-//! `netpipe fabric token` prints one line that starts with `npf1-`, and the user passes it to
-//! `netpipe fabric join` on the new host. That line has all that the host needs. The addresses and
-//! the port say where to find the *managers*, the hosts that admit others. The digest of the
-//! fabric's CA certificate lets the host check that it has reached a real manager. And the secret
-//! proves to that manager that the host was invited.
+//! The token with which a host joins a fabric. Its addresses say where the managers are, the CA's
+//! digest authenticates them, and the secret proves that the host was invited.
 //!
 //! Tokens are copied by hand, so they end with a checksum, which tells a truncated or mistyped
 //! token from a wrong one. They are secrets, so neither `Debug` nor error messages show them.
@@ -22,7 +17,6 @@ use netpipe_sys::netlink::attribute::ip_to_bytes;
 
 const PREFIX: &str = "npf1-";
 
-/// The length of the checksum at the end of a token.
 const CHECKSUM_BYTES: usize = 4;
 
 const MAX_LENGTH: usize = 512;
@@ -44,7 +38,6 @@ pub struct JoinToken {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TokenId(u64);
 
-/// The number of hexadecimal digits in a token ID.
 const ID_DIGITS: usize = 12;
 
 impl From<HexBytes32> for TokenId {

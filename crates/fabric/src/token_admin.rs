@@ -1,9 +1,5 @@
-//! Creates, lists and revokes join tokens, for `netpipe fabric token`.
-//!
-//! A new host enters a *fabric*, a cluster of hosts that share a store, by presenting a token. The
-//! token tells it the addresses of the *managers*, the hosts that admit it, and the digest of the
-//! CA to expect from them. It also has a random secret. The store holds only the digest of that
-//! secret, so a reader of the store cannot rebuild a token.
+//! Creates, lists and revokes join tokens. The store holds only the digest of a token's secret, so
+//! a reader of the store cannot rebuild a token.
 
 use crate::admin::FabricAdminClient;
 use crate::pki;

@@ -1,25 +1,8 @@
 //! Works out how the other hosts of a fabric reach this one: at which address, on which port, and
-//! with which MTU.
+//! with which MTU. Changes of the underlay, as by DHCP, are followed and published.
 //!
-//! The hosts of a *fabric* are connected by tunnels, and the *underlay* is the existing network
-//! that carries those tunnels. A user who runs `netpipe fabric init` without `--advertise` has said
-//! nothing about it, so `choose_default_address` and `choose_wireguard_port` choose from what the
-//! kernel shows. The result is kept in the *membership*, the local file that describes the host's
-//! place in the fabric.
-//!
-//! The underlay can change later. If DHCP moves the host from `192.0.2.7` to `192.0.2.8`,
-//! `desired_address_and_mtu` finds the new address, and `VtepPublisher` writes it to the host's
-//! *VTEP* (tunnel endpoint) record in the store, where the other hosts read it. The membership
-//! therefore has three addresses:
-//! - `local` is the present source address of the host's packets.
-//! - `address` is where the other hosts send to. Behind NAT, it differs from `local`.
-//! - `chosen` has the preferred source address and MTU, which `init` or `join` was given or has
-//!   detected.
-//!
-//! Not every change should be followed. If the tunnels are unencrypted and run through a VPN, they
-//! must not move to the open network when the VPN goes down. `choose_pinned_vpn_or_secondary_link`
-//! therefore chooses a *pinned* interface, the only one that may carry the host's unencrypted
-//! fabric packets.
+//! Unencrypted tunnels that run through a VPN must not move to the open network when the VPN goes
+//! down. So they are *pinned* to one interface.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -44,10 +27,8 @@ use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route::route_get;
 use netpipe_sys::{link, reachability};
 
-/// The maximum number of subnets that a host publishes.
 const MAX_PUBLISHED_SUBNETS: usize = 16;
 
-/// The maximum number of addresses that a host publishes.
 const MAX_PUBLISHED_ADDRESSES: usize = 256;
 
 /// The lowest path MTU that is probed. IPv6 needs 1,280 bytes, and few IPv4 paths allow less.
@@ -75,7 +56,6 @@ fn open_netlink() -> Result<NetlinkSocket> {
     NetlinkSocket::open().or_fail_with(|| "cannot open a netlink socket".into())
 }
 
-/// Returns whether this host has the address `ip`, outside of tenants.
 pub fn is_local_address(ip: IpAddr) -> Result<bool> {
     let addresses = links::list_non_tenant_addresses(&mut open_netlink()?)?;
     Ok(addresses.iter().any(|address| address.ip.ip() == ip))
@@ -96,8 +76,6 @@ fn default_route_lookup_address(ipv6: bool) -> IpAddr {
 pub fn source_address_towards(others: &[IpAddr], ipv6: bool) -> Result<Option<IpAddr>> {
     let default_destination = default_route_lookup_address(ipv6);
     let mut netlink = open_netlink()?;
-    // Try the destinations in order. Skip one that has no route or is this host itself, and one
-    // whose source address other hosts could not reach.
     Ok(others
         .iter()
         .chain([&default_destination])
@@ -122,7 +100,6 @@ pub fn is_routable_unicast(ip: IpAddr) -> bool {
     !(is_reserved || ip.is_loopback() || ip.is_unspecified() || ip.is_multicast())
 }
 
-/// Returns whether a link's name is that of a container engine's bridge.
 fn is_engine_bridge(link: &Link) -> bool {
     const DOCKER_SHORT_ID_LEN: usize = 12;
 
@@ -211,7 +188,6 @@ pub fn choose_default_address() -> Result<IpAddr> {
     .with_hint("pass --advertise ADDRESS"))
 }
 
-/// Returns the interface that has the address `local`.
 fn find_link_by_address(local: IpAddr) -> Result<Option<Link>> {
     let mut netlink = open_netlink()?;
     let address = links::list_addresses(&mut netlink)?
@@ -293,8 +269,6 @@ fn is_secondary_link(
     find_egress_link(netlink, default_destination).is_some_and(|index| index != link.index)
 }
 
-/// Returns whether the subnet of the address `local` overlaps one on an interface other than
-/// `link`.
 fn shares_subnet_with_other_link(
     link: &Link,
     local: IpAddr,
@@ -321,7 +295,6 @@ fn leads_to_all_peers(
         && peers.all(|(_node, vtep)| find_egress_link(netlink, vtep.address) == Some(link.index))
 }
 
-/// Returns the index of the interface through which `destination` is routed, if there is a route.
 fn find_egress_link(netlink: &mut NetlinkSocket, destination: IpAddr) -> Option<u32> {
     let any_link = None;
     let route = route_get::lookup_route_to_ip(netlink, destination, any_link).ok()?;
@@ -351,7 +324,6 @@ pub fn choose_wireguard_port(
     let records = ctx.registry()?.attachments_publishing_ports()?;
     let published: Vec<_> = records.iter().flat_map(|record| &record.publish).collect();
 
-    // A requested port is the only candidate.
     let first = requested.unwrap_or(fabric_port);
     let last = requested.unwrap_or(u16::MAX);
     let Some(port) = wireguard_port::find_free(first..=last, &published) else {
@@ -395,7 +367,6 @@ pub fn probe_path_mtu(local: IpAddr, peers: &[(IpAddr, u32)]) -> Result<u32> {
             .then(|| reachability::find_path_mtu(MIN_MTU..max_mtu, passes))
     };
 
-    // Probe all peers in parallel, and take the lowest MTU found.
     let narrowest = std::thread::scope(|scope| {
         let threads: Vec<_> = peers
             .iter()
@@ -446,7 +417,6 @@ fn choose_new_address_and_mtu(
     membership: &FabricMembership,
     hosts: &FabricHosts,
 ) -> Result<Option<(IpAddr, u32)>> {
-    // Take a sample of the other hosts, leaving out those behind NAT.
     let peers: Vec<_> = membership
         .overlay_config()
         .peer_hosts(hosts)
@@ -482,7 +452,6 @@ fn choose_new_address_and_mtu(
     Ok(Some((local, mtu)))
 }
 
-/// Publishes the host's tunnel endpoint (VTEP) record.
 #[derive(Default)]
 pub struct VtepPublisher {
     /// The address that was published last.

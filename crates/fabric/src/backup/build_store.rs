@@ -61,7 +61,6 @@ pub(super) struct StagedStore {
 impl RestoreStagingDir<'_> {
     /// Builds the new store from the backup, brought up to date with what the other hosts know.
     pub(super) fn build_store(&self, underlay_options: UnderlayOptions) -> Result<StagedStore> {
-        // Find out which hosts the fabric has now, and work out this host's own place in it.
         let survey = self.survey_hosts()?;
         let mut membership = match &self.host.membership {
             Some(membership) => self.stage_updated_membership(membership, underlay_options)?,
@@ -78,9 +77,7 @@ impl RestoreStagingDir<'_> {
             credentials.record_in_membership(&mut membership, self.host.options);
         }
 
-        // Refuse to replace a store that still works, and give the new store a higher generation
-        // than any responding host has seen. Unless the store is an external etcd, this host
-        // becomes its only Raft voter.
+        // Unless the store is an external etcd, this host becomes its only Raft voter.
         let uses_own_store = membership.etcd.is_none();
         join::require_same_store(self.host, &membership)?;
         if uses_own_store {
@@ -89,7 +86,6 @@ impl RestoreStagingDir<'_> {
         begin_epoch_after_all_responses(&mut membership, &survey.responses);
         membership.votes = uses_own_store;
 
-        // Assemble the new store's contents, with this host as a manager.
         let mut contents = RestoredStoreContents {
             backup: self.backup,
             hosts: survey.hosts,
@@ -135,7 +131,6 @@ impl RestoreStagingDir<'_> {
         })
     }
 
-    /// Merges the backup's list of hosts with this host's list and those of the running hosts.
     fn survey_hosts(&self) -> Result<HostSurvey> {
         let backup_list = HostListSnapshot {
             fabric: self.backup.fabric.clone(),
@@ -204,8 +199,6 @@ impl RestoreStagingDir<'_> {
         let name = &self.host.standalone_ctx.host;
         let fabric = &self.backup.fabric;
         let FabricHosts(hosts_by_name) = hosts;
-        // Choose this host's address and MTU by the paths to the other hosts that are not behind
-        // NAT.
         let peers: Vec<_> = hosts_by_name
             .iter()
             .filter(|(other_name, (_, vtep))| *other_name != name && !vtep.behind_nat)
@@ -233,7 +226,6 @@ impl RestoreStagingDir<'_> {
             Some(mtu) => mtu,
             None => underlay::probe_path_mtu(local, &peers)?,
         };
-        // Reuse the host number of a lost host with the same name, or else take a free number.
         let used_numbers: BTreeSet<_> = hosts_by_name
             .values()
             .map(|(node, _)| node.number)
@@ -281,7 +273,6 @@ impl RestoreStagingDir<'_> {
         Ok(())
     }
 
-    /// Returns this host's node record as a manager. Fails if the host was removed from the fabric.
     fn build_manager_node(
         &self,
         membership: &FabricMembership,
@@ -373,8 +364,6 @@ impl RestoreStagingDir<'_> {
         let admin = FabricAdminClient::open(&remote, runs_own_store)?;
         let is_in_use = self.is_etcd_in_use(&admin, &membership.name, responses)?;
 
-        // An etcd without a fabric needs no checks. If it has a fabric, that must be the backup's
-        // fabric, and no longer in use.
         if let Some(stored_fabric) = fabric::read_fabric_record(&admin.kv)? {
             if stored_fabric.id != membership.fabric.id {
                 return Err(Error::conflict("the etcd has another fabric").with_hint(
@@ -501,7 +490,6 @@ fn remove_namesake(
     let Some((namesake, vtep)) = hosts_by_name.remove(name) else {
         return Ok(());
     };
-    // The host with this name is this very host, so there is nobody to remove.
     if namesake.key == own_key {
         return Ok(());
     }
@@ -541,7 +529,6 @@ fn find_control_port_for_staged_member(local: IpAddr) -> Result<u16> {
     Ok(client_port - 1)
 }
 
-/// Lets the kernel choose a free port, and returns it if the next port is free too.
 fn try_adjacent_free_ports(local: IpAddr) -> Option<u16> {
     let any_port = 0;
     let first_listener = listener::bind_control_port(local, any_port).ok()?;

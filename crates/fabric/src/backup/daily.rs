@@ -1,12 +1,8 @@
-//! The automatic daily backups of a fabric's store.
+//! The backups that each manager takes daily, for the user who has never taken one.
 //!
-//! A user who has never run `netpipe fabric backup` should still have something to restore from. So
-//! each *manager*, one of the hosts that administer the store, writes a backup once a day and keeps
-//! those of seven days.
-//!
-//! A file is named `DATE-FABRIC-STATE.backup`, where `STATE` is a digest of the hosts and the CA.
-//! When a host joins or the CA is replaced, the name changes, and so the day's backup is taken
-//! again. An older backup would lack the new host, or be rejected by all hosts.
+//! A file is named `DATE-FABRIC-STATE.backup`, where `STATE` is a digest of the hosts, the CA and
+//! the transport. When those change, the day's backup is taken again, because the older one would
+//! lack a new host, or be rejected by all hosts.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -22,7 +18,6 @@ use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::record::encode;
 use netpipe_spec::HexBytes32;
 
-/// The number of days whose backups are kept.
 const RETENTION_DAYS: usize = 7;
 
 /// The minimum time between two backup attempts, so that many joins cause few backups.
@@ -46,8 +41,6 @@ impl DailyBackupScheduler {
         membership: &FabricMembership,
         hosts: &FabricHosts,
     ) -> Result<()> {
-        // Name the file after the day, the fabric, and a digest of the hosts' keys, the CA and the
-        // transport.
         let keys: Vec<_> = hosts.0.values().map(|(node, _)| node.key).collect();
         let ca = ca::read_trusted_digest(state_dir)?;
         let transport = (
@@ -127,8 +120,6 @@ pub fn remove_all(state_dir: &Path, membership: &FabricMembership) -> Result<()>
     Ok(())
 }
 
-/// Returns the part of a backup's file name that identifies the fabric: the first eight characters
-/// of its ID, between dashes.
 fn fabric_id_infix(membership: &FabricMembership) -> String {
     format!("-{:.8}-", membership.fabric.id.to_string())
 }

@@ -155,8 +155,6 @@ fn prepend_checksum_header(body: &[u8]) -> Vec<u8> {
     [header.as_bytes(), body].concat()
 }
 
-/// Returns the JSON body of a backup file. Fails for another kind of file, an unknown format or a
-/// wrong digest.
 fn verify_and_strip_header(bytes: &[u8]) -> Result<&[u8]> {
     let Some(rest) = bytes.strip_prefix(MAGIC.as_bytes()) else {
         return Err(Error::failed("it is not a backup of a fabric").with_hint(

@@ -1,25 +1,8 @@
 //! Brings a backup's list of hosts up to date, by asking the running hosts who has joined and left
-//! since.
+//! since. Otherwise a restore would let a removed host back in, and lock a new one out.
 //!
-//! A *fabric* is a cluster of hosts that share a store. Suppose that its backup lists `h1`, `h2`
-//! and `h3`, and that `h3` was removed and `h4` joined before the store was lost. Restored as it
-//! is, the backup would let `h3` back in and lock `h4` out. But every host keeps its own list on
-//! disk, with each host's *node* record (its number, key and roles) and *VTEP* record (the address
-//! of its tunnel endpoint). `netpipe fabric restore` therefore calls `fetch_all_host_lists`, which
-//! learns of `h4` from `h2` and then asks `h4` too, and combines the answers with
-//! `merge_backup_and_peer_host_lists`.
-//!
-//! The answers are not taken on trust:
-//!
-//! - A removed host may lie, so its answer is dropped.
-//! - So is an answer whose *epoch*, the time of the store's last recovery or restore, lies far in
-//!   the future.
-//! - A list that is older than the backup adds no hosts.
-//! - If two hosts each report the other as removed, the restore fails and the administrator
-//!   decides.
-//!
-//! A host that no list names can return later: a *manager*, one of the hosts that administer the
-//! store, lets it in through `readmit_host_after_restore`.
+//! The answers are not taken on trust, because a removed host may lie. A host that no list names
+//! can return later, through `readmit_host_after_restore`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -49,7 +32,6 @@ use netpipe_tenants::mesh::restore_pending::MeshStateFileContents;
 /// How many seconds a fabric's epoch may be ahead of this host's clock.
 const MAX_EPOCH_LEAD_SECS: u64 = 365 * 24 * 60 * 60;
 
-/// The number of hosts that are queried at once.
 const MAX_PARALLEL_QUERIES: usize = 64;
 
 /// The limit on the total number of hosts to query, however many hosts the responses name.
@@ -86,7 +68,6 @@ impl HostListSnapshot {
         }
     }
 
-    /// Returns the record of the removal of the host with `key`, if this list reports one.
     fn removal_of(&self, key: &HexBytes32) -> Option<&HostRemovalRecord> {
         let RemovedHosts(removals) = &self.removed;
         removals.get(key)
@@ -104,7 +85,6 @@ impl HostListSnapshot {
 /// The host lists that other hosts returned, keyed by each responder's key digest.
 pub type HostListsByRespondingHost = BTreeMap<HexBytes32, HostListSnapshot>;
 
-/// One host's answer to the query for its host list.
 struct HostResponse {
     /// The digest of the responding host's key.
     key: HexBytes32,
@@ -173,7 +153,6 @@ fn take_next_batch(
     batch
 }
 
-/// Queries each of `addresses` in its own thread, and returns the responses of those that answer.
 fn fetch_in_parallel(
     staging_dir: &Path,
     ca: &FabricCa,
@@ -226,7 +205,6 @@ fn connect_to_host(staging_dir: &Path, address: SocketAddr) -> Result<ControlCha
     ControlChannel::connect_unverified(address, &protocol::read_tls_identity(staging_dir)?)
 }
 
-/// Verifies a host's certificate `chain` against the restored `ca`, and returns who issued it.
 fn identify_issuer(chain: &CertificateChain, ca: &FabricCa) -> CertificateIssuer {
     let Ok(restored_ca) = pki::pem_to_der(&ca.certificate) else {
         return CertificateIssuer::Unknown;
@@ -262,8 +240,6 @@ fn request_host_list(
     chain: &CertificateChain,
     fabric: &FabricRecord,
 ) -> Option<HostResponse> {
-    // The host's certificate has been verified, so switch the channel to the limits for an
-    // authenticated peer.
     channel.use_authenticated_limits();
     let key = PublicKey::from_certificate(chain.first()?)?.digest();
     let host_list: HostListSnapshot = channel.send_and_receive(&ControlRequest::Knowledge).ok()?;
@@ -274,7 +250,6 @@ fn request_host_list(
     (is_same_fabric && is_plausible).then_some(HostResponse { key, host_list })
 }
 
-/// Builds the error for a backup whose CA the running hosts no longer accept.
 pub fn ca_replaced_error() -> Error {
     Error::conflict("the fabric's CA was replaced after this backup, so its hosts would refuse it")
         .with_hint("use a later backup, or run this on a host that was a manager until now")
@@ -372,7 +347,6 @@ fn current_lists_newest_first<'a>(
     lists
 }
 
-/// Returns whether a host's name, number and key are valid, and unused in `hosts`.
 fn can_add_host(hosts: &FabricHosts, name: &str, node: &NodeRecord) -> bool {
     let FabricHosts(hosts_by_name) = hosts;
     let mut other_nodes = hosts_by_name.values().map(|(other, _)| other);
@@ -398,7 +372,6 @@ fn without_manager_role(node: &NodeRecord, vtep: &VtepRecord) -> (NodeRecord, Vt
     (node, vtep)
 }
 
-/// Returns the store operations that write the node and VTEP records of the host `name`.
 pub(super) fn build_host_put_ops(
     name: &str,
     node: &NodeRecord,
@@ -435,8 +408,6 @@ impl FabricAdminClient {
         (node, vtep): &(NodeRecord, VtepRecord),
     ) -> Result<()> {
         let hosts = self.read_hosts()?;
-        // The host is entitled if its certificate shows that it joined in the lost period, and its
-        // key has not been revoked.
         let is_entitled = self.was_certified_between_backup_and_restore(chain, ca_pem, node.key)?
             && self.kv.get(&keys::removed_host_key(node.key))?.is_none();
         if !is_entitled {
@@ -448,7 +419,6 @@ impl FabricAdminClient {
             // host but before granting access.
             return self.grant_host_access(registered_name, node.key);
         }
-        // The host's name or number is invalid, or another host of the restored fabric has it.
         if !can_add_host(&hosts, name, node) {
             return Err(removed_hosts::host_removed_error());
         }
@@ -467,7 +437,6 @@ impl FabricAdminClient {
         let Some(certificate) = chain.first() else {
             return Ok(false);
         };
-        // The certificate must be for the very key that the host's record names.
         if PublicKey::from_certificate(certificate).is_none_or(|public| public.digest() != key) {
             return Ok(false);
         }

@@ -1,16 +1,7 @@
-//! Writes a backup into a store, as one step of `netpipe fabric restore`. Start at
-//! `FabricAdminClient::import_backup`.
+//! Writes a backup into a store, as one step of `netpipe fabric restore`.
 //!
-//! A *fabric* is a cluster of hosts that share a store. Its backup cannot simply be copied back,
-//! because the set of hosts may have changed since. Suppose that the backup lists `h1`, `h2` and
-//! `h3`, and that `h3` has since been removed and `h4` has joined. The restored store must admit
-//! `h4`, and must not let `h3` back in.
-//!
-//! So the backup's ordinary keys are written as they are, but the hosts come from the caller's
-//! current list. Each host has a *node* record, with its number, key and roles, and a *VTEP*
-//! record, with the address of its tunnel endpoint. The records of hosts that are gone are deleted.
-//! The host that runs the command, the *restoring host*, becomes a *manager*, one of the hosts that
-//! administer the store.
+//! Hosts may have joined or left since the backup, so they come from the caller's current list, and
+//! the records of those that are gone are deleted. The restoring host becomes a manager.
 
 use std::net::IpAddr;
 
@@ -31,7 +22,6 @@ use netpipe_spec::HexBytes32;
 use netpipe_store::{Kv as _, Txn};
 use netpipe_sys::boot;
 
-/// The contents of a restored store: the backup, with the current hosts and CA.
 pub struct RestoredStoreContents<'b> {
     pub backup: &'b FabricBackup,
     /// The fabric's current hosts, including the restoring host.
@@ -88,7 +78,6 @@ impl FabricAdminClient {
         self.revoke_removed_managers(&contents.removed)
     }
 
-    /// Imports the records that the restoring host, `name`, brings along as a new host.
     fn import_newcomer_records(
         &self,
         name: &str,

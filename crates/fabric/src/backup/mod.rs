@@ -1,9 +1,5 @@
-//! Backups of a *fabric*, a cluster of hosts that share a store.
-//!
-//! A backup is one file with the store's keys and the fabric's CA, including its private key. With
-//! it, `netpipe fabric restore` can rebuild the store after the hosts that ran it are lost. The
-//! user takes one with `netpipe fabric backup`, which is implemented here, and the hosts that
-//! administer the store also take one each day.
+//! Backups of a fabric. A backup is one file with the store's keys and the fabric's CA, including
+//! its private key. This file implements `netpipe fabric backup`.
 
 mod build_store;
 pub(super) mod daily;
@@ -34,7 +30,6 @@ use netpipe_registry::{keys, service_announcement};
 use netpipe_store::etcd::is_permission_denied;
 use netpipe_store::{Kv as _, RangeRequest};
 
-/// The number of keys that one store request reads.
 const KEYS_PER_PAGE: i64 = 500;
 
 /// What `fabric backup` has saved. The field names are a stable output format.

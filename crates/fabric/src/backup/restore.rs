@@ -25,18 +25,15 @@ const HOST_RECONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The result of a successful `netpipe fabric restore`.
 pub struct FabricRestoreOutcome {
     pub enrolment: EnrolmentOutcome,
     /// When the backup was taken, in seconds since the Unix epoch.
     pub backup_at: u64,
-    /// The other hosts of the restored fabric.
     pub hosts: Vec<String>,
     /// The hosts that do not use the new store yet.
     pub missing: Vec<String>,
 }
 
-/// Restores the fabric from the backup at `path`, and waits for the other hosts to reconnect.
 pub fn restore(
     options: &HostGlobalOptions,
     path: &Path,
@@ -93,8 +90,6 @@ pub fn restore(
     })
 }
 
-/// Adds the hint that nothing has changed, unless the error already has the hint that an external
-/// etcd was partly written.
 fn add_unchanged_hint(error: Error) -> Error {
     let has_changed_etcd = error
         .hints()

@@ -107,7 +107,6 @@ fn choose_backup_or_newer_local_ca(
 
     let local_ca = FabricCa::recover_and_read(host.state_dir())?;
     let trusted_digest = ca::read_trusted_digest(host.state_dir())?;
-    // The backup's CA is usable if it is the one that this host trusts, or a later one.
     if backup.ca.digest()? == trusted_digest || backup.ca.is_successor_of(trusted_digest) {
         Ok(backup.ca.clone())
     } else if local_ca.key.is_some() {

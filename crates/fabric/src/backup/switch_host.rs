@@ -19,7 +19,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const FINISH_RESTORE_HINT: &str = "the store is restored; to finish, run: netpipe fabric init";
 
 impl RestoreStagingDir<'_> {
-    /// Moves the staged member's data into this host's real state directory, under the name `to`.
     fn move_member_data_dir(&self, to: FabricFileName) -> Result<()> {
         let from = FabricFileName::Member.path(&self.directory);
         let to = to.path(self.host.state_dir());
@@ -94,7 +93,6 @@ impl RestoreStagingDir<'_> {
             .map_err(handle_failure)
     }
 
-    /// Gives a new host its keys, certificates and store data, and switches it to the new store.
     fn install_files_and_switch(&self, prepared: &StagedStore) -> Result<EnrolmentOutcome> {
         let membership = &prepared.membership;
         let state_dir = self.host.state_dir();
@@ -110,8 +108,6 @@ impl RestoreStagingDir<'_> {
             FabricFileName::WireguardKey.write(state_dir, key.to_string())?;
         }
 
-        // With an external etcd, the host needs its credentials. Otherwise it gets the staged
-        // member's data, after any older data has been archived.
         if let Some(credentials) = self.etcd.clone() {
             credentials.save(state_dir)?;
         } else {

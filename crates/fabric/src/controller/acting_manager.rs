@@ -1,26 +1,8 @@
-//! The work of the *acting manager*, the one host that decides who runs the fabric's store. Start
-//! at `run_next_step`.
+//! The work of the *acting manager*, the one host that decides who runs the fabric's store.
 //!
-//! A *fabric* is a cluster of hosts that share a store, and its *managers* are the hosts that
-//! administer that store. Unless the store is an external etcd, each manager runs a Raft *member*
-//! of it, first as a learner and then as a voter. When a manager is lost, somebody has to appoint
-//! another one without waiting for the user.
-//!
-//! Suppose that the manager `h2` loses power. Its *agent*, netpipe's daemon, holds a lease in the
-//! store while it runs, and that lease now expires. After another 20 seconds, `h2` counts as lost.
-//! This module collects such facts from each host's *node* record, which has its number and roles,
-//! and its *VTEP* record, which has its address and health. `role_planner` turns them into a next
-//! step, such as appointing `h4`, and this module carries out one step per round.
-//!
-//! It also announces the managers' addresses, so that a host which was away during the change finds
-//! the store again.
-//!
-//! A host can be in trouble in several ways:
-//!
-//! - *Unreachable*: its agent is not running. This starts a timer.
-//! - *Lost*: it has been unreachable for too long, or its store member does not work.
-//! - *Overdue*: its agent runs, but its store member is far too late in starting.
-//! - *Skipped*: it did not accept connections when it was about to be appointed.
+//! Each round collects the hosts' states, and carries out one step of `role_planner`. It also
+//! announces the managers' addresses, so that a host which was away finds the store again. A host
+//! is *unreachable* while its agent is not running.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -57,13 +39,11 @@ pub struct ActingManager {
     unreachable_since: BTreeMap<String, Instant>,
     /// When each unreachable host was last sent the managers' addresses.
     notified: BTreeMap<String, Instant>,
-    /// Tracks how long each manager's store member has been starting.
     member_startups: MemberStartupTimers,
     /// The hosts that failed the probe before an appointment, and are left out of the next plans.
     skipped_candidates: UnreachableCandidates,
 }
 
-/// The store's state at the start of a round.
 struct StoreSnapshot {
     fabric: FabricRecord,
     hosts: FabricHosts,
@@ -210,8 +190,6 @@ impl ActingManager {
             name: name.to_owned(),
             number: node.number,
             is_manager: node.manager,
-            // A host can become a manager unless it is behind NAT, is leaving the fabric, or has
-            // failed a connection probe.
             is_eligible: !vtep.behind_nat
                 && !vtep.leaving
                 && !self.skipped_candidates.contains(name),
@@ -295,7 +273,6 @@ impl StoreSnapshot {
         &self.hosts.0
     }
 
-    /// Returns the members of the fabric's own store, or none for an external etcd.
     fn own_members(&self) -> &[RaftMemberStatus] {
         self.members.as_deref().unwrap_or_default()
     }
@@ -387,7 +364,6 @@ fn are_control_and_client_ports_open(fabric: &FabricRecord, hosts: &FabricHosts,
     accepts(fabric.control_port) && accepts(fabric.client_port())
 }
 
-/// Returns how long a host has been unreachable, starting its timer in `timers` if necessary.
 fn start_or_read_unreachable_timer(timers: &mut BTreeMap<String, Instant>, name: &str) -> Duration {
     timers
         .entry(name.into())
@@ -395,7 +371,6 @@ fn start_or_read_unreachable_timer(timers: &mut BTreeMap<String, Instant>, name:
         .elapsed()
 }
 
-/// Returns each manager's name and node record.
 fn manager_nodes(hosts: &FabricHosts) -> impl Iterator<Item = (&str, &NodeRecord)> {
     let FabricHosts(hosts_by_name) = hosts;
     hosts_by_name
@@ -440,8 +415,6 @@ fn clear_manager_flag_if_unchanged(
     Ok(())
 }
 
-/// Carries out one of the planner's steps, by changing a host's node record or the store's Raft
-/// members.
 fn apply_manager_or_raft_member_change(
     admin: &FabricAdminClient,
     step: RoleStep,
@@ -458,7 +431,6 @@ fn apply_manager_or_raft_member_change(
             Ok(())
         }
         RoleStep::Dismiss(name) => clear_manager_flag_if_unchanged(admin, &name, hosts_in_snapshot),
-        // `Forget` clears the host's link to its Raft member, and leaves the member list as it is.
         RoleStep::Forget(name) => update_node(&name, &|node| node.member = None),
         RoleStep::AddMember(name, url) => {
             let id = admin.add_learner(url)?;

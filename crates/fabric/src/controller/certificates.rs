@@ -1,13 +1,4 @@
-//! Keeps this host's certificates valid, and its knowledge of whom to trust current.
-//!
-//! The hosts of a *fabric*, a cluster that shares a store, identify themselves with certificates
-//! from the fabric's own CA. Those expire, so the host's controller renews them in the background.
-//! A *manager*, one of the hosts that administer the store, has the CA's key and signs its own. Any
-//! other host asks a manager.
-//!
-//! The controller also has to notice when a host is removed or the CA is replaced. It normally
-//! reads both from the store, and asks the managers directly while the store is unreachable or
-//! names another CA.
+//! Renews this host's certificates, and notices when a host is removed or the CA is replaced.
 
 use super::Controller;
 use crate::admin::update_record_with_cas;

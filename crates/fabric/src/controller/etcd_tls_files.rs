@@ -1,13 +1,5 @@
-//! Updates the host's copies of an external etcd's TLS files when the originals are renewed.
-//!
-//! A user who keeps the fabric's records in an existing etcd passes a CA, a key and a certificate
-//! to `netpipe fabric init`. These files are the *originals*. Each host connects with its own
-//! *copies*, which are in its state directory. When the administrator later renews the originals,
-//! the copies must follow, or the host would lose the store once the old certificate expires.
-//!
-//! The host's *controller*, the daemon that keeps it in its cluster, therefore calls
-//! `copy_renewed_client_certs_if_accepted`. That function tries the changed originals against etcd,
-//! and replaces the copies only if the attempt works.
+//! Updates the host's *copies* of an external etcd's TLS files when the administrator renews the
+//! *originals*. Otherwise the host would lose the store once the old certificate expires.
 
 use std::io::read_to_string;
 use std::os::unix::fs::MetadataExt as _;
@@ -32,7 +24,6 @@ const WORLD_WRITABLE: u32 = 0o002;
 /// The last update that etcd rejected.
 pub(super) struct RejectedTlsFiles {
     renewals: Vec<Renewal>,
-    /// When etcd rejected the files.
     at: Instant,
 }
 
@@ -43,7 +34,6 @@ struct Renewal {
     text: String,
 }
 
-/// The changed files, and a way to try them before they are copied.
 struct PlannedUpdate {
     renewals: Vec<Renewal>,
     /// A client configuration that uses the original of each changed file.
@@ -57,9 +47,8 @@ struct ChangeTime {
     nanoseconds: i64,
 }
 
-/// Copies the administrator's renewed TLS files, the originals, over the copies in the state
-/// directory, but only if etcd accepts them. `last_rejected` remembers rejected files between
-/// calls, to delay the next attempt.
+/// Copies the renewed originals over the copies in the state directory, but only if etcd accepts
+/// them. `last_rejected` remembers rejected files between calls, to delay the next attempt.
 ///
 /// Changed originals may be unusable for two reasons. A renewal may be half done, with a new
 /// certificate but the old key. And the paths come from the host that created the fabric, so on
@@ -93,8 +82,6 @@ pub(super) fn copy_renewed_client_certs_if_accepted(
     Ok(())
 }
 
-/// Compares the administrator's CA, key and certificate files with their copies in the state
-/// directory.
 fn plan_update(
     state_dir: &Path,
     membership: &FabricMembership,
@@ -149,7 +136,6 @@ fn find_renewal(
     Ok(has_changed.then_some(Renewal { copy, text }))
 }
 
-/// Returns whether etcd has rejected the same `renewals` less than `RETRY_AFTER` ago.
 fn was_just_rejected(renewals: &[Renewal], last_rejected: Option<&RejectedTlsFiles>) -> bool {
     last_rejected.is_some_and(|rejected| {
         rejected.renewals == renewals && rejected.at.elapsed() < RETRY_AFTER

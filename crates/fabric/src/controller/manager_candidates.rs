@@ -1,12 +1,6 @@
-//! Keeps a host that accepts no incoming connections from being made a manager.
-//!
-//! The hosts of a fabric share a store, and a *manager* is one that keeps a copy of it and admits
-//! new hosts. So the others must be able to connect to it. A host's router may forward just the
-//! tunnel's port, though, or a firewall on the path may block the other ports, and the host cannot
-//! detect that itself.
-//!
-//! A candidate is therefore probed from outside, with a TCP connection to its control port. If that
-//! fails, `UnreachableCandidates` remembers the host for a short while, so that it is passed over.
+//! Keeps a host that accepts no incoming connections from being made a manager. A router may
+//! forward just the tunnel's port, and the host cannot detect that itself, so it is probed from
+//! outside.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

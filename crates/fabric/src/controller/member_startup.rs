@@ -1,16 +1,4 @@
-//! Notices when a host that was made a manager fails to start its part of the store. Does no I/O.
-//!
-//! The hosts of a fabric share a store, and a *manager* is a host that runs a *member* of it, one
-//! server of the Raft cluster. A new member is added to the cluster first, and started by its host
-//! afterwards. The manager that assigns the roles uses these timers to decide how long to wait for
-//! that.
-//!
-//! After a minute the member is late, and another host should take over. The first host is then
-//! *dismissed*, and is not made a manager again until ten minutes after its member was first seen.
-//! If no other host can take over, the same host gets a new member, with twice as much time,
-//! because the store's snapshot may just be slow to arrive.
-//!
-//! Start at `MemberStartupTimers::update_and_classify`.
+//! Notices when a host that was made a manager fails to start its store member. Does no I/O.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -52,7 +40,6 @@ pub struct MemberStartupTimers {
 }
 
 impl MemberStartupTimers {
-    /// Forgets the hosts that no longer exist.
     pub fn retain_hosts(&mut self, exists: impl Fn(HexBytes32) -> bool) {
         self.first_seen.retain(|host_key, _| exists(*host_key));
         self.overdue_counts.retain(|host_key, _| exists(*host_key));
@@ -60,13 +47,6 @@ impl MemberStartupTimers {
 
     /// Updates the host's timer, and returns how late its member is. `member` is `None` if the host
     /// has no member in the store's cluster.
-    ///
-    /// The host is in one of four situations:
-    ///
-    /// - Its member has been added but has not started: the timer runs, and decides the result.
-    /// - It is not a manager: `Stuck` during the cooldown after a dismissal, and otherwise `Fine`.
-    /// - It is a manager whose member has started: `Fine`, and the timer is reset.
-    /// - It is a manager without a member, as between a removal and a new addition: `Fine`.
     pub fn update_and_classify(
         &mut self,
         host_key: HexBytes32,
@@ -90,7 +70,6 @@ impl MemberStartupTimers {
         StartupLateness::Fine
     }
 
-    /// Starts the host's timer if necessary, and compares it with the two timeouts.
     fn classify_starting_member(&mut self, host_key: HexBytes32, now: Instant) -> StartupLateness {
         let waited = now - *self.first_seen.entry(host_key).or_insert(now);
         if waited >= self.overdue_timeout(host_key) {
@@ -117,7 +96,6 @@ impl MemberStartupTimers {
         StartupLateness::Fine
     }
 
-    /// Stops a manager's timer, and resets its overdue timeout.
     fn record_started_member(&mut self, host_key: HexBytes32) {
         self.first_seen.remove(&host_key);
         self.overdue_counts.remove(&host_key);

@@ -1,20 +1,8 @@
-//! Keeps this host's part of the fabric's store running, and stops it when it does more harm than
-//! good.
+//! Keeps this host's store member running as a child of the controller.
 //!
-//! The hosts of a fabric share a store. Some of them run a *store member*, a Raft server process,
-//! and a *voter* is a member with a vote. The controller starts that process as its child, and
-//! restarts it when it exits. If it keeps failing, the host reports that the member should be
-//! replaced.
-//!
-//! The member is stopped on purpose in three cases:
-//!
-//! - It *lags*: it has served no read for 20 seconds while another voter has, so its clients are
-//!   better off elsewhere.
-//! - It is *superseded*: a recovery or `netpipe fabric restore` has begun a new *epoch*, a new
-//!   incarnation of the store. The old member's data is then moved aside.
-//! - A *recovery* is requested on this host. The member is restarted as the only voter.
-//!
-//! Start at `Controller::supervise_member`.
+//! The member is stopped on purpose if it lags, because its clients are better off elsewhere, and
+//! if it is *superseded* by a recovered or restored store. A recovery on this host restarts it as
+//! the only voter.
 
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
@@ -44,7 +32,6 @@ const RECENT_CRASH_DURATION: Duration = FAILURE_REPORT_DURATION.saturating_mul(1
 /// The number of consecutive failed exits after which the member should be replaced.
 const MAX_FAILED_EXITS: usize = 3;
 
-/// What the controller knows about the health of the local store member.
 #[derive(Default)]
 pub(super) struct LocalMemberHealth {
     /// The member's exits since it last ran for `MIN_STABLE_UPTIME`.
@@ -63,25 +50,20 @@ pub(super) struct LocalMemberHealth {
 
 #[derive(Clone, Copy)]
 struct RecentExits {
-    /// How many of the exits were failures.
     failures: usize,
     /// The time of the last exit, whether or not it was a failure.
     last_at: Instant,
 }
 
-/// Which voters respond to a linearizable read.
 #[derive(Debug, Clone, Copy)]
 enum RespondingVoters {
-    /// This host's member responds.
     Own,
-    /// This host's member does not respond, but another voter does.
     OnlyOthers,
     /// No voter responds, as when the store has lost its quorum.
     Nobody,
 }
 
 impl LocalMemberHealth {
-    /// Returns whether the managers should replace this host's store member.
     pub fn needs_replacement(&self) -> bool {
         let keeps_exiting = self.exits.is_some_and(|exits| {
             exits.failures >= MAX_FAILED_EXITS && exits.last_at.elapsed() < FAILURE_REPORT_DURATION
@@ -98,7 +80,6 @@ impl LocalMemberHealth {
         self.is_stopped_for_lag || has_crashed_recently
     }
 
-    /// Notes an exit of the member. Only a failure counts towards `MAX_FAILED_EXITS`.
     fn record_exit(&mut self, status: ExitStatus) {
         let mut failures = self.exits.map_or(0, |exits| exits.failures);
         if !status.success() {
@@ -129,7 +110,6 @@ impl LocalMemberHealth {
     }
 }
 
-/// Tries a read on this host's member and, if that fails, on the other voters.
 fn probe_own_then_other_voters(
     state_dir: &Path,
     membership: &FabricMembership,
@@ -166,7 +146,6 @@ impl Controller {
             ));
         }
 
-        // Start the member if it is not running, whether for the first time or after an exit.
         self.reap_exited_member()?;
         if self.member.is_none() && member_process::has_raft_member_data(&self.state_dir) {
             // A member with data already knows its peers.
@@ -181,7 +160,6 @@ impl Controller {
     fn stop_member_if_recovery_is_new(&mut self) {
         let is_recovery_requested = FabricFileName::Recover.path(&self.state_dir).exists();
         if is_recovery_requested && !self.health.is_recovering {
-            // Dropping the member stops its process.
             self.member = None;
             self.health = LocalMemberHealth::default();
         }
@@ -380,8 +358,6 @@ impl Controller {
     }
 }
 
-/// Writes this host's fabric record to the store, and records the host as a manager that runs the
-/// member `id`.
 fn publish_epoch_and_own_role(
     admin: &FabricAdminClient,
     membership: &FabricMembership,

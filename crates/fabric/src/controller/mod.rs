@@ -1,24 +1,8 @@
-//! The controller: the background process that keeps a host in its *fabric*, the group of hosts
-//! that share a store.
+//! The controller. It works in *reconcile rounds*, each of which compares the whole current state
+//! with the desired one. Events carry no data, and only start the next round early.
 //!
-//! After `netpipe fabric join`, things keep changing. The host's address may change, its
-//! certificates come up for renewal, and it may have to replace a lost *manager*. A manager is a
-//! host that has the CA's key and, unless the store is an external etcd, runs a *store member*, a
-//! Raft server. One of them, the *acting manager*, assigns these roles by writing each host's
-//! *node* record. If the node record of `h4` now says that it is a manager, the controller on `h4`
-//! fetches the CA's key and starts the member assigned to it. In the other direction, it keeps the
-//! host's *VTEP* record, which has its tunnel address, up to date.
-//!
-//! The controller works in *reconcile rounds*, each of which compares the whole current state with
-//! the desired one. Events, such as a change in the store or the kernel or the exit of the store
-//! member, carry no data and only start the next round early. What the host must know without the
-//! store is in its *membership*, a local file.
-//!
-//! Recovering or restoring the store creates a *newer store*, with a higher *epoch*. A host that
-//! cannot reach its store therefore asks the others whether there is a newer one. A member of the
-//! old store is then *superseded*, and must stop.
-//!
-//! Start reading at `run`, and then at `Controller::reconcile_once`.
+//! Recovering or restoring the store creates a *newer store*, with a higher epoch. A host that
+//! cannot reach its store therefore asks the others whether there is a newer one.
 
 mod acting_manager;
 mod address;
@@ -81,7 +65,6 @@ const STARTUP_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long new watches may try to reach the store before this host looks for a newer store.
 const WAIT_BEFORE_DISCOVERY: Duration = Duration::from_secs(1);
 
-/// The result of a reconcile round.
 struct RoundOutcome {
     /// The time until the next round, unless an event starts it earlier.
     pause: Duration,
@@ -114,7 +97,6 @@ struct Controller {
     health: member_supervisor::LocalMemberHealth,
     /// The manager's connection to the store, kept between rounds.
     admin: Option<FabricAdminClient>,
-    /// Keeps this host's VTEP record in the store up to date.
     publisher: VtepPublisher,
     /// Asks other hosts whether the store has moved or been replaced.
     store_locator: MovedStoreAddressPoller,
@@ -136,7 +118,6 @@ pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
         return Ok(());
     };
 
-    // Start the threads that serve other hosts and that wake the controller.
     let (wake, wake_rx) = mpsc::sync_channel(1);
     let listener = listener::bind_control_port(membership.local, membership.fabric.control_port)?;
     let waker = wake.clone();
@@ -177,7 +158,6 @@ pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
 }
 
 impl Controller {
-    /// Runs reconcile rounds until a signal arrives, or the host is no longer in a fabric.
     fn run_rounds(&mut self, interrupt: &Interrupt, wake_rx: &mpsc::Receiver<()>) -> Result<()> {
         let mut previous_errors = Vec::new();
         // Read the membership anew for each round, because commands change it too. A missing file
@@ -213,8 +193,6 @@ impl Controller {
             return self.reconcile_removed_host(&mut membership);
         }
 
-        // First do the parts that work without the store's records. All of them run, and their
-        // errors are collected.
         let results = [
             self.refresh_etcd_login(&membership),
             self.update_address_and_mtu(&mut membership),
@@ -241,8 +219,6 @@ impl Controller {
             }
         };
 
-        // This host has a store member's data but the member is not running, so the next round
-        // comes soon to try again.
         let is_member_down =
             self.member.is_none() && member_process::has_raft_member_data(&self.state_dir);
         if is_member_down || !errors.is_empty() {
@@ -301,7 +277,6 @@ impl Controller {
             return Ok(MANAGER_ROUND_INTERVAL);
         }
 
-        // The store is reachable, so bring the membership in line with its records.
         let OwnRecords { fabric, node, vtep } = self.load_records(membership, &cache)?;
         self.adopt_fabric_record(membership, fabric, &node, vtep.address)?;
         // The store member belongs to a replaced store. Take on no role yet, and let the next round
@@ -310,7 +285,6 @@ impl Controller {
             return Ok(BUSY_ROUND_INTERVAL);
         }
 
-        // Publish this host's state, and take on its role.
         let member_fails = self.health.needs_replacement();
         let reachable_peers = self.nat_prober.refresh_reachable_hosts(
             &self.state_dir,
@@ -364,7 +338,6 @@ impl Controller {
         ))
     }
 
-    /// Applies `change` to the membership file, and reloads `membership` from the result.
     fn update_membership(
         &self,
         membership: &mut FabricMembership,

@@ -1,10 +1,5 @@
-//! Finds out which other hosts of the fabric a host behind NAT can reach directly.
-//!
-//! Two hosts that cannot reach each other send their traffic through a *relay*, a host that
-//! forwards it for them. So a host behind NAT needs to know which relays it can reach, and which
-//! hosts in its own LAN. The kernel sends no event when that changes, so those hosts are pinged
-//! through the WireGuard tunnel every few seconds. Each change reroutes traffic, so one lost round
-//! of pings is forgiven.
+//! Finds out which relays, and which hosts in its own LAN, a host behind NAT can reach directly.
+//! The kernel sends no event when that changes, so they are pinged through the WireGuard tunnel.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,7 +13,6 @@ use netpipe_registry::fabric::{FabricHosts, VtepRecord};
 use netpipe_sys::store_id;
 use netpipe_tenants::hub::wireguard_sync;
 
-/// The time between two rounds of pings.
 pub const PING_INTERVAL: Duration = Duration::from_secs(4);
 
 #[derive(Default)]
@@ -59,7 +53,6 @@ impl NatPeerProber {
         );
         watched.retain(|_, peer| peer.is_watched);
 
-        // Ping the peers from the network namespace that holds the fabric's WireGuard link.
         let id = store_id::read(state_dir).or_fail_with(|| "cannot read the store's id".into())?;
         let hub = match id {
             Some(id) => router::open_named_netns_if_exists(&names::fabric_hub_netns_name(id))?,

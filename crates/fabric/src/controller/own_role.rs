@@ -1,5 +1,5 @@
 //! Makes this host take on or give up the role of a manager, as its node record or its removal from
-//! the fabric requires. Start at `Controller::reconcile_manager_role`.
+//! the fabric requires.
 
 use std::time::Duration;
 
@@ -22,15 +22,7 @@ impl Controller {
     /// Gives this host the role that its `node` record assigns. Returns the time until the next
     /// round.
     ///
-    /// The cases are checked in this order:
-    ///
-    /// - The host's member is the only one of a recovered store: a new epoch begins. This comes
-    ///   first, because such a member can look obsolete.
-    /// - The host has a member or the CA's key that it should not have: it gives them up.
-    /// - The fabric has no manager left, and this host has the key and an assigned member: it
-    ///   appoints itself.
-    /// - The host is not a manager: there is nothing to do.
-    /// - The host is a manager: it fetches the CA's key if necessary, and does a manager's work.
+    /// A recovered store's only member can look obsolete, so a new epoch is considered first.
     pub(super) fn reconcile_manager_role(
         &mut self,
         membership: &mut FabricMembership,
@@ -139,7 +131,6 @@ impl Controller {
         Err(removal_error)
     }
 
-    /// Stops the store member of a removed host, and deletes its backups and manager credentials.
     pub(super) fn tear_down_after_removal(
         &mut self,
         membership: &mut FabricMembership,
@@ -150,7 +141,6 @@ impl Controller {
         self.update_membership(membership, |stored| stored.votes = false)
     }
 
-    /// Deletes the CA's key and the manager certificate.
     fn delete_manager_credentials(&self) -> Result<()> {
         FabricFileName::ManagerCertificate.remove(&self.state_dir)?;
         FabricFileName::CaKey.remove(&self.state_dir)
@@ -166,7 +156,6 @@ fn is_node_record_current(cache: &KvCache, host: &str, node: &NodeRecord) -> Res
     Ok(stored.as_ref() == Some(node))
 }
 
-/// Returns the time between rounds on a host that is not a manager.
 fn non_manager_round_interval(membership: &FabricMembership) -> Duration {
     if membership.behind_nat {
         nat_reachability::PING_INTERVAL

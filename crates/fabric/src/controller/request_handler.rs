@@ -1,21 +1,5 @@
-//! Answers the requests that other hosts send to this host's control port.
-//!
-//! A *fabric* is a group of hosts that share a store and a certificate authority (CA), and the
-//! *controller* is the process that keeps a host in its fabric. Other hosts call it over TLS, one
-//! request per connection. For example, `netpipe fabric join` on a new host asks to be admitted,
-//! and a host whose certificate is getting old asks for a new one.
-//!
-//! Most requests need a *manager*, a host that has the CA's key and admits other hosts. Callers are
-//! told apart by the public key in their certificate. There are three groups of requests:
-//!
-//! - Any host asks, and any host answers, such as whether the caller was removed from the fabric.
-//! - A manager asks, and any host answers, as when a manager pushes the list of managers.
-//! - A host that was not removed asks, and a manager answers, as for a join or a new certificate.
-//!
-//! The *membership* is this host's local file that describes its place in the fabric. A *rotation*
-//! replaces the CA with a new one.
-//!
-//! Start reading at `ControlRequestHandler::handle_request`.
+//! Answers the requests that other hosts send to this host's control port, over TLS and one per
+//! connection. Callers are told apart by the public key in their certificate.
 
 use std::net::{IpAddr, TcpStream};
 use std::path::{Path, PathBuf};
@@ -47,7 +31,6 @@ use netpipe_store::Kv as _;
 /// The maximum number of hosts to which a joining host measures the path MTU.
 const MAX_PROBED_PEERS: usize = 32;
 
-/// Answers the connections to this host's control port.
 pub struct ControlRequestHandler {
     pub options: HostGlobalOptions,
     pub state_dir: PathBuf,
@@ -57,25 +40,20 @@ pub struct ControlRequestHandler {
 
 /// What a manager needs to serve one request: its own credentials, and the caller's public key.
 struct ManagerSession {
-    /// The CA with its private key, which signs certificates.
     authority: CaSigner,
-    /// The earlier rotations of the CA.
     history: CaRotationHistory,
     /// The settings with which this manager connects to the store.
     remote: SharedStoreConfig,
-    /// The connection through which the manager changes the fabric's records in the store.
     admin: FabricAdminClient,
     caller: PublicKey,
 }
 
-/// A joining host's admission: the response for the host, and what is needed to undo it.
 struct Admission {
     response: JoinResponse,
     undo_log: AdmissionUndoLog,
 }
 
 impl ControlRequestHandler {
-    /// Answers the one request of a new connection. A failure is just logged.
     pub fn serve_connection(&self, tcp: TcpStream) {
         // Log only at debug level, so that unauthenticated clients cannot fill the log.
         if let Err(error) = self.handle_request(tcp) {
@@ -83,7 +61,6 @@ impl ControlRequestHandler {
         }
     }
 
-    /// Reads one request from a new connection, and answers it.
     fn handle_request(&self, tcp: TcpStream) -> Result<()> {
         let membership =
             FabricMembership::read(&self.state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
@@ -95,7 +72,6 @@ impl ControlRequestHandler {
         self.answer_request(&mut channel, &membership, request)
     }
 
-    /// Checks that the caller may send `request`, and answers it.
     fn answer_request(
         &self,
         channel: &mut ControlChannel,
@@ -227,8 +203,7 @@ impl ControlRequestHandler {
         respond(channel, reply)
     }
 
-    /// Saves `fabric`, which lists the managers, in the membership if it is newer than the saved
-    /// one.
+    /// Saves `fabric` in the membership if it is newer than the saved one.
     fn save_manager_list(&self, fabric: FabricRecord) -> Result<()> {
         FabricMembership::update_file(&self.state_dir, |stored| {
             stored.adopt_newer_fabric_record(fabric);
@@ -250,7 +225,6 @@ impl ControlRequestHandler {
         let Some(authority) = ca.signer()? else {
             return Ok(RemovalOrCaChangeReply::Unchanged);
         };
-        // There is nothing to report unless the current CA has replaced the caller's CA.
         if !ca.is_successor_of(caller_ca) {
             return Ok(RemovalOrCaChangeReply::Unchanged);
         }
@@ -267,7 +241,6 @@ impl ControlRequestHandler {
         Ok(RemovalOrCaChangeReply::CaRotated { ca, certificate })
     }
 
-    /// Returns whether the store lists `caller` as a manager.
     fn is_manager_in_store(
         &self,
         membership: &FabricMembership,
@@ -334,7 +307,6 @@ impl ManagerSession {
         Ok((name.into(), node.clone()))
     }
 
-    /// Issues a new certificate for the caller's key, and sends the fabric's record along.
     fn renew_caller_certificate(&self) -> Result<CertRenewalResponse> {
         // The lookup is the check: it fails for a key that belongs to no host of the fabric.
         self.find_calling_host()?;
@@ -388,7 +360,6 @@ impl ManagerSession {
         self.admin.remove_host(&name, delete_records).map(drop)
     }
 
-    /// Validates a joining host's first message, and tells it what it needs to prepare the join.
     fn build_join_offer(&self, hello: &JoinHello, observed_address: IpAddr) -> Result<JoinOffer> {
         let key_digest = self.caller.digest();
         let FabricHosts(records_by_name) =
@@ -450,10 +421,7 @@ impl ManagerSession {
         }
     }
 
-    /// Issues a joining host's certificate, and adds the host and its records to the store.
     fn admit_host(&self, host: &JoiningHost<'_>, request: &JoinRequest) -> Result<Admission> {
-        // If the fabric keeps its records in an external etcd, the new host needs the credentials
-        // for it.
         let etcd = if self.admin.runs_own_store {
             None
         } else {

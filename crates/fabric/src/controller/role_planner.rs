@@ -1,23 +1,10 @@
-//! Decides which hosts manage a fabric and vote in its store, one step at a time. Does no I/O.
-//!
-//! The hosts of a fabric share a store, which should survive the loss of a host without the user
-//! choosing servers for it. A *manager* is a host that admits other hosts and, unless the store is
-//! an external etcd, runs a Raft *member* of it. The store works while a majority of its *voters*
-//! do, so a new member starts as a *learner*, without a vote, and is promoted later.
-//!
-//! For example, a fabric of `h1` and `h2` has the one manager `h1`. When `h3` joins, the steps are:
-//! appoint `h2` and `h3`, add a learner for each, and promote both once they have started. If the
-//! *agent* of `h2`, its netpipe daemon, later stays down, and there is a spare host `h4`, then `h4`
-//! is appointed and `h2` is dismissed.
-//!
-//! Each call looks at the current state and returns just the next step.
-//! `plan_next_manager_or_voter_change` lists the rules in their order of priority.
+//! Decides which hosts manage a fabric and vote in its store. Each call looks at the current state
+//! and returns just the next step. Does no I/O.
 
 /// The number of managers in a fabric with at least that many eligible hosts. A smaller fabric has
 /// one manager, because two voters would both be needed for every write.
 const DESIRED_MANAGER_COUNT: usize = 3;
 
-/// What the planner knows about one host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostRoleState {
     pub name: String,
@@ -87,7 +74,6 @@ struct ManagerSelection<'a> {
     store: Store<'a>,
     /// The number of managers that the fabric should have.
     desired_count: usize,
-    /// All current managers.
     managers: Vec<&'a HostRoleState>,
     /// The managers that stay: at most `desired_count`.
     kept: Vec<&'a HostRoleState>,
@@ -96,20 +82,7 @@ struct ManagerSelection<'a> {
 }
 
 /// Returns the next step, or `None` if there is nothing to do for now. `members` is `None` for an
-/// external etcd.
-///
-/// The first rule that has something to do decides:
-///
-/// - A member belongs to no manager, as after a dismissal, or has an outdated URL: remove or move
-///   it.
-/// - A host's record names a member that is gone: forget that member.
-/// - There are too few managers, as when the third host joins: appoint more.
-/// - A manager is not needed any more, as when its replacement is there: dismiss it.
-/// - A manager's member is broken: remove the member.
-/// - A manager has no member: add a learner.
-/// - All learners have started: promote one.
-///
-/// The last three rules do not apply to an external etcd.
+/// external etcd. The first rule that has something to do decides.
 pub fn plan_next_manager_or_voter_change(
     hosts: &[HostRoleState],
     members: Option<&[RaftMemberStatus]>,
@@ -130,7 +103,6 @@ pub fn plan_next_manager_or_voter_change(
     }
 }
 
-/// Removes a member that belongs to no manager, or corrects a member's peer URL.
 fn plan_member_correction(
     hosts: &[HostRoleState],
     members: &[RaftMemberStatus],
@@ -147,7 +119,6 @@ fn plan_member_correction(
         if owner.is_none() && may_remove {
             return Some(RoleStep::RemoveMember(member.id));
         }
-        // The URL is out of date, for example because the host has a new address.
         if let Some(owner) = owner
             && owner.url != member.url
         {
@@ -157,7 +128,6 @@ fn plan_member_correction(
     None
 }
 
-/// Clears the member's ID from the record of a host whose member is not in the store.
 fn plan_forgetting_missing_member(
     hosts: &[HostRoleState],
     members: &[RaftMemberStatus],
@@ -169,9 +139,7 @@ fn plan_forgetting_missing_member(
 }
 
 impl<'a> ManagerSelection<'a> {
-    /// Decides how many managers the fabric needs, which stay, and which hosts could be added.
     fn new(hosts: &'a [HostRoleState], store: Store<'a>) -> Self {
-        // Three eligible hosts or more get three managers, and fewer get one.
         let eligible_count = hosts.iter().filter(|host| host.is_eligible).count();
         let desired_count = if eligible_count >= DESIRED_MANAGER_COUNT {
             DESIRED_MANAGER_COUNT
@@ -231,7 +199,6 @@ impl<'a> ManagerSelection<'a> {
         host.member.map(RoleStep::RemoveMember)
     }
 
-    /// Adds a store member for a live manager that has none.
     fn plan_new_member(&self) -> Option<RoleStep> {
         let host = self
             .kept
@@ -244,7 +211,6 @@ impl<'a> ManagerSelection<'a> {
     /// are two voters only briefly.
     fn plan_promotion(&self) -> Option<RoleStep> {
         let are_all_ready = self.kept.iter().all(|host| self.is_ready_to_vote(host));
-        // Wait while a manager is still missing, or a learner has not started.
         if self.kept.len() != self.desired_count || !are_all_ready {
             return None;
         }
@@ -264,7 +230,6 @@ impl<'a> ManagerSelection<'a> {
         }
     }
 
-    /// Returns whether `host` votes already, or is live and has a learner that has started.
     fn is_ready_to_vote(&self, host: &HostRoleState) -> bool {
         let member = find_member(host, self.store.members());
         let has_started = member.is_some_and(|member| member.has_started);
@@ -331,7 +296,6 @@ impl<'a> Store<'a> {
     }
 }
 
-/// Returns the member that the record of `host` names, if the store has it.
 fn find_member<'a>(
     host: &HostRoleState,
     members: &'a [RaftMemberStatus],

@@ -1,5 +1,5 @@
-//! Asks other hosts whether the fabric has a *newer store*, one that a recovery or a restore has
-//! created. This file chooses the hosts, and `locate_store` sends the queries.
+//! Chooses the hosts that are asked whether the fabric has a newer store. `locate_store` sends the
+//! queries.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

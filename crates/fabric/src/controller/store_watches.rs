@@ -40,7 +40,6 @@ impl Controller {
         Ok(cache)
     }
 
-    /// Returns whether the current watches on the store were started at least `time` ago.
     pub(super) fn has_watched_for(&self, time: Duration) -> bool {
         let caches = self.caches.as_ref();
         caches.is_some_and(|caches| caches.started.elapsed() >= time)
@@ -70,8 +69,6 @@ impl Controller {
             return Ok(caches.hosts.clone());
         }
 
-        // There are no watches yet, or they are out of date. Drop the manager's connection too, and
-        // start again.
         self.caches = None;
         self.admin = None;
         let hosts = self.start_prefix_watch(&remote, &membership.name, keys::fabric_prefix())?;
@@ -113,7 +110,7 @@ impl Controller {
     }
 }
 
-/// Returns the hosts that the cache of running agents lists, or `None` if it is not current.
+/// Returns `None` if the cache is not current.
 fn read_live_hosts(agents: &KvCache) -> Option<BTreeSet<String>> {
     if !agents.is_current() {
         return None;

@@ -1,6 +1,4 @@
-//! Wakes the *controller*, the process that keeps a host in its fabric, when something changes on
-//! this host. The controller works in rounds, and sleeps between them in `wait_for_next_round`. The
-//! threads of `spawn_watchers` end that sleep early.
+//! Wakes the controller early from its sleep between rounds, when something changes on this host.
 
 use std::os::fd::AsFd as _;
 use std::path::Path;
@@ -13,7 +11,6 @@ use netpipe_sys::events::RtnetlinkSubscription;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{watch, watchdog};
 
-/// Waits until the controller is woken, or `pause` has passed.
 pub(super) fn wait_for_next_round(wake_rx: &Receiver<()>, pause: Duration) {
     let next_round = Instant::now() + pause;
     loop {

@@ -222,7 +222,6 @@ fn lock_trials() -> Result<MutexGuard<'static, ()>> {
     }
 }
 
-/// Binds `port` on all addresses of the family of `local`.
 fn bind_udp(local: IpAddr, port: u16) -> Result<UdpSocket> {
     let any: IpAddr = match local {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
