@@ -1,21 +1,8 @@
-//! Sends requests to a container engine through the bollard crate, using the newest API version
-//! that both sides support.
+//! Sends requests to a container engine through bollard, in the newest API version that both sides
+//! support. Each has a timeout and a size limit, so that a broken engine cannot hang netpipe.
 //!
-//! netpipe asks Docker or Podman about containers, for example to learn the process id of `web` in
-//! `netpipe attach web br0 10.0.0.5/24`. Both serve Docker's HTTP API on a Unix socket, but in many
-//! versions, and sometimes behind a proxy. So the client first learns the engine's API version from
-//! a ping. Each request has a timeout and a size limit, so that a broken engine cannot hang
-//! netpipe.
-//!
-//! bollard's models follow Docker, and have closed enums for states. Podman has additional states,
-//! and one unknown value would make the whole response unreadable. So a field that a model rejects
-//! is dropped, and the rest of the response is used.
-//!
-//! The file has three parts, from the top layer down:
-//!
-//! - `EngineApiClient` negotiates the API version and has a method for each kind of request.
-//! - The lenient JSON parsing rescues a response that bollard has rejected.
-//! - `HttpTransport` carries one HTTP request over the socket, on bollard's behalf.
+//! bollard's models have closed enums, and one of Podman's additional states would make the whole
+//! response unreadable. So a field that a model rejects is dropped, and the rest is used.
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
@@ -99,10 +86,8 @@ impl From<Error> for EngineApiError {
 
 pub(super) type EngineApiResult<T> = Result<T, EngineApiError>;
 
-/// The filters of a list or event query: each key with the values that it may have.
 type QueryFilters<'a> = &'a [(&'a str, &'a [&'a str])];
 
-/// One entry in an engine's container list.
 pub(super) struct ContainerListEntry {
     pub summary: ContainerSummary,
     /// The container's state as the engine reported it, which may be a state that bollard's model
@@ -127,7 +112,6 @@ impl ContainerListEntry {
     }
 }
 
-/// What netpipe learned about the engine's API from the first request.
 #[derive(Debug, Default, Clone, Copy)]
 struct NegotiatedApi {
     /// The API version to use; `None` if a proxy hides the engine's version.
@@ -139,7 +123,6 @@ struct NegotiatedApi {
 #[derive(Debug)]
 pub(super) struct EngineApiClient {
     socket: PathBuf,
-    /// The cached response of `/version`, which describes the engine's release.
     version: Option<SystemVersion>,
     /// The engine's API version and kind, or `None` until the first request that needs them.
     negotiated: Option<NegotiatedApi>,
@@ -213,7 +196,6 @@ impl EngineApiClient {
         }
     }
 
-    /// Lists the containers that match `filters`, whether running or not.
     pub(super) async fn list_all_containers(
         &mut self,
         filters: QueryFilters<'_>,
@@ -222,8 +204,6 @@ impl EngineApiClient {
         self.list_containers(include_stopped, filters).await
     }
 
-    /// Lists the containers that match `filters`. Unless `include_stopped` is set, only running
-    /// containers are listed.
     pub(super) async fn list_containers(
         &mut self,
         include_stopped: bool,
@@ -310,13 +290,11 @@ impl EngineApiClient {
         }))
     }
 
-    /// Returns a bollard client for one request with the negotiated API version.
     async fn bollard_client(&mut self) -> EngineApiResult<Docker> {
         let version = self.negotiated_api().await?.version;
         Ok(HttpTransport::new(&self.socket, version, MAX_RESPONSE_BYTES).bollard_client()?)
     }
 
-    /// Returns the result of `negotiate_api_version`, which is cached once it has succeeded.
     async fn negotiated_api(&mut self) -> EngineApiResult<NegotiatedApi> {
         if let Some(negotiated) = self.negotiated {
             return Ok(negotiated);
@@ -352,7 +330,6 @@ impl EngineApiClient {
 
     /// Reads the response headers of `/_ping`. Fails only if the engine does not respond.
     async fn negotiate_by_ping(&self) -> EngineApiResult<NegotiatedApi> {
-        // The API version is not known yet, so the ping's URL has none.
         let transport = HttpTransport::new(&self.socket, None, MAX_RESPONSE_BYTES);
         let ping = async { Ok(transport.bollard_client()?.ping().await?) };
         // Ignore every failure but `NoResponse`, such as a proxy that refuses the ping. Even a
@@ -370,8 +347,6 @@ impl EngineApiClient {
     }
 }
 
-/// Returns the newest API version that both netpipe and the engine support, given the engine's
-/// newest version.
 fn newest_common_api_version(engine_version: &str) -> Option<ClientVersion> {
     let (major, minor) = engine_version.split_once('.')?;
     let version = ClientVersion {
@@ -385,7 +360,6 @@ fn newest_common_api_version(engine_version: &str) -> Option<ClientVersion> {
     })
 }
 
-/// Converts `filters` to the map that bollard expects, or to `None` if there are no filters.
 pub(super) fn build_query_filter_map(
     filters: QueryFilters<'_>,
 ) -> Option<HashMap<String, Vec<String>>> {
@@ -404,7 +378,6 @@ pub(super) fn format_unix_timestamp(time: Duration) -> String {
     format!("{}.{:09}", time.as_secs(), time.subsec_nanos())
 }
 
-/// Awaits `request`, and fails with `NoResponse` once `timeout` has passed.
 pub(super) async fn with_timeout<T>(
     timeout: Duration,
     request: impl Future<Output = EngineApiResult<T>>,
@@ -461,7 +434,6 @@ fn remove_invalid_fields(fields: &mut Map<String, Value>, is_valid: &dyn Fn(&Val
         if is_valid_field(value) {
             return true;
         }
-        // Try to save the field by removing some of its own fields.
         if let Value::Object(inner) = value {
             remove_invalid_fields(inner, &is_valid_field);
         }
@@ -477,7 +449,6 @@ struct HttpTransport {
     version: Option<ClientVersion>,
     /// How many more bytes of the response may be read.
     remaining_bytes: AtomicUsize,
-    /// The response's headers, once they have arrived.
     headers: OnceLock<HeaderMap>,
     /// Notified when the headers of a successful response arrive.
     accepted: Notify,
@@ -494,17 +465,14 @@ impl HttpTransport {
         })
     }
 
-    /// Returns a header of the response, once it has arrived.
     fn response_header(&self, name: &str) -> Option<&str> {
         self.headers.get()?.get(name)?.to_str().ok()
     }
 
-    /// Sets how many more bytes of the response may be read.
     fn set_read_limit(&self, bytes: usize) {
         self.remaining_bytes.store(bytes, Relaxed);
     }
 
-    /// Returns a bollard client that sends its requests through `send_request`.
     fn bollard_client(self: &Arc<Self>) -> Result<Docker, Error> {
         let transport = Arc::clone(self);
         // The address and the default version are placeholders: `send_request` drops the one, and
@@ -544,7 +512,6 @@ impl HttpTransport {
             stream => stream?.into_split(),
         };
 
-        // Count the bytes that are read against the size limit.
         let reader = SizeLimitedReader {
             socket: reader,
             transport: Arc::clone(&self),
@@ -566,7 +533,6 @@ impl HttpTransport {
     }
 }
 
-/// A socket reader that fails once the response has exceeded the size limit set in `HttpTransport`.
 struct SizeLimitedReader {
     socket: OwnedReadHalf,
     transport: Arc<HttpTransport>,

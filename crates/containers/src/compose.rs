@@ -44,7 +44,6 @@ const WORKING_DIR_LABEL: &str = "com.docker.compose.project.working_dir";
 /// are not those that Compose has read.
 const LAST_HOOK_DELAY: Duration = Duration::from_secs(1);
 
-/// A container that Compose has created.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProjectContainer {
     pub id: String,
@@ -56,7 +55,6 @@ pub struct ProjectContainer {
     pub is_one_off: bool,
 }
 
-/// The Compose sidecar container in which this process runs.
 #[derive(Debug, Clone)]
 pub struct OwnSidecarContainer {
     pub id: String,
@@ -75,7 +73,6 @@ pub struct OwnSidecarContainer {
     health_check: Option<String>,
 }
 
-/// The outcome of running a sidecar's Compose hooks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SidecarHooksOutcome {
     /// The hooks with these commands, which may be none, have succeeded.
@@ -115,7 +112,6 @@ impl HookCoverage {
 }
 
 impl EngineClient {
-    /// Returns whether a container shares the network namespace of the engine's host.
     pub fn has_host_network(&mut self, id: &str, interrupt: &Interrupt) -> Result<bool> {
         let inspected =
             self.run_request(id, interrupt, async |api| api.inspect_container(id).await)?;
@@ -272,7 +268,6 @@ pub fn find_own_container_id() -> Option<String> {
 /// under such a name, and renames it before starting it.
 fn strip_old_id_name_prefix(name: &str) -> &str {
     match name.split_once('_') {
-        // The prefix is a short container id: 12 hexadecimal digits.
         Some((id, rest)) if id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
             rest
         }
@@ -280,13 +275,11 @@ fn strip_old_id_name_prefix(name: &str) -> &str {
     }
 }
 
-/// Returns when the container started, in nanoseconds since the Unix epoch.
 fn parse_start_nanos(state: ContainerState) -> Option<u64> {
     let time = OffsetDateTime::parse(&state.started_at?, &Rfc3339).ok()?;
     time.unix_timestamp_nanos().try_into().ok()
 }
 
-/// Returns the comma-separated entries of a label, or none if it is missing.
 fn label_entries<'a>(labels: &'a BTreeMap<String, String>, name: &str) -> Vec<&'a str> {
     match labels.get(name) {
         Some(text) => text.split(',').collect(),
@@ -294,8 +287,6 @@ fn label_entries<'a>(labels: &'a BTreeMap<String, String>, name: &str) -> Vec<&'
     }
 }
 
-/// Returns the services that a container depends on: the first field of each entry of
-/// `DEPENDS_ON_LABEL`.
 fn parse_dependencies(labels: &BTreeMap<String, String>) -> Vec<String> {
     label_entries(labels, DEPENDS_ON_LABEL)
         .into_iter()
@@ -311,8 +302,6 @@ fn parse_health_check_command(check: HealthConfig) -> Option<String> {
     (!command.is_empty()).then_some(command)
 }
 
-/// Does the work of `wait_for_compose_hooks`: feeds the sidecar's events to a `HookTracker` until a
-/// hook fails or the quiet period passes.
 async fn wait_for_hook_execs(
     api: &mut EngineApiClient,
     sidecar: &OwnSidecarContainer,
@@ -338,7 +327,6 @@ async fn wait_for_hook_execs(
     loop {
         let progress = match timeout_at(deadline, messages.next()).await {
             Ok(Some(message)) => hooks.handle_event(api, sidecar, message?, on_hook).await?,
-            // The event stream has ended.
             Ok(None) => return Err(EngineApiError::NoResponse),
             // Nothing has happened for the whole quiet period. If a hook still seems to be running,
             // it is either slow or has failed without an event, so the engine is asked.
@@ -358,17 +346,14 @@ async fn wait_for_hook_execs(
     }
 }
 
-/// What an event or an inspection shows about the sidecar's hooks.
 enum HookProgress {
     /// The event is not about a hook, so the quiet period keeps running.
     Unrelated,
     /// A hook has started, is running or has succeeded, so the quiet period starts again.
     Active,
-    /// The hook with this command failed.
     Failed(String),
 }
 
-/// Follows the hooks that Compose runs in the sidecar. Each hook is an exec.
 struct HookTracker<'d> {
     declared: Option<&'d [DeclaredHook]>,
     /// The commands of all hooks so far, in order.
@@ -389,13 +374,6 @@ impl HookTracker<'_> {
             }
     }
 
-    /// Updates the tracker from one event of the sidecar. The event's action decides:
-    ///
-    /// - `exec_create: <COMMAND>`: a command is about to run. If it is a hook, it is added to
-    ///   `running`.
-    /// - `exec_die`: a command has ended. If it was a hook, its exit code says whether it failed.
-    /// - `exec` or `exec_died`, from Podman: some command has started or ended.
-    /// - Any other action, such as the container's own `start`, is unrelated.
     async fn handle_event(
         &mut self,
         api: &mut EngineApiClient,

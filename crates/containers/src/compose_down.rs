@@ -1,14 +1,8 @@
-//! Detects `docker compose down` from the engine's recent events.
+//! Detects `docker compose down` from the engine's recent events. The list of containers cannot
+//! show it: `up` may have run again, and an updating tool may empty the project for a moment.
 //!
-//! A Compose project can set up its network from a netpipe container, the *sidecar*. After `down`,
-//! netpipe's daemon should remove what the project has set up. The list of containers does not show
-//! whether a `down` has happened. A script may already have run `up` again, so that the project is
-//! not empty. And a tool that updates containers may empty the project for a moment, without any
-//! `down`.
-//!
-//! The order of events does show it. A `down` removes the sidecar and then the other containers,
-//! and creates nothing in between. An update by Compose creates each replacement before it removes
-//! the old container.
+//! A `down` removes the sidecar and then the other containers, and creates nothing in between. An
+//! update by Compose creates each replacement before it removes the old container.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -70,19 +64,14 @@ impl EngineClient {
     }
 }
 
-/// A Docker event that helps to detect `compose down`.
 enum ProjectEvent {
-    /// The project's container with this id was created.
     Created(String),
-    /// The project's container with this id was removed.
     Removed(String),
     /// `docker container prune` has finished.
     Pruned,
 }
 
 impl ProjectEvent {
-    /// Converts one of Docker's events. Returns `None` unless it is a prune, or creates or removes
-    /// a container of `project`.
     fn parse(message: EventMessage, project: &ComposeName) -> Option<Self> {
         let actor = message.actor.unwrap_or_default();
         let attributes = actor.attributes.unwrap_or_default();

@@ -1,10 +1,5 @@
-//! Describes a container, using information from the engine's API or from its state files.
-//!
-//! Usually netpipe asks Docker or Podman, as `docker inspect web` does. But when the engine calls
-//! netpipe in the middle of starting a container, it keeps that container locked and would not
-//! answer. netpipe then reads the engine's own files instead. Both ways produce a `Container`, so
-//! the rest of netpipe need not care, except that some fields are available from just one of the
-//! two sources.
+//! Describes a container, from the engine's API or, while the engine has it locked for its start,
+//! from the engine's files. Some fields are available from just one of the two.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -20,7 +15,6 @@ use crate::volumes::has_data_volume;
 use netpipe_spec::labels::is_one_off;
 use netpipe_spec::{BackendHealth, ComposeIdentity, Mac};
 
-/// What netpipe needs to know about one container of Docker or Podman.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Container {
     pub id: String,
@@ -41,7 +35,6 @@ pub struct Container {
     pub networks: u32,
     /// Whether one of those is the engine's default bridge. Available only from its files.
     pub is_on_default_bridge: bool,
-    /// The DNS servers configured with `--dns`.
     pub dns: Vec<IpAddr>,
     /// The resolv.conf that the engine generated for the container; `None` if it uses a user's file
     /// or another container's.

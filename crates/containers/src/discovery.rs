@@ -1,14 +1,6 @@
-//! Queries an engine for service discovery, with which a container can ask netpipe about the other
-//! containers.
-//!
-//! A reverse proxy, for example, wants to know its backends' names, ports and labels, without being
-//! given Docker's socket. Such a container opts in with the label `netpipe.discovery=true`, and is
-//! then called a *client*. An image must not be able to opt in for the user, so a label that the
-//! container has merely inherited does not count.
-//!
-//! This file finds the clients, and reduces the engine's description of a container to what a
-//! client may see. That leaves out the environment, the command and the mounts, which may hold
-//! secrets.
+//! Finds the *clients* of service discovery, which opt in with their own label `netpipe.discovery`,
+//! and reduces a container's description to what a client may see. That leaves out the environment,
+//! the command and the mounts, which may hold secrets.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +17,6 @@ use netpipe_spec::escape_and_truncate;
 use netpipe_spec::labels::{DISCOVERY_LABEL, is_label_shown_in_discovery, parse_bool_label};
 use netpipe_sys::signal::Interrupt;
 
-/// Describes a container, with only the details that discovery may show.
 pub(super) fn inspect_to_discovery_description(
     inspected: &ContainerInspectResponse,
 ) -> ContainerDescription {
@@ -89,7 +80,6 @@ fn port_texts(inspected: &ContainerInspectResponse) -> Vec<&str> {
     texts
 }
 
-/// Splits `80/tcp` into the port number and the protocol.
 fn parse_port(text: &str) -> Option<(u16, String)> {
     let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     Some((number.parse().ok()?, protocol.to_owned()))
@@ -140,7 +130,6 @@ impl EngineClient {
         })
     }
 
-    /// Lists the containers that have the label `netpipe.discovery`, by id.
     pub fn list_discovery_clients(
         &mut self,
         interrupt: &Interrupt,

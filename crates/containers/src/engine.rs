@@ -1,20 +1,6 @@
-//! A blocking client for the Docker Engine API, which Podman's socket also serves.
-//!
-//! When the user runs `netpipe attach web br0 10.0.0.5/24`, netpipe asks the engine which process
-//! `web` is, and reaches the container's network namespace through that process. So the engine must
-//! run on this kernel, and one in a virtual machine, as with Docker Desktop, is refused. Much of
-//! the file turns a failed request into advice, such as a similar name for a mistyped one.
-//!
-//! Callers use `EngineClient`. When it first needs one, it creates a `BlockingApiClient`, which
-//! pairs the asynchronous `EngineApiClient` with a runtime, and lets Ctrl-C interrupt a request.
-//!
-//! `find_container` has three ways to find a container, and tries them in this order:
-//!
-//! - While the engine is starting a container and waits for netpipe, it would not answer about that
-//!   container, so its files are read instead.
-//! - Ordinarily, a plain HTTP request is enough, and avoids the cost of the runtime.
-//! - If that request yields no container, as with a mistyped name, the full client asks again and
-//!   explains the failure.
+//! A blocking client for the Docker Engine API, which Podman's socket also serves. Ctrl-C
+//! interrupts a request. netpipe reaches a container's network namespace through its process, so an
+//! engine in a virtual machine, as with Docker Desktop, is refused.
 
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -39,7 +25,6 @@ use netpipe_sys::{boot, watch};
 /// The timeout for a request whose result is optional for the caller.
 pub(super) const SHORT_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The container name for `run_request` when a request is not about one container.
 const NO_CONTAINER: &str = "";
 
 /// A client for one container engine. It connects only when a method needs to.
@@ -63,7 +48,6 @@ impl EngineClient {
         })
     }
 
-    /// Creates a client for the engine at `url`, which is in the middle of starting a container.
     pub fn for_starting_container(
         starting: &Rc<StartingContainer>,
         url: Option<&str>,
@@ -75,7 +59,6 @@ impl EngineClient {
         })
     }
 
-    /// Returns whether any process listens on the engine's socket.
     pub fn is_listening(&self, interrupt: &Interrupt) -> bool {
         let connection = connect_with_deadline(
             &self.socket,
@@ -94,7 +77,6 @@ impl EngineClient {
         Some(starting.containers_dir().to_owned())
     }
 
-    /// Returns the path of the engine's socket, with symbolic links resolved.
     pub fn canonical_socket_path(&self) -> String {
         let canonical = self.socket.canonicalize();
         canonical
@@ -112,12 +94,10 @@ impl EngineClient {
             .to_string()
     }
 
-    /// Returns whether `socket` refers to this client's engine.
     pub fn is_at_socket(&self, socket: &str) -> bool {
         engine_socket::is_same_socket(&self.socket, socket)
     }
 
-    /// Returns the API client, and creates it with its runtime on first use.
     fn get_or_init_client(&mut self) -> Result<&mut BlockingApiClient> {
         let client = match self.client.take() {
             Some(client) => client,
@@ -134,8 +114,7 @@ impl EngineClient {
         self.find_container_with_side_task(name, interrupt, &|| ())
     }
 
-    /// Finds a container by name, id or id prefix. May run `side_task` while waiting for the
-    /// engine's response.
+    /// May run `side_task` while waiting for the engine's response.
     pub fn find_container_with_side_task(
         &mut self,
         name: &str,
@@ -158,7 +137,6 @@ impl EngineClient {
             return Ok(container);
         }
 
-        // The minimal request gave no container. Use the full client, which can also explain why.
         let client = self.get_or_init_client()?;
         let response =
             client.block_on_request(interrupt, async |api| api.inspect_container(name).await);
@@ -187,13 +165,10 @@ impl EngineClient {
                 .describe_id_prefix_matches(name, interrupt);
             return Ok(ambiguous_id_error(name, &candidates));
         }
-        // The engine is down or has refused the request, so there is no name to suggest.
         if !error.is_not_found() {
             return Ok(self.explain_api_error(name, error));
         }
 
-        // No container has the name. If one has a similar name, suggest that in place of the
-        // general hint.
         let names = self.list_container_names(interrupt);
         let not_found = self.explain_api_error(name, error);
         Ok(
@@ -315,8 +290,6 @@ impl EngineClient {
         result.map_err(|error| self.explain_api_error(container_name, error))
     }
 
-    /// Returns the engine's whole `/version` response, from which `version` takes the name and
-    /// number.
     fn system_version(&mut self, interrupt: &Interrupt) -> Result<SystemVersion> {
         self.run_request(NO_CONTAINER, interrupt, async |api| {
             api.version().await.cloned()
@@ -338,14 +311,12 @@ impl EngineClient {
         }
     }
 
-    /// Fails if the engine's `/version` response shows that it runs on another kernel than netpipe.
     fn require_same_kernel(&self, version: &SystemVersion) -> Result<()> {
         let platform_name = version
             .platform
             .as_ref()
             .map_or("", |platform| &platform.name);
         let is_same_kernel = match version.kernel_version.as_deref().unwrap_or_default() {
-            // The engine reports no kernel release, so judge by the platform's name.
             "" => !platform_name.contains("Docker Desktop"),
             // If the engine reports a kernel release, compare that instead of looking for the name
             // "Docker Desktop". netpipe can work inside Docker Desktop's virtual machine, where the
@@ -371,8 +342,6 @@ impl EngineClient {
         ))
     }
 
-    /// Waits until the container `name` exists and runs, for the option `--wait`. Fails if
-    /// `timeout` passes first.
     pub fn wait_until_container_runs(
         &mut self,
         name: &str,
@@ -395,7 +364,6 @@ impl EngineClient {
         }
     }
 
-    /// Turns the failure of a request about the container `name` into an error for the user.
     fn explain_api_error(&self, name: &str, error: EngineApiError) -> Error {
         let socket = self.socket.display();
         match error {
@@ -427,7 +395,6 @@ impl EngineClient {
     }
 }
 
-/// An `EngineApiClient` with the runtime on which its requests run.
 #[derive(Debug)]
 struct BlockingApiClient {
     runtime: Runtime,
@@ -563,7 +530,6 @@ fn matches_host_kernel_release(release: &str) -> bool {
 /// Formats a kernel release as Docker does, which appends `.0` to a release with only two numbers
 /// (pkg/parsers/kernel).
 fn kernel_release_to_docker_format(release: &str) -> String {
-    // Split `6.12-rc1` into `6.12` and `-rc1`.
     let is_digit = |c: char| c.is_ascii_digit();
     let after_major = release.split_once('.').map_or("", |(_, rest)| rest);
     let rest = after_major.trim_start_matches(is_digit);

@@ -1,10 +1,4 @@
-//! The information that a container engine reports about itself, as in `docker info`.
-//!
-//! A container can ask netpipe for a link in two ways that depend on the engine's configuration. It
-//! can name a device that is described in a file of the Container Device Interface (CDI), which
-//! Docker supports from version 25 on. Or it can be started with an OCI runtime that calls netpipe.
-//! netpipe reads the engine's `/info` to see which of the two will work, and for a few other facts,
-//! such as the address pools from which Docker takes subnets.
+//! What a container engine reports about itself, as in `docker info`.
 
 use std::path::{Path, PathBuf};
 
@@ -16,14 +10,12 @@ const PODMAN_CDI_DIRS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
 
 const FIRST_DOCKER_VERSION_WITH_CDI: u32 = 25;
 
-/// An engine's response to `/info`.
 #[derive(Debug, Default, Clone)]
 pub struct EngineInfo {
     pub(super) info: SystemInfo,
     pub(super) is_podman: bool,
 }
 
-/// An engine's support for CDI devices.
 #[derive(Debug, PartialEq, Eq)]
 pub enum CdiSupport {
     /// The engine reads CDI specifications from these directories.
@@ -39,7 +31,6 @@ impl EngineInfo {
         self.is_podman
     }
 
-    /// Returns whether the engine has neither images nor containers.
     pub fn has_no_images_or_containers(&self) -> bool {
         (self.info.images, self.info.containers) == (Some(0), Some(0))
     }

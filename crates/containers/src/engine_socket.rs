@@ -1,12 +1,5 @@
-//! Finds the container engine's socket, in the same way as the engine's own tools. Start at `find`.
-//!
-//! If `docker ps` shows the container `web`, then `netpipe attach web …` should find it too. So
-//! netpipe follows `DOCKER_HOST` and the active Docker context, and otherwise tries the default
-//! sockets of Docker and Podman.
-//!
-//! netpipe also saves the socket's path in its database entries, the *records*, to know later which
-//! engine a container belongs to. One socket can have several paths, such as `/var/run/docker.sock`
-//! and `/run/docker.sock`, or another one inside a container. `is_same_socket` allows for that.
+//! Finds the container engine's socket as the engine's own tools do, so that netpipe sees the
+//! containers of `docker ps`. Records name an engine by its socket, which can have several paths.
 
 use std::env;
 use std::fs;
@@ -23,7 +16,6 @@ use netpipe_sys::mounts;
 pub(super) const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 pub(super) const PODMAN_SOCKET: &str = "/run/podman/podman.sock";
 
-/// The sockets to try, in order, if none is configured.
 const DEFAULT_SOCKETS: [&str; 2] = [DOCKER_SOCKET, PODMAN_SOCKET];
 
 /// Returns the socket that the user's Docker settings select, unless it is one of the default
@@ -66,12 +58,10 @@ pub fn is_same_socket(a: impl AsRef<Path>, b: impl AsRef<Path>) -> bool {
     }
 }
 
-/// Returns whether `socket` is Podman's default socket path.
 pub fn is_default_podman_socket_path(socket: &Path) -> bool {
     socket == Path::new(PODMAN_SOCKET)
 }
 
-/// Returns whether `DOCKER_HOST` or `DOCKER_CONTEXT` selects an engine.
 pub fn is_set_in_environment() -> bool {
     ["DOCKER_HOST", "DOCKER_CONTEXT"]
         .into_iter()
@@ -104,7 +94,6 @@ pub fn find(explicit_url: Option<&str>) -> Result<PathBuf> {
     first_default_socket()
 }
 
-/// Returns the first default socket that exists, but prefers Podman's to a stale Docker socket.
 fn first_default_socket() -> Result<PathBuf> {
     let is_socket =
         |path: &str| fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket());
@@ -147,12 +136,10 @@ fn url_to_socket_path(url: &str) -> Result<PathBuf> {
     .with_hint("netpipe enters namespaces, so it must run on the engine's host: unix:///PATH"))
 }
 
-/// Reads one of Docker's JSON files. Returns `None` if it is missing or invalid.
 fn read_json_file(path: &Path) -> Option<Value> {
     serde_json::from_str(&fs::read_to_string(path).ok()?).ok()
 }
 
-/// Returns `DOCKER_CONFIG`, or else `~/.docker`.
 fn docker_config_dir() -> Option<PathBuf> {
     // Treat an empty `DOCKER_CONFIG` as unset, as Docker's own tools do (docker/cli, cli/config).
     if let Some(directory) = env::var_os("DOCKER_CONFIG").filter(|directory| !directory.is_empty())
@@ -162,7 +149,6 @@ fn docker_config_dir() -> Option<PathBuf> {
     Some(Path::new(&env::var_os("HOME")?).join(".docker"))
 }
 
-/// Returns `DOCKER_CONTEXT`, or else the current context in Docker's configuration.
 fn active_docker_context_name(config_dir: &Path) -> Option<String> {
     if let Some(name) = env::var("DOCKER_CONTEXT")
         .ok()

@@ -1,9 +1,5 @@
-//! Checks whether an engine is running, without starting it by accident.
-//!
-//! The obvious check is to connect to `/run/docker.sock`. But on most hosts systemd owns that
-//! socket, and starts Docker as soon as someone connects. After `systemctl stop docker`, netpipe's
-//! daemon would bring Docker straight back. So netpipe first looks in `/proc` to see whether
-//! Docker's own process has the listening socket open, and stays away if just systemd has.
+//! Checks whether an engine is running, without starting it by accident. systemd starts Docker as
+//! soon as someone connects to its socket, so `/proc` is first asked who has the socket open.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -22,7 +18,6 @@ const DOCKER_SOCKET_SUFFIX: &str = "/run/docker.sock";
 
 const SYSTEMD_PID: u32 = 1;
 
-/// Returns whether `socket` is Docker's default socket, on a host that runs systemd.
 fn is_docker_path_on_systemd_host(socket: &Path) -> bool {
     let socket = resolve_socket_symlink(socket);
     let is_default_path =
@@ -66,7 +61,6 @@ pub(super) async fn wait_until_docker_begins_stopping(socket: &Path) {
     std::future::pending::<()>().await;
 }
 
-/// Sends one ping, and then reads until the engine closes the connection.
 async fn wait_until_idle_connection_closes(socket: &Path) -> std::io::Result<()> {
     let mut idle_connection = tokio::net::UnixStream::connect(socket).await?;
     let ping = b"HEAD /_ping HTTP/1.1\r\nHost: docker\r\n\r\n";

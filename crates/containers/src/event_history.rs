@@ -1,11 +1,6 @@
-//! Detects whether Docker's lists of containers and other objects may have changed, using the last
-//! 256 events that Docker keeps in memory (moby: `daemon/events`).
-//!
-//! Listing many containers is slow, so a caller may want to reuse an earlier list. Along with the
-//! list it saves a *bookmark*, the time of Docker's latest event. Later it asks for the events from
-//! that time on. If the bookmarked event is still the first, Docker has not restarted and has
-//! forgotten nothing. If the rest are just execs and health checks, the list is still good. In any
-//! case of doubt, the answer is that it may have changed.
+//! Detects whether Docker's lists may have changed since a *bookmark*, so that a caller can reuse a
+//! slow listing. Uses the last 256 events, which Docker keeps in memory (moby: `daemon/events`). In
+//! any case of doubt, the answer is that they may have changed.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -1,18 +1,6 @@
-//! Watches the events of an engine's containers and networks, as `docker events` does.
-//!
-//! `netpipe agent` has to react when a container starts, stops or is removed: a restarted container
-//! needs its links again, and a removed one frees its addresses. `watch_events` passes each such
-//! `EngineEvent` to a callback, which returns whether to keep watching. The differences between
-//! Docker's and Podman's events are smoothed over here.
-//!
-//! The watch outlives the engine. When Docker stops, the callback gets `Disconnected`. After the
-//! next `Connected`, the caller has to look at the containers afresh, because events may have been
-//! missed. Three nested loops achieve this:
-//!
-//! - `forward_event_stream`, the innermost, passes on the events of one connection.
-//! - `stream_while_engine_listens` reconnects at short intervals, as during a restart of Docker.
-//! - `watch_events` takes over when the engine is gone, and sleeps until something changes in the
-//!   socket's directory.
+//! Watches the events of an engine's containers and networks, and smooths over the differences
+//! between Docker and Podman. The watch outlives the engine. After each `Connected`, the caller has
+//! to look at the containers afresh, because events may have been missed.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -63,7 +51,6 @@ const WATCHED_ACTIONS: [&str; 13] = [
 const MAX_CONNECT_ATTEMPTS: u32 = 50;
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// An event about a container, a network, or the connection to the engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EngineEvent {
     /// The event stream has been connected or reconnected. Earlier events are unknown, but no event
@@ -184,9 +171,7 @@ fn stream_while_engine_listens(
     Ok(ControlFlow::Continue(()))
 }
 
-/// Why one attempt to stream events has ended.
 enum StreamEnd {
-    /// The callback has returned false.
     CallerIsDone,
     /// The attempt failed before the subscription was accepted, which uses up one of the
     /// `MAX_CONNECT_ATTEMPTS`.
@@ -195,7 +180,6 @@ enum StreamEnd {
     ConnectionLost,
 }
 
-/// Connects once, forwards events until that connection ends, and returns why it ended.
 fn stream_once(socket: &Path, on_event: &mut dyn FnMut(EngineEvent) -> bool) -> Result<StreamEnd> {
     // Note whether any event was forwarded. The first one is always `Connected`, so any event
     // proves that the connection was made.
@@ -221,7 +205,6 @@ fn stream_once(socket: &Path, on_event: &mut dyn FnMut(EngineEvent) -> bool) -> 
     })
 }
 
-/// Returns the nearest existing ancestor directory of `socket`.
 fn nearest_existing_parent_dir(socket: &Path) -> PathBuf {
     socket
         .ancestors()
@@ -266,8 +249,6 @@ async fn forward_event_stream(
     }
 
     loop {
-        // Wait for the next message. The end of the stream, Docker beginning to stop, and a change
-        // of the clock under Podman each end this connection.
         let message = tokio::select! {
             message = messages.next() => message.ok_or(EngineApiError::NoResponse)??,
             () = &mut docker_stopping => return Err(EngineApiError::NoResponse),
@@ -310,7 +291,6 @@ pub(super) async fn wait_until_running(
     }
 }
 
-/// Returns the container if it exists and is running.
 async fn inspect_if_running(
     api: &mut EngineApiClient,
     name: &str,

@@ -1,14 +1,8 @@
-//! Reads a container's health, and the signals sent to stop it, from its engine. Start at
-//! `EngineClient::query_health_and_signals`.
+//! Reads a container's health, and the signals sent to stop it, from its engine.
 //!
-//! netpipe can balance a service's connections over several containers, and should send no new ones
-//! to a container that is unhealthy or shutting down. After `docker stop web`, the container may
-//! take ten seconds to exit, but Docker has no state for that and still reports it as running. The
-//! only trace is a `kill` event with the signal. So callers compare the signals that were *sent*
-//! with those that *would stop* the container. A `docker kill --signal HUP` that reloads a
-//! configuration then does not count.
-//!
-//! `podman stop` sends no `kill` event, but Podman has the container state `stopping`.
+//! Docker reports a stopping container as running, and the only trace is a `kill` event. So callers
+//! compare the signals that were *sent* with those that *would stop* the container. `podman stop`
+//! sends no such event, but Podman has the state `stopping`.
 
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
@@ -31,10 +25,8 @@ use netpipe_spec::BackendHealth;
 use netpipe_sys::netns::Netns;
 use netpipe_sys::signal::Interrupt;
 
-/// The signals that an engine has sent to a container since the container started.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SentSignals {
-    /// The signal numbers, each listed once.
     pub sent: Vec<i32>,
     /// Whether `sent` is known to cover the whole time since the container started, so that no
     /// signal is missing. Always set for Podman, whose signals are not queried.
@@ -58,7 +50,6 @@ impl SentSignals {
     }
 }
 
-/// A container's health and signal history, as reported by its engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContainerHealthAndSignals {
     /// The container's health. Docker has no state between running and stopped, so only `signals`
@@ -66,7 +57,6 @@ pub struct ContainerHealthAndSignals {
     pub health: BackendHealth,
     /// The signals that stop this container, in addition to [`Self::TERMINATION_SIGNALS`].
     pub stop_signals: Vec<i32>,
-    /// The signals that the engine has actually sent.
     pub signals: SentSignals,
     /// The kernel's unique number (cookie) for the container's network namespace; `None` if the
     /// container is not running, or the namespace cannot be entered.
@@ -88,8 +78,6 @@ impl ContainerHealthAndSignals {
         is_podman: bool,
     ) -> Self {
         let state = inspected.state.clone().unwrap_or_default();
-        // The engine's state decides the health. For a running container, its health check decides,
-        // and a container without a check counts as healthy.
         let health = match state.status {
             Some(Status::STOPPING) => BackendHealth::Stopping,
             Some(Status::CREATED) => BackendHealth::Starting,
@@ -173,14 +161,12 @@ impl EngineClient {
     }
 }
 
-/// The engine's responses about one container.
 struct EngineReport {
     inspected: ContainerInspectResponse,
     signals: SentSignals,
     is_podman: bool,
 }
 
-/// Inspects a container and, unless the engine is Podman, asks for the signals that it was sent.
 async fn query_engine_report(api: &mut EngineApiClient, id: &str) -> EngineApiResult<EngineReport> {
     let inspected = api.inspect_container(id).await?;
     let is_podman = api.is_podman().await?;
@@ -247,8 +233,6 @@ fn list_stop_signals(inspected: &ContainerInspectResponse) -> Vec<i32> {
     signals
 }
 
-/// Guesses whether a container runs Java: `JAVA_HOME` is set, or its program's path or one of its
-/// environment entries ends in `java`.
 fn looks_like_java(inspected: &ContainerInspectResponse) -> bool {
     let suggests_java = |text: &String| text.starts_with("JAVA_HOME=") || text.ends_with("java");
     let config = inspected.config.as_ref();
@@ -279,7 +263,6 @@ fn is_healthcheck_enabled(test: Option<&[String]>) -> bool {
     kind.is_some_and(|kind| kind != "NONE")
 }
 
-/// Parses an engine's health status string.
 pub(super) fn parse_health_status(status: &str) -> Option<BackendHealth> {
     match status {
         "starting" => Some(BackendHealth::Starting),
@@ -324,7 +307,6 @@ fn signal_name_to_number(text: &str) -> Option<i32> {
         }
     }
 
-    // Anything else is an ordinary signal's name, or a plain number.
     let signal = format!("SIG{name}").parse::<Signal>().ok();
     signal
         .map(|signal| signal as i32)

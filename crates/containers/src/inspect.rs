@@ -1,12 +1,6 @@
-//! A fast path for inspecting a container, with which most commands on a container begin.
-//!
-//! `netpipe attach web br0 10.0.0.5/24` first has to ask the engine about `web`. Starting the full
-//! client, with its async runtime, takes longer than the engine takes to respond. So this file
-//! writes one line of HTTP to the socket, `GET /containers/web/json`, and reads the answer by hand.
-//!
-//! It handles just the usual case, a plain response with status 200. For an unknown container, a
-//! chunked response or a refused connection it returns `None`, and the caller asks again with the
-//! full client, which can explain what is wrong.
+//! A fast path for inspecting a container by raw HTTP, because starting the full client's async
+//! runtime takes longer than the engine takes to respond. It handles only a plain response with
+//! status 200, and leaves anything else to the full client, which can explain what is wrong.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -93,7 +87,6 @@ fn read_inspect_response(
     }
 }
 
-/// Waits until the engine sends data, and prints a notice if that takes long. Fails at `deadline`.
 fn wait_for_data(
     socket: &Path,
     stream: &UnixStream,
@@ -140,7 +133,6 @@ fn is_response_complete(response: &[u8]) -> bool {
     is_complete.unwrap_or(false)
 }
 
-/// Returns the body of a response that has status 200 and no transfer encoding.
 fn plain_success_body(response: &[u8]) -> Option<&[u8]> {
     let (head, body) = split_http_head_and_body(response)?;
     let mut lines = head.split("\r\n");

@@ -1,19 +1,9 @@
-//! A container's labels and annotations, some of which may be inherited from its image.
+//! A container's labels and annotations.
 //!
-//! Users configure netpipe with labels, such as these:
-//!
-//! - `netpipe.publish=8080:80` opens a port.
-//! - `netpipe.service=api` makes the container a *backend* of the load-balanced *service* `api`.
-//! - `netpipe.out=none` is an *access list*, which says what traffic the container may have.
-//!
-//! But an engine merges the labels of the image into those of the container, and an image from the
-//! internet must not be able to open ports. So the labels that grant access are *distrusted* if
-//! they come from an image. The engine does not say where a label came from, so one counts as
-//! inherited if the image has it with the same value.
-//!
-//! The file also deals with the opposite problem. Compose runs a `pre_start` hook in a container
-//! that lacks the labels of its *Compose service*, the entry in the Compose file, and the hook
-//! would escape that service's access lists. `inherit_hook_service_labels` copies them over.
+//! An engine merges an image's labels into the container's, and an image must not be able to open
+//! ports. So the labels that grant access are *distrusted* if they come from an image. The engine
+//! does not say where a label came from, so one counts as inherited if the image has the same
+//! value.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Deref;
@@ -210,7 +200,6 @@ impl EngineLabels {
         !is_one_off(self) && (declares_service_backend(self) || self.contains_key(PUBLISH_LABEL))
     }
 
-    /// Parses netpipe's labels.
     pub fn parse(&self) -> ContainerLabels {
         // Leave the service label out unless it makes the container a service's backend; an entry
         // `<NAME>:<PORT>`, for example, just announces a port. Otherwise a mistake in that label

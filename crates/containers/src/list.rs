@@ -1,12 +1,4 @@
 //! Lists an engine's containers and images, and decides which of a container's labels take effect.
-//!
-//! The lists are those of `docker ps -a` and `docker images`, reduced to what netpipe uses.
-//!
-//! Labels need more care, because they configure netpipe. A container inherits its image's labels,
-//! so an image with `netpipe.publish=8080:80` could open a port without the user's knowledge.
-//! `remove_image_labels` therefore asks the engine for the image's own labels, and discards those
-//! that the container merely repeats. The exception is *access lists*, labels such as
-//! `netpipe.out=none`, because an image can only restrict its traffic with them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -32,7 +24,6 @@ static IMAGE_LABEL_CACHE: Mutex<BTreeMap<String, BTreeMap<String, String>>> =
     Mutex::new(BTreeMap::new());
 const MAX_CACHED_IMAGES: usize = 256;
 
-/// One entry in an engine's container list.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct ListedContainer {
     pub id: String,

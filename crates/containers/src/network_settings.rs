@@ -1,8 +1,4 @@
-//! Reads which networks a container engine, Docker or Podman, has connected a container to.
-//!
-//! netpipe needs to know, for example, how many interfaces the engine itself gives the container,
-//! and whether the container uses Docker's embedded DNS server. The settings come in two forms:
-//! from the engine's API, through the `bollard` crate, and from the engine's files on disk.
+//! Reads which networks an engine has connected a container to, from its API or from its files.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -10,7 +6,6 @@ use std::net::IpAddr;
 use bollard::models::{EndpointSettings, IpamConfig};
 use serde::{Deserialize, Serialize};
 
-/// Returns whether the engine creates an interface in the container for the network of this name.
 fn network_gets_interface(network: &str) -> bool {
     !["none", "host"].contains(&network)
 }
@@ -32,7 +27,6 @@ pub(super) struct ContainerNetworkSettings {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct ContainerEndpointSettings {
-    /// The network's id.
     #[serde(rename = "NetworkID")]
     pub network: Option<String>,
     #[serde(rename = "Aliases")]
@@ -42,7 +36,6 @@ pub(super) struct ContainerEndpointSettings {
 }
 
 impl ContainerNetworkSettings {
-    /// Returns how many of the container's networks get an interface from the engine.
     pub(super) fn interface_count(&self) -> u32 {
         let names = self.networks.iter().flat_map(BTreeMap::keys);
         u32::try_from(names.filter(|name| network_gets_interface(name)).count()).unwrap_or(u32::MAX)
@@ -61,7 +54,6 @@ impl ContainerNetworkSettings {
     }
 }
 
-/// A container's endpoint in one of the engine's networks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerEndpoint {
     pub network: String,

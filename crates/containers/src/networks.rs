@@ -1,17 +1,6 @@
-//! Lists, creates and removes a container engine's networks, through the engine's API.
-//!
-//! Docker knows nothing of a network that is merely *registered*, that is, kept in netpipe's own
-//! records. For `docker run --network lan` to work, Docker needs a network of its own called `lan`,
-//! with netpipe as its driver and an option that names the registered network. Instead of the
-//! network, the option may name a *tenant*, an isolated group of networks. This module creates and
-//! recognises such Docker networks, and answers questions about the containers in them.
-//!
-//! The methods of `EngineClient` in this file treat a failure in one of three ways:
-//!
-//! - A query whose caller can do without the answer, such as `has_ipv6_network`, returns `None`.
-//! - Another query, such as `list_containers_in_network`, returns an error from `run_request`.
-//! - A change, such as `create_network`, goes through `run_change`, which reports a rejection in
-//!   the engine's own words.
+//! Lists, creates and removes an engine's networks. Docker knows nothing of a network that is only
+//! registered with netpipe, so it needs one of its own, whose options name that network or a
+//! tenant.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -35,7 +24,6 @@ use netpipe_base::{Error, Result};
 use netpipe_spec::{NetworkName, NetworkSpec};
 use netpipe_sys::signal::Interrupt;
 
-/// The name of netpipe's Docker network driver and IPAM driver.
 pub const DRIVER_NAME: &str = "netpipe";
 
 /// The option, of both the network and the IPAM driver, that names a registered netpipe network.
@@ -52,7 +40,6 @@ pub const UNMANAGED_MIRROR_OPTION: &str = "netpipe.mirror";
 /// The timeout for listing networks or containers, if the caller can do without the result.
 const OPTIONAL_LIST_TIMEOUT: Duration = SHORT_REQUEST_TIMEOUT.saturating_mul(3);
 
-/// The name to pass to `run_request` when a request is not about one named object.
 const NO_SUBJECT: &str = "";
 
 /// The first major release of Docker that always lists the gateways that it has chosen itself.
@@ -63,7 +50,6 @@ const FIRST_DOCKER_WITH_OPTIONAL_IPV4: u32 = 28;
 
 const HTTP_CONFLICT: u16 = 409;
 
-/// One entry in an engine's network list.
 #[derive(Debug)]
 pub struct ListedNetwork {
     pub id: String,
@@ -76,7 +62,6 @@ pub struct ListedNetwork {
     pub subnets: Vec<IpNetwork>,
 }
 
-/// The gateways that Docker lists for a network.
 #[derive(Debug)]
 pub struct DockerNetworkGateways {
     pub listed: Vec<IpAddr>,
@@ -86,7 +71,6 @@ pub struct DockerNetworkGateways {
 }
 
 impl ListedNetwork {
-    /// Converts an entry of the engine's list. Returns `None` if it lacks a name or an id.
     fn from_api(network: Network) -> Option<Self> {
         let is_netpipe_driver = network.driver.as_deref() == Some(DRIVER_NAME);
         // Another driver may have an option called `network` or `tenant` too, so ignore its
@@ -380,7 +364,6 @@ impl EngineClient {
     }
 }
 
-/// The engine's answer to a requested change.
 enum ChangeOutcome {
     Done,
     /// The engine refused, with this message for the user.
@@ -423,7 +406,6 @@ async fn list_networks(
         .await
 }
 
-/// Returns the container's name if it is in `network`.
 fn name_if_in_network(container: ContainerSummary, network: &str) -> Option<String> {
     if !container.network_settings?.networks?.contains_key(network) {
         return None;
@@ -482,13 +464,11 @@ fn read_requested_mac(file: &Path, network: &str) -> Option<String> {
     mac.as_str().map(Into::into)
 }
 
-/// Implements `EngineClient::has_ipv6_network`.
 async fn query_has_ipv6_network(
     api: &mut EngineApiClient,
     container_id: Option<&str>,
 ) -> EngineApiResult<bool> {
     let mut networks = list_networks(api, &[]).await?;
-    // Keep the networks that have IPv6 and are not `--internal`.
     networks.retain(|network| network.enable_ipv6 == Some(true) && network.internal != Some(true));
     if networks.is_empty() {
         return Ok(false);
@@ -533,7 +513,6 @@ async fn reconnect_container(
     let Some(mut endpoint) = settings.and_then(|settings| settings.networks?.remove(name)) else {
         return Ok(ChangeOutcome::Done);
     };
-    // The old settings name the removed network's id, so clear that.
     endpoint.network_id = None;
     endpoint.mac_address = mac;
 

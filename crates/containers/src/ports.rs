@@ -1,8 +1,5 @@
-//! The ports that a Docker container publishes with `docker run -p` or `-P`.
-//!
-//! Docker describes them in two forms. It passes a network driver a list of numeric bindings,
-//! whereas `docker inspect` shows strings, such as `80/tcp` with the host port `8080`. This module
-//! converts the second form into the first.
+//! Converts the published ports of `docker inspect`, which are strings such as `80/tcp`, into the
+//! numeric bindings that Docker passes to a network driver.
 
 use bollard::models::{ContainerInspectResponse, HostConfig, PortBinding};
 use serde::Deserialize;
@@ -14,13 +11,11 @@ use serde::Deserialize;
 pub struct DockerPortBinding {
     /// The IP protocol number.
     pub proto: u8,
-    /// The port inside the container.
     pub port: u16,
     #[serde(rename = "HostIP")]
     pub host_ip: String,
     /// The first host port of the range; 0 means any free port.
     pub host_port: u16,
-    /// The last host port of the range.
     pub host_port_end: u16,
 }
 
@@ -83,7 +78,6 @@ pub(super) fn list_port_bindings(container: &ContainerInspectResponse) -> Vec<Do
     bindings
 }
 
-/// Returns the bindings that `-p` gives to one of the container's ports.
 fn explicit_bindings<'a>(
     host_config: &'a HostConfig,
     container_port: &str,

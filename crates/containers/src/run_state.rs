@@ -1,15 +1,6 @@
 //! Decides whether a container is running as intended and, if not, whether it has crashed or was
-//! stopped.
-//!
-//! A report of failed containers is useful only if it leaves out the harmless ones, and the
-//! engine's "exited" does not tell them apart. A web server that has exited with code 1 is a
-//! problem. The same server after `docker stop` is not, and neither is a one-off job that has
-//! finished, or that has failed in front of the user who started it.
-//!
-//! The rules here are therefore guesses at the user's intent. A container counts as a server if it
-//! has published ports or services, or the restart policy `always` or `unless-stopped`. A running
-//! container is judged by its uptime and its restart count, so that one which restarts every few
-//! seconds counts as crashing even while it is up.
+//! stopped. The engine's "exited" does not tell a failed server from a stopped one or a finished
+//! job, so these rules are guesses at the user's intent.
 
 use std::path::Path;
 
@@ -38,7 +29,6 @@ const SIGNAL_EXIT_CODE_BASE: i64 = 128;
 /// The exit codes that stopping a container can cause: a clean exit, SIGKILL and SIGTERM.
 const STOP_EXIT_CODES: [i64; 3] = [0, SIGNAL_EXIT_CODE_BASE + 9, SIGNAL_EXIT_CODE_BASE + 15];
 
-/// Whether a container runs as intended, and if not, why.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ContainerRunState {
     /// The container is a short-lived job or is still starting, so it counts as neither running nor
@@ -62,7 +52,6 @@ pub enum ContainerRunState {
 }
 
 impl EngineClient {
-    /// Inspects the container with this id, and decides which `ContainerRunState` it is in.
     pub fn query_run_state(
         &mut self,
         id: &str,
@@ -153,7 +142,6 @@ fn classify_run_state(
     stopped.classify()
 }
 
-/// The facts that decide the state of a container that is not running.
 struct StoppedContainer {
     exit_code: i64,
     start_error: Option<String>,
@@ -176,14 +164,7 @@ impl StoppedContainer {
         self.is_server || was_killed_by_signal || failed_despite_supervision
     }
 
-    /// Decides the state. The first case that applies wins:
-    ///
-    /// - The engine could not start a container that is worth reporting, as when its port is taken:
-    ///   `CannotStart`. This comes first, because such a container may never have started.
-    /// - The container has never started, as after `docker create`: `Transient`.
-    /// - A user ran `docker stop`: `Stopped`, even for a server.
-    /// - A container that is worth reporting has ended by itself: `Exited`.
-    /// - Any other container is a job: `Transient` after success, and `Stopped` after a failure.
+    /// A failed start is checked first, because such a container may never have started.
     fn classify(self) -> ContainerRunState {
         let is_worth_reporting = self.is_worth_reporting();
         if is_worth_reporting && let Some(error) = self.start_error {
@@ -220,8 +201,6 @@ fn classify_running(
     let is_unhealthy = health == Some(BackendHealth::Unhealthy) && failed_checks != Some(0);
     let is_starting = health == Some(BackendHealth::Starting) || uptime_secs < STARTUP_GRACE_SECS;
 
-    // The container has been restarted and has not yet stayed up long enough to count as started,
-    // so it may be in a crash loop.
     if restarts > 0 && uptime_secs < MIN_STABLE_UPTIME_SECS {
         ContainerRunState::Crashing(restarts)
     } else if is_unhealthy {

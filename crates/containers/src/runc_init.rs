@@ -1,12 +1,6 @@
-//! Finds the containers that Docker is in the middle of starting.
-//!
-//! When Docker asks netpipe's plugin for an address, it does not say which container the address is
-//! for. But since Docker 28, runc has by then created the container and not yet started its
-//! entrypoint. So the container has a waiting process called `runc:[2:INIT]`. This module looks for
-//! such processes in `/proc`, and reads each one's container ID from its cgroup path.
-//!
-//! Several containers may be starting at once. They are ordered by the time at which Docker last
-//! wrote their `/etc/hosts`, which it does just before it requests an address.
+//! Finds the containers that Docker is in the middle of starting. Docker does not say which
+//! container it requests an address for, but since Docker 28 that container has a waiting process
+//! called `runc:[2:INIT]`, whose cgroup path has its ID.
 
 use netpipe_base::lock_ignoring_poison;
 use std::collections::BTreeSet;
@@ -24,7 +18,6 @@ const RUNC_INIT_PROCESS_NAME: &[u8] = b"runc:[2:INIT]";
 pub const SHORT_ID_LEN: usize = 12;
 const FULL_ID_LEN: usize = 64;
 
-/// Returns whether `text` has the form of a full container id.
 pub(super) fn is_full_container_id(text: &str) -> bool {
     text.len() == FULL_ID_LEN && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
@@ -36,7 +29,6 @@ struct ProcessId {
     inode: u64,
 }
 
-/// A runc init process, which waits to start its container's entrypoint.
 struct WaitingInit {
     pid: u32,
     container_id: String,
@@ -52,9 +44,7 @@ pub fn list_starting_container_ids() -> Vec<String> {
     let mut non_runc_cache = lock_ignoring_poison(&NON_RUNC_PROCESS_CACHE);
     let mut waiting = find_waiting_inits(&mut non_runc_cache);
 
-    // Keep one entry for consecutive processes of the same container.
     waiting.dedup_by(|a, b| a.container_id == b.container_id);
-    // Sort by the time at which connecting began, with containers that have not begun last.
     waiting.sort_by_cached_key(|WaitingInit { pid, .. }| {
         let since = connect_timestamp_from_hosts_mtime(Path::new(&format!("/proc/{pid}/root")));
         (since.is_none(), since)

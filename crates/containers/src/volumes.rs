@@ -70,7 +70,6 @@ pub(super) fn mount_likely_holds_data(source: &Path, destination: &Path) -> bool
     !is_below(&MIXED_DIRS) || (source.is_dir() && !is_mixed_dir)
 }
 
-/// Returns whether one of the mounts is writable, is no tmpfs, and probably holds data.
 pub(super) fn has_data_volume(mounts: Option<&[MountPoint]>) -> bool {
     mounts.into_iter().flatten().any(|mount| {
         let source = mount.source.as_deref().unwrap_or_default();

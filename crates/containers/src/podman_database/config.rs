@@ -1,14 +1,9 @@
-//! Parses a container's configuration document from Podman's database (`ContainerConfig` in
+//! Parses a container's configuration from the raw text of Podman's database (`ContainerConfig` in
 //! `libpod/container_config.go`).
 //!
-//! netpipe needs a container's labels while it is starting, and Podman cannot be asked then,
-//! because it keeps the container locked. So the JSON document is searched for in the raw text of
-//! the database, by the container's id.
-//!
-//! The format is private to Podman, so a new release may rename fields. That is dangerous for
-//! `labels`. A label such as `netpipe.in=none` is an *access list*, which restricts the container's
-//! traffic, and a container whose labels were missed would start unrestricted. So a document is
-//! rejected if it lacks a field that Podman always writes, or has such labels in an unknown field.
+//! The format is private to Podman, and a container whose access lists were missed would start
+//! unrestricted. So a document is rejected if it lacks a field that Podman always writes, or has
+//! such labels in an unknown field.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,7 +16,6 @@ use crate::health::OnDiskHealthcheckConfig;
 use crate::starting::OciMount;
 use netpipe_spec::labels::{IN_LABEL, OUT_LABEL, SERVICE_LABEL};
 
-/// The text with which every configuration document starts.
 const CONFIG_JSON_PREFIX: &str = r#"{"spec":"#;
 
 const DEFAULT_NETWORK: &str = "podman";
@@ -113,7 +107,6 @@ impl PodmanContainerConfig {
     }
 }
 
-/// Returns whether `value` contains, at any depth, an access list or service label.
 fn has_access_or_service_label(value: &Value) -> bool {
     match value {
         Value::Object(fields) => fields.iter().any(|(name, value)| {

@@ -1,25 +1,8 @@
-//! Reads a starting container's labels and `--dns` values from Podman's database. Start at
-//! `read_container_labels_and_dns`.
+//! Reads a starting container's labels and `--dns` values from Podman's database, because Podman
+//! passes neither to a network plugin, and keeps the container locked until that has responded.
 //!
-//! A user can configure netpipe with labels on `podman run`. But Podman passes neither labels nor
-//! `--dns` to a network plugin, and cannot be asked, because it keeps the container locked until
-//! the plugin has responded. So netpipe reads Podman's files itself. Both database formats, SQLite
-//! and BoltDB, store each container's configuration as one JSON document.
-//!
-//! That can fail, and what happens then depends on what might be lost. An *access list* is a label
-//! that restricts the container's traffic. A search has one of these outcomes:
-//!
-//! - The container is found, which is the normal case. Its labels apply.
-//! - It is a step of `podman build`, which is in no database. It starts without labels.
-//! - It is not found, but the database mentions an access list or service label. The start fails,
-//!   so that the container does not run unprotected.
-//! - It is not found, and no such label is mentioned. It starts without labels, after a warning.
-//!
-//! Podman mixes the image's labels with the user's. Labels that grant something are *distrusted* if
-//! they come from the image, so the image's metadata is read to tell the two apart.
-//!
-//! Two kinds of hook appear here. netpipe's *OCI hook* is a program that the runtime calls, whereas
-//! a Compose `pre_start` *hook* is a container.
+//! If the container is not found, but the database mentions an access list or service label, the
+//! start fails, so that the container does not run unprotected.
 
 mod config;
 mod sqlite;
@@ -58,14 +41,12 @@ const MAX_DATABASE_BYTES: u64 = 128 << 20;
 const USE_NETWORK_OPTIONS_HINT: &str =
     "pass the lists as options instead: --network NETWORK:in=LIST,out=LIST";
 
-/// The state of a search for one container in Podman's databases.
 #[derive(Default)]
 struct ContainerSearch {
     config: Option<PodmanContainerConfig>,
     /// The containers that share the searched container's network namespace, such as the members of
     /// its pod.
     netns_sharers: Vec<PodmanContainerConfig>,
-    /// Whether any database file could be read.
     has_read_a_file: bool,
     /// Whether the container's id appears in any database, even in an unknown format.
     is_mentioned: bool,
@@ -78,7 +59,6 @@ struct ContainerSearch {
     roots: Vec<PathBuf>,
 }
 
-/// A `warn` callback for warnings that need no report.
 fn ignore_warning(_message: &str) {}
 
 /// Returns the container for which Podman has invoked this process as a plugin, or `None` if the
@@ -147,8 +127,6 @@ pub(super) fn read_container_labels_and_dns(
         ));
     }
 
-    // The container was not found. Refuse its start if that could lose an access list or service
-    // label, and otherwise go on without labels.
     let Some(config) = &search.config else {
         if search.may_hide_labels() {
             let error = Error::failed("cannot read the container's labels in Podman's database");
@@ -175,8 +153,6 @@ fn find_containers_dir(roots: &[PathBuf], id: &str) -> Option<PathBuf> {
         .find(|directory| directory.join(id).join("userdata").is_dir())
 }
 
-/// Builds netpipe's view of a container from Podman's stored configuration and the labels that
-/// apply.
 fn config_to_container(config: &PodmanContainerConfig, labels: EngineLabels) -> Container {
     // The links that netpipe's OCI hook adds count as one network.
     let has_oci_hook = config.spec.annotations.contains_key(ATTACH_LABEL);
@@ -203,7 +179,6 @@ fn config_to_container(config: &PodmanContainerConfig, labels: EngineLabels) -> 
 }
 
 impl ContainerSearch {
-    /// Searches the databases below `roots` for the container `id`, up to three times.
     fn search_with_retries(roots: Vec<PathBuf>, id: &str) -> Self {
         let mut search = Self {
             roots,
@@ -215,7 +190,6 @@ impl ContainerSearch {
         for delay_ms in [0, 20, 200] {
             std::thread::sleep(Duration::from_millis(delay_ms));
             search.search_all_databases(id);
-            // Stop once the container is found, or if missing it cannot lose an important label.
             if search.config.is_some() || !search.may_hide_labels() {
                 break;
             }
@@ -280,7 +254,6 @@ impl ContainerSearch {
         )))
     }
 
-    /// Searches each possible database file in turn, until one has the container's configuration.
     fn search_all_databases(&mut self, id: &str) {
         let files: Vec<_> = self
             .roots
@@ -385,7 +358,6 @@ impl ContainerSearch {
             &ignore_warning,
         );
 
-        // The image has to be read only if some label would be distrusted when it comes from there.
         let names = || labels.keys().chain(annotations.keys());
         let has_distrusted_label = names().any(|name| is_distrusted_from_image(name));
         let has_essential_label = names().any(|name| is_essential_label(name));
@@ -473,7 +445,6 @@ fn find_storage_roots(podman: u32) -> Vec<PathBuf> {
     roots
 }
 
-/// Returns the directory of the SQLite database that the process has open.
 fn find_open_database_dir(podman: u32) -> Option<PathBuf> {
     fs::read_dir(format!("/proc/{podman}/fd"))
         .ok()?
@@ -483,7 +454,6 @@ fn find_open_database_dir(podman: u32) -> Option<PathBuf> {
         .find_map(|path| Some(path.parent()?.to_owned()))
 }
 
-/// Returns the directory that the process was given with `--root`.
 fn read_root_option(podman: u32) -> Option<PathBuf> {
     let cmdline = fs::read(format!("/proc/{podman}/cmdline")).ok()?;
     // The arguments are separated by NUL bytes. Rewrite `--root=<DIR>` as `--root <DIR>`, so that

@@ -126,7 +126,6 @@ fn cells_of_leaf_page(page: &[u8]) -> impl Iterator<Item = &[u8]> {
     cell_offsets.filter_map(|offset| page.get(read_big_endian(offset)..))
 }
 
-/// Parses a big-endian number of at most four bytes.
 fn read_big_endian(bytes: &[u8]) -> usize {
     bytes
         .iter()

@@ -1,22 +1,6 @@
 //! Reads a starting container from Docker's files, because Docker keeps it locked and cannot be
-//! asked.
-//!
-//! Each container has a directory below Docker's data root, such as
-//! `/var/lib/docker/containers/<ID>`. Its `config.v2.json` has the name and the labels. The labels
-//! tell netpipe what to do: `netpipe.attach` asks for an interface, and an *access list* such as
-//! `netpipe.in` restricts the container's traffic.
-//!
-//! Docker merges an image's labels into those of its containers, but the author of an image must
-//! not decide which networks a container gets. Labels that grant something are therefore
-//! *distrusted* if they come from the image. `config.v2.json` does not say where a label came from,
-//! so the image's own labels are read too, and compared.
-//!
-//! Start at `read_starting_container`. Three other entry points read the same files:
-//!
-//! - `find_container_in_config_files` looks up a container by name or id, without its labels.
-//! - `has_netpipe_label` tells whether a container concerns netpipe at all.
-//! - `read_labels_of_starting_containers` guesses which containers Docker before 28 is connecting,
-//!   and leaves their images' labels in.
+//! asked. `config.v2.json` does not say where a label came from, so the image's labels are read
+//! too.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -42,7 +26,6 @@ const CONFIG_V2_FILE: &str = "config.v2.json";
 /// directory, so Docker deletes it with the container.
 const IMAGE_LABELS_CACHE_FILE: &str = "netpipe-image-labels.json";
 
-/// Reads the container that has its files in `directory`.
 pub(super) fn read_starting_container(
     state: &OciState,
     oci_config: &OciConfig,
@@ -155,7 +138,6 @@ fn labels_without_image(
     bundle: &Path,
 ) -> Result<BTreeMap<String, String>> {
     let mut labels = config_file.config.labels.clone().unwrap_or_default();
-    // No label is of a kind that an image must not set, so the image need not be read.
     if !labels.keys().any(|name| is_distrusted_from_image(name)) {
         return Ok(labels);
     }
@@ -245,7 +227,6 @@ struct DockerContainerConfig {
     healthcheck: Option<OnDiskHealthcheckConfig>,
 }
 
-/// The container options that netpipe reads from `hostconfig.json`.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct DockerHostConfig {
@@ -318,7 +299,6 @@ pub fn read_labels_of_starting_containers(data_root: &Path) -> Vec<Result<Engine
         .collect()
 }
 
-/// Returns whether the container in `directory` has a freshly written hosts file, and no process.
 fn may_be_connecting(directory: &Path) -> bool {
     const MAX_HOSTS_FILE_AGE: std::time::Duration = std::time::Duration::from_secs(5);
 
@@ -358,7 +338,6 @@ fn read_merged_labels(directory: &Path) -> Result<EngineLabels> {
     Ok(labels)
 }
 
-/// The part of an image's metadata that netpipe needs.
 #[derive(Default, Deserialize)]
 struct ImageMetadata {
     #[serde(default)]
@@ -378,7 +357,6 @@ struct BlobDescriptor {
     digest: String,
 }
 
-/// An image's manifest, which refers to the blob with the image's configuration.
 #[derive(Deserialize)]
 struct ImageManifest {
     config: BlobDescriptor,
@@ -399,8 +377,6 @@ fn read_and_cache_image_labels(
         return Ok(labels);
     }
 
-    // Docker keeps images either in containerd's store, in which case the config file names a
-    // manifest, or in a store of its own.
     let image: ImageMetadata = match &config_file.image_manifest {
         Some(manifest) => read_containerd_image_config(bundle, &manifest.digest)?,
         None => read_json(&find_docker_image_file(containers_dir, &config_file.image)?)?,
@@ -443,8 +419,6 @@ fn read_containerd_image_config(bundle: &Path, manifest_digest: &str) -> Result<
         .find(is_containerd_root)
         .ok_or_else(|| Error::not_found(error_context()))?;
 
-    // Two steps lead to the metadata: the manifest is one blob, and names the blob with the
-    // configuration.
     let blob_path =
         |digest: &str| Ok::<_, Error>(root.join(CONTAINERD_BLOBS_DIR).join(digest_to_hex(digest)?));
     let manifest: ImageManifest = read_json(&blob_path(manifest_digest)?)?;

@@ -1,20 +1,6 @@
-//! Reads a container that is currently starting from its engine's files.
-//!
-//! netpipe can attach a container before its program runs. For that, the container asks for one of
-//! netpipe's CDI (Container Device Interface) devices, which makes the OCI runtime run
-//! `netpipe hook <NETWORK>`. This *hook* needs the container's name and labels. Docker or Podman
-//! cannot be queried for them, because the engine keeps the container locked until the hook has
-//! finished.
-//!
-//! The runtime does pass the hook the container's id, its PID, and its *bundle*, the directory with
-//! the OCI `config.json`. The mounts in that file, which `OciConfig` holds, lead to the engine's
-//! data directory, and the rest is read from there.
-//!
-//! There are two ways to get a `StartingContainer`, and both end in `from_engine_files`:
-//!
-//! - `from_oci_state_json`, the place to start reading, parses what the runtime passes to a hook.
-//! - `find_by_netns` has just a network namespace, and works back from a process in it to the
-//!   bundle.
+//! Reads a container that is currently starting from its engine's files, because the engine keeps
+//! it locked until netpipe's OCI hook has finished. The mounts in its bundle's `config.json` lead
+//! to the engine's data directory.
 
 mod docker;
 mod network_aliases;
@@ -60,7 +46,6 @@ pub struct StartingContainer {
     containers_dir: EngineContainersDir,
 }
 
-/// The directory in which an engine stores the files of all its containers.
 #[derive(Debug, Clone)]
 enum EngineContainersDir {
     Docker(PathBuf),
@@ -116,7 +101,6 @@ impl StartingContainer {
                 continue;
             }
 
-            // Rebuild the state that the runtime would pass to a hook.
             let state = OciState {
                 id,
                 pid: read_init_pid(&bundle).unwrap_or(pid),
@@ -128,8 +112,6 @@ impl StartingContainer {
         Ok(None)
     }
 
-    /// Reads the container from Docker's files if Docker has a directory for it, and otherwise from
-    /// Podman's.
     fn from_engine_files(state: &OciState, config: OciConfig) -> Result<Self> {
         let mut starting = match docker::find_container_dir(&state.id, &config) {
             Some(directory) => docker::read_starting_container(state, &config, &directory)?,
@@ -183,7 +165,6 @@ impl StartingContainer {
             .unwrap_or_else(|| format!("unix://{default_socket}"))
     }
 
-    /// Returns the directory in which the engine stores its containers' files.
     pub(super) fn containers_dir(&self) -> &Path {
         let (EngineContainersDir::Docker(directory) | EngineContainersDir::Podman(directory)) =
             &self.containers_dir;
@@ -273,7 +254,6 @@ impl OciConfig {
             .flat_map(|path| path.ancestors())
     }
 
-    /// Returns whether the container joins an existing network namespace.
     fn joins_existing_netns(&self) -> bool {
         self.linux
             .namespaces
@@ -281,7 +261,6 @@ impl OciConfig {
             .any(|namespace| namespace.kind == "network" && !namespace.path.is_empty())
     }
 
-    /// Returns the host file that is mounted as the container's /etc/resolv.conf.
     fn resolv_conf_source(&self) -> Option<&Path> {
         // Search from the end, because a later mount at the same path covers an earlier one.
         self.mounts
@@ -435,7 +414,6 @@ pub fn oci_bundle_grants_capability(bundle: &Path, capability: &str) -> bool {
     granted.is_some_and(|capabilities| capabilities.iter().any(|name| name == capability))
 }
 
-/// The hint shown when a user runs a hook command by hand.
 pub const CALLED_BY_ENGINES_HINT: &str = "this command is for container engines: see `netpipe setup`; to attach by hand, use \
      `netpipe attach`";
 

@@ -1,10 +1,7 @@
-//! A starting container's network aliases, such as `db` in `docker run --network-alias db`.
+//! A starting container's network aliases, which Docker passes to a driver only after the start.
 //!
-//! Docker passes the aliases to a network driver only after the container has started, so they are
-//! read from Docker's files instead. There the container has one *endpoint*, a group of settings,
-//! for each of its networks. The difficulty is to find the right one. The driver knows the
-//! network's id, but the endpoints are listed under the name or id that the user typed, and Docker
-//! adds the id only after it first connects the container.
+//! Docker's files list the endpoints under the name or id that the user typed, and get the
+//! network's id only after the container was first connected.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +24,6 @@ impl NetworkAliases {
             .count()
     }
 
-    /// Returns whether the container has no network but the one with this name.
     pub fn has_only_network(&self, name: &str) -> bool {
         self.networks.len() == 1 && self.networks.contains_key(name)
     }

@@ -1,10 +1,4 @@
-//! Reads a starting container from Podman's files, for netpipe's *hook*: a command that the OCI
-//! runtime runs before the container's program.
-//!
-//! Podman keeps the container locked meanwhile, and cannot be asked. The hook gets the container's
-//! id, its annotations, and its *bundle*, the directory with its OCI configuration. The name is
-//! found in the list of containers two levels above the bundle, and the labels in Podman's
-//! database. Start at `read_starting_container`.
+//! Reads a starting container from Podman's files, for netpipe's OCI hook.
 //!
 //! Below Podman's storage *root*, the files are laid out like this, where `overlay` is the storage
 //! driver:
@@ -39,7 +33,6 @@ use netpipe_spec::labels::{is_netpipe_label, strip_image_labels};
 /// survive a reboot.
 const CONTAINER_LIST_FILES: [&str; 2] = ["containers.json", "volatile-containers.json"];
 
-/// One container in one of the `CONTAINER_LIST_FILES`.
 #[derive(Deserialize)]
 struct ContainerStorageEntry {
     id: String,
@@ -50,7 +43,6 @@ struct ContainerStorageEntry {
     image: String,
 }
 
-/// The part of an image's manifest that netpipe needs.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct ImageManifest {
@@ -89,7 +81,6 @@ pub(super) fn read_starting_container(
             health: from_database.health,
             is_on_default_bridge: from_database.is_on_default_bridge,
             hostname: oci_config.hostname.clone(),
-            // The empty list excludes no interface names, apart from the loopback.
             networks: count_interfaces_excluding(state.pid, &[]),
             ..Container::new(entry.id.clone(), container_name(&entry), state.pid.into())
         },
@@ -223,8 +214,6 @@ fn read_image_annotations(
         .join(image)
         .join("manifest");
 
-    // Try the root above `storage` first, and then each directory above the container's root file
-    // system and mounts.
     let roots = storage
         .parent()
         .into_iter()
@@ -285,7 +274,6 @@ pub(super) fn find_container_in_storage(
     )))
 }
 
-/// Finds a container's entry in Podman's lists, by its full id or one of its names.
 fn find_container_storage_entry(
     storage: &Path,
     name_or_id: &str,
