@@ -1,17 +1,4 @@
 //! Parses the `ADDRESS` argument of `netpipe attach`, and checks that a host could use it.
-//!
-//! In `netpipe attach web eth0 192.0.2.77/24@192.0.2.1`, the last word gives the container `web` an
-//! address and, after the `@`, a default gateway. A keyword such as `dhcp` can stand in its place.
-//! Mistakes are caught here, while the text is parsed, so that the error can say how to correct
-//! them. For example, `192.0.2.0/24` names a subnet rather than a host.
-//!
-//! A gateway normally has to be in the subnet of the address. There are two exceptions. An IPv6
-//! link-local gateway such as `fe80::1` is reachable from any subnet. And an address such as
-//! `198.51.100.9/32` leaves no room for a gateway, so netpipe adds an *on-link route*, which tells
-//! the kernel that the gateway is a direct neighbour.
-//!
-//! Start reading at `AddressSpec::from_str`. The checks of a gateway begin at
-//! `check_gateway_usable`.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -23,19 +10,15 @@ use crate::ip::{is_ipv6_link_local, max_prefix_length, parse_prefix_length};
 use crate::{escape_and_truncate, find_similar_name, invalid_value_error, serde_as_text};
 use netpipe_base::{Error, Result};
 
-/// The next hop of a default route.
 pub type GatewayIp = IpAddr;
 
 /// An address with its prefix length, and the default gateway given with it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StaticAddress {
-    /// The interface's address and the length of its subnet's prefix.
     pub ip: IpNetwork,
-    /// The default gateway, if the user wrote `@GATEWAY` after the address.
     pub gateway: Option<GatewayIp>,
 }
 
-/// One ADDRESS argument: a static address, or a keyword that says how to obtain an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AddressSpec {
     /// `10.0.0.5/24` or `fd00::5/64@fd00::1`.
@@ -71,7 +54,6 @@ impl FromStr for AddressSpec {
     }
 }
 
-/// Replaces the hints of `error` with a suggestion, if `text` looks like a misspelt keyword.
 fn hint_at_similar_keyword(error: Error, text: &str) -> Error {
     let keywords = ["auto", "dhcp", "dhcp6", "slaac", "none"];
     let is_word = text.bytes().all(|byte| byte.is_ascii_alphanumeric());
@@ -135,14 +117,12 @@ serde_as_text!(StaticAddress);
 /// Parses an IP address without a prefix length. `role` says in the error what the address is for,
 /// such as "gateway".
 fn parse_ip_for_role(text: &str, role: &str) -> Result<IpAddr> {
-    // The error reads like "`x` is not an IP address, so not a gateway".
     let expected = format_args!("an IP address, so not a {role}");
     let hint = "write it as 10.0.0.1 or fd00::1";
     text.parse()
         .map_err(|_| invalid_value_error(text, expected, hint))
 }
 
-/// Parses `IP/LENGTH` or `IP/NETMASK`, and checks that the address can be assigned to a host.
 fn parse_assignable_address(text: &str) -> Result<IpNetwork> {
     let Some((ip, length_text)) = text.split_once('/') else {
         let ip = parse_ip_for_role(text, "host address")?;
@@ -176,9 +156,6 @@ fn parse_assignable_address(text: &str) -> Result<IpNetwork> {
 
 /// Rejects addresses that cannot be assigned to a host: multicast, broadcast, loopback,
 /// unspecified, and the subnet's network address (RFC 1122 section 3.2.1.3, RFC 4291 2.6.1).
-///
-/// # Errors
-/// A usage error that names the reason.
 pub fn check_assignable_address(address: IpNetwork) -> Result<()> {
     const UNICAST_HINT: &str = "choose a unicast address";
     let refuse = |reason: &str, hint: &str| {
@@ -225,9 +202,6 @@ pub fn check_assignable_address(address: IpNetwork) -> Result<()> {
 /// Checks that `gateway` is a valid host address that is reachable from `address`: within the
 /// subnet, as an IPv6 link-local address, or through an on-link route if `address` is a /32 or
 /// /128.
-///
-/// # Errors
-/// A usage error that says why.
 pub fn check_gateway_usable(address: IpNetwork, gateway: GatewayIp) -> Result<()> {
     if !needs_onlink_gateway_route(address, gateway) {
         return check_gateway_in_subnet(address, gateway);
@@ -249,9 +223,6 @@ pub fn needs_onlink_gateway_route(address: IpNetwork, gateway: GatewayIp) -> boo
 
 /// Checks that `gateway` is another host in the subnet of `address`, or is an IPv6 link-local
 /// address.
-///
-/// # Errors
-/// A usage error that names the subnet.
 pub fn check_gateway_in_subnet(address: IpNetwork, gateway: GatewayIp) -> Result<()> {
     if address.is_ipv4() != gateway.is_ipv4() {
         return Err(Error::usage(format!(
@@ -287,12 +258,10 @@ pub fn check_gateway_in_subnet(address: IpNetwork, gateway: GatewayIp) -> Result
     check_gateway_is_assignable(gateway, address.prefix())
 }
 
-/// Returns the most common prefix length in the family of `ip`.
 fn typical_prefix_length(ip: IpAddr) -> u8 {
     if ip.is_ipv4() { 24 } else { 64 }
 }
 
-/// Checks that `gateway` is a valid host address in a subnet with the prefix length `length`.
 pub(super) fn check_gateway_is_assignable(gateway: GatewayIp, length: u8) -> Result<()> {
     let host_address = IpNetwork::new(gateway, length)
         .map_err(|_| Error::usage(format!("gateway `{gateway}` is not usable")))?;

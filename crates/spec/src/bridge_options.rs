@@ -1,14 +1,7 @@
-//! The options of a bridge, as in `netpipe bridge add br0 --vlan-filtering --port eth1`.
+//! The options of a bridge, shared by `netpipe bridge add`, topology files and Compose services.
 //!
-//! A bridge can also be declared in a topology file, which `netpipe apply` reads, or by a Compose
-//! service that has netpipe as its provider. `define_options!` derives the clap arguments and the
-//! readers for those files from one struct. A Compose service omits some options and renames
-//! others.
-//!
-//! The bridge is either a Linux bridge or an Open vSwitch bridge, and some options fit just one of
-//! them. The choice partly depends on the argument that names the bridge, which the methods receive
-//! as `link`: `br0` is a Linux bridge unless `--ovs` is given, whereas `ovs:lan` and `ovs0` are
-//! Open vSwitch bridges.
+//! Some options fit only a Linux bridge, and some only Open vSwitch. The choice partly depends on
+//! the argument that names the bridge, which the methods receive as `link`.
 
 use crate::topology::{BridgeItem, BridgePortItem, FilePosition};
 use crate::{
@@ -61,12 +54,10 @@ impl BridgeOptions {
         }
     }
 
-    /// Checks that the options agree with each other and with the bridge's name.
     pub fn validate_for_bridge(&self, link: &LinkSpec) -> Result<()> {
         let usage_error = |message: &str, hint: &str| Err(Error::usage(message).with_hint(hint));
         let is_ovs = self.selects_ovs(link);
 
-        // Check that the kind in `link` is a bridge, and agrees with `--ovs`.
         if let Some(kind) = link.kind
             && !matches!(kind, LinkKind::Bridge | LinkKind::Ovs)
         {
@@ -82,7 +73,6 @@ impl BridgeOptions {
             return usage_error(message, "use only one of the two");
         }
 
-        // Reject options that apply only to the other type of bridge.
         if self.datapath.is_some() && !is_ovs {
             let message = "`datapath` applies only to an Open vSwitch bridge";
             return usage_error(message, "write the bridge's name as `ovs:NAME`");

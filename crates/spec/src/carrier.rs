@@ -4,7 +4,6 @@ use crate::{NetworkSpec, keyword_enum};
 use netpipe_base::{Error, Result};
 
 keyword_enum! {
-    /// Who carries a VLAN between hosts.
     CarriedBy, "a carrier", "use `fabric`, or `trunk` for your own switch or tunnel",
     {
         /// The fabric, through the tenant's routers.

@@ -1,13 +1,5 @@
-//! Describes what a Compose service asks for when it names netpipe as its *provider*.
-//!
-//! Such a service has no container. Compose runs netpipe instead, and passes on the service's
-//! options, as in `netpipe compose --project-name=shop up --bridge=br-shop --network=shop
-//! --subnet=10.5.0.0/24 --address=spare=auto net`. That asks for a bridge, a network on it, and one
-//! reserved address with the label `spare`. A service can declare a tunnel as well.
-//!
-//! `DeclaredNetworkResources` holds the parsed options, and its `validated` method checks that they
-//! make sense together. For example, an address can be reserved only in a network that the same
-//! service declares.
+//! Describes what a Compose service asks for when it names netpipe as its *provider*. Such a
+//! service has no container: Compose runs netpipe instead, and passes on the service's options.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -51,7 +43,6 @@ pub struct DeclaredNetworkResources {
     /// The VLAN of the bridge that the network and the tunnel are in.
     pub vlan: Option<VlanId>,
     pub tunnel: Option<TunnelSpec>,
-    /// The addresses to reserve.
     pub addresses: Vec<IpReservationSpec>,
     /// The service's options as written, as sorted `option=value` strings. Comparing these strings
     /// shows whether the declaration changed.
@@ -61,9 +52,6 @@ pub struct DeclaredNetworkResources {
 impl DeclaredNetworkResources {
     /// Checks that the resources are consistent with each other, and returns them in normalised
     /// form.
-    ///
-    /// # Errors
-    /// A usage error that names the conflicting options.
     pub fn validated(mut self) -> Result<Self> {
         if self.bridge.is_none() && self.network.is_none() && self.tunnel.is_none() {
             return Err(Error::usage("the service has no options")
@@ -98,8 +86,6 @@ impl DeclaredNetworkResources {
         Ok(self)
     }
 
-    /// Checks that there are not too many reservations, that they fit the declared network, and
-    /// that none is a duplicate.
     fn check_addresses(&self) -> Result<()> {
         if self.addresses.len() > MAX_RESERVED_ADDRESSES {
             return Err(Error::usage(format!(
@@ -120,7 +106,6 @@ impl DeclaredNetworkResources {
             );
         };
 
-        // The network must contain each address, and no address or label may appear twice.
         let mut seen_ips = BTreeSet::new();
         let mut seen_labels = BTreeSet::new();
         for reservation in &self.addresses {
@@ -166,7 +151,6 @@ impl DeclaredNetworkResources {
         self.bridge.as_ref().map(|bridge| &bridge.link.name)
     }
 
-    /// Returns the declared network's subnets, or an empty slice if no network is declared.
     pub fn subnets(&self) -> &[IpNetwork] {
         self.network
             .as_ref()
@@ -174,7 +158,6 @@ impl DeclaredNetworkResources {
     }
 }
 
-/// Checks that an address to reserve lies in one of the subnets of the network `name`.
 fn check_in_subnets(ip: IpAddr, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
     if spec.subnets.iter().any(|subnet| subnet.contains(ip)) {
         return Ok(());
@@ -194,7 +177,6 @@ pub fn reservation_label_to_env_name(label: &str) -> String {
 /// `[LABEL=]IP` or `[LABEL=]auto`: an address reserved for a project.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IpReservationSpec {
-    /// The label that identifies the address within the service, if the user gave `LABEL=`.
     pub label: Option<String>,
     /// The address to reserve. `None` means `auto`: the network's next free address.
     pub ip: Option<IpAddr>,
@@ -234,7 +216,6 @@ impl FromStr for IpReservationSpec {
     }
 }
 
-/// Returns whether `label` is a letter followed by up to 31 letters, digits, `_` or `-`.
 fn is_valid_reservation_label(label: &str) -> bool {
     let first_symbols = "";
     let later_symbols = "_-";
@@ -254,7 +235,6 @@ impl fmt::Display for IpReservationSpec {
     }
 }
 
-/// The bridge that a Compose provider service declares.
 #[derive(Debug, Clone)]
 pub struct ProviderBridge {
     /// The bridge's name and kind. Without a kind, the option `ovs` or a name that starts with

@@ -1,9 +1,4 @@
-//! The options of the DHCP client that `netpipe attach web eth0 dhcp` runs for a container.
-//!
-//! `--dhcp-hostname` and `--dhcp-client-id` say how the client introduces itself to the server, and
-//! `--dhcp-timeout` says how long it waits for an answer. The types here parse those values. An
-//! *attachment* is the interface that the command creates, and its *target* is the container or
-//! namespace that gets it.
+//! The options of an attachment's DHCP client.
 
 use std::fmt;
 use std::str::FromStr;
@@ -15,7 +10,6 @@ use crate::{
 };
 use netpipe_base::{Error, Result};
 
-/// The options for an attachment's DHCP client.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DhcpOptions {
     /// The client ID to send. If `None`, an ID is derived from the attachment's ID: its host,
@@ -32,7 +26,6 @@ pub struct DhcpOptions {
 }
 
 impl DhcpOptions {
-    /// Returns whether no DHCP option is set.
     pub fn is_default(&self) -> bool {
         *self == Self::default()
     }
@@ -87,12 +80,10 @@ impl DhcpClientId {
         Self([&[Self::OPAQUE_TYPE], value].concat())
     }
 
-    /// Returns the client ID's type, which is its first octet.
     pub fn type_byte(&self) -> u8 {
         self.0.first().copied().unwrap_or(Self::OPAQUE_TYPE)
     }
 
-    /// Returns the octets after the type octet.
     pub fn value(&self) -> &[u8] {
         self.0.get(1..).unwrap_or_default()
     }
@@ -115,7 +106,6 @@ impl FromStr for DhcpClientId {
     }
 }
 
-/// Parses octets separated by colons, or returns the reason why they are invalid.
 fn parse_hex_client_id(text: &str) -> Result<DhcpClientId, &'static str> {
     let mut octets = Vec::new();
     for digits in text.split(':') {
@@ -129,7 +119,6 @@ fn parse_hex_client_id(text: &str) -> Result<DhcpClientId, &'static str> {
     Ok(DhcpClientId(octets))
 }
 
-/// Parses a client ID in plain text, or returns the reason why it is invalid.
 fn parse_text_client_id(text: &str) -> Result<DhcpClientId, &'static str> {
     if text.is_empty() {
         return Err("it is empty");
@@ -144,7 +133,6 @@ fn parse_text_client_id(text: &str) -> Result<DhcpClientId, &'static str> {
     Ok(DhcpClientId::from_opaque_bytes(text.as_bytes()))
 }
 
-/// Parses exactly two hexadecimal digits.
 fn parse_octet(text: &str) -> Option<u8> {
     if text.len() != 2 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return None;

@@ -1,13 +1,7 @@
 //! Parses the `--exit` option, which says how a tenant's outbound traffic leaves a host.
 //!
-//! A tenant is an isolated group of networks with its own router. With
-//! `netpipe network add private --exit wg0`, its traffic to the outside goes through the host's
-//! link `wg0`. With `--exit 192.0.2.11,2001:db8::11`, the traffic gets one of those source
-//! addresses instead. A tenant can span several hosts, so the list may hold addresses of each of
-//! them.
-//!
 //! The option can be repeated, and its values are merged. The result is either one link or a list
-//! of addresses, and a mixture is an error.
+//! of source addresses, which may belong to several hosts.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -52,7 +46,6 @@ impl FromStr for TenantExitSelector {
 }
 
 impl TenantExitSelector {
-    /// Combines the values of a repeated option. Returns `None` if there are no values.
     pub fn merge_all(exits: impl IntoIterator<Item = Self>) -> Result<Option<Self>> {
         let mut exits = exits.into_iter();
         let Some(first) = exits.next() else {
@@ -86,8 +79,6 @@ impl TenantExitSelector {
         }
     }
 
-    /// Parses one value that selects how outbound traffic leaves the host: either a usable source
-    /// IP address, or a link name other than `lo`.
     fn parse_link_or_address(text: &str) -> Result<Self> {
         let invalid = |reason: &str| {
             Err(invalid_value_error(
@@ -141,7 +132,6 @@ impl TenantExitSelector {
         }
     }
 
-    /// Returns the link's name, or the addresses, as a list of strings.
     pub fn to_strings(&self) -> Vec<String> {
         match self {
             Self::Link(name) => vec![name.to_string()],

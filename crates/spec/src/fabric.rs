@@ -1,12 +1,7 @@
-//! The kinds of tunnel that can join the hosts of a fabric, and what each costs in packet size.
+//! The kinds of tunnel that can join the hosts of a fabric, and the form of its keys and digests.
 //!
-//! A *fabric*, which `netpipe fabric init` starts, is a group of hosts on which containers share
-//! isolated tenant networks. Their packets travel between the hosts in VXLAN. The fabric's
-//! *transport* says whether that VXLAN is sent as it is, or is wrapped once more in GRE or
-//! WireGuard. Each wrapping takes room from the containers: over IPv4 with an MTU of 1500, they are
-//! left with 1450, 1422 or 1390 bytes.
-//!
-//! The file also has `HexBytes32`, the form in which a fabric's keys and digests are stored.
+//! Packets always travel in VXLAN, which the *transport* may wrap in GRE or WireGuard. Over IPv4
+//! with an MTU of 1500, containers are left with 1450, 1422 or 1390 bytes.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -21,7 +16,6 @@ use netpipe_base::{Error, Result};
 const WIREGUARD_DEFAULT_PORT: u16 = 51820;
 
 keyword_enum! {
-    /// How tenants' packets are carried between hosts.
     FabricTransport, "a transport", format!("the transports are: {}", join_with_commas(Self::ALL)),
     {
         /// VXLAN between the hosts' addresses.
@@ -34,8 +28,6 @@ keyword_enum! {
 }
 
 impl FabricTransport {
-    /// Returns a warning if the transport is unencrypted and one of the `hosts` has a public
-    /// address, so that traffic could be read or forged on the internet.
     pub fn unencrypted_traffic_warning(self, hosts: &[IpAddr]) -> Option<String> {
         if self == Self::Wireguard {
             return None;

@@ -1,12 +1,4 @@
 //! The building blocks that the parsers of this crate share.
-//!
-//! netpipe has many small value types, such as an MTU or a tenant's name. Each must be parsed from
-//! the command line, printed, stored in JSON, and refused with a helpful error if it is malformed.
-//! The macros here write that code: `bounded_number_type!` for a number in a range,
-//! `validated_string_type!` for checked text, and `keyword_enum!` for one of a few words.
-//!
-//! The functions check text and word the errors. For example, `find_similar_name` lets a parser
-//! answer `dchp` with a suggestion of `dhcp`.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -34,7 +26,6 @@ pub fn parse_digits_only_number<T: FromStr>(text: &str) -> Option<T> {
     text.parse().ok()
 }
 
-/// Joins the items with a comma and a space.
 pub fn join_with_commas<T: Display>(items: impl IntoIterator<Item = T>) -> String {
     let texts: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
     texts.join(", ")
@@ -51,7 +42,6 @@ pub fn comma_list_or_dash<T: ToString>(values: impl IntoIterator<Item = T>) -> S
     }
 }
 
-/// Returns the first item that equals an earlier item.
 pub fn first_duplicate<T: PartialEq>(items: impl IntoIterator<Item = T>) -> Option<T> {
     let mut seen = Vec::new();
     for item in items {
@@ -158,13 +148,11 @@ macro_rules! serde_as_text {
 ///
 /// Example: `bounded_number_type! { Percent(u8), 0..=100, "a percentage", "specify 0 to 100" }`
 macro_rules! bounded_number_type {
-    // Without a parser argument, call the second form with the parser for plain digits.
     ($(#[$doc:meta])* $name:ident($inner:ty), $bounds:expr, $expected:expr, $hint:expr) => {
         bounded_number_type! {
             $(#[$doc])* $name($inner), $bounds, $expected, $hint, $crate::grammar::parse_digits_only_number
         }
     };
-    // The full form defines the type, with parsing, printing and serde.
     (
         $(#[$doc:meta])*
         $name:ident($inner:ty), $bounds:expr, $expected:expr, $hint:expr, $parse:path
@@ -200,7 +188,6 @@ macro_rules! bounded_number_type {
 ///
 /// Example: `validated_string_type! { Word, str::is_ascii, "a word", "use only ASCII" }`
 macro_rules! validated_string_type {
-    // The short form defines the type, with printing and serde but no parser.
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -220,8 +207,6 @@ macro_rules! validated_string_type {
 
         $crate::grammar::serde_as_text!($name);
     };
-    // The long form calls the short one, and adds a parser that accepts the text if `$is_valid`
-    // does.
     ($(#[$doc:meta])* $name:ident, $is_valid:expr, $expected:expr, $hint:expr) => {
         validated_string_type! { $(#[$doc])* $name }
 
@@ -247,7 +232,6 @@ macro_rules! validated_string_type {
 ///
 /// Example: `keyword_enum! { State, "a state", "use up or down", { Up = "up", Down = "down", } }`
 macro_rules! keyword_enum {
-    // The short form defines the enum, with printing and serde but no parser.
     ($(#[$doc:meta])* $name:ident { $($(#[$attr:meta])* $variant:ident = $word:literal,)+ }) => {
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -256,7 +240,6 @@ macro_rules! keyword_enum {
         }
 
         impl $name {
-            // The length of the array of keywords is the number of variants.
             /// All variants, in the order of their declaration.
             pub const ALL: [Self; [$($word),+].len()] = [$(Self::$variant),+];
 
@@ -275,8 +258,7 @@ macro_rules! keyword_enum {
 
         $crate::grammar::serde_as_text!($name);
     };
-    // The long form calls the short one, and adds a parser that accepts each keyword in upper or
-    // lower case.
+    // This form's parser accepts each keyword in upper or lower case.
     ($(#[$doc:meta])* $name:ident, $expected:expr, $hint:expr, $variants:tt) => {
         keyword_enum! { $(#[$doc])* $name $variants }
 

@@ -1,9 +1,7 @@
 //! Names of network interfaces, both those that users type and those that netpipe makes up.
 //!
-//! A name such as `eth1` goes to the kernel, and also appears in paths and in printed shell
-//! commands. The parser is therefore stricter than the kernel, and refuses quotes, `$` and a
-//! leading `-` as well. The other constructors build names from a stem and a number or hash, which
-//! have to fit into the kernel's 15 bytes.
+//! A name also appears in paths and in printed shell commands, so the parser is stricter than the
+//! kernel.
 
 use std::str::FromStr;
 

@@ -1,10 +1,5 @@
-//! Parsers for plain IP addresses, subnets and prefix lengths. Options and file formats share these
-//! parsers, so that they accept the same forms.
-//!
-//! Much of the code serves the error messages, because it is easy to write an address where a
-//! subnet belongs, or the reverse. `--subnet 10.1.0.0` is answered with the hint to write
-//! `10.1.0.0/16`, and `--gateway 10.0.0.1/24` with the hint to write `10.0.0.1`. A guessed prefix
-//! length is offered to the user, but is not applied.
+//! Parsers for plain IP addresses, subnets and prefix lengths, shared by options and file formats.
+//! A guessed prefix length is offered in a hint, but never applied.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -14,9 +9,6 @@ use crate::{invalid_value_error, parse_digits_only_number};
 use netpipe_base::{Error, Result};
 
 /// Parses an IP address without a prefix length.
-///
-/// # Errors
-/// A usage error that shows the expected syntax.
 pub fn parse_ip(text: &str) -> Result<IpAddr> {
     text.parse().map_err(|_| {
         // For `10.0.0.1/24`, the hint suggests dropping the prefix length. For `10.0.0.0/24` that
@@ -35,9 +27,6 @@ pub fn parse_ip(text: &str) -> Result<IpAddr> {
 }
 
 /// Parses a subnet. The prefix length is required, because a bare address is not a subnet.
-///
-/// # Errors
-/// A usage error that shows the expected syntax.
 pub fn parse_subnet(text: &str) -> Result<IpNetwork> {
     if let Ok(ip) = text.parse::<IpAddr>() {
         let guessed_subnet = guess_subnet_of_bare_ip(ip);
@@ -60,9 +49,6 @@ pub fn parse_subnet(text: &str) -> Result<IpNetwork> {
 
 /// Parses a route destination: a subnet, or a host address, which needs no prefix length. A bare
 /// address that looks like a subnet, such as `10.1.0.0`, is rejected.
-///
-/// # Errors
-/// A usage error that shows the expected syntax.
 pub fn parse_subnet_or_host_destination(text: &str) -> Result<IpNetwork> {
     match text.parse::<IpAddr>() {
         Ok(ip) if !looks_like_subnet(ip) => Ok(ip.into()),
@@ -89,7 +75,6 @@ pub(super) fn parse_prefix_length(ip: IpAddr, text: &str) -> Option<u8> {
     }
 }
 
-/// Returns the prefix length of a single host: 32 for IPv4 and 128 for IPv6.
 pub(super) fn max_prefix_length(ip: IpAddr) -> u8 {
     if ip.is_ipv4() { 32 } else { 128 }
 }

@@ -1,12 +1,7 @@
 //! The options for attaching a container to an InfiniBand NIC, with IP over InfiniBand (RFC 4391).
 //!
-//! With `netpipe attach web ipoib:ib0 10.0.0.5/24 --pkey 0x8001`, the container gets a child
-//! interface of the host's `ib0`. `--pkey` selects a *partition*, which is InfiniBand's counterpart
-//! of a VLAN, and `--mode` selects how packets are carried.
-//!
-//! The low 15 bits of the key name the partition. The top bit marks a *full member*, which can
-//! reach all members of the partition. The parser sets that bit, so `1` and `0x8001` are the same
-//! key.
+//! `--pkey` selects a *partition*, InfiniBand's counterpart of a VLAN, by the key's low 15 bits.
+//! The parser sets the top bit, so `1` and `0x8001` are the same key.
 
 use std::fmt;
 use std::str::FromStr;
@@ -26,7 +21,6 @@ const PKEY_FULL_MEMBER_BIT: u16 = 0x8000;
 pub struct Pkey(u16);
 
 impl Pkey {
-    /// Returns the partition key as the number to pass to the kernel.
     pub fn number(self) -> u16 {
         self.0
     }
@@ -48,7 +42,6 @@ impl FromStr for Pkey {
     }
 }
 
-/// Parses a number without a sign: hexadecimal after `0x` or `0X`, and decimal otherwise.
 fn parse_hex_or_decimal(text: &str) -> Option<u16> {
     let Some(hex) = text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")) else {
         return parse_digits_only_number(text);
@@ -93,7 +86,6 @@ impl IpoibMode {
 /// NIC.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IpoibOptions {
-    /// The key of the InfiniBand partition that the interface joins.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub pkey: Option<Pkey>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -101,7 +93,6 @@ pub struct IpoibOptions {
 }
 
 impl IpoibOptions {
-    /// Returns whether neither the partition key nor the mode is set.
     pub fn is_default(&self) -> bool {
         *self == Self::default()
     }

@@ -1,7 +1,6 @@
-//! The validated input types of netpipe, and their parsers. netpipe plugs containers into bridges,
-//! VLANs, tunnels and tenants (isolated groups of networks). A value of any type here is
+//! The validated input types of netpipe, and their parsers. A value of any type here is
 //! well-formed, so all code that changes the system takes these types instead of text. This crate
-//! must not do I/O, or know the kernel or the store (the database of netpipe's records).
+//! must not do I/O, or know the kernel or the store.
 //!
 //! Start reading at `attach_request::AttachRequest`. The main groups of modules are:
 //!

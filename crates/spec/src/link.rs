@@ -1,16 +1,4 @@
 //! Parses the `LINK` argument of `netpipe attach`, which says what a container is plugged into.
-//!
-//! In `netpipe attach web br0 10.0.0.5/24`, the link is `br0`, and the container `web` is the
-//! *target*. A bare name leaves it to netpipe to look at the host and see what kind of link that
-//! is, while `ipvlan:eth0` states the kind. `LinkSpec` is this plain form, `[KIND:]NAME`, and
-//! `LinkKind` lists the kinds.
-//!
-//! `LinkArg` is the whole argument, which has three more forms that do not name an interface.
-//! `net:shop` refers to a network from `netpipe network add`, `mac:26:2e:71:98:60:8f` to the NIC
-//! with that MAC, and `veth:db` to a second target. If the network belongs to a *tenant*, an
-//! isolated group of networks, the container may be plugged straight into that tenant's router.
-//!
-//! A few rules come from `pipework`, the older script that netpipe can stand in for.
 
 use std::fmt;
 use std::str::FromStr;
@@ -21,7 +9,6 @@ use crate::{
 };
 use netpipe_base::{Error, Result, command};
 
-/// The prefix of a LINK argument that selects a NIC by its MAC address.
 const MAC_ARG_PREFIX: &str = "mac:";
 
 /// The parsed LINK argument of a command, which names a link directly or through a network, a MAC
@@ -43,8 +30,6 @@ impl FromStr for LinkArg {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        // Try `veth:`, `net:` and `mac:` first. These prefixes are followed by a target, a network
-        // or a MAC address instead of a link name.
         if let Some(target) = text.strip_prefix("veth:") {
             return target.parse().map(Self::Veth);
         }
@@ -105,13 +90,11 @@ fn hint_at_network_prefix(error: Error, text: &str) -> Error {
     }
 }
 
-/// A link by name, with its kind if the user gave it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkSpec {
     /// The link kind, if the user wrote `KIND:`. If `None`, the kind is detected from the host's
     /// link of that name.
     pub kind: Option<LinkKind>,
-    /// The link's interface name on the host.
     pub name: IfName,
 }
 
@@ -200,7 +183,6 @@ keyword_enum! {
 }
 
 impl BridgeOrPortFlag {
-    /// Returns whether the flag applies to a port rather than to the whole bridge.
     pub fn is_port_flag(self) -> bool {
         self != Self::Promiscuous
     }

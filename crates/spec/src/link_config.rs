@@ -209,8 +209,6 @@ impl AttachLinkOptions {
     /// Puts the attachment into the VLAN of the network that it joins, if that network has one.
     /// Fails if `--vlan` or `--trunk` asks for something else.
     pub fn inherit_network_vlan(&mut self, network_vlan: Option<VlanId>) -> Result<()> {
-        // If both the user and the network name VLANs, the user must have asked for an access port
-        // in the network's VLAN. A trunk is refused.
         if let (Some(requested), Some(vlan_id)) = (self.port_vlan(), network_vlan)
             && requested.access_vlan() != network_vlan
         {
@@ -330,25 +328,13 @@ pub struct AttachmentDiff {
 impl AttachmentDiff {
     /// Compares a request with the `actual` options of an existing attachment, and adds the
     /// conflicts and extras.
-    ///
-    /// There are three cases:
-    ///
-    /// - A requested value differs, as with `--mtu 9000` for an attachment that has 1500. That is a
-    ///   conflict.
-    /// - A requested flag or list item is missing, as with `--alias www` for an attachment without
-    ///   that alias. That is a conflict too.
-    /// - The attachment has a flag or list item that the request does not mention, such as a route.
-    ///   That is an extra.
     pub fn add_option_differences(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
         self.add_differing_values(request, actual);
         self.add_missing_settings(request, actual);
         self.add_unrequested_settings(request, actual);
     }
 
-    /// Adds a conflict for each single-valued option whose actual value is not the requested value.
     fn add_differing_values(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
-        // In each call, the last argument is what the message shows if the attachment has no value,
-        // as in `its network is none, not lan`.
         self.add_conflict_if_different("MAC", &request.mac, &actual.mac, "none");
         self.add_conflict_if_different("MTU", &request.mtu, &actual.mtu, "none");
         self.add_differing_ipoib_values(&request.ipoib_options(), &actual.ipoib_options());
@@ -367,14 +353,12 @@ impl AttachmentDiff {
         self.add_differing_vlans_and_mode(request, actual);
     }
 
-    /// Compares the settings of an InfiniBand child interface, which default to its parent's.
     fn add_differing_ipoib_values(&mut self, requested: &IpoibOptions, actual: &IpoibOptions) {
         let unset = "the parent's";
         self.add_conflict_if_different("partition", &requested.pkey, &actual.pkey, unset);
         self.add_conflict_if_different("mode", &requested.mode, &actual.mode, unset);
     }
 
-    /// Compares the name and the MAC of the other end of a veth pair.
     fn add_differing_peer_values(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
         self.add_conflict_if_different(
             "other end",
@@ -429,7 +413,6 @@ impl AttachmentDiff {
         }
     }
 
-    /// Adds a conflict for each requested flag or list item that the attachment lacks.
     #[rustfmt::skip] // One line for each comparison.
     fn add_missing_settings(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
         // Unlike most flags, `--no-register` has to agree in both directions.
@@ -455,7 +438,6 @@ impl AttachmentDiff {
         self.add_missing_as_conflicts(&request.sysctls, &actual.sysctls, "it lacks the sysctl {}");
     }
 
-    /// Adds an extra for each item of a list, such as a route, that the request lacks.
     #[rustfmt::skip] // One line for each comparison.
     pub fn add_unrequested_list_items(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
         self.add_unrequested_as_extras(&request.routes, &actual.routes, "it has the route {}");
@@ -468,28 +450,22 @@ impl AttachmentDiff {
         }
     }
 
-    /// Adds an extra for each setting that the attachment has but the request lacks.
     #[rustfmt::skip] // One line for each comparison.
     fn add_unrequested_settings(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
         self.add_unrequested_list_items(request, actual);
         self.add_unrequested_default_routes(request, actual);
 
-        // If the request names no VLAN, the attachment's VLAN is an extra. The empty list stands
-        // for the request's VLANs. A request for a different VLAN has been reported as a conflict
-        // already.
+        // A request for a different VLAN has been reported as a conflict already.
         if request.port_vlan().is_none() {
             self.add_unrequested_as_extras(&[], actual.port_vlan().as_slice(), "it is in VLAN {}");
         }
         self.add_extra_if(actual.host_shim && !request.host_shim, "it has a host shim");
-        // Port security, or the exemption from it, is an extra if the request has neither of the
-        // two flags.
         if request.wants_port_security().is_none() {
             self.add_extra_if(actual.port_security, "it has port security");
             self.add_extra_if(actual.no_port_security, "it is exempt from port security");
         }
     }
 
-    /// Adds an extra for each default route, and for its metric, that the request lacks.
     fn add_unrequested_default_routes(
         &mut self,
         request: &AttachRequest,
@@ -664,7 +640,6 @@ br0 none | --no-announce | |
 br0 none | --no-firewall | |
 br0 none | --replace | |";
 
-    /// Returns the rows of the sample table, each split into its four columns.
     pub fn sample_rows() -> impl Iterator<Item = [&'static str; 4]> {
         let split_columns = |row: &'static str| row.split('|').map(str::trim).collect::<Vec<_>>();
         SAMPLE_TABLE

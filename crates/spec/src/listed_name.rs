@@ -1,13 +1,8 @@
 //! Lets `netpipe show` and `netpipe detach` take a name that the user saw in `netpipe ls`.
 //!
-//! Those commands work on *attachments*, the interfaces that netpipe has added to a *target* (a
-//! container, process or namespace). Their first argument is usually the target, such as `web`. It
-//! can also be another name from the listing, such as the network `net:shop` or the address
-//! `fd00::5`, which is called a *search term*.
-//!
-//! The text alone often does not tell which is meant: `br0` could be a container or a bridge. So
-//! the parsers here just check that the text could be one of these names, and leave the decision to
-//! the code that searches netpipe's records.
+//! The text alone often does not tell a target from another *search term*: `br0` could be a
+//! container or a bridge. So the parsers just check that the text could be such a name, and leave
+//! the decision to the code that searches the records.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -37,7 +32,6 @@ impl AttachmentSearchTerm {
         self.0.parse().ok()
     }
 
-    /// Reinterprets a container name as a search term. Returns `None` for other kinds of target.
     pub fn from_target(target: &Target) -> Option<Self> {
         match target {
             Target::Container(name) => Some(Self(name.clone())),

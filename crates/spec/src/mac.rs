@@ -1,9 +1,7 @@
 //! Parses and prints MAC addresses, and derives stable addresses from text.
 //!
-//! `netpipe attach --mac` accepts the common notations, such as `02:a1:00:00:00:07` and
-//! `02a1.0000.0007`. A user who just wants the same MAC each time can write `--mac U:web`, and the
-//! string after `U:` is hashed into an address. That syntax comes from the older script `pipework`,
-//! and the hash is the same, so a container keeps its MAC when its owner switches tools.
+//! `--mac U:web` hashes the string as the script `pipework` does, so a container keeps its MAC when
+//! its owner switches tools.
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,7 +11,6 @@ use md5::{Digest, Md5};
 use crate::{invalid_value_error, serde_as_text};
 use netpipe_base::{Error, Result};
 
-/// The number of hexadecimal digits in a MAC address.
 const MAC_HEX_DIGITS: usize = 12;
 
 /// The bit of the first byte that marks a multicast address (IEEE 802).
@@ -46,8 +43,6 @@ impl Mac {
         Self([0xfe, 0xff, digest[0], digest[1], digest[2], digest[3]])
     }
 
-    /// Returns whether the MAC starts with `fe:ff`, like the results of
-    /// [`Self::from_seed_for_bridge_port`].
     pub fn has_bridge_port_prefix(self) -> bool {
         self.0.starts_with(&[0xfe, 0xff])
     }

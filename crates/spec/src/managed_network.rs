@@ -1,13 +1,5 @@
-//! The rules for *managed* networks, in which netpipe itself provides the gateway.
-//!
-//! An ordinary network merely describes subnets whose router is somebody else's. There are two ways
-//! to ask for more. With `netpipe network add lan --bridge br0 --nat`, the host becomes the gateway
-//! on the bridge. With `netpipe network add shop --tenant acme`, the network joins a *tenant*: an
-//! isolated group of networks that share a router, which is a network namespace on the host.
-//!
-//! For a managed network, the user may leave the subnets and gateways to netpipe, so a
-//! `NetworkRequest` is a network that may still have gaps. Several options, such as `--internal`
-//! and `--exit`, configure a tenant's router, and the checks here refuse them where there is none.
+//! The rules for managed networks. The user may leave their subnets and gateways to netpipe, so a
+//! `NetworkRequest` is a network that may still have gaps.
 
 use std::str::FromStr;
 
@@ -15,7 +7,6 @@ use crate::guard::Guard;
 use crate::{NetworkSpec, VlanId, is_valid_name, validated_string_type};
 use netpipe_base::{Error, Result};
 
-/// The maximum number of subnets in a managed network.
 const MAX_SUBNETS: usize = 8;
 
 /// An arbitrary VLAN ID that stands in for `--vlan auto` while a request is validated.
@@ -26,7 +17,6 @@ const PLACEHOLDER_VLAN: u16 = 2;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NetworkRequest {
     pub spec: NetworkSpec,
-    /// Whether netpipe chooses a free VLAN ID (`--vlan auto`).
     pub auto_vlan: bool,
     /// Whether to allocate an IPv6 subnet if the request has no IPv6 subnet.
     pub ipv6: bool,
@@ -81,8 +71,6 @@ impl NetworkRequest {
 }
 
 impl NetworkSpec {
-    /// Returns whether netpipe provides the network's gateway, in a tenant's router or with
-    /// `--nat`.
     pub fn is_managed(&self) -> bool {
         self.tenant.is_some() || self.nat
     }
@@ -99,13 +87,10 @@ impl NetworkSpec {
         self.is_managed() || self.bridge.is_some() || self.parent.is_some()
     }
 
-    /// Returns whether netpipe applies NAT to the network's outbound traffic.
     pub fn has_outbound_nat(&self) -> bool {
         self.is_managed() && !self.internal
     }
 
-    /// Returns whether the network's outbound traffic leaves through the tenant's exit: the host
-    /// link or source addresses chosen with `--exit`.
     pub fn uses_exit(&self) -> bool {
         self.exit.is_some() && self.has_outbound_nat()
     }
@@ -121,7 +106,6 @@ impl NetworkSpec {
         self.is_managed() || self.default_route
     }
 
-    /// Checks the options that make a network managed, and then a managed network's subnets.
     pub(super) fn check_managed_options(&self) -> Result<()> {
         self.check_tenant_and_nat_options()?;
         if self.is_managed() {
@@ -130,7 +114,6 @@ impl NetworkSpec {
         Ok(())
     }
 
-    /// Checks that each option is combined with the tenant, bridge and VLAN that it requires.
     fn check_tenant_and_nat_options(&self) -> Result<()> {
         let usage_error = |message: &str, hint: &str| Err(Error::usage(message).with_hint(hint));
         let has_tenant = self.tenant.is_some();
@@ -176,8 +159,6 @@ impl NetworkSpec {
         Ok(())
     }
 
-    /// Checks that there are not too many subnets, that each has room for a gateway and a
-    /// container, and that every gateway is in a subnet.
     fn check_managed_subnets(&self) -> Result<()> {
         if self.subnets.len() > MAX_SUBNETS {
             return Err(Error::usage(format!(

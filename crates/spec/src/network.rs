@@ -1,20 +1,5 @@
 //! Defines a network, and checks that its subnets, gateways and ranges fit together.
 //!
-//! `netpipe network add lab --bridge br1 --subnet 10.1.0.0/24 --gateway 10.1.0.1` gives a name to a
-//! pool of addresses, here on a bridge. After that, `netpipe attach web net:lab` plugs the
-//! container `web` into `br1` and picks a free address for it, which is what the address keyword
-//! `auto` asks for. `NetworkSpec` holds the options of the first command, and is the place to start
-//! reading.
-//!
-//! Who provides the gateway depends on the options:
-//!
-//! - With just `--gateway`, as above, the gateway is an existing router.
-//! - With `--nat`, the host is the gateway.
-//! - With `--tenant`, the gateway is the router of a *tenant*, which is an isolated group of
-//!   networks. Tenants can span a group of hosts, called a *fabric*.
-//!
-//! In the last two cases netpipe provides the gateway, and the network is called *managed*.
-//!
 //! A network's name also identifies an *address space*, within which each address has one owner.
 //! `NetworkName` therefore derives names for links that are used without a declared network, such
 //! as `br0.10` for VLAN 10 of `br0`.
@@ -40,13 +25,10 @@ const MAX_NAME_BYTES: usize = 63;
 /// The length of the end of a shortened network name: `-` and eight hex digits of a hash.
 const HASH_SUFFIX_BYTES: usize = 9;
 
-/// The number of leading bytes that are kept when an overlong network name is shortened.
 const SHORTENED_PREFIX_BYTES: usize = MAX_NAME_BYTES - HASH_SUFFIX_BYTES;
 
-/// The properties of a network: its bridge, its subnets, and the addresses that `auto` may assign.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkSpec {
-    /// The bridge that the network's containers are attached to.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub bridge: Option<IfName>,
     /// The network's VLAN on its bridge. `None` if the network uses no VLAN.
@@ -66,7 +48,6 @@ pub struct NetworkSpec {
     /// the whole subnet.
     #[serde(default)]
     pub ranges: Vec<AddressRange>,
-    /// Addresses that `auto` never assigns.
     #[serde(default)]
     pub exclude: Vec<AddressRange>,
     /// The tenant that owns the network. The tenant's router is the network's gateway.
@@ -116,10 +97,6 @@ pub struct NetworkSpec {
 }
 
 impl NetworkSpec {
-    /// Checks that the subnets, gateways, ranges and options are consistent with each other.
-    ///
-    /// # Errors
-    /// A usage error that names the inconsistent setting.
     pub fn validated(mut self) -> Result<Self> {
         self = self.with_normalised_carrier();
         self.check_carrier()?;
@@ -130,8 +107,6 @@ impl NetworkSpec {
 
         self.check_list_lengths()?;
         self.check_subnets()?;
-        // Each gateway is compared with those before it, which finds a second gateway in the same
-        // subnet.
         for (index, gateway) in self.gateways.iter().enumerate() {
             self.check_gateway(*gateway, &self.gateways[..index])?;
         }
@@ -152,8 +127,6 @@ impl NetworkSpec {
             );
         }
 
-        // Check the options of managed networks, and then that the network can enforce its default
-        // access lists, if it has any.
         self.check_managed_options()?;
         self.check_own_routers()?;
         self.default_access_lists()
@@ -183,7 +156,6 @@ impl NetworkSpec {
         Ok(())
     }
 
-    /// Checks that each subnet can hold hosts, and that no two subnets overlap.
     fn check_subnets(&self) -> Result<()> {
         for (index, subnet) in self.subnets.iter().enumerate() {
             check_subnet_is_valid_for_hosts(*subnet)?;
@@ -201,7 +173,6 @@ impl NetworkSpec {
         Ok(())
     }
 
-    /// Checks that each allocation range and each excluded range lies within one subnet.
     fn check_ranges(&self) -> Result<()> {
         for range in self.ranges.iter().chain(&self.exclude) {
             let subnet = self.require_containing_subnet(range.first, "range")?;
@@ -214,8 +185,6 @@ impl NetworkSpec {
         Ok(())
     }
 
-    /// Checks that `gateway` belongs to one of the subnets, and that none of the `earlier_gateways`
-    /// is in that subnet.
     fn check_gateway(&self, gateway: IpAddr, earlier_gateways: &[IpAddr]) -> Result<()> {
         let in_subnet = self.subnets.iter().any(|subnet| subnet.contains(gateway));
         // A gateway such as `fe80::1` lies in none of the subnets, yet IPv6 containers can reach
@@ -225,8 +194,6 @@ impl NetworkSpec {
         }
 
         let subnet = self.require_containing_subnet(gateway, "gateway")?;
-        // A subnet may have only one gateway, and the gateway must be an address that a host can
-        // have.
         if earlier_gateways.iter().any(|other| subnet.contains(*other)) {
             Err(two_gateways_in_subnet_error(subnet))
         } else {
@@ -348,7 +315,6 @@ impl NetworkName {
             return text.parse();
         };
 
-        // The suffix is the first four bytes of the whole name's MD5 digest, as eight hex digits.
         let [a, b, c, d, ..]: [u8; 16] = Md5::digest(text).into();
         format!("{prefix}-{:08x}", u32::from_be_bytes([a, b, c, d])).parse()
     }
@@ -368,7 +334,6 @@ impl NetworkName {
         Self(format!("{link}@"))
     }
 
-    /// Returns whether the name was built by [`Self::for_host_addresses`].
     pub fn is_for_host_addresses(&self) -> bool {
         self.0.ends_with('@')
     }
@@ -388,9 +353,7 @@ impl NetworkName {
 /// address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AddressRange {
-    /// The lowest address.
     pub first: IpAddr,
-    /// The highest address.
     pub last: IpAddr,
 }
 
@@ -415,7 +378,6 @@ impl FromStr for AddressRange {
             invalid_value_error(text, format_args!("an address range: {reason}"), hint)
         };
 
-        // Text without a dash is a single address, which is both the first and the last.
         let (first, last) = text.split_once('-').unwrap_or((text, text));
         let first: IpAddr = first
             .parse()
@@ -447,7 +409,6 @@ fn two_gateways_in_subnet_error(subnet: IpNetwork) -> Error {
     Error::usage(format!("subnet {subnet} has two gateways"))
 }
 
-/// Rejects a subnet that has host bits set, or that is an unspecified, multicast or loopback range.
 fn check_subnet_is_valid_for_hosts(subnet: IpNetwork) -> Result<()> {
     if subnet.ip() != subnet.network() {
         let network = subnet.network();
@@ -464,7 +425,6 @@ fn check_subnet_is_valid_for_hosts(subnet: IpNetwork) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether two subnets have any address in common.
 pub fn subnets_overlap(a: IpNetwork, b: IpNetwork) -> bool {
     // Two subnets are either disjoint or nested, so it is enough to test each one's first address.
     a.contains(b.network()) || b.contains(a.network())

@@ -1,14 +1,7 @@
-//! The options of a network, as in `netpipe network add shop --tenant acme --subnet 10.1.0.0/24`.
+//! The options of a network, shared by `netpipe network add`, topology files and Compose services.
 //!
-//! Topology files (which `netpipe apply` reads) accept the same options. Compose services that have
-//! netpipe as their provider accept some of them. In the definitions, `= parse_ip` after a field's
-//! type names the parser of its values. The help texts mention a *tenant*, which is an isolated
-//! group of networks with its own router, and a *fabric*, which is a group of hosts that every
-//! tenant spans.
-//!
-//! The conversion also runs backwards, from a stored `NetworkSpec` to options. That lets netpipe
-//! print the command that would create a network, and compare two networks option by option, so
-//! that it can describe a difference in the words that the user typed.
+//! A stored `NetworkSpec` also converts back to options, so that netpipe can print the command that
+//! would create it, and describe a difference in the words that the user typed.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -172,7 +165,6 @@ impl From<NetworkSpec> for NetworkAddOptions {
 }
 
 impl NetworkSpec {
-    /// Formats the `netpipe network add` command line that would create this network.
     pub fn format_add_command(&self, name: &NetworkName) -> ShellCommand {
         let options = format_as_shell_options(&NetworkAddOptions::from(self.clone()));
         command!("netpipe network add", name, ..options)
@@ -239,7 +231,6 @@ impl NetworkSpec {
         keep_order(&mut self.default_route_via, &recorded.default_route_via);
     }
 
-    /// Describes how this network differs from `desired`, with one phrase per differing option.
     pub fn describe_differences(&self, desired: &Self) -> Vec<String> {
         let mut differences = Vec::new();
         for (actual_option, desired_option) in self.zip_options_with(desired) {

@@ -1,14 +1,7 @@
 //! The options of `netpipe attach` for a container that shares one of the host's NICs.
 //!
-//! With `netpipe attach web macvlan:eth0 dhcp`, the container gets a *subinterface* of `eth0`.
-//! netpipe offers three kinds of subinterface (macvlan, ipvlan, and IPoIB for InfiniBand), and each
-//! kind has its own modes, which `--mode` selects. `--svlan` adds an outer VLAN tag around that of
-//! `--vlan`. `--host-shim` gives the host a macvlan or ipvlan too, because the host cannot reach
-//! such a container through the NIC itself.
-//!
-//! The options are checked in two steps. `check_nic_options` compares them with each other. A plain
-//! `eth0` on the command line does not say which kind of link is meant, so `validated_nic_mode`
-//! does the rest once the kind is known.
+//! `check_nic_options` compares the options with each other. A plain `eth0` does not say which kind
+//! of link is meant, so `validated_nic_mode` does the rest once the kind is known.
 
 use std::fmt;
 use std::str::FromStr;
@@ -23,14 +16,11 @@ use netpipe_base::{Error, Result};
 /// option covers them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LinkMode {
-    /// The mode of a macvlan or ipvlan.
     Nic(NicSubinterfaceMode),
-    /// The mode of a child of an InfiniBand NIC.
     Ipoib(IpoibMode),
 }
 
 impl LinkMode {
-    /// Returns the macvlan or ipvlan mode, or `None` for an IPoIB mode.
     pub fn nic_mode(self) -> Option<NicSubinterfaceMode> {
         match self {
             Self::Nic(mode) => Some(mode),
@@ -96,7 +86,6 @@ keyword_enum! {
 }
 
 impl NicSubinterfaceMode {
-    /// Returns the link kind that this mode belongs to: macvlan or ipvlan.
     pub fn link_kind(self) -> LinkKind {
         match self {
             Self::L2 | Self::L3 | Self::L3s => LinkKind::Ipvlan,
@@ -104,8 +93,6 @@ impl NicSubinterfaceMode {
         }
     }
 
-    /// Returns the default mode of a link kind, or `None` if the kind is neither macvlan nor
-    /// ipvlan.
     pub fn default_for_link_kind(kind: LinkKind) -> Option<Self> {
         match kind {
             LinkKind::Macvlan => Some(Self::Bridge),
@@ -114,7 +101,6 @@ impl NicSubinterfaceMode {
         }
     }
 
-    /// Returns whether a subinterface in this mode always uses the parent NIC's MAC address.
     pub fn shares_parent_mac(self) -> bool {
         self == Self::Passthru || self.link_kind() == LinkKind::Ipvlan
     }
@@ -132,7 +118,6 @@ impl NicSubinterfaceMode {
     }
 }
 
-/// Lists the modes of a link kind, separated by commas, for error messages.
 fn format_modes_for_link_kind(kind: LinkKind) -> String {
     let modes = NicSubinterfaceMode::ALL
         .into_iter()
@@ -144,7 +129,6 @@ fn format_modes_for_link_kind(kind: LinkKind) -> String {
 const MAX_SOURCE_MACS: usize = 64;
 
 impl AttachLinkOptions {
-    /// Checks that the options of a link on a NIC agree with each other.
     pub(super) fn check_nic_options(&self) -> Result<()> {
         self.check_source_mac_list()?;
         if self.svlan.is_some() && self.port_vlan().is_none() {
@@ -154,7 +138,6 @@ impl AttachLinkOptions {
         self.check_source_macs_match_mode()
     }
 
-    /// Checks that the source MACs are distinct, and not too many.
     fn check_source_mac_list(&self) -> Result<()> {
         if self.source_macs.len() > MAX_SOURCE_MACS {
             return Err(Error::usage(format!(
@@ -168,7 +151,6 @@ impl AttachLinkOptions {
         Ok(())
     }
 
-    /// Checks that `--mode source` and `--source-mac` are given together, or not at all.
     fn check_source_macs_match_mode(&self) -> Result<()> {
         let is_source_mode = self.nic_mode() == Some(NicSubinterfaceMode::Source);
         if is_source_mode && self.source_macs.is_empty() {
@@ -199,7 +181,6 @@ impl AttachLinkOptions {
         }
     }
 
-    /// Fails if an option for a macvlan or ipvlan is given for a link of another `kind`.
     fn reject_subinterface_options(&self, kind: LinkKind) -> Result<()> {
         let Some(option) = self.first_subinterface_option() else {
             return Ok(());
@@ -212,17 +193,12 @@ impl AttachLinkOptions {
 
     /// Checks the NIC options against the link kind. Returns the macvlan or ipvlan mode, which is the
     /// kind's default without `--mode`. Returns `None` for other kinds.
-    ///
-    /// # Errors
-    /// A usage error that names the option that does not apply to this link kind.
     pub fn validated_nic_mode(&self, kind: LinkKind) -> Result<Option<NicSubinterfaceMode>> {
         let Some(default_mode) = NicSubinterfaceMode::default_for_link_kind(kind) else {
             self.reject_subinterface_options(kind)?;
             return Ok(None);
         };
 
-        // Check that the mode belongs to the link kind (macvlan or ipvlan), and that it supports
-        // `--host-shim` if that option is given.
         let mode = self.nic_mode().unwrap_or(default_mode);
         if mode.link_kind() != kind {
             return Err(Error::usage(format!(

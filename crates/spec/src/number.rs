@@ -1,7 +1,6 @@
 //! The numbers that options such as `--mtu`, `--vni` and `--ttl` take, each with its valid range.
 //!
-//! Most are plain bounded numbers. A tunnel's TTL and type of service (TOS) are special, because
-//! the kernel gives one value of each the meaning "copy it from the inner packet". Users have to
+//! The kernel gives one TTL and one TOS the meaning "copy it from the inner packet". Users have to
 //! write that value as `inherit`, so that `--ttl 0` cannot select it by accident.
 
 use std::str::FromStr;
@@ -20,7 +19,6 @@ bounded_number_type! {
     TunnelKey(u32), 0..=u32::MAX, "a key", "it is a number from 0 to 4294967295"
 }
 bounded_number_type! {
-    /// A UDP port.
     UdpPort(u16), 1..=u16::MAX, "a UDP port", "it is a number from 1 to 65535"
 }
 bounded_number_type! {

@@ -1,11 +1,7 @@
 //! Turns a struct of parsed options back into the text that a user would have typed.
 //!
-//! netpipe needs this to write topology files, to print the command that would create an object,
-//! and to compare two objects option by option. For example, a struct with `mtu: Some(Mtu(1400))`
-//! and `stp: true` becomes `--mtu 1400 --stp`.
-//!
-//! No code is written for each option. clap's definition of the struct supplies the options' names
-//! and defaults, and serialising the struct to JSON supplies their values.
+//! clap's definition of the struct supplies the options' names and defaults, and serialising the
+//! struct to JSON supplies their values.
 
 use clap::{Arg, Args, Command};
 use netpipe_base::{ShellCommand, command};
@@ -14,7 +10,6 @@ use serde_json::{Value, json};
 
 use crate::join_with_commas;
 
-/// One command-line option and its non-default values, as text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OptionWithGivenValues {
     /// The option's name without the dashes.
@@ -27,8 +22,6 @@ pub struct OptionWithGivenValues {
 }
 
 impl OptionWithGivenValues {
-    /// Formats the values for use in a message: `false` for an unset flag, and `none` for another
-    /// unset option.
     pub fn describe_values(&self) -> String {
         match self.values[..] {
             [] if self.is_flag => "false".into(),
@@ -74,7 +67,6 @@ fn json_to_strings(value: &Value) -> Vec<String> {
     }
 }
 
-/// Formats the options that are set as shell arguments.
 pub fn format_as_shell_options(options: &(impl Args + Serialize)) -> ShellCommand {
     let mut line = ShellCommand::default();
     for option in collect_given_option_values(options) {

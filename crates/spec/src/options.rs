@@ -1,15 +1,8 @@
 //! Lets one definition of an option serve the command line, container engines and topology files.
 //!
-//! A user can set an MTU with `netpipe attach --mtu 1400`, with `docker network create -o mtu=1400`
-//! if netpipe is the network's driver, or with `mtu: 1400` in a topology file for `netpipe apply`.
-//! All three should accept the same values and give the same errors, but clap reads just the first.
-//!
-//! So a struct of options is declared with `define_options!`. The macro derives clap's `Args`, and
-//! also `SettableOptions::set_option`, which fills one field from any `OptionValueReader` with the
-//! same parser that clap would use.
-//!
-//! The second half of the file is the reader for engines. They pass their *driver options* as a map
-//! from names to JSON values, which `DriverOptions` holds while callers take out what they know.
+//! `define_options!` derives clap's `Args`, and also `SettableOptions::set_option`, which fills one
+//! field from any `OptionValueReader` with the parser that clap would use. So all sources accept
+//! the same values and give the same errors.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -24,7 +17,6 @@ use serde_json::Value;
 use crate::{escape_and_truncate, find_similar_name};
 use netpipe_base::{Error, Result};
 
-/// The maximum length of a driver option's value, in bytes.
 const MAX_VALUE_BYTES: usize = 4096;
 
 /// Parses an argument for clap with the type's `FromStr`. The error's hints are appended as extra
@@ -122,7 +114,6 @@ macro_rules! define_options {
             $(..$flattened_field:ident: $flattened_type:ty,)?
         }
     ) => {
-        // First emit the struct, with public fields, for clap to derive its parser from.
         #[derive(Debug, Clone, clap::Args)]
         $(#[$meta])*
         pub struct $name {
@@ -134,8 +125,7 @@ macro_rules! define_options {
             $(#[command(flatten)] pub $flattened_field: $flattened_type,)?
         }
 
-        // Then emit `set_option`, with one `if` for each field. clap uses a field's name as the
-        // argument's ID.
+        // clap uses a field's name as the argument's ID.
         impl $crate::options::SettableOptions for $name {
             fn set_option<S: $crate::options::OptionValueReader>(
                 &mut self,
@@ -145,8 +135,6 @@ macro_rules! define_options {
                 $(if arg.get_id() == stringify!($field) {
                     self.$field = define_options!(@read source, $type $(<$inner>)? $(, $parser)?);
                 })*
-                // The argument may belong to the flattened struct, so that struct gets its turn
-                // too.
                 $(self.$flattened_field.set_option(arg, source)?;)?
                 Ok(())
             }
@@ -169,7 +157,6 @@ macro_rules! define_options {
 /// An options struct whose fields can be set one at a time, from a source other than the command
 /// line.
 pub trait SettableOptions: Args {
-    /// Sets the field that belongs to `arg`, reading the value from `source`.
     fn set_option<S: OptionValueReader>(
         &mut self,
         arg: &Arg,
@@ -186,7 +173,6 @@ pub trait OptionValueReader {
     fn read_single<T>(&mut self, parse: fn(&str) -> Result<T>) -> Result<T, Self::Error>;
 }
 
-/// Converts the error of a `FromStr` implementation into a netpipe usage error.
 pub trait IntoUsageError: Display + Sized {
     fn into_error(self) -> Error {
         Error::usage(self.to_string())
@@ -244,7 +230,6 @@ impl OptionValueReader for JsonOptionValue<'_> {
     }
 
     fn read_single<T>(&mut self, parse: fn(&str) -> Result<T>) -> Result<T> {
-        // Read the value as a list, and insist on exactly one item.
         let mut values = self.read_list(parse)?.into_iter();
         match (values.next(), values.next()) {
             (Some(value), None) => Ok(value),
@@ -278,7 +263,6 @@ impl DriverOptions {
     pub fn from_args(args: &[String]) -> Self {
         let mut values = BTreeMap::new();
         for arg in args.iter().map(|arg| arg.trim_start_matches('-')) {
-            // An argument without `=` is a flag.
             let Some((key, text)) = arg.split_once('=') else {
                 values.insert(arg.to_owned(), true.into());
                 continue;
@@ -299,7 +283,6 @@ impl DriverOptions {
         let mut args = Vec::new();
 
         for (key, value) in &self.values {
-            // The map may also hold options that belong to other structs, which are left out.
             let Some(arg) = command
                 .get_arguments()
                 .find(|arg| arg.get_long() == Some(key))
@@ -307,8 +290,6 @@ impl DriverOptions {
                 continue;
             };
 
-            // An option with values becomes one argument per value. A flag becomes an argument if
-            // it is true, and is left out if it is false.
             if arg.get_action().takes_values() {
                 for text in json_to_strings(key, value)? {
                     args.push(format!("--{key}={text}"));
@@ -324,7 +305,6 @@ impl DriverOptions {
         self.values.contains_key(key)
     }
 
-    /// Returns an option's string value without removing the option.
     pub fn peek_text(&self, key: &str) -> Option<&str> {
         self.values.get(key)?.as_str()
     }
@@ -339,13 +319,11 @@ impl DriverOptions {
     /// Removes the options that belong to `T`, and parses them. An absent option gets the value of
     /// its environment variable, or its default.
     pub fn take_options<T: SettableOptions>(&mut self) -> Result<T> {
-        // Build clap's description of `T`. clap is not given the engine's values, so conflicts
-        // between them have to be checked here.
+        // clap is not given the engine's values, so conflicts between them have to be checked here.
         let command =
             T::augment_args(Command::new("netpipe")).mut_args(|arg| self.ignore_env_if_given(arg));
         self.check_conflicts(&command)?;
 
-        // Start from the defaults, and overwrite each field for which the engine has a value.
         let mut options: T = read_defaults_and_env(&command)?;
         for arg in command.get_arguments() {
             self.take_value_into(&mut options, arg)?;
@@ -353,7 +331,6 @@ impl DriverOptions {
         Ok(options)
     }
 
-    /// Disconnects `arg` from its environment variable if the engine has given that option.
     fn ignore_env_if_given(&self, arg: Arg) -> Arg {
         if self.has_arg(&arg) {
             arg.env(None::<&str>)
@@ -372,18 +349,13 @@ impl DriverOptions {
         if value.as_array().is_some_and(Vec::is_empty) {
             return Ok(());
         }
-        // `JsonOptionValue` reads the JSON value as a flag, a list or a single value, whichever the
-        // option's field needs.
         options.set_option(arg, &mut JsonOptionValue { arg, key, value })
     }
 
-    /// Returns whether the engine has given the option that `arg` describes. `has` takes the
-    /// option's name instead.
     fn has_arg(&self, arg: &Arg) -> bool {
         arg.get_long().is_some_and(|key| self.has(key))
     }
 
-    /// Fails if two options are present that `command` declares as conflicting.
     fn check_conflicts(&self, command: &Command) -> Result<()> {
         for arg in command.get_arguments().filter(|arg| self.has_arg(arg)) {
             let conflicting_args = command.get_arg_conflicts_with(arg);
@@ -400,7 +372,6 @@ impl DriverOptions {
         Ok(())
     }
 
-    /// Removes the option `key`, and returns its value as text, or `None` if it is absent.
     pub fn take_text(&mut self, key: &str) -> Result<Option<String>> {
         self.remove(key)
             .map(|value| json_to_string(key, &value))
@@ -413,14 +384,11 @@ impl DriverOptions {
             .map_or(Ok(false), |value| json_to_bool(key, &value))
     }
 
-    /// Removes and returns the value of `key`, and remembers `key` as a valid name for "did you
-    /// mean" hints.
     fn remove(&mut self, key: &str) -> Option<Value> {
         self.known_keys.push(key.to_owned());
         self.values.remove(key)
     }
 
-    /// Fails if any option remains that no caller has taken.
     pub fn reject_unknown(self) -> Result<()> {
         let Some(key) = self.values.keys().next() else {
             return Ok(());
@@ -446,7 +414,6 @@ fn read_defaults_and_env<T: SettableOptions>(command: &Command) -> Result<T> {
         .map_err(|error| Error::usage(format_clap_error(&error)))
 }
 
-/// Converts each element of a list, or else the single value, with `json_to_string`.
 fn json_to_strings(key: &str, value: &Value) -> Result<Vec<String>> {
     let elements = value
         .as_array()

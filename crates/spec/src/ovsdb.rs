@@ -1,10 +1,5 @@
 //! Two settings for Open vSwitch: where its database server listens, and which datapath a bridge
 //! uses.
-//!
-//! Open vSwitch keeps its bridges and ports in a database, OVSDB, and netpipe changes them by
-//! talking to that database's server. The server's address is written as for `ovs-vsctl --db`, such
-//! as `unix:/var/run/openvswitch/db.sock`. The *datapath* is the part that forwards packets, either
-//! in the kernel or in a daemon, and `netpipe bridge add --datapath` selects it.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -25,9 +20,7 @@ const MAX_SOCKET_PATH_BYTES: usize = 107;
 /// allowed, because they would name links that do not exist here.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum OvsdbRemote {
-    /// A unix socket.
     Unix(PathBuf),
-    /// A TCP port on a loopback address.
     Tcp(SocketAddr),
 }
 
@@ -51,8 +44,6 @@ impl FromStr for OvsdbRemote {
     }
 }
 
-/// Parses `unix:/PATH`, `unix:///PATH` or a bare path. The error is the reason for the caller's
-/// message.
 fn parse_unix_remote(text: &str) -> Result<OvsdbRemote, &'static str> {
     let path = match text.split_once(':') {
         None => text,
@@ -80,8 +71,6 @@ fn parse_unix_remote(text: &str) -> Result<OvsdbRemote, &'static str> {
     Ok(OvsdbRemote::Unix(Path::new(path).components().collect()))
 }
 
-/// Parses the `IP[:PORT]` after `tcp:`. The address must be a loopback address. The error is the
-/// reason for the caller's message.
 fn parse_loopback_tcp_remote(text: &str) -> Result<OvsdbRemote, &'static str> {
     let unbracketed = text.trim_start_matches('[').trim_end_matches(']');
     let address = if let Ok(address) = text.parse::<SocketAddr>() {

@@ -26,7 +26,6 @@ struct Segment<T> {
     owner: T,
 }
 
-/// An indexed mapping that conflicts with the requested one.
 #[derive(Debug, Clone, Copy)]
 pub struct PortConflict<T> {
     /// A host port that both mappings claim.

@@ -1,17 +1,8 @@
 //! Property tests for the parsers of netpipe's command-line arguments.
 //!
-//! The fuzzer starts from samples such as `10.0.0.5/24@10.0.0.1`, and hands its inputs to each
-//! parser. Most inputs are refused, and then the error must be a short usage error that is safe to
-//! print. An accepted value must be within its bounds, and must parse back from its printed form.
-//! That matters because netpipe stores values as text in its records, which a later run has to
-//! read.
-//!
-//! Three helpers do the checking, and each includes the one before:
-//!
-//! - `parse_or_assert_usage_error` checks the error for a refused input.
-//! - `assert_text_round_trip` adds the bounds, given as a closure, and the printed form. The
-//!   closure `|_| true` checks no bounds.
-//! - `assert_json_round_trip` adds the way through JSON.
+//! A refused input must give a short usage error that is safe to print. An accepted value must be
+//! within its bounds, and must parse back from its printed form, because records store values as
+//! text.
 
 use std::fmt::{Debug, Display};
 use std::str::FromStr;
@@ -121,7 +112,6 @@ where
     }
 }
 
-/// Calls `property` with each input that the fuzzer derives from `SAMPLES`.
 fn fuzz_with_samples(property: &dyn Fn(&str)) {
     let samples: Vec<_> = SAMPLES.split_whitespace().collect();
     netpipe_fuzz::fuzz_text(CASES_PER_ARGUMENT_TEST, &samples, property);
@@ -235,8 +225,6 @@ fn addresses_are_valid_and_round_trip() {
 
 fn check_addresses_and_routes(text: &str) {
     assert_json_round_trip::<StaticAddress>(text, |StaticAddress { ip, gateway }| {
-        // A gateway must be another address of the same family. The address itself needs a non-zero
-        // prefix length, and must be neither multicast nor loopback.
         let is_valid_gateway =
             |gateway: GatewayIp| gateway != ip.ip() && gateway.is_ipv4() == ip.is_ipv4();
         let is_special = ip.ip().is_multicast() || ip.ip().is_loopback();
@@ -257,10 +245,8 @@ fn check_addresses_and_routes(text: &str) {
     });
 }
 
-/// Checks that both port ranges are valid, and that a mapping given twice conflicts with itself.
 fn check_port_mapping(text: &str) {
     assert_json_round_trip::<PortMapping>(text, |ports| {
-        // A range of `count` ports must not start at port 0, nor run past port 65535.
         let fits = |first: u16| first > 0 && first.checked_add(ports.count - 1).is_some();
         fits(ports.host_port)
             && fits(ports.container_port)
@@ -281,7 +267,6 @@ fn check_macs(text: &str) {
     }
 }
 
-/// Checks the addresses of an OVSDB server and of a member of the store's cluster.
 fn check_server_addresses(text: &str) {
     assert_json_round_trip::<OvsdbRemote>(text, |remote| match remote {
         OvsdbRemote::Unix(path) => {
@@ -294,7 +279,6 @@ fn check_server_addresses(text: &str) {
     });
 }
 
-/// Checks that `parse_ip` agrees with the standard library, and that printed subnets parse back.
 fn check_ips_and_subnets(text: &str) {
     assert_eq!(
         parse_or_assert_usage_error(text, parse_ip),
@@ -339,7 +323,6 @@ fn check_vlans(text: &str) {
     assert_json_round_trip::<VlanSet>(text, |set| !set.is_empty());
     assert_json_round_trip::<Trunk>(text, |trunk| {
         let is_tagged = |id| trunk.tagged().contains(id);
-        // A trunk needs a tagged VLAN, and its native VLAN must not be tagged as well.
         !trunk.tagged().is_empty() && !trunk.native().is_some_and(is_tagged)
     });
     assert_json_round_trip::<PortVlanMode>(text, |port| !PortVlans::from(port).is_empty());
@@ -372,7 +355,6 @@ fn check_inherit_keyword(text: &str) {
     }
 }
 
-/// Keyword enums have no bounds to check, so only their round trip is tested.
 fn check_keyword_enums(text: &str) {
     assert_json_round_trip::<VlanProtocol>(text, |_| true);
     assert_json_round_trip::<PortProtocol>(text, |_| true);
@@ -434,7 +416,6 @@ fn pipework_lines_give_valid_requests() {
     });
 }
 
-/// Asserts that the request is valid, and that its values parse back from their printed form.
 fn assert_request_is_valid_and_round_trips(request: crate::AttachRequest) {
     assert_display_parses_back(&request.target);
     assert_display_parses_back(&request.link);

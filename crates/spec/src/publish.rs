@@ -1,14 +1,8 @@
-//! Parses and compares *published ports*, which are host ports that are forwarded to a container.
+//! Parses and compares published ports, in the syntax of `docker run -p`. netpipe adds the form
+//! `fabric:443:8000`, which opens the port on every host of the fabric.
 //!
-//! `netpipe attach web net:shop -p 8080:80` forwards the host's port 8080 to port 80 of `web`, in
-//! the syntax of `docker run -p`. A mapping can also name one address of the host, or a range of
-//! ports. netpipe adds the form `fabric:443:8000`, which opens the port on every host of the
-//! *fabric*, a group of hosts whose networks netpipe has joined with tunnels.
-//!
-//! A host port can lead to just one place, so much of this file is about finding overlaps. `80:80`
-//! clashes with `10.0.0.1:80:90`, because a mapping without an address covers all addresses, but it
-//! does not clash with `80:80/udp`. Mappings also arrive from Docker and Podman, and
-//! `merge_into_ranges` and `restrict_overlaps_to_ipv4` tidy up what those send.
+//! `80:80` clashes with `10.0.0.1:80:90`, because a mapping without an address covers all
+//! addresses, but not with `80:80/udp`.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -27,7 +21,6 @@ use netpipe_base::{Error, Result};
 const MAX_PUBLISHED_PORTS: usize = 65_535;
 
 keyword_enum! {
-    /// The transport protocol of a published port.
     PortProtocol, "a protocol whose ports can be published", "write tcp or udp",
     {
         Tcp = "tcp",
@@ -49,7 +42,6 @@ pub struct PortMapping {
     pub host_port: u16,
     /// The first container port of the range.
     pub container_port: u16,
-    /// The number of consecutive ports.
     pub count: u16,
     pub protocol: PortProtocol,
     /// Whether every host of the fabric publishes the port, for all backends of the container's
@@ -62,11 +54,7 @@ impl PortMapping {
         self.host_port..=self.host_port.saturating_add(self.count.saturating_sub(1))
     }
 
-    /// Returns the host port that is forwarded to the container's `port`, if this mapping covers
-    /// that port.
     pub fn host_port_for(&self, port: u16) -> Option<u16> {
-        // Find the port's position within the container's range. The host port has the same
-        // position within the host's range.
         let offset = port
             .checked_sub(self.container_port)
             .filter(|offset| *offset < self.count)?;
@@ -79,8 +67,6 @@ impl PortMapping {
         mappings.sort_by_key(|mapping| (mapping.protocol, mapping.address, mapping.host_port));
         mappings.dedup();
 
-        // The mappings are sorted, so each mapping is compared only with the latest range. A
-        // mapping that does not continue that range starts a new range.
         let mut ranges: Vec<Self> = Vec::new();
         for mapping in mappings {
             match ranges.last_mut() {
@@ -93,7 +79,6 @@ impl PortMapping {
         ranges
     }
 
-    /// Returns whether `next` starts right after this range, both on the host and in the container.
     fn is_continued_by(&self, next: &Self) -> bool {
         next.protocol == self.protocol
             && next.address == self.address
@@ -102,7 +87,6 @@ impl PortMapping {
             && self.container_port.checked_add(self.count) == Some(next.container_port)
     }
 
-    /// Splits the range into one mapping per port.
     fn into_single_ports(self) -> impl Iterator<Item = Self> {
         self.host_ports().zip(self.container_port..=u16::MAX).map(
             move |(host_port, container_port)| Self {
@@ -148,7 +132,6 @@ impl PortMapping {
         Self::merge_into_ranges(single_ports().map(restrict).collect())
     }
 
-    /// Returns whether the mapping applies to IPv6 packets (if `ipv6`) or to IPv4 packets.
     pub fn covers_ip_family(&self, ipv6: bool) -> bool {
         self.address.is_none_or(|address| address.is_ipv6() == ipv6)
     }
@@ -197,11 +180,7 @@ impl PortMapping {
         Ok(())
     }
 
-    /// Checks that both port ranges lie within 1 to 65535, that the kernel can forward from the
-    /// address, and that a fabric-wide port has no address.
     fn validate(&self) -> Result<()> {
-        // A range is valid if it is not empty, does not start at port 0, and its last port still
-        // fits into 16 bits.
         let is_valid_range =
             |first: u16| first > 0 && self.count > 0 && first.checked_add(self.count - 1).is_some();
         if !is_valid_range(self.host_port) || !is_valid_range(self.container_port) {
@@ -216,8 +195,6 @@ impl PortMapping {
                 .with_hint("write fabric:HOST-PORT:PORT, such as fabric:443:8000"));
         }
 
-        // Refuse `::1`, an IPv4-mapped address such as `::ffff:10.0.0.1`, an IPv6 link-local
-        // address and a multicast address. `127.0.0.1` is allowed.
         let is_ipv4_mapped = matches!(address, IpAddr::V6(v6) if v6.to_ipv4_mapped().is_some());
         if address == Ipv6Addr::LOCALHOST
             || is_ipv4_mapped
@@ -244,8 +221,6 @@ impl FromStr for PortMapping {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        // Peel off the protocol at the end and `fabric:` at the start. What remains has the
-        // optional address and the two port ranges.
         let (before_protocol, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
         let lowercase = before_protocol.to_ascii_lowercase();
         let fabric = lowercase.starts_with(FABRIC_PREFIX);
@@ -280,7 +255,6 @@ struct Endpoints {
 }
 
 impl Endpoints {
-    /// Parses `text`, or returns the reason why it is invalid.
     fn parse(text: &str) -> Result<Self, &'static str> {
         // Split from the right, because an IPv6 address contains colons too.
         let (host_side, container_range) = text
@@ -308,7 +282,6 @@ impl Endpoints {
     }
 }
 
-/// Consecutive ports.
 struct PortRange {
     first: u16,
     count: u16,
@@ -330,7 +303,6 @@ impl PortRange {
     }
 }
 
-/// Parses an IP address that may be in square brackets.
 fn parse_optionally_bracketed_ip(text: &str) -> Option<IpAddr> {
     let unbracketed = text.strip_circumfix('[', ']');
     unbracketed.unwrap_or(text).parse().ok()

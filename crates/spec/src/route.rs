@@ -1,12 +1,7 @@
 //! Parses the `--route` option of `netpipe attach`, which adds a route inside the container.
 //!
-//! `--route 10.7.0.0/24` says that the subnet is directly on the new interface, and
-//! `--route 10.9.0.0/16,via=10.0.0.9,metric=5` sends it through a next hop. The *target* that gets
-//! the route can also be a process or a network namespace.
-//!
-//! The ordinary default route has options of its own, `--gateway` and `--default-route`. So the
-//! destination `default` is accepted here only for a separate routing table, as in
-//! `default,via=10.0.0.1,table=7`. Start reading at `RouteSpec::from_str`.
+//! The ordinary default route has options of its own, `--gateway` and `--default-route`, so the
+//! destination `default` is accepted only for a separate routing table.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -41,7 +36,6 @@ pub struct RouteSpec {
 }
 
 impl RouteSpec {
-    /// Creates a route in the main table, with the kernel's default metric, MTU and MSS.
     pub fn new(destination: IpNetwork, via: Option<IpAddr>) -> Self {
         Self {
             destination,
@@ -53,7 +47,6 @@ impl RouteSpec {
         }
     }
 
-    /// Returns whether the route specifies only a destination and, optionally, a next hop.
     pub fn has_no_extra_options(&self) -> bool {
         *self == Self::new(self.destination, self.via)
     }
@@ -62,8 +55,6 @@ impl RouteSpec {
         self.destination.prefix() == 0
     }
 
-    /// Parses one `KEY=VALUE` option of the route and sets its field. Fails if the key is unknown
-    /// or repeated.
     fn parse_and_set_option(&mut self, option: &str) -> Result<()> {
         let invalid = |expected: &str| invalid_option_error(option, expected);
         let Some((key, value)) = option.split_once('=') else {
@@ -92,8 +83,6 @@ impl RouteSpec {
         Ok(())
     }
 
-    /// Checks that the next hop, if any, is a host of the destination's family. Errors quote
-    /// `route_text`.
     fn check_next_hop(&self, route_text: &str) -> Result<()> {
         let Some(via) = self.via else {
             return Ok(());
@@ -163,7 +152,6 @@ fn resolve_default_destination(route_text: &str) -> Result<IpNetwork> {
     Ok(crate::default_route_prefix(via))
 }
 
-/// Parses a destination other than `default`. It must have no host bits set.
 fn parse_destination(text: &str) -> Result<IpNetwork> {
     let invalid = |reason: &str| invalid_destination_error(text, reason);
 
@@ -184,12 +172,10 @@ fn parse_destination(text: &str) -> Result<IpNetwork> {
     Ok(network)
 }
 
-/// Parses the ID of a routing table that the kernel does not reserve.
 fn parse_table(text: &str) -> Option<u32> {
     parse_digits_only_number(text).filter(|table| !RESERVED_ROUTE_TABLES.contains(table))
 }
 
-/// Parses a positive size in bytes.
 fn parse_size(text: &str) -> Option<u16> {
     parse_digits_only_number::<u16>(text).filter(|size| *size > 0)
 }

@@ -1,14 +1,7 @@
 //! The names of services, and the container label `netpipe.service` that refers to them.
 //!
-//! Suppose three containers have the label `netpipe.service=api`, or were attached with
-//! `--service api`. netpipe then gives the name `api` one address, and spreads the connections to
-//! it over the three containers, which are the service's *backends*. The name is valid within a
-//! *tenant*, an isolated group of networks. `BackendHealth` is what the container engine last said
-//! about a backend.
-//!
-//! An entry with a port, such as `shop:8080`, means something else. Such an *announcement* balances
-//! nothing. It is just an entry in netpipe's database (the *store*), which clients can look up with
-//! `netpipe service resolve`.
+//! An entry with a port, such as `shop:8080`, is an *announcement* and balances nothing: it is just
+//! an entry in the store, which clients look up with `netpipe service resolve`.
 
 use std::str::FromStr;
 
@@ -27,7 +20,6 @@ validated_string_type! {
 }
 
 impl ServiceName {
-    /// Checks that one attachment's list of services is not too long and has no duplicates.
     pub fn check_count_and_duplicates(services: &[Self]) -> Result<()> {
         if services.len() > ParsedServiceLabel::MAX_ENTRIES {
             return Err(ParsedServiceLabel::too_many_services_error());
@@ -38,8 +30,6 @@ impl ServiceName {
         }
     }
 
-    /// Describes how an attachment's `actual` services differ from the `desired` services. Returns
-    /// `None` if the lists are equal.
     pub fn describe_list_difference(actual: &[Self], desired: &[Self]) -> Option<String> {
         if actual == desired {
             return None;
@@ -147,7 +137,6 @@ impl FromStr for AnnouncedPort {
 pub struct ParsedServiceLabel {
     /// The entries without a port: the services that the container is a backend of.
     pub services: Vec<ServiceName>,
-    /// The entries with a port.
     pub announced: Vec<AnnouncedPort>,
 }
 

@@ -1,12 +1,7 @@
 //! The options of `netpipe shape`, which slows down or disturbs the packets that a link sends.
 //!
-//! `netpipe shape web --rate 10mbit --delay 100ms --loss 0.1%` makes a container's link behave like
-//! a poor connection. The options have the names of tc(8), where tc-tbf(8) limits the rate and
-//! tc-netem(8) emulates delay and damage.
-//!
-//! Some options merely refine another: `--burst` means nothing without `--rate`, nor `--jitter`
-//! without `--delay`. `TrafficShape::validated` refuses those combinations, and also runs when a
-//! shape is read from JSON.
+//! The options have the names of tc(8), where tc-tbf(8) limits the rate and tc-netem(8) emulates
+//! delay and damage.
 
 use std::fmt;
 
@@ -70,7 +65,6 @@ define_options! {
 const MAX_JITTER: Nanoseconds = Nanoseconds(2_000_000_000);
 
 impl TrafficShape {
-    /// Returns each option's name, with its value as text if the option is set.
     pub fn option_values(&self) -> [(&'static str, Option<String>); 9] {
         [
             ("rate", self.rate.map(|rate| rate.to_string())),
@@ -92,23 +86,16 @@ impl TrafficShape {
         Self::default().option_values().map(|(name, _)| name)
     }
 
-    /// Returns whether no shaping option is set.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Returns whether the options need the netem qdisc, because they delay, drop, duplicate or
-    /// corrupt packets.
     pub fn needs_netem(&self) -> bool {
         let lossy = self.loss.is_some() || self.duplicate.is_some() || self.corrupt.is_some();
         self.delay.is_some() || lossy
     }
 
     /// Checks that the shaping options are consistent, and returns the shape unchanged.
-    ///
-    /// # Errors
-    /// A usage error if no option is set, an option lacks another option that it depends on, or the
-    /// jitter is too long.
     pub fn validated(self) -> Result<Self> {
         if self.is_empty() {
             return Err(
@@ -130,7 +117,6 @@ impl TrafficShape {
         }
     }
 
-    /// Checks that each option that refines `--rate` or `--delay` comes with that option.
     fn check_dependencies(&self) -> Result<()> {
         let missing = |option: &str, required_option: &str, hint: &str| {
             Err(Error::usage(format!("--{option} needs --{required_option}")).with_hint(hint))
@@ -176,8 +162,6 @@ impl fmt::Display for TrafficShape {
 // implementations wrap those functions, so that deserialising also validates the shape.
 impl Serialize for TrafficShape {
     fn serialize<S: Serializer>(&self, out: S) -> std::result::Result<S::Ok, S::Error> {
-        // `Self::serialize` is the inherent function that serde derived, so this call does not
-        // recurse.
         Self::serialize(self, out)
     }
 }

@@ -1,12 +1,8 @@
-//! Parses and prints the values that `netpipe shape` takes, such as `10mbit`, `32kb`, `100ms` and
-//! `0.1%`.
+//! Parses and prints the values that `netpipe shape` takes, in the notation of tc(8) (PARAMETERS).
 //!
-//! The notation is that of tc(8) (section PARAMETERS), except where tc would surprise people. tc
-//! reads a bare time as microseconds, while people usually mean milliseconds, and it reads `10Mbps`
-//! as bytes per second. Such values are rejected rather than guessed.
-//!
-//! Each value is stored as a whole number of a small base unit, so that `1.5s` involves no floating
-//! point, and a printed value parses back to the same number.
+//! tc reads a bare time as microseconds, and `10Mbps` as bytes per second. That surprises people,
+//! so such values are rejected. Each value is a whole number of a small base unit, so that a
+//! printed value parses back to the same number.
 
 use std::fmt;
 use std::ops::RangeBounds;
@@ -20,11 +16,9 @@ use netpipe_base::{Error, Result};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BytesPerSecond(pub u64);
 
-/// A number of bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ByteSize(pub u32);
 
-/// A number of nanoseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Nanoseconds(pub u64);
 
@@ -32,7 +26,6 @@ pub struct Nanoseconds(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Percent(pub u32);
 
-/// A unit in which a value can be written.
 struct Unit {
     /// The ways to write the unit, separated by `|`. Output uses the first.
     spellings: &'static str,
@@ -94,7 +87,6 @@ const MAX_RATE_BYTES_PER_SEC: u64 = 125_000_000_000;
 /// The maximum time, one hour.
 const MAX_NANOSECONDS: u64 = 3_600_000_000_000;
 
-/// One percent, in the millionths that `Percent` stores.
 const ONE_PERCENT: u32 = 1_000_000;
 const HUNDRED_PERCENT: u64 = 100_000_000;
 
@@ -104,8 +96,6 @@ const MAX_FRACTION_DIGITS: usize = 9;
 /// Parses a decimal number with a unit, and returns the value in the base unit (factor 1), rounded
 /// down.
 fn parse_decimal_with_unit(text: &str, units: &[Unit]) -> Option<u64> {
-    // Split at the first character that cannot be part of a number, so that `1.5ms` gives `1.5` and
-    // `ms`.
     let unit_start = text.find(|c: char| !c.is_ascii_digit() && c != '.');
     let (number, unit_text) = text.split_at(unit_start.unwrap_or(text.len()));
     let unit = units.iter().find(|unit| unit.is_spelled(unit_text))?;
@@ -126,7 +116,6 @@ fn multiply_decimal(number: &str, factor: u64) -> Option<u64> {
 
     // Convert the two parts separately, so that no floating-point rounding occurs.
     let whole_value = whole.parse::<u64>().ok()?.checked_mul(factor)?;
-    // The fraction's digits count in powers of ten: the `25` of `1.25` stands for 25/100.
     let numerator = u128::from(fraction.parse::<u64>().ok()?);
     let denominator = 10u128.pow(u32::try_from(fraction.len()).ok()?);
     let fraction_value = numerator * u128::from(factor) / denominator;
@@ -145,7 +134,6 @@ fn format_with_unit(number: u64, units: &[Unit], f: &mut fmt::Formatter<'_>) -> 
     write!(f, "{}{spelling}", number / unit.factor)
 }
 
-/// Parses a number with a unit into the base unit, and checks that the value is within `bounds`.
 fn parse_bounded_quantity<T: TryFrom<u64>>(
     text: &str,
     units: &[Unit],
@@ -165,7 +153,6 @@ struct AmbiguousRate {
     rate_if_bytes: BytesPerSecond,
 }
 
-/// Returns both readings of `text`, or `None` if it is not a rate with an ambiguous unit.
 fn parse_ambiguous_rate(text: &str) -> Option<AmbiguousRate> {
     let text = text.to_ascii_lowercase();
     // The ambiguous units end in a `b` that could stand for bits or bytes, as in `10Mbps`, `10MB/s`
@@ -182,7 +169,6 @@ fn parse_ambiguous_rate(text: &str) -> Option<AmbiguousRate> {
     })
 }
 
-/// Divides, rounding to the nearest whole number.
 fn divide_rounded(dividend: u64, divisor: u64) -> u64 {
     (dividend + divisor / 2) / divisor
 }
@@ -191,7 +177,6 @@ impl FromStr for BytesPerSecond {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        // Refuse an ambiguous unit with a hint that spells out both readings.
         if let Some(AmbiguousRate {
             rate_if_bits,
             rate_if_bytes,
@@ -206,7 +191,6 @@ impl FromStr for BytesPerSecond {
         }
 
         let hint = "write 500kbit, 10mbit or 1gbit in bits a second; from 1kbit to 1tbit";
-        // Drop the `/s` of a unit such as `Mbit/s`.
         let without_suffix = text.strip_suffix("/s").filter(|rate| {
             let rate = rate.to_ascii_lowercase();
             rate.ends_with("bit") || rate.ends_with("bits")
@@ -306,8 +290,6 @@ impl fmt::Display for Percent {
         if fraction == 0 {
             return write!(f, "{whole}%");
         }
-        // Pad the millionths to six digits and drop the trailing zeros, so that 100,000 millionths
-        // print as `.1`.
         let digits = format!("{fraction:06}");
         write!(f, "{whole}.{}%", digits.trim_end_matches('0'))
     }

@@ -1,12 +1,4 @@
-//! Lets netpipe tell which of its databases a link in the kernel belongs to.
-//!
-//! netpipe keeps a record of what it creates in a database, the *store*. It also writes an *owner
-//! mark*, such as `netpipe:0a1b2c3d/<OWNER>`, into the alias of a link, so that it can recognise
-//! the link later. A marked link without a record looks like a leftover.
-//!
-//! But a host can have several stores, for example when a second `--state-dir` is in use, and each
-//! knows nothing of the other's records. So each store has a random ID, here `0a1b2c3d`, and the
-//! mark includes that ID.
+//! Lets netpipe tell which store a link in the kernel belongs to.
 
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};

@@ -1,10 +1,7 @@
 //! Parses the `--sysctl` option of `netpipe attach`, which changes a kernel setting in the
 //! container.
 //!
-//! `--sysctl net.ipv4.ip_forward=1` ends up as a write to `/proc/sys/net/ipv4/ip_forward` in the
-//! container's network namespace. Since the key becomes a path, it has to stay below `net`, and may
-//! not contain `..`. Values are compared word by word, because the kernel may print a value with
-//! other whitespace than it was given.
+//! The key becomes a path in `/proc/sys`, so it has to stay below `net`, and may not contain `..`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -21,7 +18,6 @@ const MAX_VALUE_BYTES: usize = 256;
 pub struct Sysctl {
     /// The path relative to /proc/sys, such as `net/ipv4/conf/eth1/rp_filter`.
     pub key: String,
-    /// The text to write to the sysctl's file.
     pub value: String,
 }
 

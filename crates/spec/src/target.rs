@@ -1,11 +1,6 @@
-//! Parses the `TARGET` argument, which names the network namespace that a command works on.
+//! Parses the `TARGET` argument. Nothing is looked up here, so the target need not exist.
 //!
-//! In `netpipe attach web br0 10.0.0.5/24`, the target is the container `web`. It could also be
-//! `pid:4242`, `netns:blue`, `cgroup:lxc/web` or the path of a namespace file. Nothing is looked up
-//! here, so the target need not exist. Start reading at `Target::from_str`.
-//!
-//! Some commands also accept the host itself, as in `netpipe attach host net:shop`. That is
-//! awkward, because a container may be named `host` too. Those commands therefore parse a
+//! A container may be named `host`, so commands that also accept the host itself parse a
 //! `TargetArg`, which leaves the question open until the containers can be looked up:
 //!
 //! | Text | `TargetArg` | Meaning |
@@ -125,7 +120,6 @@ impl FromStr for TargetArg {
             return Ok(Self::Exact(Target::Container(text.into())));
         }
 
-        // `from_stored_text` reads the path `/proc/self/ns/net` as this host.
         Target::from_stored_text(text).map(Self::Exact)
     }
 }
@@ -154,8 +148,6 @@ impl Target {
     /// Parses the text that [`Target::to_stored_text`] produces.
     pub fn from_stored_text(text: &str) -> Result<Self> {
         Ok(match text.parse()? {
-            // `from_str` reads `HOST_NETNS_PATH` as an ordinary path, so the host is recognised
-            // here.
             Self::Path(path) if path == Path::new(HOST_NETNS_PATH) => Self::Host,
             other => other,
         })
@@ -183,7 +175,6 @@ impl Target {
     }
 }
 
-/// Returns whether `path` starts with `/proc/PID`.
 fn is_in_proc_pid_dir(path: &Path) -> bool {
     let Ok(under_proc) = path.strip_prefix("/proc") else {
         return false;

@@ -40,7 +40,6 @@ fn assert_rejects<T: FromStr>(words: &str, texts: &[&str]) {
     }
 }
 
-/// Asserts that each input is rejected with an error that contains the paired reason.
 fn assert_rejects_with_reason<T: FromStr<Err = Error> + Debug>(texts: &[(&str, &str)]) {
     for (bad, reason) in texts {
         let error = bad.parse::<T>().unwrap_err().to_string();

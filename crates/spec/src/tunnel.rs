@@ -1,12 +1,4 @@
 //! What netpipe knows about each kind of tunnel: GRE, VXLAN and Geneve.
-//!
-//! `netpipe tunnel add vxlan vx10 --remote 192.0.2.20 --vni 10` creates a link that wraps packets
-//! and sends them to another host over the existing network, the *underlay*. `TunnelKind` is the
-//! word `vxlan` here, and `TunnelEncapParams` holds the settings that the kernel needs for the
-//! link.
-//!
-//! The kernel refuses such a link as a duplicate of an existing tunnel in the cases that
-//! `conflicts_with` predicts.
 
 use std::net::IpAddr;
 
@@ -16,7 +8,6 @@ use crate::{join_with_commas, keyword_enum};
 use netpipe_base::{Error, Result};
 
 keyword_enum! {
-    /// The encapsulation with which a tunnel carries packets between hosts.
     TunnelKind, "a kind of tunnel", format!("the kinds are: {}", join_with_commas(Self::ALL)),
     {
         /// IP packets in GRE (RFC 2784), over IPv4 or IPv6.
@@ -56,7 +47,6 @@ impl TunnelKind {
         )
     }
 
-    /// Returns the standard UDP port of VXLAN or Geneve, or `None` for GRE.
     pub fn default_udp_port(self) -> Option<u16> {
         match self {
             Self::Vxlan => Some(4789),
@@ -74,7 +64,6 @@ impl TunnelKind {
         }
     }
 
-    /// Returns the name of the kernel module that implements the tunnel.
     pub fn kernel_module(self, over_ipv6: bool) -> &'static str {
         match self {
             Self::Vxlan => "vxlan",
@@ -120,7 +109,6 @@ impl TunnelEncapParams {
         self.kind == TunnelKind::Ip6gretap || endpoint.is_some_and(|ip| ip.is_ipv6())
     }
 
-    /// Returns the link kind's name in rtnetlink.
     pub fn link_kind(&self) -> &'static str {
         self.kind.link_kind(self.is_over_ipv6())
     }

@@ -1,13 +1,5 @@
-//! The options of a tunnel, as in `netpipe tunnel add vxlan vx10 --remote 192.0.2.20 --vni 10
-//! --bridge br0`.
-//!
-//! Topology files and netpipe's Compose provider use the same definitions, although the provider
-//! omits or renames some options. The options come in two structs. `TunnelEncapOptions` says how
-//! packets travel between the hosts (`--remote`, `--vni`), and Docker networks accept that part
-//! too. `TunnelBridgeAndIpOptions` says what this host does with the tunnel's link (`--bridge`).
-//! Together they are converted into a `TunnelSpec`.
-//!
-//! In the definitions, `= parse_ip` after a field's type names the parser of its values.
+//! The options of a tunnel, shared by `netpipe tunnel add`, topology files and the Compose
+//! provider.
 
 use std::net::IpAddr;
 
@@ -57,13 +49,11 @@ define_options! {
 }
 
 impl TunnelEncapOptions {
-    /// Builds a tunnel's spec from these options, with no bridge, addresses or routes.
     pub fn into_spec(self, kind: TunnelKind, name: IfName) -> TunnelSpec {
         TunnelSpec {
             kind,
             name,
             local: self.local,
-            // The first `--remote` is the tunnel's `remote`, and any further ones are its `peers`.
             remote: self.remote.first().copied(),
             peers: self.remote.into_iter().skip(1).collect(),
             hosts: Vec::new(),
@@ -112,8 +102,6 @@ define_options! {
 }
 
 impl TunnelBridgeAndIpOptions {
-    /// Returns `spec` with its bridge, VLANs, addresses, routes and MAC learning replaced by these
-    /// options.
     pub fn merge_into_spec(self, spec: TunnelSpec) -> TunnelSpec {
         TunnelSpec {
             learning: !self.no_learning,

@@ -1,14 +1,4 @@
 //! Holds what the user asked of `netpipe tunnel add`, and checks that the options fit together.
-//!
-//! One set of options serves all kinds of tunnel, so many combinations make no sense. There are two
-//! typical uses. `netpipe tunnel add vxlan vx10 --remote 192.0.2.20 --vni 10 --bridge
-//! br0` carries Ethernet frames, and extends the bridge `br0` to another host. A plain `gre` tunnel
-//! carries IP packets instead, so it cannot join a bridge, and gets `--address` and `--route`.
-//!
-//! The kinds also differ in how they tell tunnels apart (a key for GRE, a VNI for VXLAN and
-//! Geneve), and in how they find the other hosts: VXLAN alone can use a multicast group, or start
-//! without any remote host. `TunnelSpec::validated` checks all this without looking at the host,
-//! and each error says what to write instead.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -42,7 +32,6 @@ pub struct TunnelSpec {
     pub group: Option<IpAddr>,
     /// The GRE key, which separates tunnels between the same two hosts.
     pub key: Option<TunnelKey>,
-    /// The virtual network identifier of a VXLAN or Geneve tunnel.
     pub vni: Option<Vni>,
     /// The interface through which the outer packets leave. If `None`, the routing table decides.
     pub dev: Option<IfName>,
@@ -57,7 +46,6 @@ pub struct TunnelSpec {
     /// Whether a VXLAN tunnel learns from received frames which remote host has each MAC. Must be
     /// `true` for the other kinds, which ignore it.
     pub learning: bool,
-    /// The bridge to add the tunnel to as a port.
     pub bridge: Option<IfName>,
     /// The access VLAN of the tunnel's bridge port.
     pub vlan: Option<VlanId>,
@@ -98,9 +86,6 @@ impl TunnelKind {
 
 impl TunnelSpec {
     /// Checks that the options are consistent with each other, and returns the request unchanged.
-    ///
-    /// # Errors
-    /// A usage error that names the conflicting options, or a failure for too many peers.
     pub fn validated(self) -> Result<Self> {
         // Only the host knows the kind of the bridge, and a Linux bridge allows more peers.
         let is_on_ovs = false;
@@ -120,7 +105,6 @@ impl TunnelSpec {
             .check_peer_count(peers.collect::<HashSet<_>>().len(), is_on_ovs)
     }
 
-    /// Returns the tunnel's kernel parameters, with `local` as the source address.
     pub fn encap(&self, local: Option<IpAddr>) -> TunnelEncapParams {
         let default_port = self.kind.default_udp_port();
         TunnelEncapParams {
@@ -135,7 +119,6 @@ impl TunnelSpec {
         }
     }
 
-    /// Returns the addresses of all remote hosts: `remote`, followed by `peers`.
     pub fn remotes(&self) -> impl Iterator<Item = IpAddr> {
         self.remote.iter().chain(&self.peers).copied()
     }
@@ -175,8 +158,6 @@ impl TunnelSpec {
         })
     }
 
-    /// Checks that the local and remote addresses are usable, that no remote address is the local
-    /// one, that the tunnel has a destination, and that a Geneve tunnel has no `--dev`.
     fn check_endpoints(&self) -> Result<()> {
         let Self { kind, dev, .. } = self;
         if let Some(local) = self.local {
@@ -210,7 +191,6 @@ impl TunnelSpec {
         Ok(())
     }
 
-    /// Checks that the tunnel can use the multicast `group`.
     fn check_group(&self, group: IpAddr) -> Result<()> {
         let kind = self.kind;
         if kind != TunnelKind::Vxlan {
@@ -263,8 +243,6 @@ impl TunnelSpec {
         Ok(())
     }
 
-    /// Checks that all endpoints have one address family that suits the kind, and that a link-local
-    /// endpoint comes with `--dev`.
     fn check_families(&self) -> Result<()> {
         let endpoints = Vec::from_iter(
             self.remotes()
@@ -297,8 +275,6 @@ impl TunnelSpec {
         Ok(())
     }
 
-    /// Checks the options that depend on the kind: GRE may have a key, VXLAN and Geneve need a VNI
-    /// and may have a port, and only VXLAN accepts `--no-learning`.
     fn check_options_of_kind(&self) -> Result<()> {
         let kind = self.kind;
         if kind.is_gre() {
@@ -335,8 +311,6 @@ impl TunnelSpec {
         Ok(())
     }
 
-    /// Checks the tunnel's options against `--bridge`. For example, VLAN options require a bridge,
-    /// and a tunnel that is a bridge port cannot have addresses.
     fn check_bridge(&self) -> Result<()> {
         let Self { kind, bridge, .. } = self;
         if bridge.is_some() && !kind.carries_ethernet() {
@@ -378,8 +352,6 @@ impl TunnelSpec {
         Ok(())
     }
 
-    /// Checks the addresses and routes that this host gets on the tunnel, and that the MTU suits
-    /// them.
     fn check_addresses_routes_and_mtu(&self) -> Result<()> {
         if !self.routes.is_empty() && self.kind.carries_ethernet() {
             return Err(usage_error(
@@ -422,11 +394,8 @@ impl TunnelSpec {
     }
 }
 
-/// Checks that `ip` can be a tunnel endpoint: it must not be unspecified, multicast, loopback or
-/// reserved. The error names the command-line `option`, and has `hint`.
-///
-/// # Errors
-/// A usage error that says why.
+/// Checks that `ip` can be a tunnel endpoint. The error names the command-line `option`, and has
+/// `hint`.
 pub fn check_tunnel_endpoint(option: &str, ip: IpAddr, hint: &str) -> Result<()> {
     let reason = match ip {
         ip if ip.is_unspecified() => "is the unspecified address",

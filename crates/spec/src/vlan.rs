@@ -1,13 +1,7 @@
 //! VLAN IDs, sets of VLANs, and the VLAN membership of bridge ports (IEEE 802.1Q).
 //!
-//! Users ask for a port's VLANs in one of two ways, which `PortVlanMode` holds.
-//! `netpipe attach --vlan 10` makes an *access port*, which is in one VLAN and whose container sees
-//! no tags. `--trunk 10,20-29,native=5` makes a `Trunk`, which carries VLANs 10 and 20 to 29 with
-//! tags, and VLAN 5 without.
-//!
-//! The kernel has a more general model, which `PortVlans` mirrors. For each VLAN, frames leave the
-//! port either tagged or untagged. Separately, the *PVID* says which VLAN an arriving untagged
-//! frame belongs to. So every request converts into `PortVlans`, but a port with two untagged VLANs
+//! Users ask for an access port or a trunk (`PortVlanMode`). The kernel has a more general model,
+//! which `PortVlans` mirrors: every request converts into it, but a port with two untagged VLANs
 //! does not convert back.
 
 use std::fmt;
@@ -24,7 +18,6 @@ use netpipe_base::{Error, Result};
 pub struct VlanId(u16);
 
 impl VlanId {
-    /// The largest valid VLAN ID.
     pub const MAX: u16 = 4094;
 
     /// The VLAN that a new bridge assigns to its ports (`br_vlan_init` in net/bridge/br_vlan.c).
@@ -34,7 +27,6 @@ impl VlanId {
         self.0
     }
 
-    /// Returns the VLAN ID `number`, or `None` if the number is outside 1 to 4094.
     pub fn new(number: u16) -> Option<Self> {
         (1..=Self::MAX).contains(&number).then_some(Self(number))
     }
@@ -63,8 +55,7 @@ impl FromStr for VlanId {
             return Ok(id);
         }
 
-        // The text is invalid, and the rest of the function works out why. The IDs 0 and 4095 are
-        // reserved by IEEE 802.1Q-2018, table 9-2.
+        // The IDs 0 and 4095 are reserved by IEEE 802.1Q-2018, table 9-2.
         let reason = match parse_digits_only_number::<u64>(text) {
             _ if text.is_empty() => "it is empty",
             Some(0) => "0 means no VLAN",
@@ -104,7 +95,6 @@ impl VlanSet {
     /// The number of words that hold one bit for each of the 4096 values of a VLAN tag.
     const WORD_COUNT: usize = 64;
 
-    /// Returns the index of the bitmap's word that holds `id`, and the mask of its bit.
     fn bit_position(id: VlanId) -> (usize, u64) {
         let number = id.get();
         (
@@ -131,35 +121,30 @@ impl VlanSet {
         self.0[word] &= !bit;
     }
 
-    /// Adds all VLANs of `other` to this set.
     pub fn insert_all(&mut self, other: &Self) {
         for (word, other_word) in self.0.iter_mut().zip(other.0.iter()) {
             *word |= other_word;
         }
     }
 
-    /// Removes all VLANs of `other` from this set.
     pub fn remove_all(&mut self, other: &Self) {
         for (word, other_word) in self.0.iter_mut().zip(other.0.iter()) {
             *word &= !other_word;
         }
     }
 
-    /// Returns the VLANs that are in this set but not in `other`.
     pub fn without(&self, other: &Self) -> Self {
         let mut difference = self.clone();
         difference.remove_all(other);
         difference
     }
 
-    /// Returns the VLANs that are in this set or in `other`.
     pub fn union(&self, other: &Self) -> Self {
         let mut combined = self.clone();
         combined.insert_all(other);
         combined
     }
 
-    /// Returns whether `other` contains every VLAN of this set.
     pub fn is_subset(&self, other: &Self) -> bool {
         self.without(other).is_empty()
     }
@@ -180,7 +165,6 @@ impl VlanSet {
         let mut ranges: Vec<(VlanId, VlanId)> = Vec::new();
         for id in self.ids() {
             match ranges.last_mut() {
-                // An ID that directly follows the latest run extends that run.
                 Some((_, last)) if last.get() + 1 == id.get() => *last = id,
                 _ => ranges.push((id, id)),
             }
@@ -281,7 +265,6 @@ impl VlanProtocol {
         }
     }
 
-    /// Returns the VLAN protocol with the given EtherType, if any.
     pub fn from_ethertype(number: u16) -> Option<Self> {
         Self::ALL
             .into_iter()
@@ -316,7 +299,6 @@ impl Trunk {
         &self.tagged
     }
 
-    /// Returns the native VLAN, which untagged frames belong to.
     pub fn native(&self) -> Option<VlanId> {
         self.native
     }
@@ -355,7 +337,6 @@ impl FromStr for Trunk {
     }
 }
 
-/// Splits the text of a trunk into its list of VLANs and the VLAN of a final `,native=N`.
 fn split_off_native_vlan(text: &str) -> Result<(&str, Option<VlanId>)> {
     if let Some((list, last_item)) = text.rsplit_once(',')
         && let Some(native) = last_item.strip_prefix(NATIVE_PREFIX)
@@ -387,7 +368,6 @@ pub enum PortVlanMode {
 }
 
 impl PortVlanMode {
-    /// Returns the VLAN of an access port, or `None` for a trunk.
     pub fn access_vlan(&self) -> Option<VlanId> {
         match self {
             Self::Access(id) => Some(*id),
@@ -420,7 +400,6 @@ impl fmt::Display for PortVlanMode {
 
 serde_as_text!(PortVlanMode);
 
-/// The VLAN membership of a bridge port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortVlans {
     /// The VLANs whose frames leave the port with a tag.
@@ -484,13 +463,11 @@ impl PortVlans {
         }
     }
 
-    /// Makes the port a tagged member of the VLANs `ids`, even where it was untagged.
     pub fn add_tagged(&mut self, ids: &VlanSet) {
         self.tagged.insert_all(ids);
         self.untagged.remove_all(ids);
     }
 
-    /// Makes the port an untagged member of the VLANs `ids`, even where it was tagged.
     pub fn add_untagged(&mut self, ids: &VlanSet) {
         self.untagged.insert_all(ids);
         self.tagged.remove_all(ids);

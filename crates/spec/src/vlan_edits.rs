@@ -1,14 +1,8 @@
 //! Remembers what netpipe has changed in the VLANs of a bridge port, so that it can redo or undo
 //! exactly that.
 //!
-//! Suppose an administrator has put `eth0` into VLAN 30 by hand, and then runs
-//! `netpipe vlan add br0 eth0 10`. netpipe should restore VLAN 10 if it goes missing, for example
-//! after a reboot, but VLAN 30 is none of its business. So the record holds the edit "added 10",
-//! and not the port's whole list. `applied_to` redoes the edits, and `reverted_from` undoes them.
-//!
-//! The bridge's default VLAN, usually 1, complicates this. A new port starts as an untagged member
-//! of that VLAN, and has it as its *PVID*, the VLAN that arriving untagged frames belong to. Giving
-//! up that initial state is an edit too, which `no_default` records.
+//! The record holds the edits and not the port's whole list, because VLANs that an administrator
+//! has added are none of netpipe's business. Leaving the bridge's default VLAN is an edit too.
 
 use serde::{Deserialize, Serialize};
 
@@ -53,7 +47,6 @@ impl VlanEdits {
         self.added.is_empty() && !self.no_default
     }
 
-    /// Returns the membership of `port` after these edits.
     pub fn applied_to(&self, mut port: PortVlans, default_pvid: Option<VlanId>) -> PortVlans {
         // Leave the default VLAN first, because the added VLANs may include it again.
         if self.no_default {
@@ -136,7 +129,6 @@ impl VlanEdits {
     }
 }
 
-/// Returns the membership of `port` without the VLANs that are outside `vlans`.
 fn membership_within(port: &PortVlans, vlans: &VlanSet) -> PortVlans {
     let other_vlans = port.all_vlans().without(vlans);
     let mut membership = port.clone();

@@ -27,7 +27,6 @@ impl NetworkSpec {
         }
     }
 
-    /// Returns whether this is a tenant's VLAN or layer 2 network.
     pub fn is_tenant_segment(&self) -> bool {
         self.tenant.is_some() && self.router_bypass_reason().is_some()
     }
@@ -51,7 +50,6 @@ impl NetworkSpec {
         OutboundList::effective_list(declared.as_ref(), self.outbound.as_ref())
     }
 
-    /// Returns the lists of a container whose own lists are `declared`.
     pub fn effective_access_lists(&self, declared: AccessLists) -> AccessLists {
         AccessLists {
             outbound: self.effective_outbound_list(declared.outbound.as_ref()),

@@ -1,16 +1,8 @@
 //! Writes the access lists that `netpipe denied --suggest` proposes.
 //!
-//! An access list is a container's firewall, such as `5432 from api`. A user who does not know
-//! which entries a project needs can run it with the list `watch`, which blocks nothing but reports
-//! unlisted traffic. The `extended_to_allow` methods then add entries for that traffic, one method
-//! for each direction. The other side of a connection, whether a client or a destination, is called
-//! the *peer*.
-//!
-//! The entries should be as narrow as possible, but a list has room for just 64 pairs of a peer and
-//! a port. If 100 containers have connected to port 80, they cannot all be named, and `80 from
-//! net:shop` has to do. So each peer has several *names*, from narrow (a container or an address)
-//! to wide (its network, `internet`, `any`), and ports can be merged into ranges.
-//! `build_narrowest_extended_list` tries ever wider combinations, and takes the first that fits.
+//! Entries should be narrow, but a list has room for just 64 pairs of a *peer* (a client or a
+//! destination) and a port. So each peer has several names, from narrow to wide, and ports can be
+//! merged into ranges. The narrowest combination that fits is taken.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,9 +22,8 @@ pub const PING_PLACEHOLDER_PORT: u16 = 7;
 /// of to each address.
 const MAX_LISTED_PUBLIC_CLIENTS: usize = 3;
 
-/// The ways to generate access list entries for observed traffic, starting with the most precise.
-/// Each pair says how broadly peers are named and how ports are merged. The pairs are tried in
-/// order until the list fits its size limits.
+/// The ways to generate entries, from the most precise. They are tried in order until the list fits
+/// its size limits.
 const WIDENING_LEVELS: [(NameWidth, PortMerging); 8] = [
     (NameWidth::Narrowest, PortMerging::Adjacent),
     (NameWidth::Wider, PortMerging::Adjacent),
@@ -44,8 +35,7 @@ const WIDENING_LEVELS: [(NameWidth, PortMerging); 8] = [
     (NameWidth::CatchAll, PortMerging::PerProtocol),
 ];
 
-/// How broadly a generated access list entry names a peer (a client or a destination). A broader
-/// name covers more peers with one entry.
+/// How broadly a generated access list entry names a peer (a client or a destination).
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NameWidth {
     /// The peer's preferred name, such as a container name, a domain or an address.
@@ -60,7 +50,6 @@ enum NameWidth {
     CatchAll,
 }
 
-/// Which of a peer's ports are merged into a range.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PortMerging {
     /// Merges only consecutive ports into a range.
@@ -82,7 +71,6 @@ pub enum ListExtensionPrecision {
     Full,
 }
 
-/// One observed connection.
 struct ObservedTraffic<Name> {
     peer_names: PeerNames<Name>,
     traffic: TrafficProtocolPort,
@@ -133,7 +121,6 @@ impl InboundList {
         &self,
         observed: &[(&InboundClient, TrafficProtocolPort)],
     ) -> (Self, ListExtensionPrecision) {
-        // Collect the public clients of each port, to find the ports that have many.
         let mut public_clients: BTreeMap<TrafficProtocolPort, BTreeSet<InboundSource>> =
             BTreeMap::new();
         for &(client, traffic) in observed {
@@ -145,8 +132,6 @@ impl InboundList {
             }
         }
 
-        // Work out the possible names of each connection's client. Which of them is used depends on
-        // what fits into the list.
         let mut named_traffic = Vec::new();
         for &(client, traffic) in observed {
             let peer_names = client_names(client, public_clients.get(&traffic));
@@ -197,7 +182,6 @@ fn build_narrowest_extended_list<Name: Ord + Clone, E: AccessEntryGrammar>(
     (unextended, ListExtensionPrecision::Full)
 }
 
-/// Groups the traffic by the peers' names of the given `width`, and returns each name's ports.
 fn collect_required_ports<Name: Ord + Clone>(
     observed: &[ObservedTraffic<Name>],
     always_allowed: TrafficProtocolPort,
@@ -221,7 +205,6 @@ fn collect_required_ports<Name: Ord + Clone>(
         .collect()
 }
 
-/// Returns the ports that an entry needs in order to allow `traffic`.
 fn ports_required_by(
     traffic: &BTreeSet<TrafficProtocolPort>,
     merging: PortMerging,
@@ -244,8 +227,6 @@ fn ports_required_by(
 
 /// Merges sorted single ports into ranges.
 fn merge_ports(single_ports: Vec<PortRange>, merging: PortMerging) -> Vec<PortRange> {
-    // A port joins the previous range if it has the same protocol and directly follows the range.
-    // With `PerProtocol`, a gap between them does not matter.
     let can_merge = |range: &PortRange, port: &PortRange| {
         port.protocol == range.protocol
             && (merging == PortMerging::PerProtocol || port.first - 1 == range.last)
@@ -261,7 +242,6 @@ fn merge_ports(single_ports: Vec<PortRange>, merging: PortMerging) -> Vec<PortRa
     ranges
 }
 
-/// Returns whether the keyword `internet` in a list would match `client`.
 fn is_public(client: &InboundClient) -> bool {
     client.matching_sources.contains(&InboundSource::Internet)
 }
@@ -301,7 +281,6 @@ fn client_names(
     }
 }
 
-/// Builds one entry for each group of clients that need the same ports.
 fn build_inbound_entries(ports_by_peer: PortsByPeer<InboundSource>) -> Vec<InboundEntry> {
     let mut sources_by_ports: BTreeMap<Vec<PortRange>, Vec<InboundSource>> = BTreeMap::new();
     for (source, required_ports) in ports_by_peer {
@@ -381,7 +360,6 @@ fn destination_names(
     }
 }
 
-/// Builds one entry per destination and port range, or one without ports if none are listed.
 fn build_outbound_entries(ports_by_peer: PortsByPeer<OutboundDestination>) -> Vec<OutboundEntry> {
     let mut entries = Vec::new();
     for (to, required_ports) in ports_by_peer {

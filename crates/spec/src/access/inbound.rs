@@ -1,14 +1,7 @@
-//! Parses and prints the inbound access list, which says who may connect to a container.
+//! Parses and prints the inbound access list, whose entries are `[PORT… from] CLIENT…`.
 //!
-//! Users write the list in the label `netpipe.in` or the option `--in`, as in
-//! `backup, 80 443 from proxy lan`. Commas separate the entries, each of the form
-//! `[PORT… from] CLIENT…`. Here the container `proxy` and the LAN may reach ports 80 and 443, and
-//! the container `backup` may reach all ports. The list is enforced by the router of the
-//! container's *tenant*, which is an isolated group of networks.
-//!
-//! A word that is no keyword, network or address counts as a container's name. Since nearly any
-//! word could be one, the parser refuses those that were probably meant otherwise, such as
-//! `everyone` for `any`.
+//! Nearly any word could be a container's name, so the parser refuses those that were probably
+//! meant otherwise, such as `everyone` for `any`.
 
 use std::fmt;
 
@@ -24,10 +17,8 @@ use netpipe_base::Result;
 const SOURCE_SYNTAX_HINT: &str =
     "write a container's name, net:NETWORK, an address, a subnet, host, lan, internet or any";
 
-/// The list of clients that may connect to a container.
 pub type InboundList = AccessList<InboundEntry>;
 
-/// One entry of an inbound list, which allows each of its clients to connect to each of its ports.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct InboundEntry {
     /// The allowed ports inside the container, not the published host ports. Empty for all ports
@@ -37,7 +28,6 @@ pub struct InboundEntry {
     pub from: Vec<InboundSource>,
 }
 
-/// A client, or a class of clients, in an inbound entry.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum InboundSource {
     Any,

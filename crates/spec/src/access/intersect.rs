@@ -1,16 +1,8 @@
-//! Combines a container's access list (its firewall rules) with the default list of its network.
+//! Intersects a container's access list with the default list of its network.
 //!
-//! Normally the container's own list simply replaces the default. But container engines do not
-//! distinguish a container's label from the same label in its image, and an image's author must not
-//! be able to open what the host's administrator has closed. A list that may have come from the
-//! image therefore has `only_narrows` set, and is intersected with the default. If the network
-//! allows `80 443 from any` and the image says `443 22 from proxy`, the result is `443 from proxy`.
-//!
-//! The lists are compared by their text, without looking up any container or address. Where the
-//! text does not show that both lists allow something, it is left out, so the result errs on the
-//! side of blocking. A list in `watch` mode blocks nothing, and counts as allowing everything.
-//!
-//! Start reading at `AccessList::effective_list`.
+//! The lists are compared by their text, without looking up any container or address. What the text
+//! does not show both lists to allow is left out, so the result errs on the side of blocking. A
+//! list in `watch` mode counts as allowing everything.
 
 use ipnetwork::IpNetwork;
 
@@ -20,11 +12,8 @@ use super::{
 };
 
 impl<E: AccessEntryGrammar> AccessList<E> {
-    /// Returns the access list that takes effect when `overriding` is set on top of `replaced`, or
-    /// `None` if neither is set.
-    ///
-    /// If just one list is set, that list applies. If both are set, `overriding` wins, unless its
-    /// `only_narrows` flag is set: then the two lists are intersected.
+    /// Returns the list that takes effect when `overriding` is set on top of `replaced`. If both
+    /// are set, `overriding` wins, unless it has `only_narrows`: then the two are intersected.
     pub fn effective_list(overriding: Option<&Self>, replaced: Option<&Self>) -> Option<Self> {
         let (Some(overriding), Some(replaced)) = (overriding, replaced) else {
             return overriding.or(replaced).cloned();
@@ -85,7 +74,6 @@ fn intersect_port_ranges(a: PortRange, b: PortRange) -> Option<PortRange> {
     (a.protocol == b.protocol && first <= last).then_some(PortRange { first, last, ..a })
 }
 
-/// Returns whichever of `a` and `b` is covered by the other, or `None` if neither covers the other.
 fn narrower_of<T: Clone + PartialEq>(a: &T, b: &T, covers: fn(&T, &T) -> bool) -> Option<T> {
     if a == b || covers(a, b) {
         Some(b.clone())
@@ -96,7 +84,6 @@ fn narrower_of<T: Clone + PartialEq>(a: &T, b: &T, covers: fn(&T, &T) -> bool) -
     }
 }
 
-/// Intersects each item of `a` with each item of `b`, and returns the non-empty results.
 fn intersect_pairwise<T>(a: &[T], b: &[T], intersect: impl Fn(&T, &T) -> Option<T>) -> Vec<T> {
     let mut common = Vec::new();
     for a_item in a {

@@ -1,11 +1,7 @@
 //! Finds inbound access lists that parse, but probably do not mean what their author intended.
 //!
-//! An inbound list, such as the label `netpipe.in=5432 from api`, names the clients that may
-//! connect to a container. Almost any word is a valid container name, which makes English
-//! dangerous. Read literally, `80 from any except db` allows `any` and two containers named
-//! `except` and `db`, and so shuts out nobody.
-//!
-//! Such lists are errors. A word that excludes nobody, such as `and`, gets a warning.
+//! Almost any word is a valid container name, so `80 from any except db` shuts out nobody. Such
+//! lists are errors. A word that excludes nobody, such as `and`, gets a warning.
 
 use std::net::IpAddr;
 
@@ -43,7 +39,6 @@ pub(super) fn reject_english_negation_words(entry: &InboundEntry) -> Result<()> 
     }
 }
 
-/// Returns warnings about entries that parse, but probably allow fewer clients than intended.
 pub(super) fn misleading_inbound_entry_warnings(entries: &[InboundEntry]) -> Vec<String> {
     let clients = entries.iter().flat_map(|entry| &entry.from);
     clients.filter_map(unintended_name_warning).collect()
@@ -66,12 +61,10 @@ fn unintended_name_warning(source: &InboundSource) -> Option<String> {
     None
 }
 
-/// Returns whether `source` is a container name that is one of the space-separated `words`.
 fn is_source_name_one_of(words: &str, source: &InboundSource) -> bool {
     matches!(source, InboundSource::Name(name) if words.split(' ').any(|word| word == name.as_str()))
 }
 
-/// Returns whether `word` looks like an attempt to exclude the client or destination that follows.
 pub(super) fn is_english_negation_word(word: &str) -> bool {
     NEGATION_WORDS
         .split(' ')

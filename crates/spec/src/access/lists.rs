@@ -1,15 +1,4 @@
 //! Works out which pair of access lists applies to a container's interface.
-//!
-//! Access lists are firewall rules: `in` says who may connect to the container, and `out` where it
-//! may connect. A network can have defaults, as with
-//! `netpipe network add shop --in none --out internet`. If a container there has the label
-//! `netpipe.in=5432 from api`, that list replaces the inbound default, while the outbound default
-//! still applies. A list in `watch` mode blocks nothing.
-//!
-//! A label may have been inherited from the container's image, which is not trusted. Such a list
-//! has `only_narrows` set: it can restrict the network's default, but not widen it.
-//!
-//! `enforcement` says where lists can hold.
 
 use serde::{Deserialize, Serialize};
 
@@ -35,14 +24,8 @@ impl AccessLists {
         self.inbound.is_none() && self.outbound.is_none()
     }
 
-    /// Returns the lists that result from these lists and a network's `defaults`.
-    ///
-    /// Each direction is decided by itself:
-    ///
-    /// - The container has no list: the default applies.
-    /// - The container has a list, as from `--in`: that list replaces the default.
-    /// - The container's list may have come from its image (`only_narrows`): it is intersected with
-    ///   the default.
+    /// Combines these lists with a network's `defaults`, each direction by itself, as
+    /// `AccessList::effective_list` does.
     #[must_use]
     #[expect(clippy::needless_pass_by_value, reason = "as `Option::or`")]
     pub fn with_defaults(self, defaults: Self) -> Self {
@@ -90,7 +73,6 @@ impl AccessLists {
         narrowed
     }
 
-    /// Returns these lists, dropping any list that may have come from the container's image.
     #[must_use]
     pub fn without_image_lists(&self) -> Self {
         Self {
@@ -99,7 +81,6 @@ impl AccessLists {
         }
     }
 
-    /// Returns a warning for each way in which the lists may not do what their author intended.
     pub fn lint_warnings(&self) -> Vec<String> {
         let inbound = self
             .inbound
@@ -130,7 +111,6 @@ impl AccessLists {
         Direction::ALL.map(|direction| (direction.key(), self.list_text(direction)))
     }
 
-    /// Returns the text of the list for `direction`, if that list is set.
     fn list_text(&self, direction: Direction) -> Option<String> {
         match direction {
             Direction::Inbound => self.inbound.as_ref().map(ToString::to_string),
@@ -138,7 +118,6 @@ impl AccessLists {
         }
     }
 
-    /// Formats the lists as `--in` and `--out` options for a shell.
     pub fn to_shell_options(&self) -> Vec<String> {
         let mut options = Vec::new();
         for (key, text) in self.text_by_direction() {
@@ -158,7 +137,6 @@ impl AccessLists {
             .collect()
     }
 
-    /// Describes how the list for `direction` differs from the desired one, if it does.
     fn describe_difference(&self, desired_lists: &Self, direction: Direction) -> Option<String> {
         let key = direction.key();
         match (
@@ -175,7 +153,6 @@ impl AccessLists {
     }
 }
 
-/// Selects one of the two lists of `AccessLists`.
 #[derive(Clone, Copy)]
 enum Direction {
     Inbound,
@@ -185,7 +162,6 @@ enum Direction {
 impl Direction {
     const ALL: [Self; 2] = [Self::Inbound, Self::Outbound];
 
-    /// Returns the word by which options and messages name the list.
     fn key(self) -> &'static str {
         match self {
             Self::Inbound => "in",
@@ -271,7 +247,6 @@ impl AttachLinkOptions {
 }
 
 impl NetworkSpec {
-    /// Returns the network's default access lists for its containers.
     pub fn default_access_lists(&self) -> AccessLists {
         AccessLists {
             inbound: self.inbound.clone(),
@@ -283,7 +258,6 @@ impl NetworkSpec {
         self.inbound.is_some() || self.outbound.is_some()
     }
 
-    /// Returns a copy of the network with its default access lists replaced.
     #[must_use]
     pub fn with_access_lists(&self, AccessLists { inbound, outbound }: AccessLists) -> Self {
         Self {

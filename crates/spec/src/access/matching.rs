@@ -1,14 +1,6 @@
 //! Says whether an access list allows a connection, and which entry would allow it if none does.
 //!
-//! The kernel does the actual filtering. But when `web` cannot reach port 5432 of `db`, whose
-//! inbound list is `5432 from api`, the user wants to know why. So `find_allowing_entry` reproduces
-//! the kernel's verdict, and `suggest_allow_entry` proposes `5432 from web`, as shown by
-//! `netpipe denied`.
-//!
-//! The caller describes the real other side of the connection: an `InboundClient` for an inbound
-//! list, or an `OutboundPeer` for an outbound one. A *source* or *destination* is a word in a list,
-//! such as `api` or `lan`, that may match that other side. Outbound lists govern just the
-//! connections that leave the container's *tenant*, its isolated group of networks.
+//! `find_allowing_entry` does no filtering: it reproduces the kernel's verdict, to explain it.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -27,8 +19,6 @@ const IPPROTO_TCP: u8 = 6;
 const IPPROTO_UDP: u8 = 17;
 const IPPROTO_ICMPV6: u8 = 58;
 
-/// The protocol and destination port of a connection, as matched against the ports of an access
-/// list entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TrafficProtocolPort {
@@ -55,7 +45,6 @@ impl TrafficProtocolPort {
         }
     }
 
-    /// Returns the TCP or UDP port as a range of one port, or `None` for other traffic.
     pub fn ports(self) -> Option<PortRange> {
         match self {
             Self::Port(protocol, port) => Some(PortRange::single(protocol, port)),
@@ -63,8 +52,6 @@ impl TrafficProtocolPort {
         }
     }
 
-    /// Returns whether this is TCP or UDP traffic to one of `ports`. Traffic without a port matches
-    /// no range.
     fn matches_ports(self, ports: PortRange) -> bool {
         matches!(self, Self::Port(protocol, port) if ports.contains(protocol, port))
     }
@@ -81,7 +68,6 @@ impl fmt::Display for TrafficProtocolPort {
     }
 }
 
-/// A client, with the properties that an inbound list matches on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InboundClient {
     pub address: IpAddr,
@@ -146,16 +132,12 @@ impl OutboundList {
                 .iter()
                 .find(|entry| peer.may_be_looked_up_under(&entry.to));
         }
-        // For a real connection, the entry has to match the destination, and either have no ports
-        // or include the connection's port.
         self.entries_for_destination(peer)
             .find(|entry| entry.ports.is_none_or(|ports| traffic.matches_ports(ports)))
     }
 }
 
 impl InboundClient {
-    /// Returns whether one word of an inbound list, such as `api` or `10.9.0.0/16`, covers this
-    /// client.
     fn matches_source(&self, source: &InboundSource) -> bool {
         match source {
             InboundSource::Any => true,
@@ -175,7 +157,6 @@ impl InboundClient {
             .unwrap_or_else(|| InboundSource::Subnet(self.address.into()))
     }
 
-    /// Returns the entry that would allow `traffic` from this client.
     pub fn suggest_allow_entry(&self, traffic: TrafficProtocolPort) -> InboundEntry {
         InboundEntry {
             // Traffic without a port, such as a ping, gives an entry without ports, which opens all
@@ -224,7 +205,6 @@ impl OutboundPeer {
             .filter(|ip| self.is_nearby && !is_private_address(*ip))
     }
 
-    /// Returns whether an entry for `destination` allows a DNS lookup of this peer's name.
     fn may_be_looked_up_under(&self, destination: &OutboundDestination) -> bool {
         match destination {
             OutboundDestination::Internet => true,
@@ -262,7 +242,6 @@ impl OutboundPeer {
         }
     }
 
-    /// Returns the entries that would allow `traffic` to this peer.
     pub fn suggest_allow_entries(&self, traffic: TrafficProtocolPort) -> Vec<OutboundEntry> {
         let ports = traffic.ports();
         self.preferred_destinations()
@@ -276,14 +255,11 @@ impl InboundSource {
     /// Returns the source for a container's name, or `None` if a list would read the name as
     /// something else, such as the keyword `lan` or a port, or would warn about it.
     pub fn from_container_name(name: &str) -> Option<Self> {
-        // Parse the name as a whole list, to see what its first client would be.
         let list = name
             .parse::<InboundList>()
             .ok()
             .filter(|list| list.lint_warnings().is_empty())?;
         let source = list.entries.first()?.from.first()?.clone();
-        // The name is usable if the list's first client is a container name, and is the whole of
-        // `name`.
         let is_same_name =
             matches!(&source, Self::Name(parsed) if parsed.as_str().eq_ignore_ascii_case(name));
         is_same_name.then_some(source)

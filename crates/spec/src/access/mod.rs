@@ -1,17 +1,6 @@
-//! Access lists, which are firewall rules that users write for a container.
+//! Access lists: what both directions share. `docs/access.md` describes the grammar.
 //!
-//! The label `netpipe.in=5432 from api, 22 from lan` says who may connect to the container.
-//! `netpipe.out=api.example.com:443, lan` says where the container may connect outside its
-//! *tenant*, the isolated group of networks behind one router. The options `--in` and `--out` take
-//! the same text. A list names what is allowed and denies the rest, so the order of its entries
-//! does not matter. `docs/access.md` describes the grammar.
-//!
-//! This file has what both directions share: `AccessList`, its parser, and the size limits. The two
-//! kinds of entry plug in through `AccessEntryGrammar`.
-//!
-//! A label may have been inherited from the container's image, whose author is not trusted. Such a
-//! list is marked with `only_narrows`, and can restrict the network's default list but not widen
-//! it.
+//! A list names what is allowed and denies the rest, so the order of its entries does not matter.
 
 mod enforcement;
 mod extend;
@@ -53,13 +42,11 @@ pub const MAX_ENTRIES: usize = 64;
 pub const IMAGE_LABEL_NARROWS_HINT: &str =
     "its image has the same label, which can only narrow the network's default";
 
-/// The maximum length of an access list's text, in bytes.
 const MAX_LIST_BYTES: usize = 4096;
 
 /// The maximum length in bytes of a corrected list that a hint may quote.
 pub(crate) const MAX_SUGGESTION_BYTES: usize = 1024;
 
-/// An inbound or outbound access list, with entries of type `E`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AccessList<E> {
     /// The allowed traffic. Empty for the list `none`.
@@ -67,7 +54,8 @@ pub struct AccessList<E> {
     /// Whether the list is in `watch` mode, in which traffic that matches no entry is reported but
     /// not blocked.
     pub watch: bool,
-    /// Whether the list may have come from the container's image. Such a list is intersected with
+    /// Whether the list may have come from the container's image, whose author is not trusted:
+    /// engines do not tell a container's label from its image's. Such a list is intersected with
     /// the list that it would replace, such as the network's default, so it can never allow more.
     pub only_narrows: bool,
 }
@@ -107,10 +95,7 @@ impl<E: Display> Display for AccessList<E> {
     }
 }
 
-/// The parsing, linting and intersection of entries, implemented for inbound and for outbound
-/// lists.
 pub trait AccessEntryGrammar: Display + PartialEq + Clone {
-    /// Splits a list's text into the texts of its entries.
     fn split_entries(list: &str) -> Vec<&str>;
 
     /// Parses one entry from the lower-case `text`. `written` is the entry as the user wrote it,
@@ -146,7 +131,6 @@ pub trait AccessEntryGrammar: Display + PartialEq + Clone {
     /// Orders generated entries so that their text is not ambiguous.
     fn sort_for_printing(_entries: &mut [Self]) {}
 
-    /// Returns warnings about valid entries that may not do what their author intended.
     fn lint_warnings(_entries: &[Self]) -> Vec<String> {
         Vec::new()
     }

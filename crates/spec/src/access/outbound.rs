@@ -1,15 +1,8 @@
-//! Parses and prints the outbound access list, which says where a container may connect.
+//! Parses and prints the outbound access list, whose entries are `DESTINATION[:PORT]`.
 //!
-//! Users write the list in the label `netpipe.out` or the option `--out`, as in
-//! `api.example.com:443, *.example.org, lan`. Each entry has the form `DESTINATION[:PORT]`.
-//!
-//! The list governs just the connections that leave the container's *tenant*, the group of networks
-//! behind one router. A container's name, such as `db`, is therefore refused as a destination, with
-//! a hint to use the inbound list of `db` instead.
-//!
-//! Packets carry addresses and not names, so a domain stands for the addresses that DNS has
-//! returned to the container. That works because netpipe's daemon, the *agent*, answers the
-//! container's DNS queries.
+//! The list governs just the connections that leave the tenant, so a container's name is refused as
+//! a destination. A domain stands for the addresses that the agent's DNS server has returned to the
+//! container.
 
 use std::fmt;
 
@@ -28,10 +21,8 @@ const DESTINATION_SYNTAX_HINT: &str = "write a DNS name, *.DOMAIN, an address, a
 const INSIDE_TENANT_HINT: &str = "`out` is for connections that leave the tenant; to reach a container or the host, add this \
      client to the destination's list `in`";
 
-/// The list of destinations outside its tenant that a container may connect to.
 pub type OutboundList = AccessList<OutboundEntry>;
 
-/// One entry of an outbound list, which allows connections to one destination.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OutboundEntry {
     pub to: OutboundDestination,
@@ -39,7 +30,6 @@ pub struct OutboundEntry {
     pub ports: Option<PortRange>,
 }
 
-/// A destination, or a class of destinations, in an outbound entry.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum OutboundDestination {
     Any,
@@ -52,7 +42,6 @@ pub enum OutboundDestination {
     Domain(DomainPattern),
 }
 
-/// An exact DNS name, or a wildcard for all subdomains of a name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DomainPattern {
     /// The domain name, in lower case and without a trailing dot.
@@ -253,7 +242,6 @@ impl fmt::Display for DomainPattern {
 }
 
 impl OutboundList {
-    /// Returns the DNS names and wildcards of the list's entries.
     pub fn domains(&self) -> impl Iterator<Item = &DomainPattern> {
         self.entries.iter().filter_map(|entry| match &entry.to {
             OutboundDestination::Domain(domain) => Some(domain),

@@ -1,5 +1,4 @@
-//! The ports in a container's access lists (its firewall rules), such as the `8000-8099` and
-//! `53/udp` of `8000-8099 53/udp from proxy`.
+//! The ports in access lists.
 
 use std::fmt;
 use std::str::FromStr;
@@ -49,7 +48,6 @@ impl FromStr for PortRange {
                 last: parse_digits_only_number(last)?,
                 protocol: protocol.parse().ok()?,
             };
-            // Port 0 is refused, and so is a range that ends before it starts.
             (1..=ports.last).contains(&ports.first).then_some(ports)
         };
 

@@ -5,7 +5,6 @@ use super::{InboundEntry, InboundList, MAX_SUGGESTION_BYTES};
 use crate::escape_and_truncate;
 use netpipe_base::{Error, Result};
 
-/// Returns the first entry without ports that follows an entry with ports.
 fn find_ambiguous_entry(entries: &[InboundEntry]) -> Option<&InboundEntry> {
     entries
         .iter()

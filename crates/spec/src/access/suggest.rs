@@ -1,16 +1,7 @@
 //! Guesses what the user meant by an access list that does not parse, for a "did you mean" hint.
 //!
-//! Access lists are a container's firewall rules, and people write them from memory of other tools.
-//! For an inbound list, `api:80` becomes `80 from api`, and `22 from lan 443 from any` gets its
-//! missing comma. For an outbound list, `https://api.example.com/v1` becomes `api.example.com:443`.
-//! Either list may also contain the keyword `watch`, which is passed through.
-//!
-//! A guess is only shown, and never takes effect. But users paste hints, so no guess is made when a
-//! word's role is uncertain. In `icmp from lan`, for example, the first word was meant to restrict
-//! the entry, and dropping it would open all ports.
-//!
-//! The entry points are `corrected_inbound_list` and `corrected_outbound_list`. Their results may
-//! still be invalid, and the caller parses them before showing them.
+//! A guess never takes effect, and may still be invalid. But users paste hints, so none is made
+//! when a word's role is uncertain: dropping `icmp` from `icmp from lan` would open all ports.
 
 use super::outbound::split_host_and_ports;
 use super::{PortRange, format_subnet, parse_subnet_lenient};
@@ -38,7 +29,6 @@ pub(super) fn corrected_inbound_list(entries: &[&str]) -> Option<String> {
 /// An inbound list that is being corrected word by word.
 #[derive(Default)]
 struct InboundGuess {
-    /// The text of the finished entries.
     entries: Vec<String>,
     current: PartialInboundEntry,
 }
@@ -51,7 +41,6 @@ impl InboundGuess {
             .map(correct_keyword_subnet_or_port)
             .collect();
 
-        // `watch` is no part of an entry. Skip it here, and add it as an entry of its own below.
         for word in words.iter().filter(|word| *word != "watch") {
             self.read_word(word, &words)?;
         }
@@ -63,14 +52,7 @@ impl InboundGuess {
         Ok(())
     }
 
-    /// Reads `word`, which is one of `part_words`.
-    ///
-    /// The first of these roles that fits is taken:
-    ///
-    /// - `from`, or a typo such as `form` right after the ports, ends the entry's ports.
-    /// - A word with a port after a colon, such as `api:80` or `8080:80`, is split in two.
-    /// - A port, such as `80`, is added to the entry or starts the next one.
-    /// - Any other word, such as `api` or `lan`, is a client.
+    /// Reads `word`, which is one of `part_words`, in the first role that fits.
     fn read_word(&mut self, word: &str, part_words: &[String]) -> Result<(), Uncertain> {
         if self.current.is_from_keyword(word) {
             return self.read_from_keyword();
@@ -95,7 +77,6 @@ impl InboundGuess {
         Ok(())
     }
 
-    /// Reads a word of the form `HOST-PORT:PORT` or `CLIENT:PORT`.
     fn read_prefixed_port(
         &mut self,
         prefix: &str,
@@ -117,7 +98,6 @@ impl InboundGuess {
         Err(Uncertain)
     }
 
-    /// Reads a port, which may also start the next entry.
     fn read_port(&mut self, port: &str, part_words: &[String]) -> Result<(), Uncertain> {
         if self.current.is_complete() {
             // A comma is missing, as in `22 from lan 443 from any`.
@@ -160,17 +140,14 @@ impl InboundGuess {
 struct PartialInboundEntry {
     ports: Vec<String>,
     clients: Vec<String>,
-    /// Whether the keyword `from` has been read.
     has_from: bool,
 }
 
 impl PartialInboundEntry {
-    /// Returns whether the entry has nothing but ports so far, if anything.
     fn is_before_clients(&self) -> bool {
         !self.has_from && self.clients.is_empty()
     }
 
-    /// Returns whether the entry has ports, `from` and clients.
     fn is_complete(&self) -> bool {
         self.has_from && !self.ports.is_empty() && !self.clients.is_empty()
     }
@@ -184,7 +161,6 @@ impl PartialInboundEntry {
         self.is_before_clients() || follows_only_client
     }
 
-    /// Returns whether `word` is `from`, or a misspelling of it right after the ports.
     fn is_from_keyword(&self, word: &str) -> bool {
         let follows_ports = !self.ports.is_empty() && self.clients.is_empty();
         word == "from" || (follows_ports && is_one_typo_from(word, "from"))
@@ -211,8 +187,7 @@ pub(super) fn corrected_outbound_list(entries: &[&str]) -> Option<String> {
     let mut words = Vec::from_iter(entries.iter().flat_map(|entry| entry.split(';')));
     move_ports_after_their_destinations(&mut words);
 
-    // Read the words in order. A port that stands alone, as in `api.example.com 443`, goes to the
-    // destination before it.
+    // A port that stands alone, as in `api.example.com 443`, goes to the destination before it.
     let mut guesses = Vec::new();
     let mut has_bare_port = false;
     for word in words {
@@ -239,8 +214,6 @@ pub(super) fn corrected_outbound_list(entries: &[&str]) -> Option<String> {
 
 /// Reorders `443 to api.example.com` into `api.example.com to 443`.
 fn move_ports_after_their_destinations(words: &mut [&str]) {
-    // Look at each run of three words, and swap the outer two if the run reads
-    // `<PORT> to <DESTINATION>`.
     for destination_index in 2..words.len() {
         let port_index = destination_index - 2;
         if PortRange::looks_like_ports(words[port_index]) && words[port_index + 1] == "to" {
@@ -249,7 +222,6 @@ fn move_ports_after_their_destinations(words: &mut [&str]) {
     }
 }
 
-/// The role of a word in an outbound list.
 enum OutboundWord {
     /// Ports without a destination, such as `443` or `:443`.
     BarePort(String),
@@ -259,11 +231,8 @@ enum OutboundWord {
 }
 
 impl OutboundWord {
-    /// Classifies and corrects a word or a URL.
     fn parse(written: &str) -> Self {
         let word = written.trim_matches(['"', '\'']).to_ascii_lowercase();
-        // For a URL, the host part is the destination, and the scheme supplies the port if the URL
-        // has none.
         let (authority, scheme_port) = match word.split_once("://") {
             Some(("https" | "wss", rest)) => (rest.split('/').next(), Some("443")),
             Some(("http" | "ws", rest)) => (rest.split('/').next(), Some("80")),
@@ -278,7 +247,6 @@ impl OutboundWord {
             _ => host.to_owned(),
         };
 
-        // The word is just a port, as in `443` or `:443`.
         if PortRange::looks_like_ports(&host_or_ports) {
             return Self::BarePort(host_or_ports);
         }
@@ -290,7 +258,6 @@ impl OutboundWord {
     }
 }
 
-/// A destination with its ports, as text.
 struct OutboundGuess {
     destination: String,
     ports: Option<String>,
@@ -346,7 +313,6 @@ fn correct_keyword_subnet_or_port(written: &str) -> String {
     if let Some(keyword) = keyword_for_synonym_or_typo(&lower) {
         return keyword.to_owned();
     }
-    // A subnet with host bits, such as `10.0.0.5/24`, becomes `10.0.0.0/24`.
     if let Some(subnet) = parse_subnet_lenient(&lower) {
         let without_host_bits = ipnetwork::IpNetwork::new(subnet.network(), subnet.prefix());
         return format_subnet(without_host_bits.unwrap_or(subnet));

@@ -111,7 +111,6 @@ fn a_mistake_is_answered_with_the_corrected_list() {
     }
     assert!("192.0.2.4-web.example".parse::<OutboundList>().is_ok());
 
-    // Malformed lists are rejected.
     for bad in [
         "",
         " , ",

@@ -1,25 +1,7 @@
-//! Holds what the user asked of `netpipe attach`. The module `validate` checks that the parts fit
-//! together.
+//! Holds what the user asked of `netpipe attach`.
 //!
-//! Take `netpipe attach web br0 10.0.0.5/24 --gateway 10.1.0.1`. The container `web` is the
-//! *target*, which gets a new interface, and the bridge `br0` is the *link* that this interface is
-//! plugged into. Each word has already been parsed, and each is fine by itself. Yet the request
-//! cannot work, because the gateway is outside `10.0.0.0/24`. `AttachRequest::validated` finds such
-//! contradictions without looking at the host, and is the place to start reading.
-//!
-//! An ADDRESS argument is one of these:
-//!
-//! - A *static* address, such as `10.0.0.5/24`, which can be checked right away.
-//! - `auto`, for which netpipe later picks a free address of the network.
-//! - `dhcp`, `dhcp6` or `slaac`, for which a server or router later supplies an address. This
-//!   module calls that a *lease*.
-//! - `none`, for an interface without an address.
-//!
-//! With `auto` or a lease the subnet is not known yet, so checks that depend on the subnet give the
-//! request the benefit of the doubt.
-//!
-//! A link such as `veth:db` connects two targets directly with a veth pair. The second target is
-//! called the *peer*, and its end has addresses and a MAC of its own to check.
+//! An address from DHCP, DHCPv6 or SLAAC is called a *lease*. With `auto` or a lease the subnet is
+//! not known yet, so checks that depend on it give the request the benefit of the doubt.
 
 mod validate;
 
@@ -36,15 +18,11 @@ use crate::{
 /// checks the fields against each other.
 #[derive(Debug, Clone)]
 pub struct AttachRequest {
-    /// The container, process or network namespace that gets the new interface.
     pub target: Target,
-    /// What the new interface is plugged into, such as a bridge or a NIC of the host.
     pub link: LinkSpec,
-    /// The ADDRESS arguments for the new interface, in the order in which the user gave them.
     pub addresses: Vec<AddressSpec>,
     /// Whether `auto` is among the addresses only because the user gave none.
     pub implies_auto: bool,
-    /// The link options. Through `Deref`, they are also accessible as fields of the request.
     pub config: AttachLinkOptions,
     /// Whether the host's veth end gets a pipework-style name, such as `veth1pl4242` for `eth1` of
     /// process 4242. Applies only if the user gave no name and the pipework-style name is free.
@@ -110,7 +88,6 @@ impl DerefMut for AttachRequest {
 }
 
 impl AttachRequest {
-    /// Creates a request with default options.
     pub fn new(target: Target, link: LinkSpec, addresses: Vec<AddressSpec>) -> Self {
         Self {
             target,
@@ -157,7 +134,6 @@ impl AttachRequest {
         self.peer.is_some() || self.link.kind == Some(LinkKind::Phys) || self.wants_lease()
     }
 
-    /// Returns the static addresses, skipping keywords such as `auto` and `dhcp`.
     pub fn static_addresses(&self) -> impl Iterator<Item = &StaticAddress> {
         self.addresses.iter().filter_map(|address| match address {
             AddressSpec::Static(address) => Some(address),
@@ -187,18 +163,14 @@ impl AttachRequest {
         self.wants_ipv4_lease() || self.wants_ipv6_lease()
     }
 
-    /// Returns whether an IPv4 address is to come from DHCP.
     pub fn wants_ipv4_lease(&self) -> bool {
         self.addresses.contains(&AddressSpec::Dhcp)
     }
 
-    /// Returns whether an IPv6 address is to come from DHCPv6 or SLAAC.
     pub fn wants_ipv6_lease(&self) -> bool {
         self.addresses.contains(&AddressSpec::Dhcp6) || self.addresses.contains(&AddressSpec::Slaac)
     }
 
-    /// Returns whether an IPv4 address (if `is_ipv4`) or an IPv6 address is to come from DHCP,
-    /// DHCPv6 or SLAAC.
     pub fn wants_lease_for_family(&self, is_ipv4: bool) -> bool {
         if is_ipv4 {
             self.wants_ipv4_lease()
@@ -207,7 +179,6 @@ impl AttachRequest {
         }
     }
 
-    /// Returns whether the addresses include `auto`, which makes netpipe allocate an address.
     pub fn wants_auto_address(&self) -> bool {
         self.addresses.contains(&AddressSpec::Auto)
     }
@@ -226,7 +197,6 @@ impl AttachRequest {
 pub fn has_onlink_route_to(routes: &[RouteSpec], gateway: IpAddr) -> bool {
     routes
         .iter()
-        // `via` is a route's next hop, so a route without one leads directly onto the link.
         .filter(|route| route.table.is_none() && route.via.is_none())
         .any(|route| route.destination.contains(gateway))
 }

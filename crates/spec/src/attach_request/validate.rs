@@ -19,18 +19,13 @@ const MAX_ADDRESSES: usize = 124;
 impl AttachRequest {
     /// Checks that the fields are consistent with each other, and adds on-link routes for gateways
     /// outside the link's subnets.
-    ///
-    /// # Errors
-    /// A usage error that names the conflicting arguments.
     pub fn validated(mut self) -> Result<Self> {
-        // Check the addresses, and the gateways and routes that depend on them.
         self.check_addresses()?;
         self.check_gateways()?;
         self.check_routes()?;
         self.check_auto_has_registry()?;
         self.check_reserved_option()?;
 
-        // Check the remaining options against the addresses and the kind of link.
         let has_ipv6 = self.static_addresses().any(|address| address.ip.is_ipv6());
         self.check_mtu(has_ipv6 || self.wants_ipv6_lease())?;
         self.check_vlan_filtering()?;
@@ -40,8 +35,6 @@ impl AttachRequest {
         self.check_port_security(self.link.kind)?;
         self.check_veth_peer()?;
 
-        // Check the list of published ports and the list of services. The two lists are not
-        // compared with each other.
         PortMapping::validate_list(&self.config.publish)?;
         ServiceName::check_count_and_duplicates(&self.config.services)?;
 
@@ -49,8 +42,6 @@ impl AttachRequest {
         Ok(self)
     }
 
-    /// Rejects `auto` together with `--no-register`. A free address is picked from the registry,
-    /// netpipe's list of the addresses in use, which that option turns off.
     fn check_auto_has_registry(&self) -> Result<()> {
         if self.wants_auto_address() && self.config.no_register {
             return Err(
@@ -61,7 +52,6 @@ impl AttachRequest {
         Ok(())
     }
 
-    /// Checks that `--vlan-filtering` comes with `--vlan` or `--trunk`.
     fn check_vlan_filtering(&self) -> Result<()> {
         if self.config.vlan_filtering && self.port_vlan().is_none() {
             return Err(Error::usage("--vlan-filtering requires a port with VLANs")
@@ -70,7 +60,6 @@ impl AttachRequest {
         Ok(())
     }
 
-    /// Checks that no sysctl is set twice.
     fn check_sysctls_distinct(&self) -> Result<()> {
         if let Some(key) = first_duplicate(self.config.sysctls.iter().map(|sysctl| &sysctl.key)) {
             return Err(Error::usage(format!("the sysctl `{key}` is given twice")));
@@ -78,7 +67,6 @@ impl AttachRequest {
         Ok(())
     }
 
-    /// Checks that `--reserved` comes with a static address, and without `--no-register`.
     fn check_reserved_option(&self) -> Result<()> {
         if !self.config.reserved {
             return Ok(());
@@ -99,13 +87,11 @@ impl AttachRequest {
         Ok(())
     }
 
-    /// Checks that the settings of the veth peer do not conflict with the settings of the target.
     fn check_veth_peer(&self) -> Result<()> {
         let Some(peer) = &self.peer else {
             return Ok(());
         };
 
-        // Reject what a direct veth pair cannot have: both ends in one target, or VLANs.
         if peer.target == self.target {
             return Err(Error::usage(format!(
                 "both ends of the veth pair would be in `{}`",
@@ -136,8 +122,6 @@ impl AttachRequest {
         }
     }
 
-    /// Checks that the veth peer's addresses have no gateway, that no IP address appears twice on
-    /// the two ends, and that the ends together do not have too many addresses.
     fn check_peer_addresses(&self) -> Result<()> {
         let target_ips: Vec<IpAddr> = self
             .static_addresses()
@@ -176,7 +160,6 @@ impl AttachRequest {
         Ok(())
     }
 
-    /// Checks that the MTU is large enough for IPv6, if the interface has an IPv6 address.
     fn check_mtu(&self, has_ipv6: bool) -> Result<()> {
         match self.config.mtu {
             Some(Mtu(mtu)) if has_ipv6 && mtu < IPV6_MIN_MTU => Err(Error::usage(
@@ -186,10 +169,7 @@ impl AttachRequest {
         }
     }
 
-    /// Checks that the DHCP options and sysctls are consistent with the addresses `dhcp`, `dhcp6`
-    /// and `slaac`.
     fn check_dhcp(&self) -> Result<()> {
-        // A `--dhcp-*` option was given, but no address would use it.
         if !self.dhcp_options().is_default() && !self.wants_lease() {
             return Err(Error::usage(
                 "the --dhcp options need the address `dhcp`, `dhcp6` or `slaac`",
@@ -219,12 +199,9 @@ impl AttachRequest {
         Ok(())
     }
 
-    /// Checks that the addresses can be combined, and that there are not too many addresses,
-    /// routes, sysctls or aliases.
     fn check_addresses(&self) -> Result<()> {
         const MAX_OPTION_VALUES: usize = 256;
 
-        // Check the lengths of the lists.
         if self.addresses.is_empty() {
             return Err(Error::usage("no ADDRESS was given").with_hint(
                 "specify one such as 10.0.0.5/24, or `auto`, or `none` for a bare link",
@@ -249,7 +226,6 @@ impl AttachRequest {
             )));
         }
 
-        // Reject duplicates and contradictions.
         if self.addresses.contains(&AddressSpec::None) && self.addresses.len() > 1 {
             return Err(Error::usage(
                 "`none` cannot be combined with other addresses",
@@ -270,7 +246,6 @@ impl AttachRequest {
         Ok(())
     }
 
-    /// Returns how often a keyword such as `auto` or `dhcp` occurs among the ADDRESS arguments.
     fn count_addresses_of_kind(&self, kind: AddressSpec) -> usize {
         self.addresses
             .iter()
@@ -285,8 +260,6 @@ impl AttachRequest {
     /// already covers the gateway.
     fn add_onlink_gateway_routes(&mut self) {
         for gateway in self.all_gateways() {
-            // Skip a gateway that is already reachable, through an address's subnet or a route that
-            // the user gave.
             let static_ips = || self.static_addresses().map(|address| address.ip);
             let is_in_subnet = static_ips().any(|ip| ip.contains(gateway));
             let needs_onlink_route = static_ips().any(|ip| needs_onlink_gateway_route(ip, gateway));
@@ -296,15 +269,11 @@ impl AttachRequest {
             {
                 self.config
                     .routes
-                    // `None` gives the route no next hop, so the gateway is reached directly on the
-                    // link.
                     .push(RouteSpec::new(IpNetwork::from(gateway), None));
             }
         }
     }
 
-    /// Checks that each address family has at most one default gateway, that each `--gateway` is
-    /// reachable, and that `--metric` has a default route to apply to.
     fn check_gateways(&self) -> Result<()> {
         let gateways = self.all_gateways();
         check_at_most_one_gateway(&gateways, IpAddr::is_ipv4)?;
@@ -314,7 +283,6 @@ impl AttachRequest {
             self.check_gateway_reachable(*gateway)?;
         }
 
-        // A default route can come from a gateway, from `--default-route`, or with a lease.
         let may_get_default_route =
             !gateways.is_empty() || self.config.default_route || self.wants_lease();
         if self.config.metric.is_some() && !may_get_default_route {
@@ -327,8 +295,6 @@ impl AttachRequest {
     /// Checks that `gateway` is reachable from a static address or through an on-link route. Any
     /// gateway passes if `auto`, DHCP or SLAAC will supply a subnet that is not known yet.
     fn check_gateway_reachable(&self, gateway: IpAddr) -> Result<()> {
-        // The gateway passes as soon as one static address of its family can reach it. The other
-        // addresses' objections are kept for the error below.
         let is_ipv4 = gateway.is_ipv4();
         let family_addresses = self
             .static_addresses()
@@ -341,7 +307,6 @@ impl AttachRequest {
             }
         }
 
-        // With `auto` or a lease, the link's subnet is not known yet and may contain the gateway.
         let is_subnet_unknown = self.wants_auto_address() || self.wants_lease_for_family(is_ipv4);
         if is_subnet_unknown || has_onlink_route_to(&self.config.routes, gateway) {
             return Ok(());
@@ -375,8 +340,6 @@ impl AttachRequest {
         .with_hint("specify an ADDRESS of its family, or omit `table=`"))
     }
 
-    /// Rejects duplicate routes, a default route without `table=`, and a `table=` route without a
-    /// source address.
     fn check_routes(&self) -> Result<()> {
         // Two routes to one destination may coexist if they differ in metric or table.
         let route_key = |route: &RouteSpec| (route.destination, route.metric, route.table);
@@ -406,7 +369,6 @@ impl AttachRequest {
     }
 }
 
-/// Checks that at most one of the default gateways belongs to an address family.
 fn check_at_most_one_gateway(gateways: &[IpAddr], is_in_family: fn(&IpAddr) -> bool) -> Result<()> {
     let mut family_gateways = gateways.iter().copied().filter(is_in_family);
     if let (Some(first), Some(second)) = (family_gateways.next(), family_gateways.next()) {

@@ -1,9 +1,7 @@
 //! Reads a container's Compose project and service from its labels.
 //!
-//! Compose labels the container `shop-web-1` with the project `shop` and the service `web`, and
-//! netpipe's DNS lets other containers reach it as `web`. Two kinds of container have those labels
-//! but should not get the name. One is a *one-off* container from `docker compose run`, which is a
-//! job and not a replica of the service. The other was started without Compose, and has merely
+//! Two kinds of container have those labels but should not get the service's DNS name: a *one-off*
+//! container from `docker compose run`, which is a job and not a replica, and one that has merely
 //! inherited the labels from an image that Compose built.
 
 use std::collections::BTreeMap;
@@ -16,7 +14,6 @@ use super::definitions::{
 };
 use crate::{ComposeName, DnsAlias, ParsedServiceLabel};
 
-/// The Compose project and service that a container belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ComposeIdentity {
     pub project: ComposeName,
@@ -33,8 +30,6 @@ pub struct ComposeIdentity {
 }
 
 impl ComposeIdentity {
-    /// Reads the identity from a container's labels. Returns `None` if the project or service label
-    /// is missing or invalid.
     pub fn parse(labels: &BTreeMap<String, String>, has_volume: bool) -> Option<Self> {
         let (project, service) = compose_project_and_service(labels)?;
         let job_of = if is_one_off(labels) {
@@ -52,8 +47,6 @@ impl ComposeIdentity {
     }
 }
 
-/// Returns the Compose `service` and the services in the `netpipe.service` label, as far as they are
-/// valid DNS names.
 fn names_of_one_off_container(
     service: &ComposeName,
     labels: &BTreeMap<String, String>,
@@ -80,7 +73,6 @@ pub fn compose_project_and_service(
     parse_label(COMPOSE_PROJECT_LABEL).zip(parse_label(COMPOSE_SERVICE_LABEL))
 }
 
-/// Returns whether `docker compose run` created the container.
 pub fn is_one_off(labels: &BTreeMap<String, String>) -> bool {
     labels
         .get(COMPOSE_ONE_OFF_LABEL)
@@ -91,8 +83,7 @@ pub fn is_one_off(labels: &BTreeMap<String, String>) -> bool {
 /// one-off container, for a container that Compose did not create, and if the name is not a valid
 /// DNS name.
 pub fn compose_dns_alias(labels: &BTreeMap<String, String>) -> Option<DnsAlias> {
-    // Compose's service label is no proof that Compose created the container, because an image that
-    // Compose built has that label too. So look for the label with the configuration's hash.
+    // The service label is no proof, because an image that Compose built has it too.
     let is_created_by_compose = labels.contains_key(COMPOSE_HASH_LABEL);
     if !is_created_by_compose || is_one_off(labels) {
         return None;

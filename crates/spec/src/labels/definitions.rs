@@ -1,13 +1,7 @@
-//! The table of the container labels that configure netpipe, and of where each one works.
+//! The table of the container labels that configure netpipe, and of the *entry points* at which
+//! each works: the ways in which a container comes to netpipe.
 //!
-//! A container can come to netpipe in several ways, called *entry points*: by joining one of
-//! netpipe's Docker or Podman networks, through CNI, with the device `netpipe/net`, or by
-//! `netpipe attach`. Not every label works with each. `netpipe.attach`, for example, needs the
-//! device, and the table lets netpipe warn a user who sets that label elsewhere.
-//!
-//! The table also says what happens if the container may have inherited a label from its image,
-//! whose author is not trusted. `docs/reference.md` shows the same table, and a test keeps the two
-//! in step.
+//! `docs/reference.md` shows the same table, and a test keeps the two in step.
 
 use self::AttachEntryPointKind::{Attach, Cni, Device, DockerNetwork, Podman};
 use crate::ParsedServiceLabel;
@@ -34,7 +28,6 @@ pub const COMPOSE_HASH_LABEL: &str = "com.docker.compose.config-hash";
 /// set this label.
 pub const COMPOSE_HOOK_LABEL: &str = "com.docker.compose.hook";
 
-/// An entry point through which netpipe attaches a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AttachEntryPointKind {
     DockerNetwork,
@@ -50,7 +43,6 @@ pub enum AttachEntryPointKind {
 }
 
 impl AttachEntryPointKind {
-    /// Names the entry point in a message.
     fn describe(self) -> &'static str {
         match self {
             DockerNetwork => "netpipe's Docker networks",
@@ -62,7 +54,6 @@ impl AttachEntryPointKind {
     }
 }
 
-/// The kind of a label's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LabelValueKind {
     AccessList,
@@ -86,7 +77,6 @@ pub enum ImageLabelPolicy {
     Applies,
 }
 
-/// Describes one container label that netpipe reads: its kind of value, and where it takes effect.
 #[derive(Debug, Clone, Copy)]
 pub struct LabelDefinition {
     pub name: &'static str,
@@ -132,7 +122,6 @@ impl LabelDefinition {
         Self::all().find(|definition| definition.name == name)
     }
 
-    /// Returns a warning if the label takes effect at none of the container's `used` entry points.
     pub fn no_effect_warning(&self, used: &[AttachEntryPointKind]) -> Option<String> {
         if used
             .iter()

@@ -1,20 +1,8 @@
 //! Reads the `netpipe.*` labels by which a container configures its own networking.
 //!
-//! For example, `netpipe.in=5432 from api` is an *access list*, a firewall rule that lets just
-//! `api` connect, and `netpipe.out` limits outbound connections. `netpipe.service=api` makes the
-//! container a *backend*, one of those that share the connections to the name `api`.
-//! `netpipe.publish=8080:80` opens a host port, or with `fabric:443:8000` a port on every host of
-//! the group (the *fabric*). `netpipe.discovery=true` lets the container ask netpipe about other
-//! containers.
-//!
-//! Labels bring two problems. The first is typos, which container engines do not catch. Ignoring
-//! `netpipe.inn=none` would leave the container open, so a name that resembles an access list label
-//! is an error. Most other mistakes are warnings. The second is that a container inherits its
-//! image's labels, and an image's author must not control this host's networking.
-//! `strip_image_labels` deals with inherited labels.
-//!
-//! A *one-off* container is one that `docker compose run` created. It has the labels of its Compose
-//! service, but should not get that service's traffic. Start reading at `ContainerLabels::parse`.
+//! Ignoring `netpipe.inn=none` would leave the container open, so a name that resembles an access
+//! list label is an error. Most other mistakes are warnings. A container inherits its image's
+//! labels, and `strip_image_labels` keeps those from controlling this host's networking.
 
 mod compose;
 mod definitions;
@@ -55,7 +43,6 @@ impl ContainerLabels {
     }
 }
 
-/// The services that a container is a backend of, and the ports that it publishes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServicesAndPorts {
     pub services: Vec<ServiceName>,
@@ -72,8 +59,8 @@ impl ServicesAndPorts {
 /// ignoring the label would leave the container open.
 fn parse_access_lists(labels: &BTreeMap<String, String>) -> Result<AccessLists> {
     for (name, value) in labels {
-        // Fail on a name that resembles an access list label but is not that label. A name such as
-        // `image:netpipe.in` is no typo: `strip_image_labels` has given it that prefix.
+        // A name such as `image:netpipe.in` is no typo: `strip_image_labels` has given it that
+        // prefix.
         if !is_marked_as_image_label(name)
             && let Some(label) = guess_access_label_from_typo(name)
             && label != name
@@ -104,7 +91,6 @@ fn parse_access_list<E: AccessEntryGrammar>(
         return Ok(None);
     };
 
-    // If the label itself is missing, the text came from the image's label.
     let only_narrows = !labels.contains_key(label);
     let parsed = if only_narrows {
         AccessList::parse_lenient(text)
@@ -131,7 +117,6 @@ fn parse_services_and_ports(labels: &BTreeMap<String, String>) -> Result<Service
         return Ok(ServicesAndPorts::default());
     }
 
-    // A missing label is parsed as empty text, which gives no ports.
     let ports = parse_publish_label(labels.get(PUBLISH_LABEL).map_or("", String::as_str))?;
     Ok(ServicesAndPorts { services, ports })
 }
@@ -186,8 +171,6 @@ pub fn guess_access_label_from_typo(name: &str) -> Option<&'static str> {
         .filter(|word| !word.is_empty())
         .collect();
 
-    // Find `netpipe`, with at most one typo, near the start. Then look for a direction in the words
-    // that follow it.
     let namespace_index = words
         .iter()
         .take(WORDS_TO_SEARCH)
@@ -198,7 +181,6 @@ pub fn guess_access_label_from_typo(name: &str) -> Option<&'static str> {
         .find_map(|word| access_label_for_direction_word(word))
 }
 
-/// Returns the label whose direction, `in` or `out`, the user probably meant by `word`.
 fn access_label_for_direction_word(word: &str) -> Option<&'static str> {
     let resembles = |spelling: &str| {
         let allowed_typos = if spelling.len() > 2 { 1 } else { 0 };
@@ -215,7 +197,6 @@ fn access_label_for_direction_word(word: &str) -> Option<&'static str> {
     matches!(word, "inn" | "iin" | "ins").then_some(IN_LABEL)
 }
 
-/// Returns an error if `name` starts with `netpipe.` but is not one of netpipe's labels.
 fn unknown_label_error(name: &str) -> Option<Error> {
     let prefix = name.get(.."netpipe.".len())?;
     if !prefix.eq_ignore_ascii_case("netpipe.") || LabelDefinition::find(name).is_some() {
@@ -244,8 +225,6 @@ pub fn is_netpipe_label(name: &str) -> bool {
 
 /// Returns whether a label is ignored or restricted when the container's image has the same label.
 pub fn is_distrusted_from_image(name: &str) -> bool {
-    // A label with a `LabelDefinition` follows its `image_policy`. Any other label is distrusted if
-    // its name looks like one of netpipe's.
     LabelDefinition::find(name).map_or_else(
         || is_netpipe_label(name),
         |definition| definition.image_policy != ImageLabelPolicy::Applies,
@@ -297,29 +276,18 @@ pub fn remove_unsupported_and_warn(
     );
 }
 
-/// What the fate of a label depends on, besides the label itself.
 struct LabelContext {
     entry_point: AttachEntryPointKind,
     is_backend: bool,
     is_one_off: bool,
 }
 
-/// What `remove_unsupported_and_warn` does with a label.
 enum LabelFate {
     Keep,
     Remove,
     RemoveWithWarning(String),
 }
 
-/// Decides whether one label is kept. The first case that fits applies:
-///
-/// - An access list, even a mistyped one such as `netpipe.inn`, is kept.
-/// - The service label is kept for a backend, and removed otherwise.
-/// - The publish label of a one-off container is removed.
-/// - An unknown `netpipe.` label, an invalid boolean, or invalid ports of a container that is no
-///   backend, are removed with a warning.
-/// - A label that netpipe does not read, such as `traefik.enable`, is removed silently.
-/// - Any other label is kept, unless it has no effect at this entry point, which gives a warning.
 fn decide_label_fate(name: &str, value: &str, context: &LabelContext) -> LabelFate {
     // An access list stays even if its name or value is wrong. Parsing it later fails the start,
     // whereas dropping it would leave the container open.
@@ -365,12 +333,10 @@ fn decide_label_fate(name: &str, value: &str, context: &LabelContext) -> LabelFa
     }
 }
 
-/// Parses a label's value as `true` or `false`, ignoring case. Returns `None` for any other text.
 pub fn parse_bool_label(text: &str) -> Option<bool> {
     text.trim().to_ascii_lowercase().parse().ok()
 }
 
-/// Returns whether the labels include `netpipe.discovery=true`.
 pub fn requests_discovery_api_access(labels: &BTreeMap<String, String>) -> bool {
     labels
         .get(DISCOVERY_LABEL)
@@ -397,8 +363,6 @@ pub fn strip_image_labels(
     labels: &mut BTreeMap<String, String>,
     is_from_image: impl Fn(&str, &str) -> bool,
 ) {
-    // Take the labels that may come from the image and are distrusted out of the map (`..` is the
-    // whole key range). The loop below puts the valid access lists back under their new names.
     let image_labels = labels.extract_if(.., |name, value| {
         is_from_image(name, value) && is_distrusted_from_image(name)
     });
@@ -444,7 +408,6 @@ pub fn merge_published_ports(published: &mut Vec<PortMapping>, label_ports: &[Po
     }
 }
 
-/// Prefixes an error about a label's value with the label's name.
 pub fn prefix_error_with_label(label: &str, error: Error) -> Error {
     error.with_prefix(&format!("label {label}"))
 }
@@ -452,8 +415,6 @@ pub fn prefix_error_with_label(label: &str, error: Error) -> Error {
 /// Builds the error for the label `name`, which is a misspelling of `label`. If `value` is a valid
 /// list, a hint shows the whole corrected label.
 fn mistyped_access_label_error(name: &str, value: &str, label: &str) -> Error {
-    // Parse the value under the correct name. If that works, one of the two lists is set, and its
-    // text goes into the hint.
     let AccessLists { inbound, outbound } =
         parse_single_access_label(label, value).unwrap_or_default();
     let list = inbound.map(|list| list.to_string());

@@ -1,13 +1,7 @@
-//! Parses the `ADDRESS` argument of `pipework`, the older script that netpipe can stand in for.
+//! Parses the `ADDRESS` argument of `pipework`.
 //!
-//! In `pipework br1 web 192.168.4.25/20@192.168.4.1`, the argument is an address with a default
-//! gateway. It can also be `0/0` for a link without an address, or the name of a DHCP client, such
-//! as `udhcpc`.
-//!
-//! The rules follow the original ("the script") where they differ from netpipe's own. In
-//! particular, the gateway may be outside the subnet, and is then given a route that makes it a
-//! direct neighbour. The script's option `-a` states the address family, and is merely checked
-//! against the address.
+//! The rules follow the script where they differ from netpipe's own. In particular, the gateway may
+//! be outside the subnet, and then gets an on-link route.
 
 use std::net::IpAddr;
 
@@ -21,26 +15,20 @@ use super::PipeworkIpFamily;
 use super::dhcp::DhcpClientArgs;
 use netpipe_base::{Error, Result};
 
-/// The parsed ADDRESS argument of pipework.
 #[derive(Debug, Clone)]
 pub enum PipeworkAddress {
-    /// A static address, with an optional default gateway after `@`.
     Static {
         /// The address and its prefix length. `None` for `0/0`.
         ip: Option<IpNetwork>,
         /// The default gateway, which may be outside the address's subnet.
         gateway: Option<IpAddr>,
     },
-    /// An address from a DHCP server.
     Dhcp(DhcpClientArgs),
 }
 
 impl PipeworkAddress {
     /// Parses the ADDRESS argument. Also returns warnings about parts that netpipe has no
     /// equivalent for.
-    ///
-    /// # Errors
-    /// A usage error that says why the argument is invalid.
     pub(super) fn parse(
         arg: &str,
         family: Option<PipeworkIpFamily>,
@@ -73,7 +61,6 @@ impl PipeworkAddress {
     }
 }
 
-/// Checks that `address`, which was parsed from `arg`, is of the `family` given with `-a`.
 fn check_family(arg: &str, address: IpAddr, family: PipeworkIpFamily) -> Result<()> {
     let (actual_family, requested_family) = match (address, family) {
         (IpAddr::V4(_), PipeworkIpFamily::V6) => ("IPv4", "6"),
@@ -109,7 +96,6 @@ fn parse_ip_with_prefix(text: &str) -> Result<Option<IpNetwork>> {
 /// be outside its subnet.
 fn parse_gateway(text: &str, address: Option<IpNetwork>) -> Result<IpAddr> {
     let hint = "write it after the address, as in 10.0.0.5/24@10.0.0.1";
-    // The error reads like "`x` is not an IP address, so not a gateway".
     let expected = "an IP address, so not a gateway";
     let gateway: IpAddr = text
         .parse()

@@ -1,15 +1,8 @@
 //! Translates a `pipework` command line into the request that `netpipe attach` would make.
 //!
-//! pipework is the older shell script whose command line netpipe accepts:
-//! `pipework LINK GUEST ADDRESS [MAC][@VLAN]`, where the guest is the container. The same words
-//! mean different things depending on what the host has. In `pipework eth1 web 10.0.0.5/24 @10`, an
-//! Ethernet NIC `eth1` gives the container a macvlan in VLAN 10. On an InfiniBand NIC, `@10` would
-//! be a partition key in hex. A link that does not exist is created if its name tells the kind, as
-//! `br1` does.
-//!
-//! The work therefore has two steps. `PipeworkAttachArgs::parse` reads what the text alone decides.
-//! `into_attach_request` does the rest with the help of a callback that looks up the host's links,
-//! and is the place to start reading.
+//! The same words mean different things depending on the host's links. So
+//! `PipeworkAttachArgs::parse` reads what the text alone decides, and `into_attach_request` does
+//! the rest with a callback that looks up those links.
 
 use std::fmt;
 
@@ -28,24 +21,16 @@ const DEFAULT_IPOIB_IFNAME: &str = "ib0";
 /// pipework's first argument: the host link that the container is attached to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostLinkArg {
-    /// A link selected by its name.
     Name(IfName),
-    /// A NIC selected by its MAC address, as in `mac:26:2e:71:98:60:8f`.
     Nic(Mac),
 }
 
-/// The kind of link that the host has under a given name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExistingLinkKind {
-    /// No link has the name.
     Missing,
-    /// A Linux bridge.
     Bridge,
-    /// An Open vSwitch bridge.
     Ovs,
-    /// An IP-over-InfiniBand NIC.
     Infiniband,
-    /// Any other link.
     Nic,
 }
 
@@ -65,13 +50,11 @@ pub struct PipeworkAttachArgs {
     vlan: Option<String>,
 }
 
-/// The attach request that a pipework command line means on this host.
 #[derive(Debug, Clone)]
 pub struct TranslatedAttachRequest {
     pub request: AttachRequest,
     /// Whether the DHCP client keeps running to renew the lease.
     pub keeps_renewing: bool,
-    /// Warnings about arguments that have no effect on this kind of link.
     pub warnings: Vec<String>,
 }
 
@@ -85,11 +68,6 @@ impl fmt::Display for HostLinkArg {
 }
 
 impl PipeworkAttachArgs {
-    /// Parses the link argument and the `MAC@VLAN` argument, and combines them with the arguments
-    /// already parsed.
-    ///
-    /// # Errors
-    /// A usage error that names the invalid argument.
     pub(super) fn parse(
         direct_phys: bool,
         link: &str,
@@ -147,7 +125,6 @@ impl PipeworkAttachArgs {
         self.reject_mac_on_infiniband(link_name, kind)?;
         let existing_vlan_link = self.find_vlan_link_to_move(link_name, kind, lookup_link)?;
 
-        // Start with a bare request, and fill in the MAC, the VLAN and the address.
         let mut request = self.build_request_with_names(link_name, kind)?;
         request.mac.clone_from(&self.mac);
         self.apply_vlan_arg(&mut request, kind, existing_vlan_link)?;
@@ -171,7 +148,6 @@ impl PipeworkAttachArgs {
         kind: LinkKind,
         mut lookup_link: impl FnMut(&IfName) -> Result<ExistingLinkKind>,
     ) -> Result<Option<IfName>> {
-        // `Phys` is the kind that moves the NIC itself into the container.
         if kind != LinkKind::Phys {
             return Ok(None);
         }
@@ -183,15 +159,11 @@ impl PipeworkAttachArgs {
         Ok(exists.then_some(vlan_link))
     }
 
-    /// Builds a request that has only the target, the link and the names of the new interfaces.
     fn build_request_with_names(&self, name: &IfName, kind: LinkKind) -> Result<AttachRequest> {
         let link = build_link_spec(kind, name);
-        // The addresses are left empty for `apply_address_arg` to set.
         let mut request = AttachRequest::new(self.guest.clone(), link, Vec::new());
         request.ifname = Some(self.guest_ifname(kind)?);
         request.is_from_pipework = true;
-        // On a bridge, the container gets a veth pair, whose other end stays on the host and needs
-        // a name too.
         if kind.has_host_end() {
             // Without `-l`, pipework names the host's end after the guest's PID, as in `veth1pl4242`.
             request.pid_names = self.options.host_ifname.is_none();
@@ -200,10 +172,8 @@ impl PipeworkAttachArgs {
         Ok(request)
     }
 
-    /// Returns warnings about the arguments that have no effect on a link of this kind.
     fn ignored_arg_warnings(&self, name: &IfName, kind: LinkKind) -> Vec<String> {
         let mut warnings = Vec::new();
-        // A warning reads like "-l is ignored: it is for a bridge, and `eth0` is not".
         let mut warn_ignored = |argument: &str, reason: &str| {
             warnings.push(format!(
                 "{argument} is ignored: {reason}, and `{name}` is not"
@@ -222,8 +192,6 @@ impl PipeworkAttachArgs {
         warnings
     }
 
-    /// Returns the name of the interface in the container: the one given with `-i`, or else the
-    /// default for this kind of link.
     fn guest_ifname(&self, kind: LinkKind) -> Result<IfName> {
         match (&self.options.ifname, kind) {
             (Some(name), _) => Ok(name.clone()),
@@ -232,8 +200,6 @@ impl PipeworkAttachArgs {
         }
     }
 
-    /// Chooses the link kind from the existing host link or, if there is no such link, from the
-    /// name's prefix.
     fn infer_link_kind(&self, name: &IfName, existing_kind: ExistingLinkKind) -> Result<LinkKind> {
         let has_prefix = |prefix: &str| name.as_str().starts_with(prefix);
         let kind = match existing_kind {
@@ -316,7 +282,6 @@ impl PipeworkAttachArgs {
         Ok(())
     }
 
-    /// Sets the request's address, gateway and DHCP options.
     fn apply_address_arg(&self, request: &mut AttachRequest) {
         match &self.address {
             PipeworkAddress::Static { ip, gateway } => {
@@ -326,8 +291,6 @@ impl PipeworkAttachArgs {
                 }];
                 if let Some(gateway) = *gateway {
                     request.gateways.push(gateway);
-                    // A gateway outside the address's subnet needs a route that puts it directly on
-                    // the link.
                     request.routes = Vec::from_iter(onlink_route_for_gateway(*ip, gateway));
                 }
             }

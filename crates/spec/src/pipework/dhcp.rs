@@ -1,21 +1,14 @@
-//! Translates the DHCP arguments of `pipework`, the older script that netpipe can stand in for.
+//! Translates the options of udhcpc, dhclient and dhcpcd, which the `pipework` script runs, for
+//! netpipe's built-in DHCP client.
 //!
-//! The script runs an external DHCP client, which the user names in the place of an address, with
-//! options after a colon: `pipework br1 web 'udhcpc:-t 5 -T 3 -x hostname:web'`. netpipe has a
-//! built-in client instead, so it has to understand the options of udhcpc, dhclient and dhcpcd. In
-//! the example, it sends the host name `web`, and turns five tries of three seconds into a timeout
-//! of 15 seconds.
-//!
-//! A table for each program maps its options to a `DhcpOptionEffect`. An option without an
-//! equivalent causes a warning rather than an error, but the table still has to know whether it
-//! takes a value, so that the value is skipped with it. Start reading at `DhcpClientArgs::parse`.
+//! An option without an equivalent causes a warning rather than an error, but the tables still have
+//! to know whether it takes a value, so that the value is skipped with it.
 
 use super::super::{
     DhcpClientId, DhcpOptions, DhcpTimeout, escape_and_truncate, parse_digits_only_number,
 };
 use netpipe_base::{Error, Result};
 
-/// The DHCP settings from a pipework ADDRESS argument such as `udhcpc:-f`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DhcpClientArgs {
     pub options: DhcpOptions,
@@ -28,9 +21,6 @@ pub struct DhcpClientArgs {
 impl DhcpClientArgs {
     /// Parses an ADDRESS argument as `CLIENT[:OPTIONS]`. Returns the settings and warnings about
     /// unsupported options, or `None` if the argument names no DHCP client.
-    ///
-    /// # Errors
-    /// A usage error for an option value that netpipe's client cannot accept.
     pub(super) fn parse(arg: &str) -> Result<Option<(Self, Vec<String>)>> {
         let (name, options) = arg.split_once(':').unwrap_or((arg, ""));
         let Some((client, keeps_renewing)) = DhcpClientProgram::from_name(name) else {
@@ -53,7 +43,6 @@ impl DhcpClientArgs {
     }
 }
 
-/// The DHCP client programs that the pipework script supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DhcpClientProgram {
     /// busybox's udhcpc. pipework runs it on the host for `udhcpc`, and in a container for `dhcp`.
@@ -71,16 +60,12 @@ enum DhcpOptionEffect {
     NoEffect,
     /// No effect, but the option takes a value, which must be skipped.
     NoEffectWithValue,
-    /// Keeps the client running to renew the lease.
     KeepRenewing,
-    /// Requests an IPv6 address.
     V6,
-    /// Sets the host name to send to the server.
     Hostname,
     ClientId,
     /// Sets how many seconds to wait for a lease.
     Timeout,
-    /// Sets how many times the client sends a request.
     Tries,
     /// Sets the seconds between two requests.
     Pause,
@@ -120,7 +105,6 @@ impl DhcpClientProgram {
         })
     }
 
-    /// Returns the effect of one of this client's options.
     fn option_effect(self, option: &str) -> DhcpOptionEffect {
         match self {
             Self::Udhcpc => Self::udhcpc_option_effect(option),
@@ -207,12 +191,10 @@ const UDHCPC_DEFAULT_TRIES_AND_PAUSE: u32 = 3;
 /// The longest timeout that `DhcpTimeout` allows.
 const MAX_TIMEOUT_SECS: u32 = 3600;
 
-/// The state of parsing the OPTIONS in `CLIENT:OPTIONS`.
 struct DhcpArgParser<'a> {
     client: DhcpClientProgram,
     /// The client's name as the user wrote it, for messages.
     name: &'a str,
-    /// The settings read so far.
     args: DhcpClientArgs,
     /// udhcpc's number of tries (`-t`), if given.
     tries: Option<u32>,
@@ -349,7 +331,6 @@ impl DhcpArgParser<'_> {
         Ok(())
     }
 
-    /// Converts udhcpc's number of tries and pause between tries into a single timeout.
     fn set_timeout_from_retries(&mut self) {
         if self.tries.is_none() && self.pause_secs.is_none() {
             return;

@@ -1,14 +1,8 @@
-//! Parses the command line of `pipework`, the older shell script that netpipe can stand in for.
+//! Parses the command line of `pipework`, the older shell script ("the script") that netpipe can
+//! stand in for. `USAGE` lists the forms, in which `GUEST` is the container.
 //!
-//! Existing scripts contain lines such as `pipework br1 -i eth2 web 192.168.4.25/20@192.168.4.1`.
-//! They keep working if `pipework` is a symbolic link to netpipe, or with `netpipe pipework`. Here
-//! `br1` is the host's link, and the container `web` is what pipework calls the `GUEST`. `USAGE`
-//! lists all the forms.
-//!
-//! The arguments are read by position, and the quirks of the original ("the script" in these
-//! comments) are kept. For example, an empty value from an unset shell variable counts as no
-//! option, and surplus arguments cause a warning rather than an error. Start reading at
-//! `parse_command_line`.
+//! The script's quirks are kept: an empty value from an unset shell variable counts as no option,
+//! and surplus arguments cause a warning rather than an error.
 
 mod address;
 mod attach;
@@ -34,18 +28,15 @@ pipework --wait [-i NAME]";
 /// defaults to `ib0` instead.
 const DEFAULT_IFNAME: &str = "eth1";
 
-/// The action that a pipework command line requests.
 #[derive(Debug, Clone)]
 pub enum PipeworkAction {
     /// `--wait`: wait, inside a container, for an interface.
     Wait(IfName),
     /// `route`, `rule` or `tc`: run an iproute2 command in a container's network namespace.
     Run(GuestIprouteCommand),
-    /// Attach a container to a link on the host.
     Attach(Box<PipeworkAttachArgs>),
 }
 
-/// An iproute2 command to run in a container's network namespace.
 #[derive(Debug, Clone)]
 pub struct GuestIprouteCommand {
     pub guest: Target,
@@ -53,15 +44,12 @@ pub struct GuestIprouteCommand {
     pub command: Vec<OsString>,
 }
 
-/// A parsed pipework command line, with warnings about the ignored arguments.
 #[derive(Debug, Clone)]
 pub struct ParsedCommandLine {
     pub action: PipeworkAction,
-    /// Warnings about arguments that netpipe has no equivalent for.
     pub warnings: Vec<String>,
 }
 
-/// Reads the command-line arguments in order, and collects warnings about ignored arguments.
 #[derive(Debug)]
 struct ArgReader {
     remaining: std::vec::IntoIter<OsString>,
@@ -82,21 +70,15 @@ struct InterfaceOptions {
 /// The address family given with `-a`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PipeworkIpFamily {
-    /// IPv4: `4` or `inet`.
     V4,
-    /// IPv6: `6` or `inet6`.
     V6,
 }
 
-/// Builds a usage error with pipework's synopsis as its hint.
 fn usage_error_with_synopsis(message: impl Into<String>) -> Error {
     Error::usage(message).with_hint(format!("the forms are:\n  {}", USAGE.replace('\n', "\n  ")))
 }
 
 /// Parses the arguments that follow `pipework` on the command line.
-///
-/// # Errors
-/// A usage error that names the invalid argument.
 pub fn parse_command_line(args: Vec<OsString>) -> Result<ParsedCommandLine> {
     let mut reader = ArgReader {
         remaining: args.into_iter(),
@@ -162,7 +144,6 @@ fn parse_args_into_action(reader: &mut ArgReader) -> Result<PipeworkAction> {
     Ok(PipeworkAction::Attach(Box::new(args)))
 }
 
-/// Parses the arguments after `--wait`.
 fn parse_wait_form(reader: &mut ArgReader) -> Result<PipeworkAction> {
     let options = reader.parse_options()?;
     reader.skip_rest_with_warnings("behind --wait");
@@ -192,7 +173,6 @@ fn parse_iproute_form(
 }
 
 impl ArgReader {
-    /// Returns the next argument, or `None` at the end. Fails if the argument is not UTF-8.
     fn next_arg(&mut self) -> Result<Option<String>> {
         let Some(arg) = self.remaining.next() else {
             return Ok(None);

@@ -1,13 +1,5 @@
-//! The `attachments` section of a topology file, which `netpipe apply` reads and `netpipe export`
-//! writes.
-//!
-//! Each item does what one `netpipe attach` command would: it plugs a *target*, such as the
-//! container `web`, into a link, such as the bridge `br0`. The keys are mostly that command's
-//! options, and the result is the same `AttachRequest`. However, nothing is looked up on the host
-//! yet, so for a link such as `net:shop` the request has a placeholder that is resolved later.
-//!
-//! Mistakes are added to `problems`, and parsing carries on. Start reading at `parse_attachments`.
-//! The section is either a mapping from targets, or a list:
+//! The `attachments` section of a topology file. Nothing is looked up on the host yet, so for a
+//! link such as `net:shop` the request has a placeholder. The section is a mapping or a list:
 //!
 //! ```yaml
 //! attachments: { web: [{ link: br0, address: auto }] }
@@ -33,7 +25,6 @@ use netpipe_base::{Error, Result};
 
 const SECTION_KEY: &str = "attachments";
 
-/// How long `wait: true` waits, in seconds.
 const DEFAULT_WAIT_SECS: u32 = 60;
 
 /// The maximum value of `wait`: one day.
@@ -44,9 +35,7 @@ static ATTACH_OPTIONS: LazyLock<CliOptionsAsYamlKeys<AttachLinkOptions>> =
 static SHAPE_OPTIONS: LazyLock<CliOptionsAsYamlKeys<TrafficShape>> =
     LazyLock::new(CliOptionsAsYamlKeys::new);
 
-/// The keys allowed in an attachment.
 pub(super) static ATTACHMENT_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
-    // In these lists of names, `address/addresses` is one key with two spellings.
     let extra_keys = allowed_keys_from_names("wait shape peer-shape target");
     [
         allowed_keys_from_names("link address/addresses"),
@@ -56,7 +45,6 @@ pub(super) static ATTACHMENT_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
     .concat()
 });
 
-/// One attachment from a topology file.
 #[derive(Debug, Clone)]
 pub struct AttachmentItem {
     pub position: FilePosition,
@@ -73,8 +61,6 @@ pub struct AttachmentItem {
     pub wait: Option<u32>,
 }
 
-/// Parses the `attachments` section, which is either a mapping from targets to attachments, or a
-/// list of attachments with a `target` key each.
 pub(super) fn parse_attachments(
     node: Option<&YamlNode>,
     problems: &mut FileProblems,
@@ -130,8 +116,6 @@ fn parse_attachments_of_target(
     problems: &mut FileProblems,
 ) -> Vec<AttachmentItem> {
     let path = join_key_path(SECTION_KEY, &entry.key);
-    // The key must be a valid target. If it is not, `ok_or_add` records the problem and returns
-    // `None`.
     let Some(target) =
         problems.ok_or_add(entry.position, SECTION_KEY, entry.key.parse::<TargetArg>())
     else {
@@ -176,10 +160,8 @@ fn parse_attachment(
     let peer_shape = parse_traffic_shape(&fields, "peer-shape", problems);
     let wait = fields
         .parse_one_with("wait", problems, parse_wait_as_bool_or_seconds)
-        // A missing `wait`, an invalid one and `wait: false` all end up as `None`.
         .flatten();
 
-    // Build the attach request, unless the target or the link failed to parse.
     let target = target?;
     let link = link?;
     let is_host_word = target == TargetArg::HostWord;
@@ -187,8 +169,6 @@ fn parse_attachment(
         build_attach_request(target.into_target_as_container(), &link, addresses, config);
 
     request.shape = shape;
-    // `peer-shape` and the other `peer-*` keys describe the far end of a link such as `veth:db`.
-    // With any other link, they are a mistake.
     match &mut request.peer {
         Some(peer) => peer.shape = peer_shape,
         None => reject_peer_keys(&fields, problems),
@@ -249,7 +229,6 @@ fn parse_addresses(
     addresses
 }
 
-/// Reports the first `peer-*` key of an attachment whose link has no peer.
 fn reject_peer_keys(fields: &MappingFields<'_>, problems: &mut FileProblems) {
     let mut peer_keys = ["peer-ifname", "peer-address", "peer-mac", "peer-shape"].into_iter();
     if let Some(key) = peer_keys.find(|key| fields.value_node(key).is_some()) {
@@ -312,8 +291,6 @@ fn build_attach_request(
     request
 }
 
-/// Parses the keys that correspond to options of `netpipe attach`, such as `mtu` and `vlan`.
-/// Invalid values are added to `problems`.
 fn parse_attach_link_options(
     fields: &MappingFields<'_>,
     problems: &mut FileProblems,
@@ -342,8 +319,6 @@ fn parse_sysctls(fields: &MappingFields<'_>, problems: &mut FileProblems) -> Vec
         return fields.parse_list("sysctl", problems);
     };
 
-    // In the mapping form, each entry is turned into the text `<KEY>=<VALUE>`, and parsed like an
-    // item of the list form.
     let path = fields.key_path("sysctl");
     entries
         .iter()

@@ -1,15 +1,7 @@
-//! Checks that the items of a topology file, the input of `netpipe apply`, do not contradict each
-//! other.
+//! Checks that the items of a topology file, each valid by itself, do not contradict each other.
 //!
-//! The file declares networks, bridges, tunnels and *attachments*, each of which plugs a *target*
-//! such as a container into a link. Each item has been checked alone by now. But two of them may
-//! still give `10.0.0.5` on `br0` to both `web` and `db`, or make `eth1` a port of two bridges. A
-//! subtler case is a tunnel that is a port of `br0` and also sends its packets through `br0`, so
-//! that each link would be stacked on the other.
-//!
-//! These checks use just the file, so such mistakes are reported with a line number before anything
-//! on the host changes. Files can be very large, which is why the checks build hash maps rather
-//! than compare each pair of items. `check_topology` lists them.
+//! The checks use just the file, so mistakes are reported with a line number before the host
+//! changes. Files can be very large, so the checks build hash maps rather than compare pairs.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -22,7 +14,6 @@ use super::{AttachmentItem, Topology};
 use crate::{IfName, LinkArg, NetworkName, Target, VlanId};
 use netpipe_base::Error;
 
-/// Adds a problem for each contradiction between two items of the topology.
 pub(super) fn check_topology(topology: &Topology, problems: &mut FileProblems) {
     check_attachment_counts(topology, problems);
     check_unique_ifnames(topology, problems);
@@ -102,7 +93,6 @@ fn check_unique_ifnames(topology: &Topology, problems: &mut FileProblems) {
     }
 }
 
-/// An interface name within a target.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct TargetIfName<'t> {
     target: &'t Target,
@@ -144,8 +134,6 @@ fn check_veths_defined_once(topology: &Topology, problems: &mut FileProblems) {
             item.request.ifname.is_some() && item.request.peer_ifname.is_some()
         };
 
-        // Look at the latest earlier attachment with the two ends swapped. That is a mistake,
-        // unless both attachments name both of their interfaces.
         if let Some(reverse_item) = veths.get(&(&peer.target, &item.request.target))
             && !(names_both_ends(item) && names_both_ends(reverse_item))
         {
@@ -200,12 +188,9 @@ impl<'t> NetworkIndex<'t> {
         if item.request.no_register {
             return None;
         }
-        // A network that is named with `network:` or `net:<NAME>` needs no guessing.
         if let Some(name) = &item.request.network {
             return Some(name.to_string());
         }
-        // Of the remaining kinds of link, only a plain name such as `br0` can be matched with the
-        // file's networks.
         let LinkArg::Link(link) = &item.link else {
             return None;
         };
@@ -230,7 +215,6 @@ impl<'t> NetworkIndex<'t> {
     }
 }
 
-/// Checks that no static address of a network is assigned to two attachments.
 fn check_unique_addresses(topology: &Topology, problems: &mut FileProblems) {
     let mut address_owners: HashMap<(String, IpAddr), &str> = HashMap::new();
     let networks = NetworkIndex::new(topology);
@@ -311,14 +295,12 @@ fn claim_subnets<'t>(
     first_other_owner
 }
 
-/// A bridge or tunnel that the file declares.
 struct DeclaredLink<'t> {
     name: &'t IfName,
     position: FilePosition,
     section: &'static str,
 }
 
-/// Returns the file's bridges, followed by its tunnels.
 fn declared_host_links(topology: &Topology) -> impl Iterator<Item = DeclaredLink<'_>> {
     let bridges = topology.bridges.iter().map(|bridge| DeclaredLink {
         name: &bridge.name,
@@ -333,7 +315,6 @@ fn declared_host_links(topology: &Topology) -> impl Iterator<Item = DeclaredLink
     bridges.chain(tunnels)
 }
 
-/// Checks that bridges and tunnels have distinct names.
 fn check_unique_host_link_names(topology: &Topology, problems: &mut FileProblems) {
     let mut sections: HashMap<&IfName, &str> = HashMap::new();
     for DeclaredLink {
@@ -354,10 +335,8 @@ fn check_unique_host_link_names(topology: &Topology, problems: &mut FileProblems
     }
 }
 
-/// Checks that no link is a port of two bridges.
 fn check_ports_have_one_bridge(topology: &Topology, problems: &mut FileProblems) {
     let mut bridge_by_port: HashMap<&IfName, &IfName> = HashMap::new();
-    // First compare the bridges' lists of ports with each other.
     for bridge in &topology.bridges {
         for port in &bridge.ports {
             let path = format!("bridges.{}.port", bridge.name);
@@ -395,8 +374,6 @@ fn collect_lower_links(topology: &Topology) -> HashMap<&IfName, Vec<&IfName>> {
 
     for tunnel in &topology.tunnels {
         let spec = &tunnel.spec;
-        // A tunnel is above its `dev`, the link through which its packets leave, and below the
-        // bridge of which it is a port.
         lower_links.entry(&spec.name).or_default().extend(&spec.dev);
         if let Some(bridge) = &spec.bridge {
             lower_links.entry(bridge).or_default().push(&spec.name);
@@ -405,7 +382,6 @@ fn collect_lower_links(topology: &Topology) -> HashMap<&IfName, Vec<&IfName>> {
     lower_links
 }
 
-/// Reports the cycles in which a link would be stacked on itself, directly or through other links.
 fn check_link_stacking_cycles(topology: &Topology, problems: &mut FileProblems) {
     let lower_links = collect_lower_links(topology);
     let declarations: HashMap<&IfName, DeclaredLink<'_>> = declared_host_links(topology)
@@ -432,7 +408,6 @@ fn report_cycle(
             position, section, ..
         }) = declarations.get(top)
         {
-            // List the rest of the cycle in order, starting after `top` and wrapping around.
             let others = [&cycle[index + 1..], &cycle[..index]].concat();
             let error = stacking_cycle_error(top, &others);
             problems.add(*position, &format!("{section}.{top}"), error);
@@ -441,7 +416,6 @@ fn report_cycle(
     }
 }
 
-/// Builds the error for the link `top`, which is stacked on itself through the links `others`.
 fn stacking_cycle_error(top: &IfName, others: &[&IfName]) -> Error {
     let via = if others.is_empty() {
         String::new()
@@ -472,20 +446,16 @@ fn find_link_stacking_cycles<'t>(
     let mut path = SearchPath::default();
     path.push(start);
     while let Some(step) = path.steps.last_mut() {
-        // When all links below the current one have been tried, go back up one step.
         let Some(child) = step.take_next_child(lower_links) else {
             path.pop();
             continue;
         };
 
         if let Some(&index) = path.index_by_link.get(child) {
-            // The child is already on the path, so it closes a cycle, which runs from the child's
-            // position to the end of the path.
             if cycles.len() < MAX_CYCLES_PER_STARTING_LINK {
                 cycles.push(path.steps[index..].iter().map(|step| step.link).collect());
             }
         } else if visited.insert(child) {
-            // Descend into a link that no search has reached yet.
             path.push(child);
         }
     }
@@ -523,8 +493,6 @@ struct SearchStep<'t> {
 }
 
 impl<'t> SearchStep<'t> {
-    /// Returns the next of the links directly below this one, or `None` when all have been
-    /// returned.
     fn take_next_child(
         &mut self,
         lower_links: &HashMap<&'t IfName, Vec<&'t IfName>>,

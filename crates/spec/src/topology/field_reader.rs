@@ -1,24 +1,8 @@
-//! Reads typed values from the YAML of a topology file, the input of `netpipe apply`.
+//! Reads typed values from the YAML of a topology file.
 //!
-//! Someone who has made five mistakes in a file wants to hear about all five at once. So the
-//! functions that read YAML nodes do not return errors. They add each one to `problems`, with its
-//! position and a key path such as `attachments.web[0].mtu`, and then return `None` or skip the
-//! value, and parsing goes on.
-//!
-//! The syntax is forgiving. A key for several values can hold one value or a list, and many such
-//! keys have a singular and a plural spelling (`route`, `routes`). An unknown key is an error, with
-//! a suggestion if it looks like a typo.
-//!
-//! `parse_mapping_with_known_keys` returns `MappingFields`, whose methods read one key each:
-//!
-//! | Method | Reads |
-//! |---|---|
-//! | `parse_one` | a single value |
-//! | `parse_list` | one value or a list |
-//! | `parse_comma_list` | the same, with each value also split at commas |
-//! | `parse_joined_list` | a list whose items together are one value |
-//!
-//! The variants that end in `_with` take a parser instead of using `FromStr`.
+//! So that the user hears of all mistakes at once, the readers do not return errors. They add each
+//! one to `problems`, and then return `None` or skip the value. The methods that end in `_with`
+//! take a parser instead of using `FromStr`.
 
 use std::str::FromStr;
 use std::sync::LazyLock;
@@ -28,7 +12,6 @@ use super::yaml_tree::{YamlMapEntry, YamlNode, YamlValue};
 use crate::{escape_and_truncate, invalid_value_error, join_with_commas, parse_digits_only_number};
 use netpipe_base::{Error, Result};
 
-/// A key that is allowed in a YAML mapping.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct AllowedYamlKey {
     /// The key's name. For a key that mirrors a command-line option, this is the option's long
@@ -117,12 +100,10 @@ pub(super) fn parse_mapping_with_known_keys<'n>(
 }
 
 impl<'n> MappingFields<'n> {
-    /// Returns the full key path of `key` within this mapping, for messages.
     pub fn key_path(&self, key: &str) -> String {
         join_key_path(&self.path, key)
     }
 
-    /// Returns the value of `key`, or `None` if the mapping lacks that key.
     pub fn value_node(&self, key: &str) -> Option<&'n YamlNode> {
         let (_, entry) = self.entries.iter().find(|(name, _)| *name == key)?;
         Some(&entry.node)
@@ -140,7 +121,6 @@ impl<'n> MappingFields<'n> {
         parse_scalar(node, &self.key_path(key), problems, parse)
     }
 
-    /// Parses the single value of `key` with the type's `FromStr`.
     pub fn parse_one<T: FromStr<Err = Error>>(
         &self,
         key: &str,
@@ -165,7 +145,6 @@ impl<'n> MappingFields<'n> {
         })
     }
 
-    /// Parses the value of `key`, which is a single value or a list, with the type's `FromStr`.
     pub fn parse_list<T: FromStr<Err = Error>>(
         &self,
         key: &str,
@@ -190,7 +169,6 @@ impl<'n> MappingFields<'n> {
         lists.into_iter().flatten().collect()
     }
 
-    /// Parses the values of `key` with the type's `FromStr`, also splitting each value at commas.
     pub fn parse_comma_list<T: FromStr<Err = Error>>(
         &self,
         key: &str,
@@ -236,13 +214,11 @@ impl<'n> MappingFields<'n> {
         flag.unwrap_or_default()
     }
 
-    /// Adds a problem for a missing key, with a `hint` about what to write.
     pub fn report_missing_key(&self, key: &str, hint: &str, problems: &mut FileProblems) {
         let error = Error::usage(format!("`{key}` is missing")).with_hint(hint);
         problems.add(self.position, &self.path, error);
     }
 
-    /// Adds a problem if the mapping lacks `key`.
     pub fn require_key(&self, key: &str, hint: &str, problems: &mut FileProblems) {
         if self.value_node(key).is_none() {
             self.report_missing_key(key, hint, problems);
@@ -261,7 +237,6 @@ impl<'n> MappingFields<'n> {
 
 fn not_a_mapping_error(node: &YamlNode, allowed_keys: &[AllowedYamlKey]) -> Error {
     let example_keys: Vec<_> = allowed_keys.iter().take(3).map(|key| key.name).collect();
-    // The hint lists the keys as `a: …, b: …, c: …`.
     let example_keys = example_keys.join(": …, ");
     Error::usage(format!(
         "expected a mapping, found {}",
@@ -289,10 +264,8 @@ fn unknown_key_error(key: &str, allowed_keys: &[AllowedYamlKey]) -> Error {
 /// known key.
 const MIN_TYPO_SIMILARITY: f64 = 0.75;
 
-/// The maximum length of an unknown key for which a similar key is suggested.
 const MAX_TYPO_KEY_BYTES: usize = 64;
 
-/// Returns the known key that is most similar to `key`, if any is similar enough.
 pub(super) fn find_similar_key<'w>(
     key: &str,
     known_keys: impl Iterator<Item = &'w str>,

@@ -1,13 +1,6 @@
-//! Parses *topology files*, in which a user declares a host's network for
-//! `netpipe apply -f site.yaml`.
-//!
-//! The file has sections for networks, bridges, tunnels, the VLANs of bridge ports, and
-//! *attachments*, which are the interfaces that containers get. Its keys are mostly the options of
-//! the matching commands. `Topology::parse`, the place to start reading, builds a YAML tree, reads
-//! each section, and finally checks the items against each other. It carries on after a mistake, so
-//! that the user sees all problems at once, each with its line and column.
-//!
-//! The following topology file creates the bridge `br0`, and plugs the container `web` into it:
+//! Parses the *topology files* of `netpipe apply`, whose keys are mostly the options of the
+//! matching commands. Parsing carries on after a mistake, so that the user sees all problems at
+//! once, each with its line and column.
 //!
 //! ```yaml
 //! version: 1
@@ -36,7 +29,6 @@ use crate::{is_valid_name, validated_string_type};
 use field_reader::{AllowedYamlKeys, parse_mapping_with_known_keys};
 use netpipe_base::Error;
 
-/// The supported version of the topology file format.
 const FORMAT_VERSION: &str = "1";
 
 /// The keys allowed at the top level of a topology file. `a/b` gives two spellings of one key.
@@ -82,8 +74,6 @@ impl Topology {
             return Err(problems);
         }
         let Some(topology) = topology else {
-            // The text has no YAML document. The problem concerns the whole file, so its key path
-            // is empty.
             problems.add(FilePosition { line: 1, column: 1 }, "", empty_file_error());
             return Err(problems);
         };

@@ -1,7 +1,4 @@
-//! Lets a topology file (the input of `netpipe apply`) use a command's options as its keys.
-//!
-//! `--mtu 1400` on the command line becomes `mtu: 1400` in the file, a flag becomes `stp: true`,
-//! and a repeated option becomes a list. The keys are taken from clap's definition of the options,
+//! Lets a topology file use a command's options as its keys. The keys come from clap's definition,
 //! and the values go through the same parsers, so a new option works in files without further code.
 
 use clap::{Arg, Command};
@@ -87,7 +84,6 @@ impl<T: SettableOptions + Clone> CliOptionsAsYamlKeys<T> {
     }
 }
 
-/// Reads an option's value from one key of a YAML mapping, and adds any errors to `problems`.
 struct YamlOptionValue<'a> {
     fields: &'a MappingFields<'a>,
     arg: &'a Arg,

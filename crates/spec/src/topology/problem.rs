@@ -1,8 +1,4 @@
 //! Collects the errors in a topology file, the input of `netpipe apply`.
-//!
-//! The parser carries on after a mistake, so that the user can fix them all in one go. Each error
-//! remembers where it was found, and is printed with a prefix such as
-//! `site.yaml:7:12: attachments.web[0].mtu`.
 
 use std::fmt;
 
@@ -22,20 +18,16 @@ impl fmt::Display for FilePosition {
     }
 }
 
-/// One error in a topology file.
 #[derive(Debug)]
 pub struct FileProblem {
     pub position: FilePosition,
     /// The key path of the faulty item, such as `attachments.web[0].mtu`. Empty for an error at the
     /// top level, and for errors of YAML syntax or structure.
     pub path: String,
-    /// The error's message and hints.
     pub error: Error,
 }
 
 impl FileProblem {
-    /// Converts the problem into an error that is prefixed with the file name, position and key
-    /// path.
     pub fn into_located_error(self, file: &str) -> Error {
         let Self {
             position,
@@ -54,7 +46,6 @@ impl FileProblem {
 /// every line.
 const MAX_PROBLEMS: usize = 50;
 
-/// The errors found in a topology file.
 #[derive(Debug, Default)]
 pub struct FileProblems {
     problems: Vec<FileProblem>,
@@ -86,7 +77,6 @@ impl FileProblems {
         });
     }
 
-    /// Returns the value of `result`, or adds its error as a problem and returns `None`.
     pub fn ok_or_add<T>(
         &mut self,
         position: FilePosition,
@@ -106,7 +96,6 @@ impl FileProblems {
         self.problems.len() + self.dropped_count
     }
 
-    /// Returns the kept problems, sorted by position.
     pub fn into_sorted(mut self) -> Vec<FileProblem> {
         self.problems.sort_by_key(|problem| problem.position);
         self.problems

@@ -1,9 +1,7 @@
 //! Property tests for topology files, which `netpipe apply` reads and `netpipe export` writes.
 //!
-//! For reading, the fuzzer starts from two valid files. Whatever it makes of them must either parse
-//! into valid requests, or give errors that point at a line. For writing, generated trees full of
-//! YAML's special characters and words, such as `<<` and `null`, must come back unchanged when they
-//! are written and parsed again.
+//! A fuzzed file must either parse into valid requests, or give errors that point at a line.
+//! Generated trees full of YAML's special characters must survive being written and parsed again.
 
 use super::yaml_tree::{self, YamlNode, YamlValue};
 use super::{FileProblems, MappingBuilder, Topology, YamlOutputNode};
@@ -93,8 +91,6 @@ fn assert_problems_are_located(problems: FileProblems, text: &str) {
     }
 }
 
-/// Generates a short text of special characters, a plainer text, or a word that YAML treats
-/// specially.
 fn arbitrary_scalar(generator: &mut ValueGenerator<'_>) -> String {
     match generator.gen_below(3) {
         0 => generator.gen_string(4, YAML_SPECIAL_CHARS),
@@ -116,7 +112,6 @@ fn arbitrary_mapping(generator: &mut ValueGenerator<'_>, depth: usize) -> YamlOu
     YamlOutputNode::Map(entries)
 }
 
-/// Generates a key with its value, which is one item or a list of items.
 fn arbitrary_entry(generator: &mut ValueGenerator<'_>, depth: usize) -> (String, YamlOutputNode) {
     let is_list = generator.gen_bool();
     let key = arbitrary_scalar(generator);
@@ -130,7 +125,6 @@ fn arbitrary_entry(generator: &mut ValueGenerator<'_>, depth: usize) -> (String,
     (key, value)
 }
 
-/// Generates a scalar or, if `depth` allows it, a mapping.
 fn arbitrary_item(generator: &mut ValueGenerator<'_>, depth: usize) -> YamlOutputNode {
     if depth > 0 && generator.gen_bool() {
         arbitrary_mapping(generator, depth - 1)

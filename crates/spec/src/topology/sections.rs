@@ -1,22 +1,8 @@
 //! Parses the `networks`, `bridges`, `tunnels` and `vlans` sections of a topology file.
 //!
-//! That file is the input of `netpipe apply`. An item in the first three sections stands for a
-//! `network add`, `bridge add` or `tunnel add` command, and has that command's options as its keys.
-//! An item in `vlans` sets the VLANs of one bridge port. Each section maps names to items:
-//!
-//! ```yaml
-//! networks: { lan: { bridge: br0, subnet: 10.1.0.0/24 } }
-//! bridges: { br0: { ports: [eth1] } }
-//! tunnels: { gr: { kind: gre, remote: 192.0.2.3 } }
-//! vlans: { eth1: { bridge: br0, tagged: 10 } }
-//! ```
-//!
-//! This module has one block per section: its item type, its allowed keys and its parser.
-//!
-//! The user should hear of all of an item's mistakes at once, so a parser adds each mistake to
-//! `problems` and carries on. That is why a value that failed to parse stays an `Option`, and gets
-//! its `?` only after the other keys have been read. To learn whether any of those keys was
-//! invalid, the parser checks whether `problems.count()` has grown.
+//! The user should hear of all of an item's mistakes at once. So a value that failed to parse stays
+//! an `Option`, and gets its `?` only after the other keys have been read. A grown
+//! `problems.count()` shows that one of those was invalid.
 
 use std::sync::LazyLock;
 
@@ -40,17 +26,13 @@ const NO_SKIPPED_KEYS: &[&str] = &[];
 /// The maximum value of a bridge port's `confirm`.
 const MAX_CONFIRM_SECS: u32 = 3600;
 
-/// A network declared in a topology file.
 #[derive(Debug, Clone)]
 pub struct NetworkItem {
     pub position: FilePosition,
     pub name: NetworkName,
-    /// The network's settings. A managed network, which has a tenant or NAT, may omit its subnets
-    /// and gateways, and netpipe then chooses them.
     pub request: NetworkRequest,
 }
 
-/// The keys allowed in a network.
 pub(super) static NETWORK_KEYS: AllowedYamlKeys =
     AllowedYamlKeys::new(|| NETWORK_OPTIONS.list_keys());
 
@@ -61,8 +43,6 @@ pub(super) fn parse_networks(
     parse_named_entries(node, "networks", problems, parse_network)
 }
 
-/// Parses one network, whose name is the entry's key. `path` is the entry's key path for messages,
-/// such as `networks.lan`.
 fn parse_network(
     entry: &YamlMapEntry,
     path: &str,
@@ -99,12 +79,10 @@ fn parse_network(
     })
 }
 
-/// A bridge declared in a topology file.
 #[derive(Debug, Clone)]
 pub struct BridgeItem {
     pub position: FilePosition,
     pub name: IfName,
-    /// Whether the bridge is an Open vSwitch bridge instead of a Linux bridge.
     pub ovs: bool,
     pub datapath: Option<OvsDatapath>,
     /// The host's addresses on the bridge.
@@ -114,11 +92,9 @@ pub struct BridgeItem {
     pub stp: bool,
     /// The VLAN protocol if VLAN filtering is enabled, and `None` if it is disabled.
     pub vlan_protocol: Option<VlanProtocol>,
-    /// The host links to add to the bridge as ports.
     pub ports: Vec<BridgePortItem>,
 }
 
-/// A host link that a topology file adds to a bridge.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BridgePortItem {
     pub name: IfName,
@@ -139,7 +115,6 @@ impl From<IfName> for BridgePortItem {
     }
 }
 
-/// The keys allowed in a bridge.
 pub(super) static BRIDGE_KEYS: AllowedYamlKeys =
     AllowedYamlKeys::new(|| BRIDGE_OPTIONS.list_keys());
 
@@ -154,7 +129,6 @@ pub(super) fn parse_bridges(
     parse_named_entries(node, "bridges", problems, parse_bridge)
 }
 
-/// Parses one bridge, whose name is the entry's key, together with its ports.
 fn parse_bridge(
     entry: &YamlMapEntry,
     path: &str,
@@ -180,7 +154,6 @@ fn parse_bridge(
     if problems.count() > initial_problem_count {
         return None;
     }
-    // `into_bridge_item` knows just the options, so the position and the ports are filled in here.
     Some(BridgeItem {
         position: entry.position,
         ports,
@@ -188,7 +161,6 @@ fn parse_bridge(
     })
 }
 
-/// Parses a bridge's `port` key, which holds one port or a list of ports.
 fn parse_bridge_ports(
     fields: &MappingFields<'_>,
     problems: &mut FileProblems,
@@ -201,7 +173,6 @@ fn parse_bridge_ports(
     })
 }
 
-/// Parses one bridge port: either a plain name, or a mapping with `name` and further keys.
 fn parse_bridge_port(
     node: &YamlNode,
     path: &str,
@@ -234,7 +205,6 @@ fn parse_bridge_port(
     })
 }
 
-/// A tunnel declared in a topology file.
 #[derive(Debug, Clone)]
 pub struct TunnelItem {
     pub position: FilePosition,
@@ -250,7 +220,6 @@ static TUNNEL_ENCAP_OPTIONS: LazyLock<CliOptionsAsYamlKeys<TunnelEncapOptions>> 
 static TUNNEL_LINK_OPTIONS: LazyLock<CliOptionsAsYamlKeys<TunnelBridgeAndIpOptions>> =
     LazyLock::new(CliOptionsAsYamlKeys::new);
 
-/// The keys allowed in a tunnel.
 pub(super) static TUNNEL_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
     let option_keys = [
         TUNNEL_ENCAP_OPTIONS.list_keys(),
@@ -272,8 +241,6 @@ pub(super) fn parse_tunnels(
     parse_named_entries(node, "tunnels", problems, parse_tunnel)
 }
 
-/// Parses one tunnel, whose name is the entry's key. The keys are checked against each other once
-/// each of them is valid.
 fn parse_tunnel(
     entry: &YamlMapEntry,
     path: &str,
@@ -306,8 +273,7 @@ fn read_tunnel_spec(
     let encap_options = TUNNEL_ENCAP_OPTIONS.read_options(fields, NO_SKIPPED_KEYS, problems)?;
     let link_options = TUNNEL_LINK_OPTIONS.read_options(fields, NO_SKIPPED_KEYS, problems)?;
 
-    // Combine the two groups of options: how the packets are encapsulated, and the tunnel's bridge
-    // and addresses. The `peer` key adds further remote hosts.
+    // The `peer` key adds further remote hosts.
     let mut spec = link_options.merge_into_spec(encap_options.into_spec(kind?, name?));
     spec.peers
         .extend(fields.parse_comma_list_with("peer", problems, parse_ip));
@@ -322,7 +288,6 @@ pub struct PortVlanItem {
     pub edits: VlanEdits,
 }
 
-/// The keys allowed in an item of the `vlans` section.
 static VLAN_KEYS: AllowedYamlKeys =
     AllowedYamlKeys::new(|| allowed_keys_from_names("bridge tagged untagged pvid no-default"));
 
@@ -333,7 +298,6 @@ pub(super) fn parse_port_vlans(
     parse_named_entries(node, "vlans", problems, parse_port_vlan_item)
 }
 
-/// Parses the VLANs of one bridge port, whose name is the entry's key.
 fn parse_port_vlan_item(
     entry: &YamlMapEntry,
     path: &str,
@@ -343,8 +307,6 @@ fn parse_port_vlan_item(
     let fields = parse_mapping_with_known_keys(&entry.node, path, &VLAN_KEYS, problems)?;
     fields.require_key("bridge", "specify the port's bridge", problems);
 
-    // Collect the VLANs to add to the port. A YAML list such as `[10, 20-29]` is joined with
-    // commas, and parsed as one set.
     let mut added = PortVlans::default();
     let tagged = fields.parse_joined_list("tagged", ",", problems, str::parse);
     added.add_tagged(&tagged.unwrap_or_default());
@@ -369,7 +331,6 @@ fn parse_port_vlan_item(
     })
 }
 
-/// Parses a section that maps names to items, calling `parse_entry` for each entry.
 fn parse_named_entries<T>(
     node: Option<&YamlNode>,
     path: &str,

@@ -1,13 +1,7 @@
-//! Parses YAML (1.2.2, which includes JSON) into a tree, for the topology files of `netpipe apply`.
-//!
-//! netpipe builds its own tree from the YAML parser's events, for three reasons. First, each node
-//! keeps its line and column, so that errors can point at it. Second, all scalars stay text, and
-//! each key's own parser interprets them, so that `010` or `no` is never silently converted.
-//!
-//! Third, the size is limited. An alias (`*NAME`) repeats the node that an anchor (`&NAME`) has
-//! marked, and aliases of aliases let a few lines expand into millions of nodes. So an alias shares
-//! its anchor's node, but counts towards the limit as if it were written out. Nesting is tracked on
-//! an explicit stack, both here and in the YAML parser, rather than by recursion.
+//! Parses YAML (1.2.2, which includes JSON) into a tree of netpipe's own, for three reasons. Each
+//! node keeps its position, for errors. All scalars stay text, so that `010` or `no` is never
+//! silently converted. And the size is limited: an alias shares its anchor's node, but counts as if
+//! it were written out, and nesting is tracked on a stack rather than by recursion.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::AddAssign;
@@ -31,10 +25,8 @@ pub(super) const MAX_TEXT_BYTES: usize = 8 << 20;
 /// The anchor ID that the YAML parser reports for a node without an anchor.
 const NO_ANCHOR: usize = 0;
 
-/// A node of the YAML document: a scalar, a list or a mapping.
 #[derive(Debug)]
 pub(super) struct YamlNode {
-    /// The position in the file at which the node starts.
     pub position: FilePosition,
     pub value: YamlValue,
     /// Whether the node is an unquoted `<<`, the merge key. A quoted `<<` is ordinary text, such as
@@ -42,7 +34,6 @@ pub(super) struct YamlNode {
     is_merge_key: bool,
 }
 
-/// The value of a node.
 #[derive(Debug)]
 pub(super) enum YamlValue {
     /// A null value: `key:` without a value, `~` or `null`.
@@ -67,7 +58,6 @@ impl YamlValue {
     }
 }
 
-/// One key of a mapping with its value.
 #[derive(Debug, Clone)]
 pub(super) struct YamlMapEntry {
     /// The position of the key in the file.
@@ -77,7 +67,6 @@ pub(super) struct YamlMapEntry {
 }
 
 impl YamlNode {
-    /// Describes the node's type for an error message, such as "a list".
     pub fn type_description(&self) -> &'static str {
         match self.value {
             YamlValue::Empty => "nothing",
@@ -125,8 +114,6 @@ pub(super) fn parse(text: &str, problems: &mut FileProblems) -> Option<Rc<YamlNo
             )),
         };
         if let Err((position, error)) = result {
-            // The key path is empty, because an error in the YAML itself is located by its position
-            // alone.
             builder.problems.add(position, "", error);
             return None;
         }
@@ -143,7 +130,6 @@ fn marker_to_position(mark: Marker) -> FilePosition {
     }
 }
 
-/// Builds the tree from the YAML parser's events.
 struct TreeBuilder<'p> {
     /// The collections that are still open, the innermost last.
     stack: Vec<OpenCollection>,
@@ -155,12 +141,6 @@ struct TreeBuilder<'p> {
 }
 
 impl TreeBuilder<'_> {
-    /// Applies one of the YAML parser's events to the tree.
-    ///
-    /// - A scalar, such as `br0`, is complete at once, and joins the innermost open collection.
-    /// - The start of a list or mapping opens a collection on the stack.
-    /// - The end of one pops it, and adds it to the collection around it.
-    /// - An alias adds the node of its anchor once more.
     fn handle_event(&mut self, event: Event<'_>, span: Span) -> Result<(), FatalParseError> {
         let position = marker_to_position(span.start);
         match event {
@@ -208,7 +188,6 @@ impl TreeBuilder<'_> {
         self.add_completed_node(completed, anchor)
     }
 
-    /// Adds the node that `anchor` names in the place of an alias (`*NAME`).
     fn expand_alias(
         &mut self,
         position: FilePosition,
@@ -224,11 +203,9 @@ impl TreeBuilder<'_> {
             ));
         };
         self.add_to_size(position, completed.size)?;
-        // The alias shares the anchor's node, and defines no anchor of its own.
         self.add_completed_node(completed, NO_ANCHOR)
     }
 
-    /// Adds `size` to the document's, and fails if the total exceeds a limit.
     fn add_to_size(
         &mut self,
         position: FilePosition,
@@ -266,7 +243,6 @@ impl TreeBuilder<'_> {
         Ok(())
     }
 
-    /// Rejects a list or mapping in the position of a mapping key.
     fn reject_collection_as_key(&self, position: FilePosition) -> Result<(), FatalParseError> {
         // A mapping with no pending key is waiting for a key, so the collection that starts here
         // would be that key.
@@ -311,8 +287,6 @@ impl TreeBuilder<'_> {
         self.add_completed_node(completed, collection.anchor)
     }
 
-    /// Adds a completed node to the innermost open collection, or makes it the root. Also registers
-    /// the node's anchor, if it has one.
     fn add_completed_node(
         &mut self,
         completed: CompletedNode,
@@ -374,7 +348,6 @@ impl AddAssign for ExpandedSize {
     }
 }
 
-/// A fully parsed node, with its size and depth for the limits.
 #[derive(Clone)]
 struct CompletedNode {
     node: Rc<YamlNode>,
@@ -382,7 +355,6 @@ struct CompletedNode {
     depth: usize,
 }
 
-/// A list or mapping whose end has not been reached yet.
 struct OpenCollection {
     position: FilePosition,
     /// The parser's ID for the collection's anchor (`&NAME`), or `NO_ANCHOR`.
@@ -423,7 +395,6 @@ impl OpenMapping {
         node: Rc<YamlNode>,
         problems: &mut FileProblems,
     ) -> Result<(), FatalParseError> {
-        // Without a pending key, the node is a key, and waits for its value.
         let Some(pending_key) = self.pending_key.take() else {
             self.pending_key = Some(PendingKey {
                 position: node.position,
@@ -433,8 +404,6 @@ impl OpenMapping {
             return Ok(());
         };
 
-        // The node is the value of the pending key. A `<<` entry is set aside for merging, and a
-        // duplicate key is reported without stopping the parse.
         let position = pending_key.position;
         let key = pending_key.text;
         if pending_key.is_merge_key {

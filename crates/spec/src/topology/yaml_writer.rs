@@ -1,9 +1,5 @@
-//! Writes the YAML that `netpipe export` prints, a file that describes the host's network.
-//!
-//! People are going to read and edit that file, so keys are written in the order that the caller
-//! chooses, a list of scalars stays on one line, as in `[eth1, eth2]`, and simple text is left
-//! unquoted. Callers assemble a tree with `MappingBuilder`, whose methods leave out unset options
-//! and empty sections. The same tree can also be serialised as JSON.
+//! Writes the YAML that `netpipe export` prints. People edit that file, so keys keep the caller's
+//! order, a list of scalars stays on one line, and simple text is left unquoted.
 
 use std::fmt::Write as _;
 
@@ -11,7 +7,6 @@ use serde::ser::{Serialize, Serializer};
 
 use crate::{collect_given_option_values, join_with_commas};
 
-/// A node of a YAML document to be written.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum YamlOutputNode {
     Text(String),
@@ -20,7 +15,6 @@ pub enum YamlOutputNode {
     Map(Vec<(String, YamlOutputNode)>),
 }
 
-/// Builds a YAML mapping entry by entry.
 #[derive(Debug, Default)]
 pub struct MappingBuilder(Vec<(String, YamlOutputNode)>);
 
@@ -39,14 +33,12 @@ impl MappingBuilder {
         self.add_node(key, YamlOutputNode::Text(value.to_string()));
     }
 
-    /// Adds an entry, unless `value` is `None`.
     pub fn add_optional(&mut self, key: &str, value: Option<impl ToString>) {
         if let Some(value) = value {
             self.add_value(key, value);
         }
     }
 
-    /// Adds `key: true` if the flag is set.
     pub fn add_flag(&mut self, key: &str, is_set: bool) {
         if is_set {
             self.add_value(key, true);
@@ -84,8 +76,6 @@ impl MappingBuilder {
     /// Sorts the entries by the position of their keys in the whitespace-separated `order`.
     /// Unlisted keys come last.
     pub fn sort_keys(&mut self, order: &str) {
-        // A key's rank is the number of words before it in `order`. For an unlisted key, all words
-        // count, so it comes last.
         let rank = |key: &str| {
             order
                 .split_whitespace()
@@ -113,8 +103,6 @@ impl YamlOutputNode {
         out
     }
 
-    /// Returns whether the node is written on one line: a scalar, a list of scalars or an empty
-    /// mapping.
     fn is_single_line(&self) -> bool {
         match self {
             Self::Text(_) => true,
@@ -123,7 +111,6 @@ impl YamlOutputNode {
         }
     }
 
-    /// Appends the node to `out`, indented by `indent` spaces.
     fn append_yaml(&self, out: &mut String, indent: usize, line: LineState) {
         match self {
             Self::Text(text) => out.push_str(&quote_if_needed(text)),
@@ -157,7 +144,6 @@ enum LineState {
     Started,
 }
 
-/// Appends each item on its own lines, after `- `.
 fn append_block_list(list: &[YamlOutputNode], out: &mut String, indent: usize) {
     let pad = " ".repeat(indent);
     for item in list {
@@ -169,7 +155,6 @@ fn append_block_list(list: &[YamlOutputNode], out: &mut String, indent: usize) {
     }
 }
 
-/// Appends each entry on its own lines. `first_line` is the state of the first entry's line.
 fn append_block_mapping(
     entries: &[(String, YamlOutputNode)],
     out: &mut String,
