@@ -1,10 +1,7 @@
 //! Reads the tenants' use of connection tracking, and suggests fixes when it is exhausted.
 //!
-//! Each tenant, an isolated group of networks, has a router in a namespace of its own. New
-//! connections through that router can be dropped for two reasons that look the same to a
-//! container. Either the tenant has reached its own limit, which
-//! `netpipe tenant set acme --max-connections N` raises, or the kernel's conntrack table is full,
-//! which takes a sysctl. The counters here tell the two apart.
+//! A router drops new connections at its tenant's limit, or when the kernel's table is full. The
+//! two look the same to a container, and the counters here tell them apart.
 
 use netpipe_base::command;
 use netpipe_sys::conntrack::{self, ConntrackUsage};
@@ -12,7 +9,6 @@ use netpipe_sys::firewall;
 use netpipe_sys::netns::Netns;
 use netpipe_tenants::router::connection_limit::is_limit_drop_rule;
 
-/// The conntrack and drop counters of a tenant's router.
 pub(super) struct RouterConntrackCounters {
     /// The router's conntrack table usage, including connections within the tenant. `None` if it
     /// could not be read.

@@ -1,14 +1,8 @@
-//! Lists attachments, the interfaces that netpipe has given to containers, with the state of their
-//! links. This is the data for `netpipe list`.
+//! Lists attachments with the state of their links, for `netpipe list`.
 //!
-//! A record says that `web` has `eth1` on `br0`, but not whether that link still works. Looking
-//! inside each container would take a query to the container engine every time. Most attachments
-//! are veth pairs, however, and the end outside the container shows the state too. So one dump of
-//! the host's links covers all attachments with a host end, and one dump of each tenant's router, a
-//! namespace that connects the tenant's networks, covers the attachments to that router.
-//!
-//! The remaining attachments, such as macvlans, are examined inside their container, the target.
-//! `netpipe check` does the detailed comparison.
+//! Looking inside a container takes a query to its engine. A veth pair's outer end shows the state
+//! too, so one dump of the host's links, and one of each router's, cover most attachments. Only the
+//! rest, such as macvlans, are examined inside their target.
 
 use std::collections::HashMap;
 
@@ -28,7 +22,6 @@ use netpipe_tenants::lookup::open_router_netns;
 /// its tenant's router, that link is examined. Otherwise the link inside the target is examined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KernelLinkState {
-    /// The link is up and has carrier.
     Up,
     /// The link is down or has no carrier.
     Down,
@@ -62,7 +55,6 @@ impl KernelLinkState {
     }
 }
 
-/// A recorded attachment with its kernel state.
 #[derive(Debug)]
 pub struct ListedAttachment {
     pub record: AttachmentRecord,
@@ -130,7 +122,6 @@ pub fn remote_attachments(
     Ok(records.map(to_listed).collect())
 }
 
-/// Reads the link state of each attachment from the kernel.
 pub fn read_attachment_link_states(
     ctx: &Context,
     records: Vec<AttachmentRecord>,
@@ -234,13 +225,10 @@ pub fn is_detached_from_bridge(
         return false;
     };
 
-    // The host end is unplugged if it is in no bridge at all, or if the recorded bridge exists and
-    // the end is in another one.
     let is_in_other_bridge = bridge_index.is_some() && host_end.master != bridge_index;
     record.kind == LinkKind::Bridge && (host_end.master.is_none() || is_in_other_bridge)
 }
 
-/// Reads the state of an attachment's link inside the target's namespace.
 fn read_link_state_in_target(ctx: &Context, record: &AttachmentRecord) -> KernelLinkState {
     let Ok(link) = find_link_in_target(ctx, record) else {
         return KernelLinkState::Unknown;

@@ -1,10 +1,4 @@
-//! A list of the managed networks, those whose gateway netpipe provides, with lookups by name,
-//! tenant and address.
-//!
-//! A network is managed if it was created with `--nat`, or belongs to a tenant: an isolated group
-//! of networks with its own router. The router reaches the outside through a veth pair to the host,
-//! the uplink. That link's name is derived from the tenant's number, so each network is listed
-//! together with that number.
+//! A list of the managed networks, with lookups by name, tenant and address.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -61,15 +55,14 @@ impl TenantAndNatNetworkList {
             .collect()
     }
 
-    /// Returns the tenant's network whose subnets contain `ip`.
     pub fn find_by_address(&self, tenant: &TenantName, ip: IpAddr) -> Option<&TenantOrNatNetwork> {
         self.networks_of_tenant(tenant)
             .into_iter()
             .find(|network| network.contains_ip(ip))
     }
 
-    /// Returns the host-side name of the tenant's uplink, the veth pair between its router and the
-    /// host. Returns `None` if all of the tenant's networks are internal.
+    /// Returns the host-side name of the tenant's uplink, or `None` if all of its networks are
+    /// internal.
     pub fn tenant_uplink_name(&self, tenant: &TenantName) -> Option<IfName> {
         self.networks_of_tenant(tenant)
             .into_iter()

@@ -1,9 +1,4 @@
-//! Lists the attachments (containers' interfaces) of the other hosts, for commands such as
-//! `netpipe list --all-hosts`.
-//!
-//! The other hosts are not contacted. Their records are read from the store, the database that the
-//! hosts share. Records outlive a host that has been switched off, so the result also says whether
-//! each host's agent, netpipe's daemon, is running.
+//! Lists the attachments of the other hosts from their records, without contacting the hosts.
 
 use std::collections::BTreeMap;
 

@@ -1,16 +1,6 @@
-//! The summary that `netpipe status` shows: hosts, store, backup, networks, services and all
-//! problems.
+//! The summary that `netpipe status` shows. The field names are the keys of `status --json`.
 //!
-//! The health checks have already run, and their results arrive here as a `HealthReport`. This file
-//! adds counts from the store, netpipe's database, such as the number of containers on each host.
-//! The field names are the keys of `status --json`.
-//!
-//! A user needs this summary most when something is broken, so building it cannot fail. If the
-//! store does not respond, for example, the networks and the backup are left out.
-//!
-//! Some fields apply to a fabric, a set of hosts that are joined by tunnels and share a store;
-//! `ctx.membership` is set if this host is in one. The hosts that keep a copy of that store are its
-//! managers. Start reading at `StatusSummary::read`.
+//! A user needs this summary most when something is broken, so building it cannot fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -59,7 +49,6 @@ pub struct PerHostStatusRow {
 pub struct StoreHealthSummary {
     /// Where the store is: `embedded`, `managers`, or the URLs of an etcd cluster.
     pub place: String,
-    /// Whether the store responds.
     pub answers: bool,
     /// The names of the managers whose copy of the store is up to date.
     pub copies: Vec<String>,
@@ -140,7 +129,6 @@ impl StatusSummary {
     }
 }
 
-/// Returns the readable attachments, or none if the store cannot be read.
 fn read_attachments_of_all_hosts(registry: &Registry<'_>) -> Vec<AttachmentRecord> {
     match registry.read_all_hosts_records() {
         Ok(snapshot) => snapshot.attachments.records,
@@ -179,7 +167,6 @@ fn summarise_host(
     let probe = fabric_host.and_then(|host| host.probe);
     PerHostStatusRow {
         address: fabric_host.map(|host| host.address),
-        // Every role other than `Host` is a manager, with or without a vote in the store.
         manager: fabric_host.is_some_and(|host| host.role != FabricHostRole::Host),
         drained: health.services.drained.contains(&name),
         // `small` says whether a small ping returned.
@@ -219,7 +206,6 @@ fn summarise_networks(
     networks
 }
 
-/// Returns the names of the managers whose server of the store has responded with the latest data.
 fn list_up_to_date_managers(hosts: &[FabricHostStatus]) -> Vec<String> {
     hosts
         .iter()
@@ -228,7 +214,6 @@ fn list_up_to_date_managers(hosts: &[FabricHostStatus]) -> Vec<String> {
         .collect()
 }
 
-/// Counts the distinct containers that have an attachment matching `filter`.
 fn count_containers(
     attachments: &[AttachmentRecord],
     filter: impl Fn(&AttachmentRecord) -> bool,

@@ -1,20 +1,9 @@
-//! The data of `netpipe graph --access`: which connections the firewall rules (access lists) allow,
-//! and which were denied.
+//! The data of `netpipe graph --access`: which connections the access lists allow, and which were
+//! denied. Field names and values are the stable `--json` output.
 //!
-//! Each tenant, an isolated group of networks, gets one graph. Its nodes are mostly services, which
-//! in this file means a Compose service with all its replicas, or a single container. Only the
-//! field `AccessNode::services` is about load-balanced services.
-//!
-//! A container's *attachment*, its link into one of the tenant's networks, carries its access
-//! lists. An edge points from the side that connects, and is of one of three kinds:
-//! - *Allowed*: if `db` has the inbound list `5432 from api`, that entry becomes an edge from `api`
-//!   to `db`.
-//! - *Denied*: if the list has also blocked packets from `worker`, that logged traffic, a *flow*,
-//!   becomes an edge from `worker`. `db` is the flow's *owner*, because its list did the logging,
-//!   and `worker` is the *peer*.
-//! - *Watched*: the same, for a list that has logged the packets without blocking them.
-//!
-//! Field names and values are the stable `--json` output. Start reading at `build_access_graphs`.
+//! A *service* here is a Compose service with all its replicas, or a single container. Only
+//! `AccessNode::services` is about load-balanced services. An edge starts at the side that
+//! connects.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,7 +23,6 @@ use netpipe_spec::access::{InboundSource, PortRange};
 /// service has more, all its denied destinations are merged into the nodes `lan` and `internet`.
 const MAX_NAMED_DESTINATIONS: usize = 5;
 
-/// The allowed and denied connections of one tenant.
 #[derive(Debug, Serialize)]
 pub struct AccessGraph {
     pub tenant: String,
@@ -60,7 +48,6 @@ pub struct AccessNode {
     pub name: String,
     /// The number of the service's containers; 0 for a client or a destination.
     pub containers: usize,
-    /// The hosts on which the service's containers run.
     pub hosts: BTreeSet<String>,
     /// The names of the load-balanced services that have this node's containers as backends.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
@@ -68,7 +55,6 @@ pub struct AccessNode {
     /// The service's inbound access list. `None` allows all clients.
     #[serde(rename = "in")]
     pub inbound: Option<String>,
-    /// The service's outbound access list, if it has one.
     #[serde(rename = "out")]
     pub outbound: Option<String>,
 }
@@ -110,7 +96,6 @@ impl CollectedDenyLogs {
             .collect())
     }
 
-    /// Builds the graph of one tenant. `flows` has the flows of all tenants.
     fn build_tenant_graph(
         &self,
         tenant: &TenantName,
@@ -119,7 +104,6 @@ impl CollectedDenyLogs {
         let services = self.group_attachments_by_service(tenant);
         let mut builder = AccessGraphBuilder::default();
 
-        // Add a node for each service, and remember by which names an inbound list can refer to it.
         let mut nodes_by_source = NodesBySource::new();
         for (name, attachments) in &services {
             let index = builder.add_service_node(name, attachments);
@@ -140,7 +124,6 @@ impl CollectedDenyLogs {
         builder.into_graph(tenant)
     }
 
-    /// Returns the attachments of `tenant` by the name of their service.
     fn group_attachments_by_service(
         &self,
         tenant: &TenantName,
@@ -168,7 +151,6 @@ struct AccessGraphBuilder {
 }
 
 impl AccessGraphBuilder {
-    /// Returns the index of the node with this kind and name, and adds the node if it is new.
     fn ensure_node(&mut self, kind: AccessNodeKind, name: &str) -> usize {
         let entry = self.indices.entry((kind, name.to_owned()));
         *entry.or_insert_with(|| {
@@ -214,7 +196,6 @@ impl AccessGraphBuilder {
         }
     }
 
-    /// Returns the finished graph, with each edge's ports sorted numerically and without duplicates.
     fn into_graph(self, tenant: &TenantName) -> AccessGraph {
         let mut edges = Vec::from_iter(self.edges.into_values());
         for edge in &mut edges {
@@ -259,14 +240,12 @@ impl AccessGraphBuilder {
         index
     }
 
-    /// Adds an edge for each entry of a container's access lists.
     fn add_allowed_edges(
         &mut self,
         attachment: &AttachmentWithAccessLists,
         nodes_by_source: &NodesBySource,
     ) {
         let container_node = self.ensure_node(AccessNodeKind::Service, &attachment.label);
-        // Inbound entries give edges from each source to this container.
         for entry in attachment.inbound.iter().flat_map(|list| &list.entries) {
             let ports = Vec::from_iter(entry.ports.iter().map(PortRange::to_string));
             for source in &entry.from {
@@ -284,7 +263,6 @@ impl AccessGraphBuilder {
             }
         }
 
-        // Outbound entries give edges from this container to each destination.
         for entry in attachment.outbound.iter().flat_map(|list| &list.entries) {
             let to = self.ensure_node(AccessNodeKind::Destination, &entry.to.to_string());
             let ports = Vec::from_iter(entry.ports.iter().map(PortRange::to_string));
@@ -292,11 +270,8 @@ impl AccessGraphBuilder {
         }
     }
 
-    /// Adds an edge for each logged flow, between the service whose list logged it and the other
-    /// end, and counts the flow's packets.
     fn add_denied_edges(&mut self, flows: &[&DeniedFlowWithContainers<'_>]) {
-        // First count each service's distinct destinations, because too many of them are merged to
-        // keep the graph readable.
+        // Too many destinations of one service are merged, to keep the graph readable.
         let mut destinations_by_owner: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for flow in flows {
             if matches!(flow.peer, FlowClientOrDestination::Destination(_)) {
@@ -344,7 +319,6 @@ fn peer_node_of_flow(
         // Other clients are merged under a keyword such as `internet`, because there may be
         // thousands.
         FlowClientOrDestination::Client(client) => {
-            // `matching_sources` has every name by which an inbound list could refer to the client.
             let is_public = client.matching_sources.contains(&InboundSource::Internet);
             let source = if is_public {
                 InboundSource::Internet

@@ -1,12 +1,5 @@
-//! Turns the hosts' logs of denied traffic into the flows that `netpipe denied` reports.
-//!
-//! A log entry, or flow, says little more than that 10.1.0.7 tried port 5432 of 10.1.0.5. This file
-//! finds the containers behind the addresses, such as `worker` and `db`. It then checks the flow
-//! against the current firewall rules (access lists) of `db`, and drops it if the user has allowed
-//! that traffic since it was logged.
-//!
-//! The test packets of `netpipe trace` are logged like any others, so each flow also notes how many
-//! of its packets may be such probes.
+//! Finds the containers behind the addresses of logged flows, and drops the flows that the user has
+//! allowed since they were logged.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,7 +12,6 @@ use super::tenant_attachments::{
 use netpipe_spec::access::{InboundSource, OutboundPeer, TrafficProtocolPort};
 use netpipe_spec::{Target, TenantName};
 
-/// A logged flow, with the containers and names that its addresses belong to.
 pub(super) struct DeniedFlowWithContainers<'s> {
     /// The host that logged the flow.
     pub host: &'s str,
@@ -50,8 +42,6 @@ impl DeniedFlowWithContainers<'_> {
         }
     }
 
-    /// Returns whether the test packets of `netpipe trace` could account for all of the flow's
-    /// packets.
     pub fn is_only_trace_probes(&self) -> bool {
         self.probe_packets > 0 && self.flow.packets <= self.probe_packets
     }
@@ -79,9 +69,7 @@ impl DeniedFlowWithContainers<'_> {
 }
 
 impl CollectedDenyLogs {
-    /// Returns the logged flows of all hosts, except those that the current access lists allow.
     pub(super) fn still_denied_flows(&self) -> Vec<DeniedFlowWithContainers<'_>> {
-        // Sum the packets that `netpipe trace` sent, by tenant, source, destination and port.
         let mut probes: BTreeMap<(&TenantName, IpAddr, IpAddr, TrafficProtocolPort), u64> =
             BTreeMap::new();
         for probe in self.logs.values().flat_map(|log| &log.probes) {

@@ -1,10 +1,4 @@
-//! The rows of `netpipe denied`, which shows the traffic that firewall rules (access lists) have
-//! blocked.
-//!
-//! The hosts log traffic by address, as flows. If three replicas of `worker` try port 5432 of `db`
-//! over IPv4 and IPv6, that makes six flows, but the user wants one row and one entry to add to the
-//! list. This file therefore sums the flows that have the same names, port and verdict.
-//!
+//! The rows of `netpipe denied`, each the sum of the flows with the same names, port and verdict.
 //! Field names and values are the stable `--json` output.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,7 +36,6 @@ pub struct DeniedTrafficRow {
     pub of: String,
     /// The access list entry that would allow this traffic.
     pub entry: String,
-    /// The hosts that logged this traffic.
     pub hosts: BTreeSet<String>,
     pub from_addresses: BTreeSet<IpAddr>,
     pub to_addresses: BTreeSet<IpAddr>,
@@ -57,7 +50,6 @@ pub struct DeniedTrafficRow {
 }
 
 impl DeniedTrafficRow {
-    /// Creates the row that a flow belongs to, with no packets counted yet.
     fn empty_for_flow(flow: &DeniedFlowWithContainers<'_>) -> Self {
         let traffic = flow.flow.traffic;
         let list = flow.peer.direction();
@@ -103,7 +95,6 @@ impl DeniedTrafficRow {
         if let Some(to) = to {
             self.to_addresses.insert(to);
         }
-        // The row's age is that of its most recent flow.
         self.age = [self.age, flow.flow.age].into_iter().flatten().min();
         if !flow.is_only_trace_probes() {
             self.only_trace = false;
@@ -141,8 +132,6 @@ impl CollectedDenyLogs {
         self.aggregate_rows(|flow| target.is_none_or(|target| flow.involves_target(target)))
     }
 
-    /// Builds the rows by summing the logged flows that the current access lists still deny. Only
-    /// flows for which `include` returns true are counted.
     fn aggregate_rows(
         &self,
         include: impl Fn(&DeniedFlowWithContainers<'_>) -> bool,

@@ -1,19 +1,8 @@
-//! One host's log of denied traffic, in the form that is sent to the host on which the user runs
-//! `netpipe denied`.
+//! One host's log of denied traffic, in the form that is sent to the host that runs `netpipe
+//! denied`.
 //!
-//! An access list is a container's inbound or outbound firewall rules. They are applied by the
-//! router of the container's tenant, an isolated group of networks. A *flow* is something that a
-//! list has refused, and has one of two origins:
-//! - When a list blocks a packet, the router notes the addresses and the port in an nftables set.
-//!   Each such *entry* becomes a flow.
-//! - An outbound list can stop a container earlier, when it looks up a name such as `example.com`.
-//!   No packet reaches the router then, so these refused lookups are fetched from netpipe's DNS
-//!   server.
-//!
-//! A list with `watch` logs in the same ways without blocking.
-//!
-//! Reading the log needs neither the store (netpipe's database) nor its records. Sending it does go
-//! through the store, so the response is cut to a size limit. Start reading at `HostDenyLog::read`.
+//! A flow comes from the router's nftables sets or, for a refused lookup, from the DNS server.
+//! Reading the log needs no store. Sending it does, so the response is cut to a size limit.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,7 +29,6 @@ use netpipe_tenants::lookup::list_tenants_with_router;
 /// limited because every agent receives each response through its watch of the store.
 const MAX_RESPONSE_BYTES: usize = 256 << 10;
 
-/// The maximum number of exited containers' records in a response.
 const MAX_ENDED_ATTACHMENTS: usize = 64;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -49,7 +37,6 @@ pub(super) struct HostDenyLog {
     version: u32,
     #[serde(rename = "pairs")]
     pub flows: Vec<LoggedFlow>,
-    /// The probes that `netpipe trace` has recently sent from this host.
     pub probes: Vec<SentTraceProbe>,
     /// The logging limits that were reached, each with its tenant. The address identifies a
     /// container whose access list hit the rate limit; `None` means that the router's log is full.
@@ -57,10 +44,8 @@ pub(super) struct HostDenyLog {
     pub limit_hits: BTreeSet<(TenantName, Option<IpAddr>)>,
     /// The number of flows that did not fit into the response.
     pub left_out: usize,
-    /// The records of exited containers whose addresses are now free, so that logged traffic with
-    /// those addresses can still be shown with the container's name.
-    ///
-    /// Outside a fabric (a group of hosts that share their tenants), only tenants with access lists
+    /// The records of exited containers whose addresses are now free, so that logged traffic can
+    /// still be shown with the container's name. Outside a fabric, only tenants with access lists
     /// are included.
     pub ended: Vec<AttachmentRecord>,
 }
@@ -158,7 +143,6 @@ impl HostDenyLog {
         Ok(log)
     }
 
-    /// Adds the flows that one tenant's router has logged, and the logging limits that it reached.
     fn add_router_entries(
         &mut self,
         tenant: &TenantName,
@@ -175,7 +159,6 @@ impl HostDenyLog {
         }
 
         // The DNS server reports per container, and `clients` are that container's own addresses.
-        // Index the reports by address, to find the one for each entry's source.
         let mut lookups_by_client = BTreeMap::new();
         for client_lookups in lookups {
             if client_lookups.tenant == *tenant {
@@ -194,9 +177,7 @@ impl HostDenyLog {
         }
     }
 
-    /// Adds a flow for each DNS lookup that an outbound access list does not allow. If the list has
-    /// `watch` (it logs instead of blocking), skips names that already appear as the destination of
-    /// a logged connection.
+    /// Adds a flow for each DNS lookup that an outbound access list does not allow.
     fn add_refused_lookups(&mut self, lookups: &[ClientResolvedAndRefusedNames]) {
         let mut connected_names = BTreeSet::new();
         for flow in &self.flows {
@@ -223,7 +204,6 @@ impl HostDenyLog {
         }
     }
 
-    /// Drops the flows and exited containers that do not fit into a response.
     fn truncate_for_response(mut self) -> Self {
         self.ended.truncate(MAX_ENDED_ATTACHMENTS);
 
@@ -252,7 +232,6 @@ fn order_flows_fairly(mut flows: Vec<LoggedFlow>) -> Vec<LoggedFlow> {
         (is_outside, Reverse(flow.packets))
     });
 
-    // Number the flows of each list, and then interleave the lists by those numbers.
     let mut flow_counts = BTreeMap::new();
     let mut numbered_flows = Vec::new();
     for flow in flows {
@@ -322,7 +301,6 @@ fn is_any_log_set_full(entries: &[DeniedFlowLogEntry]) -> bool {
         .any(|count| *count >= MAX_DENY_LOG_ENTRIES)
 }
 
-/// Returns the address of the container whose access list logged the entry.
 fn container_ip_of_entry(entry: &DeniedFlowLogEntry) -> IpAddr {
     match entry.direction {
         AccessDirection::In => entry.to,
@@ -369,14 +347,12 @@ fn log_entry_to_flow(
     }
 }
 
-/// Returns a flow for each name that a container's outbound list does not allow.
 fn refused_lookups_to_flows(
     client_lookups: &ClientResolvedAndRefusedNames,
 ) -> impl Iterator<Item = LoggedFlow> {
     client_lookups.refused.iter().filter_map(|(name, queries)| {
         Some(LoggedFlow {
             tenant: client_lookups.tenant.clone(),
-            // A lookup is attributed to the first of the container's addresses.
             container_ip: *client_lookups.clients.first()?,
             peer: LoggedPeer::Destination {
                 address: None,

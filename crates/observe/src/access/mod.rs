@@ -1,19 +1,9 @@
-//! Collects the traffic that access lists have denied on all hosts, for `netpipe denied` and
-//! `netpipe graph --access`.
+//! Collects from all hosts the traffic that access lists have denied, for `netpipe denied` and
+//! `netpipe graph --access`. A log that is missing or incomplete is reported as a gap, not an
+//! error.
 //!
-//! An access list is a container's inbound or outbound firewall rules. Suppose `db` admits only
-//! `api`, and `worker` tries to connect to its port 5432. The host of `db` drops the packets, and
-//! logs the two addresses and the port. Such an entry is a flow, which messages to the user call a
-//! pair. A list with `watch` logs in the same way, but lets the packets through.
-//!
-//! The user may run the command on any host. That host asks the others for their raw logs through
-//! the store, the database that they share. It then turns the addresses into names, and evaluates
-//! each flow again, because the lists may have been changed to allow it. If `worker` has exited in
-//! the meantime and lost its address, it counts as ended, and its name comes from a last record
-//! that is sent along with the log.
-//!
-//! A log that is missing or incomplete does not make the command fail, but is reported as a gap.
-//! Start reading at `CollectedDenyLogs::collect_from_all_hosts`.
+//! A log entry is a *flow*, which messages call a pair. Its *owner* is the container whose list has
+//! logged it, and the other end is the *peer*.
 
 pub mod access_graph;
 mod denied_flow;
@@ -42,7 +32,6 @@ use netpipe_tenants::access::desired::{DENY_LOG_BURST, MAX_DENY_LOG_ENTRIES};
 use netpipe_tenants::mesh;
 use tenant_attachments::{AttachmentWithAccessLists, TenantAttachmentIndex};
 
-/// The deny logs of all hosts that responded, with the attachment records needed to interpret them.
 pub struct CollectedDenyLogs {
     attachments: TenantAttachmentIndex,
     /// The deny logs, by host name.
@@ -51,7 +40,6 @@ pub struct CollectedDenyLogs {
     pub gaps: Vec<HostWithIncompleteDenyLog>,
 }
 
-/// A host whose deny log is missing or incomplete.
 #[derive(Debug, Serialize)]
 pub struct HostWithIncompleteDenyLog {
     pub host: String,
@@ -67,7 +55,6 @@ impl CollectedDenyLogs {
         })
     }
 
-    /// Collects the deny logs of all hosts, and warns about each log that is missing or incomplete.
     pub fn collect_from_all_hosts(ctx: &Context) -> Result<Self> {
         let mut collected = Self::from_local_log(ctx, HostDenyLog::read(ctx)?)?;
 
@@ -135,7 +122,6 @@ impl CollectedDenyLogs {
         Ok(())
     }
 
-    /// Returns the other hosts that have an attachment for which `is_selected` holds.
     fn other_hosts_where(
         &self,
         ctx: &Context,
@@ -149,7 +135,6 @@ impl CollectedDenyLogs {
             .collect()
     }
 
-    /// Asks `hosts` for their logs through the store, and keeps the readable logs that arrive in time.
     fn query_and_store_logs(&mut self, ctx: &Context, hosts: &BTreeSet<String>) -> Result<()> {
         let responses =
             ctx.records
@@ -186,8 +171,6 @@ impl CollectedDenyLogs {
         self.attachments.add_ended_containers(relevant);
     }
 
-    /// Marks a host's log as incomplete (in `gaps`) if the log has reached a logging limit, or was
-    /// truncated to fit into the host's response.
     fn add_log_limit_gaps(&mut self) {
         let mut gaps = BTreeSet::new();
         for (host, log) in &self.logs {
@@ -199,7 +182,6 @@ impl CollectedDenyLogs {
                         "has recorded {MAX_DENY_LOG_ENTRIES} pairs of tenant `{tenant}`, which \
                          is the limit, and records no new ones until some expire"
                     ),
-                    // The container's own list has reached its rate limit.
                     Some(ip) => format!(
                         "has recorded {DENY_LOG_BURST} pairs or more for a list of `{}`, and may \
                          have missed others: it now adds only one a minute",

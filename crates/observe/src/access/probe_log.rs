@@ -1,12 +1,8 @@
-//! Remembers the test packets of `netpipe trace` that a firewall rule (access list) did not allow.
+//! Remembers the test packets of `netpipe trace` that an access list did not allow, so that
+//! `netpipe denied --suggest` does not propose to open their ports.
 //!
-//! If the user runs `netpipe trace web db:5432` and the list of `db` blocks it, the probes are
-//! logged like any other packets. `netpipe denied --suggest` would then propose opening a port that
-//! no real program has used.
-//!
-//! Marking the probe packets would let any container hide its traffic by using the same mark. So
-//! `trace` writes what it sent to a file on this host, and the reader of the log compares the
-//! packet counts.
+//! Marking the packets would let any container hide its traffic with the same mark. So `trace`
+//! writes what it sent to a file, and the reader of the log compares the packet counts.
 
 use std::net::IpAddr;
 
@@ -21,7 +17,6 @@ use netpipe_tenants::access::desired::DENY_LOG_TIMEOUT;
 
 const PROBE_LOG_FILE: &str = "probes.json";
 
-/// The maximum number of probes in the log file.
 const MAX_LOGGED_PROBES: usize = 256;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -1,20 +1,8 @@
-//! Works out the firewall rules (access lists) that `netpipe denied --suggest` proposes.
+//! Works out the access lists that `netpipe denied --suggest` proposes: one suggestion for each
+//! Compose service or single container. Field names are the stable `--json` output.
 //!
-//! A user who does not know what a service needs can give it the list `watch`, which logs traffic
-//! instead of blocking it. Suppose the log then shows that `api` has connected to port 5432 of
-//! `db`; such an entry is a flow. The suggestion for `db` is its current inbound list, extended by
-//! `5432 from api`. Traffic that a list has really denied is handled in the same way.
-//!
-//! There is one suggestion for each service, meaning a Compose service with all its replicas, or a
-//! single container. The lists belong to the containers' *attachments*, their links into a network.
-//! A flow has one of three fates:
-//! - It becomes an entry without comment, like the watched connection above.
-//! - It becomes an entry, and a note asks the user to review it, as when the list has really denied
-//!   the traffic so far (`review_headings_for_flow`).
-//! - It is left out, and a note says why, as for the test packets of `netpipe trace`
-//!   (`LeftOutReason`).
-//!
-//! Field names are the stable `--json` output. Start reading at `suggest_access_lists`.
+//! A logged flow becomes an entry, perhaps with a note that asks for a review, or is left out with
+//! a note that says why.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +20,6 @@ use netpipe_spec::access::{
 use netpipe_spec::{InboundList, OutboundList, Target, TenantName, join_with_commas};
 use netpipe_tenants::access::desired::AccessDirection;
 
-/// The maximum number of list entries quoted in one note.
 const MAX_ENTRIES_PER_NOTE: usize = 8;
 
 /// The complete suggested access lists of one service or container.
@@ -54,7 +41,6 @@ pub struct AccessListSuggestion {
     /// container, whose lists are set by labels.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub command: Option<String>,
-    /// Notes on what the user should review before applying the lists.
     pub notes: Vec<String>,
     /// Whether the suggestion only repeats a Compose service's current access lists. Unchanged
     /// lists are included because a Compose override file written from the suggestions would
@@ -63,7 +49,6 @@ pub struct AccessListSuggestion {
     pub is_repeated: bool,
 }
 
-/// The containers of one service, and the flows that their access lists have logged.
 #[derive(Default)]
 struct ServiceGroup<'a> {
     attachments: Vec<&'a AttachmentWithAccessLists>,
@@ -75,8 +60,6 @@ impl CollectedDenyLogs {
     /// for each Compose service that has its own lists. With a `target`, considers only the
     /// services that match it.
     pub fn suggest_access_lists(&self, target: Option<&Target>) -> Vec<AccessListSuggestion> {
-        // Group the attachments and the flows by service. A flow's `owner` is the container whose
-        // list logged it, and is `None` if that container is gone.
         let mut groups: BTreeMap<_, ServiceGroup<'_>> = BTreeMap::new();
         for attachment in &self.attachments.all {
             let group = groups.entry(attachment.service_group_key()).or_default();
@@ -186,8 +169,6 @@ struct ServiceLists {
 }
 
 impl ServiceLists {
-    /// Returns the lists that the service's attachments have now, merged into one for each
-    /// direction.
     fn current(attachments: &[&AttachmentWithAccessLists]) -> Self {
         let inbound_lists = attachments
             .iter()
@@ -209,8 +190,6 @@ impl ServiceLists {
     /// Extends the lists so that they allow the logged flows, except those with a `LeftOutReason`.
     /// Returns a note for each list that does not match those flows exactly.
     fn extend_to_allow(&mut self, flows: &[DeniedFlowWithContainers<'_>]) -> Vec<String> {
-        // A flow from a client extends the inbound list, and a flow to a destination the outbound
-        // list.
         let mut clients = Vec::new();
         let mut destinations = Vec::new();
         for denied in flows
@@ -239,7 +218,6 @@ impl ServiceLists {
     }
 }
 
-/// Returns a note if a suggested list does not match the logged traffic exactly.
 fn format_precision_note(
     direction: AccessDirection,
     precision: ListExtensionPrecision,
@@ -262,7 +240,6 @@ fn format_precision_note(
 fn merge_current_lists_of_replicas<'l, E: Clone + PartialEq + 'l>(
     lists: impl Iterator<Item = &'l AccessList<E>>,
 ) -> Option<AccessList<E>> {
-    // The result has each entry of any of the lists, and has `watch` if any of them does.
     lists.cloned().reduce(|mut merged, mut next| {
         next.entries.retain(|entry| !merged.entries.contains(entry));
         merged.entries.append(&mut next.entries);
@@ -271,7 +248,6 @@ fn merge_current_lists_of_replicas<'l, E: Clone + PartialEq + 'l>(
     })
 }
 
-/// Why the suggested lists do not allow a logged flow.
 #[derive(Clone, Copy)]
 enum LeftOutReason {
     /// The test packets of `netpipe trace` could account for all of the traffic.
@@ -313,7 +289,6 @@ impl LeftOutReason {
         }
     }
 
-    /// Returns the text that identifies the flow in the note.
     fn format_flow(self, denied: &DeniedFlowWithContainers<'_>) -> String {
         let traffic = denied.flow.traffic;
         match self {
@@ -327,7 +302,6 @@ impl LeftOutReason {
 /// Returns notes on the flows that were left out, and on the suggested entries that need a review.
 /// A note is a heading, followed by the entries that it applies to.
 fn format_suggestion_caveats(flows: &[DeniedFlowWithContainers<'_>]) -> Vec<String> {
-    // First, each flow that is left out goes under the heading for its reason.
     let mut entries_by_heading: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     let mut suggested_flows = Vec::new();
     for denied in flows {
@@ -342,7 +316,6 @@ fn format_suggestion_caveats(flows: &[DeniedFlowWithContainers<'_>]) -> Vec<Stri
         }
     }
 
-    // Then come the review notes for the other flows.
     let peers_with_ports: BTreeSet<_> = suggested_flows
         .iter()
         .filter(|denied| denied.flow.traffic.ports().is_some())
@@ -375,7 +348,6 @@ fn is_inbound_ping(denied: &DeniedFlowWithContainers<'_>) -> bool {
         && denied.flow.traffic == TrafficProtocolPort::Ping
 }
 
-/// Returns a heading for each reason to review the suggested entry for a flow.
 fn review_headings_for_flow(denied: &DeniedFlowWithContainers<'_>) -> Vec<String> {
     let traffic = denied.flow.traffic;
     let mut headings = Vec::new();
@@ -386,7 +358,6 @@ fn review_headings_for_flow(denied: &DeniedFlowWithContainers<'_>) -> Vec<String
             "port {PING_PLACEHOLDER_PORT} stands for the pings of"
         ));
     } else if traffic == TrafficProtocolPort::Lookup {
-        // The flow is a DNS lookup, which shows no port.
         headings.push("only the name was seen, so add the port:".into());
     } else if !matches!(traffic, TrafficProtocolPort::Port(..)) {
         headings.push("all ports, for pings or another protocol:".into());
@@ -402,7 +373,6 @@ fn review_headings_for_flow(denied: &DeniedFlowWithContainers<'_>) -> Vec<String
     headings
 }
 
-/// Formats a note that quotes at most `MAX_ENTRIES_PER_NOTE` entries, and counts the rest.
 fn format_note(heading: &str, entries: BTreeSet<String>) -> String {
     let omitted_count = entries.len().saturating_sub(MAX_ENTRIES_PER_NOTE);
     let mut shown = Vec::from_iter(entries.into_iter().take(MAX_ENTRIES_PER_NOTE));

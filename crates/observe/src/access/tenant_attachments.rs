@@ -1,23 +1,8 @@
 //! An index of the tenants' containers on all hosts, by which logged addresses are turned into
-//! names.
+//! names. Tenants can use the same addresses, so every lookup also takes the tenant.
 //!
-//! The log behind `netpipe denied` says that 10.1.0.7 was refused by 10.1.0.5. To explain that,
-//! netpipe needs to know that these are `worker` and `db`, which firewall rules (access lists) `db`
-//! has now, and by which names a list could admit `worker`. The index has this for each attachment,
-//! a container's interface in a tenant. Tenants are isolated groups of networks and can use the
-//! same addresses, so every lookup by address also takes the tenant.
-//!
-//! A denied container has often exited by the time someone looks, so a name can come from three
-//! places:
-//! - An attached container has a record in the store (`read`).
-//! - A *stopped* container has none, but Docker still reserves its address, and the reservation
-//!   gives its name (`with_stopped_containers`).
-//! - An *ended* container has given up its address, and is known from a host's copy of its last
-//!   record (`add_ended_containers`).
-//!
-//! The field `label` is the name under which a container is shown, and is not a Docker label.
-//!
-//! Start reading at `TenantAttachmentIndex::read`.
+//! A *stopped* container has no record, but Docker still reserves its address. An *ended* container
+//! has given up its address, and is known from a host's copy of its last record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -134,7 +119,6 @@ impl FlowClientOrDestination {
         }
     }
 
-    /// Formats the access list entry that would allow this traffic.
     pub fn format_allow_entry(&self, traffic: TrafficProtocolPort) -> String {
         match self {
             Self::Client(client) => client.suggest_allow_entry(traffic).to_string(),
@@ -165,7 +149,6 @@ pub enum ServiceGroupKey<'a> {
     },
 }
 
-/// The attachments of all tenants on all hosts, which can be looked up by address.
 #[derive(Default)]
 pub struct TenantAttachmentIndex {
     pub all: Vec<AttachmentWithAccessLists>,
@@ -179,7 +162,6 @@ pub struct TenantAttachmentIndex {
 }
 
 impl TenantAttachmentIndex {
-    /// Reads the attachments of all hosts from the store. The index is empty if there is no tenant.
     pub fn read(ctx: &Context) -> Result<Self> {
         let mut index = Self {
             managed_networks: TenantAndNatNetworkList::read(ctx)?,
@@ -209,7 +191,6 @@ impl TenantAttachmentIndex {
             return;
         };
 
-        // `self.all.len()` is the index that the attachment gets below.
         for address in record.static_and_leased_addresses() {
             let key = (tenant.clone(), address.ip());
             self.index_by_address.insert(key, self.all.len());
@@ -279,8 +260,6 @@ impl TenantAttachmentIndex {
         let tenant_and_label = |attachment: &AttachmentWithAccessLists| {
             (attachment.tenant.clone(), attachment.label.clone())
         };
-        // Collect the qualified names behind each display name. Replicas of one service share a
-        // qualified name, so they do not make it ambiguous.
         let mut qualified_by_label: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
         for attachment in &self.all {
             if let Some(qualified) = attachment.qualified_label() {
@@ -350,8 +329,6 @@ impl TenantAttachmentIndex {
         name.map_or_else(|| ip.to_string(), str::to_owned)
     }
 
-    /// Builds the `Client` peer for an address inside the tenant, with the names by which an
-    /// inbound list can match that address.
     pub fn client_by_address(
         &self,
         tenant: &TenantName,
@@ -365,11 +342,9 @@ impl TenantAttachmentIndex {
                     .and_then(InboundSource::from_container_name),
             ),
         };
-        // No name is known that a list could use, so the client can be admitted by its address.
         if matching_sources.is_empty() {
             matching_sources.push(InboundSource::Subnet(address.into()));
         }
-        // A list can also admit the client's whole network.
         if let Some(network) = self.managed_networks.find_by_address(tenant, address) {
             matching_sources.push(InboundSource::Network(network.name.clone()));
         }
@@ -383,7 +358,6 @@ impl TenantAttachmentIndex {
         self.managed_networks.tenants()
     }
 
-    /// Returns the tenants in which some container has an access list.
     pub fn tenants_with_access_lists(&self) -> BTreeSet<&TenantName> {
         self.all
             .iter()
@@ -393,7 +367,6 @@ impl TenantAttachmentIndex {
     }
 }
 
-/// A container's attachment to a tenant, with its effective access lists.
 pub struct AttachmentWithAccessLists {
     pub record: AttachmentRecord,
     pub tenant: TenantName,
@@ -465,7 +438,6 @@ impl AttachmentWithAccessLists {
             (FlowClientOrDestination::Destination(to), _, Some(list)) => {
                 (list.find_allowing_entry(to, traffic).is_some(), list.watch)
             }
-            // Without a list for this direction, everything is allowed.
             _ => return AccessVerdict::Allowed,
         };
 
@@ -486,7 +458,6 @@ impl AttachmentWithAccessLists {
 
         let mut names: Vec<&str> = Vec::new();
         names.extend(self.own_or_job_compose_service());
-        // These are the load-balanced services that have the container as a backend.
         names.extend(record.services().map(|service| service.name.as_str()));
         names.extend(record.container_name());
         names.extend(record.aliases.iter().map(|name| name.as_str()));
@@ -514,7 +485,6 @@ impl AttachmentWithAccessLists {
         Some(job_service.as_str())
     }
 
-    /// Returns the key by which containers are grouped into services.
     pub fn service_group_key(&self) -> ServiceGroupKey<'_> {
         match self.record.compose_project_and_service() {
             Some((project, service)) => ServiceGroupKey::Compose { project, service },
@@ -525,8 +495,6 @@ impl AttachmentWithAccessLists {
         }
     }
 
-    /// Returns `PROJECT-SERVICE` for a Compose service, `host@NAME` for a host, and otherwise
-    /// `None`.
     fn qualified_label(&self) -> Option<String> {
         if self.record.is_host_target() {
             return Some(format!(

@@ -1,14 +1,9 @@
 //! Finds out for `netpipe doctor` which link kinds, queueing disciplines and nftables features the
 //! kernel supports.
 //!
-//! The reliable way to learn whether VXLAN works is to create a VXLAN link. Each probe does
-//! something like that in a temporary network namespace, and turns a failure into a finding with a
-//! fix such as `modprobe vxlan`.
-//!
-//! `doctor` must not change the host, however, and a probe would make the kernel load a missing
-//! module. A feature whose module is installed but not loaded is therefore not tried. For such a
-//! feature, the check only looks for configuration that would block the module, such as a
-//! `blacklist` line.
+//! Each probe tries its feature in a temporary network namespace. `doctor` must not change the
+//! host, so a feature whose module is not loaded is not tried: the check only looks for
+//! configuration that would block the module.
 
 use super::used_features::UsedKernelFeatures;
 use crate::finding::{Finding, FindingCode};
@@ -19,8 +14,6 @@ use netpipe_sys::netlink::KernelError;
 use netpipe_sys::netns::{self, Netns};
 use netpipe_sys::{kernel_module, module_blacklist};
 
-/// Probes each link kind and queueing discipline in a temporary network namespace, and returns a
-/// finding for each. A feature whose module is not loaded is not probed.
 pub fn probe_links_and_qdiscs(used_features: &UsedKernelFeatures) -> Vec<Finding> {
     let mut scratch = match netns::create_unnamed().and_then(ScratchNetns::open) {
         Ok(scratch) => scratch,
@@ -117,7 +110,6 @@ fn probe_link_kind(feature: KernelLinkFeature, scratch: &mut ScratchNetns) -> Fi
     }
 }
 
-/// Returns the finding for a kernel module that is installed but not loaded.
 fn unloaded_module_finding(
     code: FindingCode,
     label: String,
@@ -145,8 +137,6 @@ fn blocked_module_finding(
     Some(code.finding(label, detail).with_fix(fix))
 }
 
-/// Returns the finding code for a missing link kind. Without veth or bridge, netpipe cannot work at
-/// all.
 fn fatal_or_warning_code_if_missing(feature: KernelLinkFeature) -> FindingCode {
     match feature {
         KernelLinkFeature::Veth | KernelLinkFeature::Bridge => FindingCode::HostUnusable,
@@ -190,7 +180,6 @@ fn is_unloaded(feature: NftFeature) -> bool {
     kernel_module::is_installed_but_unloaded(module_of(feature))
 }
 
-/// Checks the nftables features that tenants need, and returns one finding for all of them.
 #[expect(clippy::disallowed_methods, reason = "in a scratch namespace")]
 pub fn probe_required_nftables() -> Finding {
     let (unloaded, loaded): (Vec<_>, Vec<_>) = NftFeature::REQUIRED
@@ -285,7 +274,6 @@ fn nftables_error_finding(feature: NftFeature, error: &KernelError) -> Finding {
         format!("no networks with --tenant or --nat: the kernel refuses {module}: {error}");
     let finding = FindingCode::HostSetup.finding(TENANTS_CHECK_LABEL, detail);
     match error.errno {
-        // A lack of permission is not fixed by loading a module.
         libc::EPERM => finding,
         _ => finding.with_fix(format!(
             "{}, or use a kernel built with {option}",

@@ -1,12 +1,7 @@
 //! The checks of `netpipe doctor`, which cover what netpipe depends on, and suggest fixes.
 //!
 //! The checks test the kernel instead of guessing from its version, and change nothing on the host.
-//! Each check gives a finding. The findings of `netpipe status` are added at the end, so that one
-//! command shows everything.
-//!
-//! Most hosts use only a part of netpipe. A kernel without Geneve is no reason to alarm a user who
-//! has no Geneve tunnel, so the records are read first to learn which features are in use. Findings
-//! about unused features are shown only with `--all`.
+//! Findings about features that the host does not use are shown only with `--all`.
 
 mod kernel_features;
 mod settings;
@@ -37,7 +32,6 @@ pub fn run_all_checks(
         .to_settings_with_fabric()?;
     let ctx = &settings.build_context(StoreAccessMode::Read, interrupt)?;
 
-    // Read from the store which kernel features this host uses.
     let store_finding = store::check_readable(ctx).always_shown();
     let used_features = if store_finding.status == FindingStatus::Ok {
         UsedKernelFeatures::read(ctx).unwrap_or_default()
@@ -62,7 +56,6 @@ pub fn run_all_checks(
     ));
     findings.extend(host_kernel::forward_policy_info_findings());
 
-    // Add the findings of `netpipe status`, without repeating the store's problem.
     let mut health_findings = health?.root_causes();
     health_findings
         .retain(|finding| store_finding.code.is_none() || finding.code != store_finding.code);

@@ -1,9 +1,5 @@
 //! The checks of `netpipe doctor` that show each setting with its source, and find files whose
 //! permissions are too open.
-//!
-//! A setting such as `state-dir` can come from an option, an environment variable, the settings
-//! file or a default. When netpipe uses an unexpected value, the user needs to know which of these
-//! it was, so each value is reported like `/srv/netpipe (variable NETPIPE_STATE_DIR)`.
 
 use clap::{Args as _, Command};
 use serde_json::Value;
@@ -21,7 +17,6 @@ pub fn setting_and_permission_findings(
 ) -> Vec<Finding> {
     let mut findings = vec![settings_file_finding(file)];
 
-    // Report each setting's effective value, and where that value comes from.
     let entries = options
         .with_defaults_from(&file.options)
         .name_value_pairs()
@@ -53,7 +48,6 @@ pub fn setting_and_permission_findings(
     findings
 }
 
-/// Reports whether the settings file exists and is in use.
 fn settings_file_finding(file: &SettingsFile) -> Finding {
     let name = "settings";
     let path = file.path.display();

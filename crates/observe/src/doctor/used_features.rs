@@ -1,9 +1,5 @@
 //! Finds the optional kernel features that this host uses, so that `netpipe doctor` can hide
 //! warnings about all other features.
-//!
-//! A missing macvlan module matters on a host that has given a container a macvlan, and is noise on
-//! any other. The answers come from netpipe's records of this host's container interfaces
-//! (attachments), tunnels and networks.
 
 use netpipe_base::Result;
 use netpipe_context::Context;

@@ -75,7 +75,6 @@ pub fn missing_or_stale_backup_findings(
     Ok(findings)
 }
 
-/// Returns a problem if this host is a manager whose last attempt at a daily backup has failed.
 pub fn check_daily_backup(ctx: &Context) -> Result<Vec<Finding>> {
     let state_dir = &ctx.state_dir;
     if ctx.membership.is_none() || !FabricFileName::CaKey.path(state_dir).exists() {

@@ -1,12 +1,4 @@
 //! Finds the faults of this host and of the store in a fabric, each with a suggested fix.
-//!
-//! A fabric is a set of hosts that are joined by tunnels and share a database, the store.
-//! `netpipe fabric status` probes the tunnels, but much can be wrong on this host while those still
-//! work. Its address may have changed, or its agent, the daemon that applies changes, may not be
-//! running. The store may be full, unreachable (an outage), or without managers, the hosts that
-//! keep a copy of it.
-//!
-//! Start reading at `find_own_host_and_store_faults`.
 
 use super::outage::{OutageDiagnosis, diagnose_store_outage};
 use super::{FabricHostRole, FabricHostStatus};
@@ -29,8 +21,6 @@ pub(super) const SEE_AGENT_LOG_HINT: &str =
 pub(super) const START_AGENT_HINT: &str =
     "start it: `systemctl start netpipe-agent`, or `netpipe agent`";
 
-/// Returns the faults of this host's address, of the store and its managers, and of this host's
-/// agent.
 pub(super) fn find_own_host_and_store_faults(
     ctx: &Context,
     membership: &FabricMembership,
@@ -43,7 +33,6 @@ pub(super) fn find_own_host_and_store_faults(
     Ok(findings)
 }
 
-/// Returns a finding if this host does not have the address from which it reaches the fabric.
 fn find_missing_address_fault(
     ctx: &Context,
     membership: &FabricMembership,
@@ -66,14 +55,7 @@ fn find_missing_address_fault(
     )))
 }
 
-/// Returns the findings for at most one problem with the store, the first of these that applies:
-///
-/// - The store is full.
-/// - It cannot be reached, as when too many managers are down.
-/// - This host has been removed from the fabric.
-/// - None of the `hosts` is a manager.
-/// - The fabric's certificate authority (CA) should have been replaced, and has not been.
-/// - It was restored to a time before this host switched to WireGuard.
+/// Returns the findings for at most one problem with the store: the first that applies.
 fn find_store_faults(
     ctx: &Context,
     membership: &FabricMembership,
@@ -104,7 +86,6 @@ fn find_store_faults(
     if ctx.records.is_host_removed() || !hosts.iter().any(|host| host.this_host) {
         return single_finding(FindingCode::HostRemoved, HOST_REMOVED_MESSAGE, REJOIN_HINT);
     }
-    // `FabricHostRole::Host` is the role of an ordinary host, which keeps no copy of the store.
     if hosts.iter().all(|host| host.role == FabricHostRole::Host) {
         let fix = "start the agents of its last managers";
         return single_finding(FindingCode::ManagersFail, "the fabric has no manager", fix);
@@ -123,7 +104,6 @@ fn find_store_faults(
     Ok(Vec::new())
 }
 
-/// Returns two findings for an unreachable store: one for the cause, and one for the effect.
 fn outage_findings(
     ctx: &Context,
     membership: &FabricMembership,
@@ -144,7 +124,7 @@ fn outage_findings(
 }
 
 /// Returns a finding if no agent runs on this host, whose name is `host`. Without an agent, nothing
-/// repairs the hub (the namespace of the fabric's links), so its drift is a second finding.
+/// repairs the hub, so its drift is a second finding.
 fn find_missing_agent_faults(ctx: &Context, host: &str) -> Result<Vec<Finding>> {
     if agent::running_pid(&ctx.state_dir).is_some() {
         return Ok(Vec::new());
@@ -156,8 +136,7 @@ fn find_missing_agent_faults(ctx: &Context, host: &str) -> Result<Vec<Finding>> 
         NO_AGENT_MESSAGE,
         START_AGENT_HINT,
     )];
-    // The plan lists the changes that would make the hub namespace match the records. Only the
-    // first is reported.
+    // Only the first of the changes that would make the hub match the records is reported.
     let hub_plan = netpipe_tenants::plan_component_convergence(ctx, &ConvergeComponentId::Hub)?;
     if let Some(first_change) = hub_plan.into_descriptions().first() {
         let detail = format!("the hub differs from the records: {first_change}");
@@ -176,7 +155,6 @@ fn find_missing_agent_faults(ctx: &Context, host: &str) -> Result<Vec<Finding>> 
 pub(super) fn find_removed_hosts_still_recorded(ctx: &Context) -> Result<Vec<Finding>> {
     let RemovedHosts(removals_by_key) =
         removed_hosts::read_removed_hosts_file(&ctx.state_dir).unwrap_or_default();
-    // During an outage, the store's list of hosts cannot be read.
     if removals_by_key.is_empty() || ctx.records.is_offline() {
         return Ok(Vec::new());
     }

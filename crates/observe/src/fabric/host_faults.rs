@@ -1,14 +1,8 @@
 //! Explains what is wrong with one host of a fabric, as `netpipe fabric status` reports it.
 //!
-//! A fabric is a set of hosts that are joined by tunnels and share a database, the store. The
-//! tunnel to each host has been probed with a small ping, a full-size ping and a TCP segment, and
-//! the first probe that failed points to the cause. If nothing passes, the host may be off or a
-//! firewall may be closed. If only small packets pass, the path's MTU is too low. If only TCP
-//! fails, a network card may be corrupting checksums.
-//!
-//! A host whose tunnel works can still have a stopped agent (netpipe's daemon) or a failing member,
-//! which is its server of the store. The parameter `overlay` describes this host's own end of the
-//! tunnels. Start reading at `explain_fault_in_host_status`.
+//! The first probe that failed points to the cause. If nothing passes, the host may be off or a
+//! firewall closed. If only small packets pass, the path's MTU is too low. If only TCP fails, a
+//! network card may be corrupting checksums. `overlay` is this host's own end of the tunnels.
 
 use super::faults::{SEE_AGENT_LOG_HINT, START_AGENT_HINT, new_finding_for_host};
 use super::{FabricHostStatus, HostTunnelProbeResult};
@@ -48,7 +42,6 @@ pub fn explain_fault_in_host_status(
     Some(new_finding_for_host(code, &host.name, &detail, &hint))
 }
 
-/// Returns a finding if the tunnel to a host works, but loses many packets.
 pub fn packet_loss_finding(host: &FabricHostStatus) -> Option<Finding> {
     let lost = host
         .probe?
@@ -107,13 +100,11 @@ fn explain_member_or_agent_fault(host: &FabricHostStatus) -> Option<Finding> {
     Some(new_finding_for_host(code, name, detail, &hint))
 }
 
-/// What is wrong with a tunnel, and what to do about it.
 struct Explanation {
     detail: String,
     hint: String,
 }
 
-/// Explains a tunnel that passes no packet.
 fn explain_dead_tunnel(overlay: &LocalOverlayConfig, host: &FabricHostStatus) -> Explanation {
     let name = &host.name;
     let address = host.address;
@@ -170,7 +161,6 @@ fn explain_dead_tunnel(overlay: &LocalOverlayConfig, host: &FabricHostStatus) ->
     }
 }
 
-/// Explains a tunnel that passes small packets, but not full-size ones.
 fn explain_lost_full_size_packets(
     overlay: &LocalOverlayConfig,
     host: &FabricHostStatus,
@@ -193,7 +183,6 @@ fn explain_lost_full_size_packets(
     Explanation { detail, hint }
 }
 
-/// Explains a tunnel that passes pings of all sizes, but no TCP.
 fn explain_lost_tcp() -> Explanation {
     let hint = "a network interface may corrupt the checksums in tunnels; on both hosts: ethtool \
                     -K INTERFACE tx-checksum-ip-generic off";

@@ -1,23 +1,7 @@
 //! The state of a fabric as this host sees it, for commands such as `netpipe fabric status`.
 //!
-//! A fabric is a set of hosts that are joined by tunnels and share a database, the store. The store
-//! has two records for each host: `node` says who the host is, and `vtep` says how its tunnel
-//! endpoint is reached. The records cannot tell whether a tunnel works, so this file also probes
-//! each one, from a network namespace called the hub.
-//!
-//! A small ping shows that the other host is reachable at all. A ping of the full MTU reveals a
-//! path that loses large packets, and a TCP segment one that passes pings but not TCP. The
-//! submodules turn the results into faults, each with a suggested fix.
-//!
-//! Some hosts are *managers*, which run a server of the store, a *member*. A new manager becomes a
-//! *voter* once its member has a vote in Raft. Every host runs an *agent*, the daemon that applies
-//! changes.
-//!
-//! There are three entry points:
-//! - `probe_hosts_and_collect_status` returns the whole status, and retries hosts that do not
-//!   answer. Start reading there.
-//! - `list_and_probe_hosts` returns just the hosts, and probes the chosen ones once.
-//! - `find_tunnel_faults` returns just the faults that those probes reveal.
+//! The records cannot tell whether a tunnel works, so each one is probed from the hub: with a small
+//! ping, a ping of the full MTU, and a TCP segment. The submodules turn the results into faults.
 
 mod backup;
 mod faults;
@@ -54,7 +38,6 @@ use netpipe_sys::reachability::{self, TcpProbeResult};
 use netpipe_tenants::hub::wireguard_peers::{choose_relay_between_hosts, relay_candidate_hosts};
 use netpipe_tenants::{drain, lookup, mesh};
 
-/// The maximum number of hosts that are probed concurrently.
 const MAX_PARALLEL_PROBES: usize = 64;
 
 /// The IP packet size of a small ping probe, in bytes.
@@ -79,7 +62,6 @@ pub struct FabricStatus {
     pub mtu: u32,
     /// `members` for the fabric's own store, or the URLs of an external etcd cluster.
     pub store: String,
-    /// Whether this host can reach the store at the moment.
     pub store_answers: bool,
     pub hosts: Vec<FabricHostStatus>,
     #[serde(serialize_with = "serialize_as_brief_json")]
@@ -117,7 +99,6 @@ pub struct FabricHostStatus {
 }
 
 impl FabricHostStatus {
-    /// Returns whether the host was probed, and did not answer even a small ping.
     pub(crate) fn is_known_unreachable(&self) -> bool {
         self.probe.is_some_and(|probe| !probe.small)
     }
@@ -144,7 +125,6 @@ impl FabricHostRole {
     }
 }
 
-/// The results of the ping and TCP probes sent through the tunnel to another host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
 pub struct HostTunnelProbeResult {
     /// Whether a small ping returned. If not, nothing else was probed.
@@ -187,8 +167,6 @@ pub fn probe_hosts_and_collect_status(
         probe_which_voters_are_caught_up(ctx, membership, &mut hosts);
     }
 
-    // The faults come in four groups: this host and the store, each host's own status, removals
-    // that did not finish, and managers without a vote.
     let mut faults = faults::find_own_host_and_store_faults(ctx, membership, &hosts)?;
     for host in &hosts {
         faults.extend(explain_fault_in_host_status(
@@ -220,7 +198,6 @@ pub fn probe_hosts_and_collect_status(
     })
 }
 
-/// Returns all other hosts or, with `max_hosts`, at most that many of those whose agent is running.
 fn select_hosts_to_probe(
     hosts: &mut [NumberedHost],
     max_hosts: Option<usize>,
@@ -235,7 +212,6 @@ fn select_hosts_to_probe(
     }
 }
 
-/// Probes the `pending` hosts, and repeats the probes of the unreachable ones until `timeout`.
 fn probe_until_reachable(
     ctx: &Context,
     mut pending: Vec<&mut NumberedHost>,
@@ -244,7 +220,6 @@ fn probe_until_reachable(
     let deadline = Instant::now() + timeout;
     while !pending.is_empty() {
         probe_hosts_in_parallel(ctx, &mut pending, ProbeDepth::Measure)?;
-        // Only the hosts that did not answer are probed again, and only until the deadline.
         pending.retain(|host| host.status.is_known_unreachable() && Instant::now() < deadline);
     }
     Ok(())
@@ -298,7 +273,6 @@ struct NumberedHost {
     status: FabricHostStatus,
 }
 
-/// How thoroughly a tunnel is probed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ProbeDepth {
     /// Only finds out which kinds of packets pass.
@@ -309,7 +283,6 @@ enum ProbeDepth {
 
 /// Probes the tunnel to the host that has `host_number`. The calling thread must be in the hub.
 fn probe_tunnel_to_host(host_number: u16, mtu: u32, depth: ProbeDepth) -> HostTunnelProbeResult {
-    // The other host's hub has an address inside the tunnels that follows from the host's number.
     let probe_address = names::overlay_next_hop_ip_of_host(host_number, IpFamily::V4);
     let Some(round_trip) = reachability::measure_unfragmented_rtt(probe_address, SMALL_PROBE_BYTES)
     else {
@@ -364,7 +337,6 @@ fn probe_hosts_in_parallel(
     })
 }
 
-/// Probes each host of a batch in its own thread.
 fn probe_batch(batch: &mut [&mut NumberedHost], depth: ProbeDepth) {
     std::thread::scope(|scope| {
         let mut threads = Vec::new();
@@ -397,7 +369,6 @@ fn derive_host_role_from_records(
     }
 }
 
-/// Lists the fabric's hosts from the records, without probing them.
 fn list_recorded_hosts(ctx: &Context, membership: &FabricMembership) -> Result<Vec<NumberedHost>> {
     let fabric_hosts = mesh::read_fabric_hosts(ctx)?;
     let overlay = membership.overlay_config();
@@ -417,8 +388,6 @@ fn list_recorded_hosts(ctx: &Context, membership: &FabricMembership) -> Result<V
         let (node, vtep) = records;
         let this_host = *name == membership.name;
         let mut relay = None;
-        // Two hosts that cannot reach each other directly send their packets through a third host,
-        // whose name the status shows.
         if !this_host
             && let Some(own_records) = own_records
             && let Some((relay_node, _)) =

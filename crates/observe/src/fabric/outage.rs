@@ -1,18 +1,5 @@
-//! Finds out why this host cannot reach the fabric's store, and suggests the least drastic fix.
-//!
-//! A fabric is a set of hosts that share a replicated database, the store. Some hosts, the
-//! managers, each run one of its servers, a member. Alternatively the fabric uses an external etcd,
-//! and `membership.etcd` is then set.
-//!
-//! "The store does not respond" gives the user of `netpipe status` nothing to act on, and the fixes
-//! range from opening a port to restoring a backup. So `diagnose_store_outage` gathers evidence,
-//! and takes the first of these causes that fits:
-//! - The TLS handshake with an external etcd fails over a certificate.
-//! - This host's own member keeps exiting, and has left its last error in a file.
-//! - A manager's TLS error suggests a wrong clock.
-//! - The external etcd is simply down or unreachable.
-//! - A manager accepts no connections, or the store hangs. If `h2` answers pings but its store port
-//!   stays silent, for example, a firewall is the likely cause.
+//! Finds out why this host cannot reach the fabric's store, and suggests the least drastic fix. The
+//! fixes range from opening a port to restoring a backup.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::{net::IpAddr, path::Path, time::Duration};
@@ -44,7 +31,6 @@ const DAMAGED_COPY_ERRORS: &str = "damaged|is missing|not a member's state";
 /// A crashing member is restarted constantly, so an error older than this is out of date.
 const MAX_MEMBER_ERROR_AGE_SECS: u64 = 15;
 
-/// Why the store is unreachable, and the least drastic fix.
 pub(super) struct OutageDiagnosis {
     pub(super) code: FindingCode,
     pub(super) detail: String,
@@ -165,7 +151,6 @@ fn probe_store_for_error(mut store_config: SharedStoreConfig, host: &str) -> Opt
         .err()
 }
 
-/// What this host can observe of one manager during an outage.
 struct ManagerProbe<'a> {
     ip: IpAddr,
     name: &'a str,
@@ -181,8 +166,6 @@ impl ManagerProbe<'_> {
     }
 }
 
-/// Tries the store's TCP port on each manager, except on those whose tunnel has already failed a
-/// ping.
 fn probe_managers<'a>(
     membership: &FabricMembership,
     hosts: &'a [FabricHostStatus],
@@ -222,7 +205,6 @@ fn read_local_member_crash_reason(state_dir: &Path) -> Option<String> {
         return Some("its data is missing".into());
     }
 
-    // The member's last error counts if the file was written within the last few seconds.
     let written_at = FabricFileName::MemberError
         .path(state_dir)
         .metadata()
@@ -233,7 +215,6 @@ fn read_local_member_crash_reason(state_dir: &Path) -> Option<String> {
     (is_recent && !text.is_empty()).then_some(text)
 }
 
-/// Diagnoses an outage in which this host's own store member fails with `error`.
 fn diagnose_member_crash(
     state_dir: &Path,
     error: &str,
@@ -258,7 +239,6 @@ fn diagnose_member_crash(
     OutageDiagnosis::because(FindingCode::StoreDamaged, &cause, fix)
 }
 
-/// Returns a diagnosis if a wrong clock seems to make a certificate appear expired or not yet valid.
 fn diagnose_wrong_clock(
     state_dir: &Path,
     membership: &FabricMembership,
@@ -286,7 +266,6 @@ fn diagnose_wrong_clock(
     ))
 }
 
-/// Reads from the store through one manager only, and returns the error's text, if any.
 fn probe_manager_store_for_error(
     state_dir: &Path,
     mut membership: FabricMembership,
@@ -370,7 +349,6 @@ fn mentions_any(error: &str, texts: &str) -> bool {
     texts.split('|').any(|text| error.contains(text))
 }
 
-/// Returns the hint to restore a backup, worded as the step to take when all else has failed.
 fn format_last_resort_hint(state_dir: &Path) -> String {
     format_restore_hint(state_dir, "only if no intact copy is left")
 }

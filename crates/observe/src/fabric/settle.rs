@@ -1,16 +1,8 @@
 //! Decides how long a command such as `netpipe status` waits before it reports on a fabric.
 //!
-//! A fabric is a set of hosts that are joined by tunnels and share a replicated database, the
-//! store. The hosts that keep a copy of it are managers, and a manager becomes a voter once it has
-//! a vote in Raft.
-//!
-//! A user often asks for the status right after adding a host. When the third host joins, the store
-//! gains two voters and netpipe's daemons, the agents, restart. For some seconds that looks like a
-//! fault, so the report waits while the voters are changing. The same goes for a store that was
-//! just restored.
-//!
-//! The opposite case is a store that has lost most of its managers. Waiting for it would only delay
-//! the bad news, so `shorten_timeout_if_no_quorum` cuts the wait short.
+//! When the third host joins, the store gains two voters and the agents restart, which looks like a
+//! fault for some seconds. So the report waits while the voters change, or after a restore. It does
+//! not wait for a store that has lost most of its managers.
 
 use std::net::{SocketAddr, TcpStream};
 use std::sync::mpsc;
@@ -26,7 +18,6 @@ use netpipe_context::records::membership::{FabricFileName, FabricMembership};
 use netpipe_context::{Context, ResolvedHostOptions};
 use netpipe_registry::fabric;
 
-/// How long a status report waits for new managers to become voters.
 pub const VOTER_PROMOTION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long agents may take to restart with a new list of voters.
@@ -58,7 +49,6 @@ fn has_no_tunnel_fault(host: &FabricHostStatus) -> bool {
     host.probe.is_none_or(|probe| probe.all_passed())
 }
 
-/// Returns whether the store was just restored or recovered.
 fn is_store_new(ctx: &Context) -> bool {
     // The fabric record's epoch is the time of the last restore or recovery, or 0 if there was
     // none. Prefer the record in the store, because the local copy may still have an older epoch.
@@ -72,7 +62,6 @@ fn is_store_new(ctx: &Context) -> bool {
     unix_now_secs().abs_diff(epoch) < NEW_STORE_SECS
 }
 
-/// Returns whether a manager has yet to become a voter, or the voters have just changed.
 fn are_voters_changing(ctx: &Context, status: &FabricStatus) -> bool {
     let uses_external_etcd = status.store != BUILT_IN_STORE_LABEL;
     if uses_external_etcd {
@@ -98,8 +87,7 @@ fn membership_file_age(ctx: &Context) -> Option<Duration> {
 }
 
 /// Probes all hosts, and retries while the faults may be due to a restored store or to changing
-/// voters. For example, when a third host joins, the store gains two voters and the agents restart.
-/// `reopen` must return a context with the latest membership.
+/// voters. `reopen` must return a context with the latest membership.
 pub fn wait_for_settled_status(
     ctx: &Context,
     membership: &FabricMembership,
@@ -122,7 +110,6 @@ pub fn wait_for_settled_status(
     Ok(status)
 }
 
-/// Returns the fabric's status after one probe of every other host, without retries.
 pub(crate) fn probe_all_hosts_once(
     ctx: &Context,
     membership: &FabricMembership,
@@ -149,8 +136,6 @@ pub fn shorten_timeout_if_no_quorum(settings: &mut ResolvedHostOptions) {
         return;
     };
 
-    // Connect to all managers in parallel. A thread sends a message only if its connection
-    // succeeds.
     let managers = membership.manager_addresses();
     let (sender, accepted) = mpsc::channel();
     for &ip in &managers {
@@ -164,7 +149,6 @@ pub fn shorten_timeout_if_no_quorum(settings: &mut ResolvedHostOptions) {
     }
     drop(sender);
 
-    // Stop waiting as soon as a majority has accepted.
     let majority = managers.len() / 2 + 1;
     let has_majority = accepted.iter().take(majority).count() == majority;
 

@@ -1,16 +1,5 @@
 //! The table of all problems and warnings that netpipe's health checks can report. docs/status.md
 //! has the same list for users.
-//!
-//! The result of a check is a finding, and its code says what kind of trouble it is. A row tells
-//! `netpipe status` how to treat that code. Take `StoreLags: Problem after 5 s, check "fabric",
-//! explained by [AgentDown, DiskFull]`. A lagging copy of the store, netpipe's database, makes the
-//! command fail, but not until it has lasted five seconds. It is not shown if the same host has a
-//! full disk or a stopped agent (netpipe's daemon), because that is what the user has to fix.
-//!
-//! Several rows concern a fabric, a set of hosts that are joined by tunnels and share the store.
-//! Its managers are the hosts that keep a copy of the store, in a server process called a member.
-//! Other rows concern tenants, which are isolated groups of networks, and lists, which are the
-//! containers' firewall rules.
 
 use std::time::Duration;
 

@@ -1,13 +1,6 @@
 //! A finding: the result of one health check, in the form that commands, the metrics and other
-//! hosts use.
-//!
-//! If the container `web` on the host `h1` keeps crashing, the finding has the code
-//! `ContainerCrashing`, the subject `web` and the host `h1`, with a sentence for the user and a
-//! suggested fix. One failure often trips several checks, so each code also lists the codes that
-//! can cause it, and `is_cause_of` lets a report show the cause alone.
-//!
-//! A problem makes `netpipe status` fail. A warning, also called a risk, does not. The fields of a
-//! `Finding` are a stable format, and encode its severity as follows:
+//! hosts use. A problem makes `netpipe status` fail. A warning, also called a risk, does not. The
+//! fields of a `Finding` are a stable format, and encode its severity as follows:
 //!
 //! | Severity      | `code` | `status`     | `is_risk` |
 //! |---------------|--------|--------------|-----------|
@@ -50,7 +43,6 @@ pub struct Finding {
     pub subject: String,
     /// The affected host, or `None` if the finding applies to all hosts.
     pub host: Option<String>,
-    /// The name of the check that produced the finding.
     pub check: String,
     /// The finding's status. Together with `is_risk`, it gives the severity.
     pub status: FindingStatus,
@@ -88,8 +80,6 @@ impl FindingCode {
         definition
     }
 
-    /// Creates a finding with this code. The code's definition supplies the severity and the
-    /// check's name.
     pub(crate) fn finding(
         self,
         subject: impl std::fmt::Display,
@@ -120,7 +110,6 @@ impl FindingCode {
         }
     }
 
-    /// Creates a finding from an error, with the error's hints as the fix.
     pub(crate) fn finding_from_error(self, subject: &str, error: &Error) -> Finding {
         Finding {
             fix: (!error.hints().is_empty()).then(|| error.hints().join("; ")),
@@ -128,7 +117,6 @@ impl FindingCode {
         }
     }
 
-    /// Returns `other` if `condition` is true, and otherwise this code.
     pub(crate) fn replaced_if(self, condition: bool, other: Self) -> Self {
         if condition { other } else { self }
     }
@@ -207,14 +195,13 @@ impl Finding {
         })
     }
 
-    /// Sets the finding's host, unless it already has one.
     pub fn with_default_host(mut self, host: &str) -> Self {
         self.host.get_or_insert_with(|| host.to_owned());
         self
     }
 
-    /// Overrides the name of the check that the finding is reported under. Checks that share a
-    /// finding code use this to keep their names from earlier releases.
+    /// Overrides the name of the check that the finding is reported under. Check names are stable,
+    /// and checks that share a finding code use this to keep theirs.
     pub(crate) fn with_check_name(mut self, check: &str) -> Self {
         check.clone_into(&mut self.check);
         self

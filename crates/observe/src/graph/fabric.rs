@@ -48,7 +48,6 @@ fn list_carried_edges(
     edges
 }
 
-/// Adds the fabric to the graph. Does nothing if this host is not in a fabric.
 pub(super) fn probe_hosts_and_add_to_graph(
     ctx: &Context,
     builder: &mut GraphBuilder<'_>,
@@ -84,8 +83,7 @@ pub(super) fn probe_hosts_and_add_to_graph(
         node.about = Some(format!("{transport} at {}, {role}", host.address));
         let id = node.id.clone();
 
-        // A host is drawn as down if its agent, netpipe's daemon, is gone and it does not answer a
-        // ping either.
+        // A host is drawn as down if its agent is gone and it does not answer a ping either.
         let is_silent = host.agent == Some(false) && host.probe.is_some_and(|probe| !probe.small);
         if is_silent
             && let Some(node) = builder.node_mut(NodeKind::Host, &format!("host:{}", host.name))
@@ -96,7 +94,6 @@ pub(super) fn probe_hosts_and_add_to_graph(
         let edges = list_carried_edges(builder, &carried_vlans, &host.name, &id);
         builder.edges.extend(edges);
 
-        // Connect the host to every other host. Only this host's own tunnels were probed.
         if !host.this_host {
             builder.add_edge(EdgeKind::Tunnel, &local_id, &id, state);
             for other in &remote_ids {

@@ -1,16 +1,9 @@
 //! Builds the graph that `netpipe graph` draws: hosts, bridges, VLANs, NICs, tunnels, routers and
 //! containers.
 //!
-//! The graph comes from netpipe's records, which describe all hosts. The record of an *attachment*,
-//! a container's interface, may say that `web` on `h1` is in VLAN 10 of `br0`. That gives nodes for
-//! the host, the container, the bridge and the VLAN, and an edge from the container to the VLAN.
-//! Many records mention the same bridge, so the `ensure_` methods add a node only if it is new, and
-//! most of them return its ID. IDs such as `bridge:h1/br0` include the host, because each host has
-//! its own `br0`.
-//!
-//! On this host, the kernel tells whether each link is up, down or missing. An element that is
-//! known only from the records, like most of those on other hosts, has the state `Recorded`. Start
-//! reading at `build_network_graph`.
+//! The graph comes from the records of all hosts, and on this host the kernel tells each link's
+//! state. Many records mention the same node, so the `ensure_` methods add a node only if it is
+//! new, and most of them return its ID.
 
 mod fabric;
 pub mod model;
@@ -40,15 +33,11 @@ struct GraphBuilder<'a> {
     edges: Vec<GraphEdge>,
     /// The state of each link in this host's namespace, by name.
     link_states: HashMap<String, GraphElementState>,
-    /// The names of this host's Linux bridges.
     bridges: HashSet<String>,
-    /// The networks whose gateway netpipe provides, for a tenant or with `--nat`.
     managed_networks: &'a TenantAndNatNetworkList,
-    /// The load-balanced services, and the state of their backends.
     services: &'a AllServicesStatus,
 }
 
-/// Builds the graph of all hosts, and warns about the records that cannot be read.
 pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
     let all_records = ctx.registry()?.read_all_hosts_records()?;
     for unreadable_record in &all_records.unreadable {
@@ -78,7 +67,6 @@ pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
         }
     }
 
-    // Add the routers, services, bridge ports and tunnels.
     routers::add_routers_and_uplinks(ctx, &mut builder);
     for service in &services.all {
         builder.add_service_nodes(service);
@@ -102,7 +90,6 @@ pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
     Ok(builder.into_graph())
 }
 
-/// Returns the ID of the node of `host`.
 fn host_node_id(host: &str) -> String {
     format!("host:{host}")
 }
@@ -112,13 +99,11 @@ fn node_id(kind: NodeKind, host: &str, name: &str) -> String {
     format!("{}:{host}/{name}", kind.as_str())
 }
 
-/// Returns the last part of an ID from `node_id`.
 fn name_in_node_id(id: &str) -> &str {
     id.rsplit('/').next().unwrap_or_default()
 }
 
-/// Labels each host on which netpipe's daemon is not running, because the records of such a host
-/// may be out of date.
+/// Labels each host without a running agent, because its records may be out of date.
 fn mark_hosts_without_agent(ctx: &Context, builder: &mut GraphBuilder<'_>) -> Result<()> {
     for (name, agent) in host_list::list_with_agents(ctx)? {
         if agent.is_none()
@@ -179,7 +164,6 @@ impl<'a> GraphBuilder<'a> {
         })
     }
 
-    /// Adds this host's attachments, with their state in the kernel.
     fn add_local_attachments(&mut self, ctx: &Context) -> Result<()> {
         let any_target = None;
         for listed in list::local_attachments(ctx, any_target)? {
@@ -195,7 +179,6 @@ impl<'a> GraphBuilder<'a> {
         Ok(())
     }
 
-    /// Adds those of `records` that belong to other hosts.
     fn add_remote_attachments(&mut self, records: &[AttachmentRecord]) {
         for record in records {
             if record.owner.host != self.local_host {
@@ -204,11 +187,9 @@ impl<'a> GraphBuilder<'a> {
         }
     }
 
-    /// Copies the addresses of a bridge of this host to its node, if the bridge is in the graph.
     fn set_local_bridge_addresses(&mut self, bridge: &bridge::LinuxBridge) {
         let id = node_id(NodeKind::Bridge, self.local_host, &bridge.link.name);
         if let Some(node) = self.node_mut(NodeKind::Bridge, &id) {
-            // Addresses of link scope, such as `fe80::…`, are left out.
             let addresses = bridge
                 .addresses
                 .iter()
@@ -251,7 +232,6 @@ impl<'a> GraphBuilder<'a> {
         self.nodes.get_mut(&(kind, id.to_owned()))
     }
 
-    /// Adds a Linux or Open vSwitch bridge, as `kind` says, and returns the node's ID.
     fn ensure_bridge_node(&mut self, host: &str, name: &str, kind: LinkKind) -> String {
         let state = if host != self.local_host {
             GraphElementState::Recorded
@@ -269,7 +249,6 @@ impl<'a> GraphBuilder<'a> {
         node.id.clone()
     }
 
-    /// Returns the state of a link of this host. A name that the kernel does not have is `Missing`.
     fn link_state(&self, name: &str) -> GraphElementState {
         self.link_states
             .get(name)
@@ -301,7 +280,6 @@ impl<'a> GraphBuilder<'a> {
         self.edges.push(GraphEdge::new(kind, from, to, state));
     }
 
-    /// Adds the node of a NIC that was moved into a container, and returns its ID.
     fn ensure_moved_nic_node(
         &mut self,
         host: &str,
@@ -368,7 +346,6 @@ impl<'a> GraphBuilder<'a> {
             LinkKind::Bridge | LinkKind::Ovs => {
                 Some(self.ensure_bridge_node(host, link, record.kind))
             }
-            // The attachment leads to the node of its network.
             LinkKind::Routed => {
                 let managed_networks = self.managed_networks;
                 let network = managed_networks.find_by_name(record.network.as_ref()?)?;
@@ -382,7 +359,6 @@ impl<'a> GraphBuilder<'a> {
         }
     }
 
-    /// Adds an attachment's edge, and the nodes at both of its ends.
     fn add_attachment_edge(&mut self, record: &AttachmentRecord, state: GraphElementState) {
         let network = record.network.as_ref().map(|name| name.as_str());
         let container_id = self.ensure_container_node(record);
@@ -391,7 +367,6 @@ impl<'a> GraphBuilder<'a> {
         let to_strings = |addresses: &[ipnetwork::IpNetwork]| {
             addresses.iter().map(ToString::to_string).collect()
         };
-        // Addresses from DHCP are shown along with the static ones.
         let leased = record.leasing.addresses();
         let addresses: Vec<_> = record.addresses.iter().chain(leased).copied().collect();
         let mut edge = GraphEdge {
@@ -416,8 +391,8 @@ impl<'a> GraphBuilder<'a> {
             ..GraphEdge::new(EdgeKind::Attachment, &container_id, "", state)
         };
 
-        // A veth pair leads to the container at its other end. `peer_view` returns the record as
-        // seen from that end, or `None` for any other kind of link.
+        // `peer_view` returns the record as seen from the other end of a veth pair, or `None` for
+        // any other kind of link.
         if let Some(peer) = record.peer_view() {
             edge.kind = EdgeKind::VethPair;
             edge.to = Some(self.ensure_container_node(&peer));
@@ -481,7 +456,6 @@ impl<'a> GraphBuilder<'a> {
         }
     }
 
-    /// Marks a container as missing if all its edges are missing.
     fn mark_missing_containers(&mut self) {
         for node in self
             .nodes

@@ -1,11 +1,7 @@
 //! The graph that `netpipe graph` draws, independent of any output format.
 //!
-//! Nodes are things such as hosts, bridges and containers, with IDs like `bridge:h1/br0`. Edges
-//! refer to nodes by these IDs. A container's interface, an attachment, is an edge and not a node,
-//! so its name and addresses are fields of `GraphEdge`.
-//!
-//! Field names and values are the stable `--json` output, which is why some variants are serialised
-//! under other names.
+//! An attachment is an edge and not a node. Field names and values are the stable `--json` output,
+//! which is why some variants are serialised under other names.
 
 use serde::Serialize;
 
@@ -108,7 +104,6 @@ pub struct GraphNode {
 }
 
 impl GraphNode {
-    /// Creates a node without optional details.
     pub fn new(
         kind: NodeKind,
         id: String,
@@ -169,10 +164,8 @@ pub struct GraphEdge {
     pub network: Option<String>,
     /// The attachment's traffic shaping, as text.
     pub shape: Option<String>,
-    /// The published ports of an attachment.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub publish: Vec<String>,
-    /// The services that an attachment is a backend of.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub services: Vec<String>,
     /// The attachment's state as a backend of `services`, such as `healthy`.
@@ -181,7 +174,6 @@ pub struct GraphEdge {
 }
 
 impl GraphEdge {
-    /// Creates an edge without optional details.
     pub fn new(kind: EdgeKind, from: &str, to: &str, state: GraphElementState) -> Self {
         Self {
             kind,
@@ -205,7 +197,6 @@ impl NetworkGraph {
         self.nodes.iter().find(|node| node.id == id)
     }
 
-    /// Returns the nodes of one kind on one host.
     pub fn nodes_on_host<'g>(
         &'g self,
         host: &'g str,
@@ -216,7 +207,6 @@ impl NetworkGraph {
             .filter(move |node| node.kind == kind && node.host.as_deref() == Some(host))
     }
 
-    /// Returns the names of all networks, sorted.
     pub fn network_names(&self) -> Vec<&str> {
         let node_networks = self.nodes.iter().filter_map(|node| node.network.as_deref());
         let edge_networks = self.edges.iter().filter_map(|edge| edge.network.as_deref());

@@ -1,10 +1,5 @@
 //! Adds the tenants' routers to the graph of `netpipe graph`, with their networks, VLAN links and
 //! uplinks.
-//!
-//! A tenant, such as `acme`, is an isolated group of networks. On each host that needs one, it has
-//! a router, a network namespace that connects those networks. The graph has a node for the router,
-//! a node inside it for each network, and an uplink node for the connection to the outside. A
-//! network that is carried by a VLAN of a bridge also gets an edge to that VLAN.
 
 use std::collections::BTreeMap;
 
@@ -57,7 +52,6 @@ fn add_local_routers(ctx: &Context, builder: &mut GraphBuilder<'_>) {
     }
 }
 
-/// Adds the router of each tenant's VLAN that has containers on another host.
 fn add_remote_routers_of_vlans(builder: &mut GraphBuilder<'_>) {
     let state = GraphElementState::Recorded;
     for (vlan, network) in builder.list_tenant_vlan_nodes() {
@@ -114,7 +108,6 @@ fn add_uplinks_of_nat_bridges(ctx: &Context, builder: &mut GraphBuilder<'_>) {
 }
 
 impl<'a> GraphBuilder<'a> {
-    /// Lists the nodes of the tenants' VLANs on all hosts, each with its network.
     pub(super) fn list_tenant_vlan_nodes(&self) -> Vec<(GraphNode, &'a TenantOrNatNetwork)> {
         let networks = self.managed_networks.0.iter();
         let by_name = BTreeMap::from_iter(networks.map(|network| (network.name.as_str(), network)));

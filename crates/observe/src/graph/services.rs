@@ -1,8 +1,6 @@
 //! Adds the load-balanced services to the graph of `netpipe graph`.
 //!
-//! A service such as `api` is an address in front of several containers, its backends, and does not
-//! live on any one host. It is drawn on every host that has one of its backends, connected to its
-//! network in the tenant's router there.
+//! A service does not live on any one host, so it is drawn on every host that has a backend.
 
 use std::collections::BTreeSet;
 

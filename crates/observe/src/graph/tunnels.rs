@@ -1,9 +1,7 @@
 //! Adds tunnels to the graph of `netpipe graph`, and works out which of their ends belong together.
 //!
-//! Each host records only its own end of a tunnel. The record of `h1` may say that `vx10` sends VNI
-//! 10 to 192.0.2.2, without saying who is there. If `h2` has a VXLAN tunnel with the same VNI and
-//! the local address 192.0.2.2, the two ends are joined by an edge. If no recorded tunnel matches,
-//! the edge leads to a peer node that just shows the address.
+//! Each host records only its own end of a tunnel. If no recorded tunnel matches an end, its edge
+//! leads to a peer node that just shows the address.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -67,7 +65,6 @@ impl GraphTunnelEnd {
             .chain(self.peers.iter().copied())
     }
 
-    /// Returns whether `other` is on another host and has the same kind and the same key or VNI.
     fn can_pair_with(&self, other: &Self) -> bool {
         self.host != other.host
             && self.encap.to_kernel_form().kind == other.encap.to_kernel_form().kind
@@ -135,7 +132,6 @@ pub(super) fn list_ends_of_all_hosts(
     Ok(ends)
 }
 
-/// Adds a tunnel end, and the edge to its bridge or VLAN if it has one.
 fn add_end_to_graph(builder: &mut GraphBuilder<'_>, end: &GraphTunnelEnd) {
     let node = builder.ensure_node_on_host(NodeKind::Tunnel, &end.host, &end.name, end.state);
     node.about = Some(end.description());
@@ -151,7 +147,6 @@ fn add_end_to_graph(builder: &mut GraphBuilder<'_>, end: &GraphTunnelEnd) {
     }
 }
 
-/// Adds the tunnels with the edges to their bridges and remote ends.
 pub(super) fn add_tunnel_nodes_and_edges(builder: &mut GraphBuilder<'_>, ends: &[GraphTunnelEnd]) {
     for end in ends {
         add_end_to_graph(builder, end);
@@ -200,10 +195,8 @@ fn add_edge_to_foreign_peer(builder: &mut GraphBuilder<'_>, end: &GraphTunnelEnd
     builder.add_edge(EdgeKind::Tunnel, &end.node_id(), &id, end.state);
 }
 
-/// Returns whether packets that `end` sends to `remote` arrive at `other`. The two ends must be on
-/// different hosts, and match in kind and key. `remote` must be the multicast group or the local
-/// address of `other`; if `other` has no local address, the local address of any tunnel on its host
-/// counts.
+/// Returns whether packets that `end` sends to `remote` arrive at `other`. If `other` has no local
+/// address, that of any tunnel on its host counts.
 fn tunnel_reaches_end(
     end: &GraphTunnelEnd,
     remote: IpAddr,
@@ -234,7 +227,6 @@ fn worse_state(a: GraphElementState, b: GraphElementState) -> GraphElementState 
     std::cmp::max_by_key(a, b, rank)
 }
 
-/// Gives each tunnel the network of the bridge or VLAN that it is a port of.
 pub(super) fn set_tunnel_node_networks(
     nodes: &mut BTreeMap<(NodeKind, String), GraphNode>,
     edges: &[GraphEdge],

@@ -1,9 +1,5 @@
-//! The checks of `netpipe status` for access lists, the containers' firewall rules.
-//!
-//! A mistake in a list causes no error when the container starts. If `db` has the label
-//! `netpipe.in: 5432 from apii`, then `api` simply cannot connect. These checks look for such names
-//! that match nothing, for labels that have no effect, and for traffic between the user's own
-//! containers that a list has just denied.
+//! The checks of `netpipe status` for access lists, in which a mistake causes no error when the
+//! container starts: names that match nothing, labels without effect, and recent denials.
 
 use crate::access::CollectedDenyLogs;
 use crate::finding::{Finding, FindingCode};
@@ -18,8 +14,6 @@ const RECENT_DENIAL_SECS: u64 = 300;
 
 const MAX_REPORTED_DENIALS: usize = 8;
 
-/// Finds the entries of inbound access lists that name a container or network which the list's
-/// tenant does not have.
 pub fn find_unknown_clients(ctx: &Context) -> Result<Vec<Finding>> {
     let fix = "correct the list (for a label, recreate the container), or start the container that it \
          names";
@@ -68,8 +62,6 @@ pub fn find_unread_podman_labels(ctx: &Context) -> Result<Vec<Finding>> {
     Ok(findings)
 }
 
-/// Converts each warning into a finding, with `mistake_code` if it is a clear mistake, and
-/// otherwise with `doubtful_code`.
 fn warnings_to_findings(
     warnings: Vec<LabelOrAccessListWarning>,
     [doubtful_code, mistake_code]: [FindingCode; 2],

@@ -1,11 +1,5 @@
-//! The checks of `netpipe status` for the agent, netpipe's daemon, and for its DNS server.
-//!
-//! The agent repairs the host in the background, and a repair that keeps failing would otherwise be
-//! visible only in its log. So this file asks the agent for its status, and turns each failed
-//! repair, warning and pause into a finding.
-//!
-//! An agent that does not answer is not always a problem, because simple uses of netpipe work
-//! without one. `explain_unresponsive_agent` tells the cases apart.
+//! The checks of `netpipe status` for the agent and its DNS server. A repair that keeps failing
+//! would otherwise be visible only in the agent's log.
 
 use std::time::Duration;
 
@@ -131,7 +125,6 @@ fn check_agent_store(ctx: &Context, process: &str, store: &str) -> Finding {
         .with_fix(fix)
 }
 
-/// Returns whether the DNS server answers.
 fn is_dns_server_responding(ctx: &Context) -> bool {
     let state_dir = ctx.state_dir.clone();
     let query_identity = move || agent::call_dns_server(&state_dir, &DnsControlRequest::Identity);

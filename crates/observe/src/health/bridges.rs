@@ -1,14 +1,8 @@
-//! The checks of `netpipe status` for two bridge settings that break VLANs in ways that are hard to
-//! trace.
+//! The checks of `netpipe status` for two bridge settings that break VLANs.
 //!
-//! The first is multicast snooping. With it, a multicast querier in one VLAN can stop IPv6 from
-//! working in the bridge's other VLANs.
-//!
-//! The second is connection tracking by br_netfilter. It reassembles fragmented datagrams, and a
-//! trunk, a port that carries tagged VLANs, then loses those above the MTU. Small packets keep
-//! working. netpipe therefore exempts its VLANs from tracking, with an nftables table of its own
-//! (the notrack table). `TrackingCause` lists the reasons why that exemption may not be in effect.
-//! In its messages, "them" means the VLANs.
+//! With multicast snooping, a querier in one VLAN can stop IPv6 in the others. Connection tracking
+//! by br_netfilter reassembles fragments, and a trunk then loses datagrams above the MTU, so
+//! netpipe exempts its VLANs with a notrack table.
 
 use crate::finding::{Finding, FindingCode};
 use netpipe_base::{Result, command};
@@ -19,7 +13,6 @@ use netpipe_sys::firewall::{self, IpFamily};
 
 const REPAIR_HINT: &str = "netpipe check --repair";
 
-/// Checks both settings on each VLAN-filtering bridge that netpipe uses.
 pub fn check_vlan_snooping_and_fragment_loss(ctx: &Context) -> Result<Vec<Finding>> {
     let snapshot = VlanBridgeNotrackSnapshot::read(&mut ctx.open_host_netlink()?)?;
     let mut findings = Vec::new();
@@ -82,7 +75,8 @@ fn check_trunk_fragment_loss(
     Ok(None)
 }
 
-/// Why a bridge's VLANs are not exempt from connection tracking.
+/// Why a bridge's VLANs are not exempt from connection tracking. In the messages, "them" means the
+/// VLANs.
 #[derive(Clone, Copy)]
 enum TrackingCause {
     TaggedFramesFiltered,

@@ -1,17 +1,7 @@
 //! The checks of `netpipe status` for TLS certificates that have expired, or expire within 30 days.
 //!
-//! Hosts use certificates to reach the store, the database that they share, and an expired one cuts
-//! them off from it. This host can have such files for three purposes:
-//! - It runs a *member*, a server of the store (`read_local_member_cert_files`).
-//! - It is a client of a store that somebody else has set up (`read_store_client_cert_files`).
-//! - It is in a *fabric*, in which netpipe joins the hosts and issues the certificates itself
-//!   (`read_fabric_cert_files`).
-//!
-//! Each kind is renewed differently, so each file carries its own remedy.
-//!
-//! A member may also run on a machine without netpipe, where nobody checks the files.
-//! `check_store_server_expiry` therefore looks at the certificates that the members present. Start
-//! reading at `check_file_expiry`.
+//! A member, a store client and a fabric each renew their files differently, so each file carries
+//! its own remedy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -32,7 +22,6 @@ const RENEW_HINT: &str = "replace the files; for those of `kv certs`, repeat tha
 const RENEW_CA_HINT: &str =
     "create a new CA, add it to the CA file on each host, and then replace the certificates";
 
-/// What a certificate file is used as.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CertificateRole {
     /// The certificate authorities that are trusted.
@@ -46,7 +35,6 @@ struct CertificateFile {
     role: CertificateRole,
     /// The certificates in the file: a chain, or a bundle of CAs.
     contents: Vec<CertNamesAndExpiry>,
-    /// The hint on how to renew this file.
     remedy: String,
 }
 
@@ -102,8 +90,7 @@ pub fn check_file_expiry(ctx: &Context) -> Vec<Finding> {
         .flat_map(|file| file.contents.clone())
         .collect();
 
-    // Group the files into expired and expiring. The sets merge a file that serves several
-    // purposes, and a remedy that several files share.
+    // The sets merge a file that serves several purposes, and a remedy that several files share.
     let mut reports_by_code: BTreeMap<FindingCode, ExpiryReport<'_>> = BTreeMap::new();
     for file in &files {
         if let Some(expires_at) = file.expires_at(&presented_certs)
@@ -126,7 +113,6 @@ pub fn check_file_expiry(ctx: &Context) -> Vec<Finding> {
     findings
 }
 
-/// Returns whether this host is in a fabric that runs its own store rather than an external etcd.
 fn has_built_in_store(ctx: &Context) -> bool {
     ctx.membership
         .as_ref()
@@ -167,8 +153,6 @@ pub fn check_store_server_expiry(ctx: &Context, members: &[MemberCertsAndQuota])
         .collect()
 }
 
-/// Reads the certificate files that this host uses: those of its store member, of its store client,
-/// and of its fabric.
 fn read_all_certificate_files(ctx: &Context) -> Vec<CertificateFile> {
     let mut files = read_local_member_cert_files(ctx);
     files.extend(read_store_client_cert_files(ctx));
@@ -219,7 +203,6 @@ fn format_etcd_cert_copy_remedy(membership: &FabricMembership) -> String {
     )
 }
 
-/// Reads the fabric's CA, and the certificates that it has issued to this host.
 fn read_fabric_cert_files(state_dir: &Path) -> Vec<CertificateFile> {
     let ca = CertificateFile::read(&FabricFileName::Ca.path(state_dir), CertificateRole::Ca);
     let mut files = vec![ca.with_remedy("on a manager: netpipe fabric rotate-ca")];
@@ -293,8 +276,6 @@ fn earliest_expiry_of_used_cas(
     bundle: &[CertNamesAndExpiry],
     presented_certs: &[CertNamesAndExpiry],
 ) -> Option<u64> {
-    // For each presented certificate, find the latest expiry among the bundle's CAs that match its
-    // issuer.
     let issuer_expiries = presented_certs.iter().filter_map(|certificate| {
         let issuers = bundle.iter().filter(|ca| ca.subject == certificate.issuer);
         issuers.map(|ca| ca.expires_at).max()

@@ -13,8 +13,7 @@ use netpipe_registry::compose_hooks::{
 };
 use netpipe_spec::labels::{compose_project_and_service, is_one_off};
 
-/// Finds Compose projects whose last run of hooks failed or did not finish. The hooks of earlier
-/// runs stay in effect in that case, so no container shows the fault.
+/// Finds Compose projects whose last run of hooks failed or did not finish.
 pub(super) fn find_failed_or_unfinished_hooks(
     ctx: &Context,
     containers: &[ListedContainer],
@@ -149,13 +148,11 @@ fn build_removal_command(object: &HookHostObjectId) -> ShellCommand {
     }
 }
 
-/// Returns the hook records of this host's projects. Skips those that cannot be read.
 fn read_readable_hook_records(ctx: &Context) -> Result<Vec<ProjectHooksRecord>> {
     let results = ctx.registry()?.list_hooks()?;
     Ok(results.into_iter().flatten().collect())
 }
 
-/// Returns whether the container is a sidecar that records its hooks.
 fn is_recording_sidecar(container: &ListedContainer) -> bool {
     container.command.contains("NETPIPE_SIDECAR")
 }

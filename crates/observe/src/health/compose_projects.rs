@@ -40,7 +40,6 @@ struct ProjectInNetwork<'r> {
     project: &'r str,
 }
 
-/// An index of the names that the containers of all Compose projects use.
 #[derive(Default)]
 struct NameUsage<'r> {
     /// The projects that have backends of each load-balanced service.
@@ -122,7 +121,6 @@ fn collect_name_usage(records: &[AttachmentRecord]) -> NameUsage<'_> {
 }
 
 impl<'r> NameUsage<'r> {
-    /// Notes that a container of `project` answers to a DNS name.
     fn add_dns_name(&mut self, tenant: &'r str, key: NameInNetwork<'r>, project: &'r str) {
         let tenant_key = NameInTenant {
             tenant,
@@ -148,7 +146,6 @@ fn quote_all(names: &BTreeSet<&str>) -> String {
     )
 }
 
-/// Finds load-balanced services whose name several projects use.
 fn find_shared_services(usage: &NameUsage<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (key, backing_projects) in &usage.projects_with_backends {
@@ -172,7 +169,6 @@ fn find_shared_services(usage: &NameUsage<'_>) -> Vec<Finding> {
     findings
 }
 
-/// Returns a finding if a DNS name resolves to containers of several Compose projects.
 fn check_name_of_several_projects(
     usage: &NameUsage<'_>,
     key: NameInNetwork<'_>,

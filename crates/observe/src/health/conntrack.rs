@@ -1,14 +1,9 @@
 //! The checks of `netpipe status` for a full conntrack table, and for tenants at their connection
 //! limit.
 //!
-//! When the kernel's table of tracked connections is full, new connections are dropped for
-//! everyone. Each tenant, an isolated group of networks, therefore has a limit on its outbound
-//! connections. Its router, a network namespace, enforces that limit. A tenant that has reached the
-//! limit lately is also rate-limited by the host, on the link between the two, the uplink.
-//!
-//! A container sees all of these as mere timeouts, so this file reads the counters and names the
-//! cause. Connections that are being dropped now are a problem. Earlier drops, or a limit so high
-//! that one tenant could take half of the table, are a warning.
+//! A tenant's router enforces its limit, and the host also rate-limits the uplink of a tenant that
+//! has reached it lately. A container sees mere timeouts, so the checks read the counters. Drops
+//! that happen now are a problem, and earlier ones a warning.
 
 use crate::conntrack_usage::{
     RouterConntrackCounters, enlarge_table_hint, raise_tenant_limit_hint, table_full_message,
@@ -71,7 +66,6 @@ impl RecentLimitHit {
     }
 }
 
-/// Checks the conntrack table of a tenant's router, and the tenant's `limit` on connections.
 fn check_tenant(
     ctx: &Context,
     tenant: &TenantName,

@@ -1,16 +1,8 @@
 //! The check of `netpipe status` for containers that have crashed, are unhealthy, have stopped, or
 //! have lost their network.
 //!
-//! When `web` cannot reach `db`, the network is often fine and `db` is not. So the status also
-//! covers the containers that use netpipe, in any of these ways (`NetpipeUsage`):
-//! - The container has an *attachment*, an interface from netpipe.
-//! - It is on one of netpipe's networks, or has one of netpipe's labels, and so should have an
-//!   attachment.
-//! - It is a *hook target*: it has no network of its own, and waits for a *hook*, a netpipe command
-//!   in its Compose file, to attach it.
-//!
-//! The details take one request to the container engine for each container. The engine's listing is
-//! therefore used first, to skip attached containers that have been running well for a while.
+//! The details take one request to the engine for each container, so the engine's listing is used
+//! first, to skip attached containers that have been running well for a while.
 
 use std::collections::BTreeSet;
 
@@ -38,7 +30,6 @@ const RERUN_HOOKS_HINT: &str = "in its project, correct any error in `docker com
 const CLOSED_PORT_HINT: &str = "use the same port in both places, and let its program listen on \
                                 0.0.0.0; if it only starts slowly, give it a health check";
 
-/// Checks the engine's containers that use netpipe, and the hooks of their Compose projects.
 pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding>> {
     let mut engine = ctx.connect_engine()?;
     let interrupt = &ctx.interrupt;
@@ -67,8 +58,6 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
             &netpipe_networks,
             &hook_targets,
         );
-        // A container can be running and yet not listen on a port that is published or named in its
-        // access list.
         let closed_port = usage
             .attachments
             .iter()
@@ -90,8 +79,6 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
             ContainerRunState::Stopped if !is_attached => {
                 stopped_names.push(container.name.clone());
             }
-            // The container runs, but has neither an interface from netpipe nor a network of the
-            // engine.
             ContainerRunState::Running(_) if !is_attached && container.endpoints.is_empty() => {
                 findings.extend(disconnected_finding(&container.name, &usage));
             }
@@ -162,8 +149,6 @@ impl<'a> NetpipeUsage<'a> {
     }
 }
 
-/// Returns whether the engine's listing shows that the container has been running for a minute or
-/// more, and is not among the `unhealthy`.
 fn runs_steadily(container: &ListedContainer, unhealthy: &[ListedContainer]) -> bool {
     container.state == "running"
         && !has_just_started(container)
@@ -192,7 +177,6 @@ fn disconnected_finding(name: &str, usage: &NetpipeUsage<'_>) -> Option<Finding>
     )
 }
 
-/// Returns one finding for all `stopped` containers, which names the first few and counts the rest.
 fn stopped_containers_finding(mut stopped: Vec<String>) -> Finding {
     let unlisted_count = stopped.len().saturating_sub(MAX_LISTED_STOPPED_CONTAINERS);
     stopped.sort_unstable();
@@ -248,8 +232,7 @@ pub fn find_disconnected_by_netpipe(ctx: &Context) -> Result<Vec<Finding>> {
         .collect()
 }
 
-/// Returns the finding for a container that is crashing, has failed, is unhealthy or paused, or has
-/// a closed port. `closed_port` describes a needed port on which the container does not listen.
+/// `closed_port` describes a needed port on which the container does not listen.
 fn crashed_or_unhealthy_finding(
     name: &str,
     run_state: ContainerRunState,
@@ -293,7 +276,6 @@ fn crashed_or_unhealthy_finding(
             }
         }
         ContainerRunState::CannotStart(reason) => {
-            // The engine's message is cut after 400 characters.
             let problem = format!(
                 "cannot start: {:.400}",
                 reason.replace(char::is_control, " ")

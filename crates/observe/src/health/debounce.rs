@@ -1,13 +1,7 @@
 //! Decides whether a problem has lasted long enough for `netpipe status` to report it.
 //!
-//! During a deployment, a container may lack its link for a moment, and that should not wake anyone
-//! up. Each kind of problem therefore has a minimum duration. No state is kept between commands, so
-//! the command has to watch the problem itself, by running all health checks in rounds.
-//!
-//! Suppose the first round finds lost packets, which count after three seconds. If a later round no
-//! longer finds them, the command succeeds. If they are still there after three seconds, the
-//! problem is confirmed and the rounds end. On a busy host, new short-lived problems could keep the
-//! rounds going forever, so those that appear late are reported as warnings instead.
+//! No state is kept between commands, so the command watches a problem itself, by running all
+//! health checks in rounds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,7 +19,6 @@ const NEW_PROBLEM_ROUNDS: usize = 4;
 const MIN_PAUSE: Duration = Duration::from_millis(300);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 
-/// Tracks how long each problem has persisted across rounds of checks.
 #[derive(Default)]
 pub struct ProblemDebouncer {
     /// When each current problem was first seen, as the time since the first round. A problem's
@@ -66,8 +59,6 @@ impl ProblemDebouncer {
             }
         }
 
-        // No problem is confirmed yet. Another round is needed if one of them appeared early enough
-        // to be waited for.
         let is_worth_waiting = self
             .first_seen
             .values()
@@ -102,7 +93,6 @@ fn min_duration(problem: &Finding) -> Duration {
 
 fn downgrade_problems_to_warnings(findings: &mut [Finding]) {
     for finding in findings {
-        // A finding with `is_risk` is a warning.
         if finding.is_problem() {
             finding.is_risk = true;
         }

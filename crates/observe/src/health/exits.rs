@@ -1,5 +1,4 @@
-//! Checks that this host can use the exits of its tenants. An exit is the address or link through
-//! which a tenant's outbound traffic must leave.
+//! Checks that this host can use the exits of its tenants.
 
 use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;

@@ -1,9 +1,5 @@
-//! The findings of `netpipe status` and `netpipe doctor` about a fabric, a set of hosts that are
-//! joined by tunnels.
-//!
-//! The module `crate::fabric` probes the hosts, and this file turns its result into findings. It
-//! adds the risks that concern the fabric as a whole, such as unencrypted traffic between public
-//! addresses.
+//! Turns the result of `crate::fabric`'s probes into findings, and adds the risks that concern the
+//! fabric as a whole.
 
 use crate::fabric;
 use crate::finding::{Finding, FindingCode};
@@ -28,8 +24,6 @@ pub fn find_ip_reuse_blocks(ctx: &Context) -> Result<Vec<Finding>> {
     Ok(findings)
 }
 
-/// Converts the fabric's status into findings: its faults (or one `ok` finding), its warnings, and
-/// a finding about unencrypted traffic.
 pub fn status_to_findings(status: &Result<fabric::FabricStatus>) -> Vec<Finding> {
     let status = match status {
         Ok(status) => status,

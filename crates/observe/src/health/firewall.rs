@@ -1,11 +1,6 @@
 //! The check of `netpipe status` that the host's firewall lets the traffic of bridges, tunnels,
 //! routes and NAT pass.
 //!
-//! A tunnel can be set up perfectly and still carry nothing, because a firewall rule drops its UDP
-//! port. This file goes through everything that netpipe has recorded on this host, and asks a
-//! `FirewallBlockerCollector` about the traffic that each thing needs. For each rule in the way,
-//! the collector keeps a blocker, with a suggested fix, and the blockers become findings.
-//!
 //! A record's `firewall` is false if the user passed `--no-firewall`, and its subnets are then not
 //! checked. A bridge that netpipe created is checked in any case.
 
@@ -22,7 +17,6 @@ use netpipe_spec::LinkKind;
 use netpipe_tenants::ports::fabric_ports::{self, LocalFabricPorts};
 use netpipe_tenants::{firewall_check, lookup, mesh};
 
-/// The subnets in use on each bridge, by the bridge's name.
 type SubnetsByBridge = BTreeMap<String, Vec<IpNetwork>>;
 
 /// Finds traffic that the host's firewall blocks, and conflicts of published ports. The records are
@@ -102,7 +96,6 @@ fn check_host_ports_and_collect_bridges(
     Ok(())
 }
 
-/// Checks the tenants' traffic: to the other hosts of a fabric, to the outside, and to published ports.
 fn check_tenant_traffic(ctx: &Context, collector: &mut FirewallBlockerCollector<'_>) -> Result<()> {
     let is_in_fabric = ctx.membership.is_some();
     if is_in_fabric {

@@ -1,9 +1,4 @@
 //! The checks of this process's privileges, and of the kernel settings that netpipe depends on.
-//!
-//! These checks need none of netpipe's records. Some tell `netpipe doctor` whether netpipe can run
-//! here at all, such as those for `CAP_NET_ADMIN` and the kernel's namespace cookies. Others look
-//! for settings that drop packets silently, such as a strict `rp_filter` or a neighbour table that
-//! has overflowed. Each result is a finding, with a fix where there is one.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -16,7 +11,6 @@ use netpipe_sys::firewall::{FilterTableForwardPolicy, ForwardFilterState, IpFami
 use netpipe_sys::mounts::{self, MountInfo};
 use netpipe_sys::{netns, sysctl};
 
-/// Returns how serious the lack of `capability` is, and what fails without it.
 fn missing_capability_impact(capability: Capability) -> (FindingCode, &'static str) {
     match capability {
         Capability::NetAdmin => (FindingCode::HostUnusable, "links cannot be created"),
@@ -49,8 +43,6 @@ pub fn check_process_capabilities() -> Vec<Finding> {
     Capability::ALL.into_iter().map(check).collect()
 }
 
-/// Checks that the kernel gives network namespaces a unique ID (a cookie), and that named network
-/// namespaces are visible in other mount namespaces.
 pub fn check_netns_cookie_and_mount() -> Vec<Finding> {
     let cookie = match netns::current_netns_cookie() {
         0 => FindingCode::HostUnusable
@@ -152,7 +144,6 @@ fn format_forward_policy(filter: &FilterTableForwardPolicy) -> Option<String> {
     Some(format!("FORWARD policy {policy} ({})", filter.backend))
 }
 
-/// Checks the `rp_filter` sysctl, and reports whether IP forwarding is enabled.
 pub fn check_rp_filter_and_forwarding() -> Vec<Finding> {
     let strict = sysctl::get("net/ipv4/conf/all/rp_filter").as_deref() == Some("1");
     let rp_filter = if strict {

@@ -1,13 +1,7 @@
 //! The check of `netpipe status` for a container that does not listen where its configuration says
 //! it should.
 //!
-//! A common mistake is to publish `80:80` for a program that listens on 8080, or only on 127.0.0.1.
-//! Another is to allow `3306 from app` in the inbound access list (the firewall rules that users
-//! write as `in`) of a database that listens on 5432. Both look like network faults.
-//!
-//! This file enters the container's namespace and compares its listening sockets with those ports.
-//! Many containers publish or allow more ports than they use, so only clear cases are reported. A
-//! list with `watch` only logs traffic instead of blocking it, and is ignored here.
+//! Many containers publish or allow more ports than they use, so only clear cases are reported.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -40,7 +34,6 @@ pub fn probe_and_describe_closed_tcp_port(
         .ok()?
 }
 
-/// Does the work of `probe_and_describe_closed_tcp_port` from inside the container's namespace.
 fn probe_in_current_netns(
     container_ip: IpAddr,
     published: &[PortMapping],
@@ -73,15 +66,12 @@ fn probe_in_current_netns(
     ))
 }
 
-/// Why a container should listen on a port.
 enum PortNeed {
     Published,
     Allowed,
 }
 
 /// Returns a port on which the container should listen but does not, and the reason why it should.
-/// Many containers publish or allow more ports than they use, so a single closed port among open
-/// ones is normally not reported.
 fn find_port_without_listener(
     published: &[PortMapping],
     list: Option<&InboundList>,

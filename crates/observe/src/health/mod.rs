@@ -1,23 +1,8 @@
-//! The health checks shared by `netpipe status`, `doctor`, `check`, `top`, `fabric status`,
-//! `fabric upgrade` and the metrics.
+//! The health checks shared by `netpipe status`, `doctor`, `check`, `top`, `fabric status`, `fabric
+//! upgrade` and the metrics.
 //!
-//! The user runs `netpipe status` on one host, and wants to hear about all of them. But much can be
-//! seen only locally, such as a closed firewall. So each host examines itself: this host runs the
-//! checks in the submodules, and asks the agents (netpipe's daemons) on the others to do the same.
-//! The question travels through the store, the database that the hosts share. In a fabric, where
-//! the hosts are also joined by tunnels, this host probes those tunnels meanwhile.
-//!
-//! Each check returns findings, which are merged into a `HealthReport`. If a full disk has broken
-//! three other things, `root_causes` keeps only the disk.
-//!
-//! Start reading at `HealthReport::collect`, which runs one round of checks. Some problems pass by
-//! themselves, and the other entry points differ in how they treat those:
-//! - `collect_when_settled` retries while the fabric is still forming. After a host has joined, for
-//!   example, the managers that run the store's servers (members) take a moment to become voters in
-//!   Raft.
-//! - `recheck_until_confirmed` retries until any problem has lasted long enough to count.
-//!   `collect_confirmed_findings` wraps it for long-running programs.
-//! - `collect_problem_messages` does not retry, and returns text for another command to print.
+//! Much can be seen only locally, so each host examines itself: this host runs the submodules'
+//! checks, and asks the other hosts' agents through the store to do the same.
 
 mod access_lists;
 mod agent;
@@ -70,7 +55,6 @@ use netpipe_host::setup::SetupPaths;
 use netpipe_sys::signal::Interrupt;
 use remote_hosts::{HealthResponses, join_thread};
 
-/// The results of one round of all health checks.
 pub struct HealthReport {
     /// The fabric's status as this host sees it, or `None` if the host is in no fabric.
     pub fabric: Option<Result<FabricStatus>>,
@@ -80,7 +64,6 @@ pub struct HealthReport {
     pub services: AllServicesStatus,
 }
 
-/// What this host finds out by itself.
 #[derive(Default)]
 struct LocalResults {
     findings: Vec<Finding>,
@@ -101,8 +84,6 @@ impl HealthReport {
         let unreachable_hosts = &OnceLock::new();
 
         let (local_results, fabric_status, responses) = thread::scope(|scope| {
-            // `membership` is set if this host is in a fabric. Otherwise there are no tunnels to
-            // probe.
             let probe_thread = settings.membership.as_deref().map(|membership| {
                 scope.spawn(move || probe_fabric(&open_context()?, membership, unreachable_hosts))
             });
@@ -191,8 +172,6 @@ impl HealthReport {
     ) -> Result<Self> {
         let started = Instant::now();
         let mut debouncer = ProblemDebouncer::default();
-        // The debouncer returns how long to pause before the next round, or `None` once the
-        // findings are final.
         while let Some(pause) = debouncer.record_check_round(&mut self.findings, started.elapsed())
         {
             ctx.interrupt.sleep_for(pause)?;
@@ -251,7 +230,6 @@ impl HealthReport {
         let mut reported = BTreeSet::new();
         causes.retain(|finding| match finding.code {
             Some(FindingCode::ListMistake | FindingCode::ListDoubtful) => {
-                // `insert` returns false for a repeat, which drops that finding.
                 reported.insert((finding.code, finding.subject.clone()))
             }
             _ => true,
@@ -275,7 +253,6 @@ fn probe_fabric(
     Ok(status)
 }
 
-/// Runs `run_local_checks`, and meanwhile checks the quotas and certificates of the store's members.
 fn check_host_and_store_members(
     ctx: &Context,
     paths: &SetupPaths,
@@ -364,8 +341,6 @@ fn run_local_checks(
         ..LocalResults::default()
     };
 
-    // The store is in one of three states: it could not be opened, it is open but does not respond,
-    // or it works.
     if let Some(error) = open_error {
         results
             .findings
@@ -395,7 +370,6 @@ fn store_outage_finding(ctx: &Context, error: &Error) -> Finding {
         .with_fix(START_MEMBERS_HINT)
 }
 
-/// Adds the services' status to `results`, and the findings about services, projects and the fabric.
 fn check_shared_state(ctx: &Context, results: &mut LocalResults) {
     let service_findings = match AllServicesStatus::read(ctx) {
         Ok(status) => {

@@ -1,10 +1,8 @@
 //! The check of `netpipe status` that network managers, such as NetworkManager or systemd-networkd,
 //! leave netpipe's links alone.
 //!
-//! After `netpipe bridge port add br0 eth0`, a network manager that still has a configuration for
-//! `eth0` may take the NIC out of the bridge again. A configuration file that matches every link
-//! can do the same to netpipe's own veth pairs, bridges and tunnels. Each such case becomes a
-//! warning, with the commands that prevent it.
+//! A network manager that still has a configuration for a NIC may take it out of its bridge, and a
+//! file that matches every link can do the same to netpipe's own links.
 
 use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;
@@ -27,8 +25,6 @@ pub fn check_for_interference(ctx: &Context) -> Result<Vec<Finding>> {
         .collect())
 }
 
-/// Collects advice on each of netpipe's links and bridge ports that a network manager may
-/// reconfigure.
 fn collect_advice_to_unmanage_links(ctx: &Context) -> Result<Vec<NetworkManagerAdvice>> {
     let registry = ctx.registry()?;
     let mut advice = Vec::new();

@@ -1,9 +1,4 @@
 //! The checks of `netpipe status` for published ports that some clients cannot reach.
-//!
-//! A port that is published as `8080:80` can work in a local test and still fail for real clients.
-//! The host may have no default route. Clients may arrive over IPv6, while the container has only
-//! IPv4. Or another NAT rule or program may use port 8080 too. Each case gives a warning. Start
-//! reading at `check_published_ports`.
 
 use std::collections::BTreeSet;
 
@@ -17,8 +12,6 @@ use netpipe_sys::route::Route;
 use netpipe_sys::{addr::InterfaceAddress, listeners};
 use netpipe_tenants::ports::desired::to_l4_protocol;
 
-/// Checks that clients can reach the published ports: that the host has a default route, that the
-/// containers have IPv6 if the host does, and that nothing else uses the ports.
 pub fn check_published_ports(ctx: &Context) -> Result<Vec<Finding>> {
     let records = ctx.registry()?.attachments_publishing_ports()?;
     let mut findings = Vec::new();
@@ -69,7 +62,6 @@ fn find_ports_of_ipv4_only_containers(
         return None;
     }
 
-    // Keep the attachments that publish a port for IPv6 but have only IPv4 addresses.
     let ipv6 = true;
     records.retain(|record| {
         record
@@ -96,7 +88,6 @@ fn find_ports_of_ipv4_only_containers(
     )
 }
 
-/// Finds published ports that another NAT rule or a program of the host also uses.
 fn find_port_conflicts(mut records: Vec<AttachmentRecord>) -> Result<Vec<Finding>> {
     let dnat_ports = firewall::list_dnat_ports()?;
     // The runtimes of CNI and netavark bind their containers' ports themselves, which is no

@@ -1,14 +1,5 @@
-//! Lets `netpipe status` on one host collect the findings of all the others.
-//!
-//! Suppose the user runs the command on `h1`, and the disk of `h2` is full. `h1` calls
-//! `request_health_from_agents`, which writes a query to the store, the database that the hosts
-//! share. netpipe's daemon on `h2`, the agent, sees the query and answers with
-//! `run_checks_and_publish_findings`. `h1` then marks the finding as coming from `h2`, and adds "on
-//! h2:" to its fix.
-//!
-//! A host that does not answer is a finding in itself, and `HostReply` lists the reasons. Hosts
-//! also report on their tunnels to each other, so a single dead host would be reported by all the
-//! rest, and `into_findings_per_host` drops those duplicates.
+//! Lets `netpipe status` on one host collect the findings of all the others, whose agents answer a
+//! query in the store. A host that does not answer is a finding in itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -35,10 +26,8 @@ use netpipe_spec::escape_and_truncate;
 /// the cause.
 const UNREACHABLE_HOST_TIMEOUT: Duration = Duration::from_millis(1400);
 
-/// The maximum number of findings in a response's `checks`.
 const MAX_FINDINGS_PER_RESPONSE: usize = 64;
 
-/// What a host sends in response to a query.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct PublishedFindings {
@@ -50,7 +39,6 @@ struct PublishedFindings {
     tunnels: Vec<Finding>,
 }
 
-/// Waits for a thread of the health checks, and turns its panic into an error.
 pub(super) fn join_thread<T>(thread: thread::ScopedJoinHandle<'_, Result<T>>) -> Result<T> {
     let crashed = |_| Err(Error::failed("the health check has crashed"));
     thread.join().unwrap_or_else(crashed)
@@ -103,7 +91,6 @@ pub fn run_checks_and_publish_findings(ctx: &Context) -> Result<()> {
         .publish_query_response(HostQueryKind::Health, encode(&response)?)
 }
 
-/// The result of querying the other hosts.
 #[derive(Default)]
 pub struct HealthResponses {
     by_host: BTreeMap<String, HostReply>,
@@ -216,8 +203,6 @@ impl HealthResponses {
         for (host, reply) in self.by_host {
             let is_host_faulty = has_known_fault(&host);
             let findings = match reply {
-                // The closure selects the tunnel faults to omit from the response. `peer` is the
-                // host at the tunnel's other end.
                 HostReply::Findings(response) => response.into_findings(|peer| {
                     peer == local_host || has_known_fault(peer) || is_host_faulty
                 }),

@@ -1,13 +1,8 @@
 //! The checks of `netpipe status` for load-balanced services, drained hosts, and discovery.
 //!
-//! A service such as `api` spreads connections over containers, its backends. If one of three
-//! backends is unhealthy, that backend is reported. If none is healthy, the service itself is. A
-//! host that the user has drained for maintenance gets a reminder, because its backends receive no
-//! connections until the drain is undone.
-//!
 //! Discovery is a read-only Docker API through which a client, such as a reverse proxy, lists the
-//! containers of its networks on all hosts. It serves a description of each container, the listing,
-//! from the container's record. A container without a usable listing is invisible to such a client.
+//! containers of its networks. A container without a usable listing in its record is invisible to
+//! it.
 
 use super::containers::failed_health_check_hint;
 use crate::finding::{Finding, FindingCode};
@@ -18,7 +13,6 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::service::BackendState;
 use netpipe_spec::escape_and_truncate;
 
-/// The maximum number of containers that are reported as missing from discovery.
 const MAX_UNLISTED_CONTAINERS: usize = 8;
 
 const CHECK_NAME: &str = "services";

@@ -1,17 +1,8 @@
 //! The checks of `netpipe status` and `netpipe doctor` for the files and systemd units that
 //! `netpipe setup` installs.
 //!
-//! Two of the files make a container engine call netpipe when a container starts: the CDI
-//! (Container Device Interface) file, and Podman's OCI hook. They and the units name netpipe's
-//! program by its path, so they break if someone moves or replaces the program. A check has one of
-//! three results:
-//! - `Finding::ok`: the file or unit is in order.
-//! - `Finding::info`: it is not installed. That is no fault, because a user who attaches containers
-//!   by hand needs none of them.
-//! - `FindingCode::HostSetup`: it is installed, but broken.
-//!
-//! One unit, the member unit, runs a server of netpipe's shared database. Most hosts do not have
-//! it.
+//! They name netpipe's program by its path, so they break if someone moves it. One that is not
+//! installed is no fault, because a user who attaches containers by hand needs none of them.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -111,7 +102,6 @@ fn file_overrides_settings(path: &Path) -> bool {
         .any(|flag| text.contains(flag))
 }
 
-/// Checks the unit files and, if systemd is running, the units' states.
 fn check_systemd_units(paths: &SetupPaths, is_member_configured: bool) -> Vec<Finding> {
     // `is_host` is false if the files are under another root directory, which this host's systemd
     // knows nothing about.
@@ -139,7 +129,6 @@ fn check_systemd_units(paths: &SetupPaths, is_member_configured: bool) -> Vec<Fi
             }
         };
 
-        // The member unit is optional. Check it only if it is configured or in use.
         let is_needed = name != MEMBER_UNIT
             || is_member_configured
             || unit.as_ref().is_some_and(is_enabled_or_started);
@@ -217,7 +206,6 @@ fn unit_state_to_finding(unit: &UnitStatus) -> Finding {
     }
 }
 
-/// Checks that the engine reads netpipe's CDI file.
 fn check_engine_reads_cdi(engine: &EngineInfo, paths: &SetupPaths) -> Finding {
     // `support` describes the engine's CDI support in words, and `advice` is present if the user
     // has to do something to get it.
@@ -286,7 +274,6 @@ fn check_netpipe_runtime_in_docker(engine: &EngineInfo) -> Option<Finding> {
     })
 }
 
-/// Checks the CDI file like any installed file, and then that it has the current networks.
 fn check_cdi_file(ctx: &Context, path: &Path) -> Finding {
     let file_finding = check_installed_file("devices", path);
 

@@ -1,10 +1,7 @@
-//! The checks that netpipe's database, the store, can be read, and that its directory is writable
-//! and has room.
+//! The checks that the store can be read, and that its directory is writable and has room.
 //!
-//! The store is either embedded, as a file in the state directory, or shared with other hosts and
-//! reached over the network. `netpipe doctor` may be the first command that a user ever runs, so
-//! neither the file nor the directory has to exist yet. The checks then look at the nearest
-//! existing parent directory, and create nothing.
+//! `netpipe doctor` may be a user's first command, so neither the file nor the directory has to
+//! exist yet. The checks then look at the nearest existing parent, and create nothing.
 
 use std::path::Path;
 
@@ -22,7 +19,6 @@ const LOW_DISK_SPACE_BYTES: u64 = 64 << 20;
 /// The free disk space, in bytes, below which a commit to the store may fail.
 const CRITICAL_DISK_SPACE_BYTES: u64 = 1 << 20;
 
-/// Checks that the store can be read. Creates nothing.
 pub fn check_readable(ctx: &Context) -> Finding {
     match ctx.records.check_embedded_store_allowed() {
         Ok(()) => check_shared_store(ctx).unwrap_or_else(|| check_embedded_store(&ctx.state_dir)),
@@ -40,7 +36,6 @@ pub fn check_state_dir_access_and_space(state_dir: &Path) -> Vec<Finding> {
     ]
 }
 
-/// Checks the shared store, if one is configured.
 fn check_shared_store(ctx: &Context) -> Option<Finding> {
     let remote = ctx.records.shared_store_config()?;
     let urls = join_with_commas(&remote.access.endpoints);
@@ -71,7 +66,6 @@ fn check_shared_store(ctx: &Context) -> Option<Finding> {
     })
 }
 
-/// Returns the directory itself if it exists, or else its nearest existing ancestor.
 fn nearest_existing_ancestor(state_dir: &Path) -> &Path {
     state_dir
         .ancestors()

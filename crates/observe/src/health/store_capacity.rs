@@ -1,10 +1,7 @@
-//! The check of `netpipe status` that a shared store, netpipe's etcd-compatible database, has room
-//! left.
+//! The check of `netpipe status` that a shared store has room left.
 //!
-//! Each of the store's servers, or members, has a quota, and the history of old revisions counts
-//! towards it. Once the quota is reached, nothing new can be recorded. The check warns from 80 %.
-//! It only prints the commands that free the space, and does not run them, because other programs
-//! may need the history.
+//! The history of old revisions counts towards a member's quota. The check only prints the commands
+//! that free the space, because other programs may need the history.
 
 use crate::finding::{Finding, FindingCode};
 use netpipe_context::Context;
@@ -15,7 +12,6 @@ use netpipe_store::{RangeRequest, format_free_space_commands};
 
 const NEARLY_FULL_PERCENT: f64 = 80.0;
 
-/// Returns a finding if the shared store is full, or if a member has used most of its quota.
 pub fn check_quota_usage(ctx: &Context, members: &[MemberCertsAndQuota]) -> Option<Finding> {
     let remote = ctx.records.shared_store_config()?;
     let used_percent = members

@@ -1,18 +1,9 @@
 //! The health checks that must run on the host that they examine, for `netpipe status` and similar
 //! commands.
 //!
-//! The checks depend on each other. If Docker is stopped, it is pointless to ask it about each
-//! container, and a dozen failed checks would bury the one cause. `run_all_checks` therefore starts
-//! with the basics, such as the disk and the container engine, and skips whatever they rule out. If
-//! the store, netpipe's shared database, is unreachable, many checks can still use this host's
-//! local copy of the records.
-//!
-//! One check compares those records with the kernel, as `netpipe check` does. A difference is
-//! called *drift*, and is treated in one of three ways:
-//! - It is left out if an earlier finding explains it, as for a container that has crashed.
-//! - It is just a warning if the object is merely unused, as for a container that the user has
-//!   stopped.
-//! - Otherwise it is a problem, as for a link that someone has deleted by hand.
+//! If Docker is stopped, a dozen failed checks would bury the one cause. `run_all_checks` therefore
+//! starts with the basics, and skips whatever they rule out. While the store is unreachable, many
+//! checks can still use the local copy of the records.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -34,7 +25,6 @@ use netpipe_sys::signal::Interrupt;
 /// The symlink that exists if Docker's systemd unit is enabled.
 const DOCKER_ENABLED_SYMLINK: &str = "/etc/systemd/system/multi-user.target.wants/docker.service";
 
-/// How much of the health check to run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum HealthCheckScope {
     Full,
@@ -72,7 +62,6 @@ pub fn run_all_checks(
 ) -> Vec<Finding> {
     let is_online = has_store && !ctx.records.is_offline();
 
-    // Check the prerequisites: the disk, the certificates, the engine, the setup and the agent.
     let mut findings = store::check_state_dir_access_and_space(&ctx.state_dir);
     findings.extend(certificates::check_file_expiry(ctx));
     let EngineCheck {
@@ -80,7 +69,6 @@ pub fn run_all_checks(
         reconcile_scope,
     } = check_engine_responds(ctx);
     let engine_responds = engine_finding.status == FindingStatus::Ok;
-    // The engine's finding is shown even when all is well.
     findings.push(engine_finding.always_shown());
     findings.extend(setup::check_installed_hooks_and_units(
         ctx,
@@ -123,8 +111,6 @@ pub fn run_all_checks(
         .collect()
 }
 
-/// Runs the checks of netpipe's individual features whose prerequisites are met, and appends their
-/// results to `findings`.
 fn run_feature_checks(ctx: &Context, prerequisites: Prerequisites, findings: &mut Vec<Finding>) {
     let Prerequisites {
         has_store,
@@ -192,8 +178,6 @@ fn check_records_against_kernel(
 
     let mut drift_by_kind = BTreeMap::<_, Vec<_>>::new();
     for outcome in &outcomes {
-        // `diff.lines` describes the object's differences, so an empty list means that it matches
-        // its record.
         if outcome.diff.lines.is_empty() || is_explained_by(earlier_findings, outcome) {
             continue;
         }
@@ -215,7 +199,6 @@ fn check_records_against_kernel(
     Ok(findings)
 }
 
-/// Returns the container or namespace of the outcome's object, if that is an attachment.
 fn attached_target(outcome: &ObjectReconcileOutcome) -> Option<&Target> {
     Some(&outcome.object.attachment_record()?.owner.target)
 }
@@ -225,7 +208,6 @@ fn attached_target(outcome: &ObjectReconcileOutcome) -> Option<&Target> {
 /// finding from the container check, but only if the engine responds.
 fn is_merely_unused(outcome: &ObjectReconcileOutcome) -> bool {
     match outcome.diff.remedy {
-        // The fix would be to start the container.
         Some(DriftRemedy::Start(_)) => true,
         // The fix would be to delete the record, because its target is gone. That is normal for a
         // container, but not for other targets.
@@ -248,7 +230,6 @@ fn is_explained_by(findings: &[Finding], outcome: &ObjectReconcileOutcome) -> bo
         .any(|finding| finding.is_problem() && subjects.contains(&finding.subject))
 }
 
-/// Returns a finding that describes the first of the `drifted` objects, and only counts the others.
 fn summarise_drift(code: FindingCode, drifted: &[&ObjectReconcileOutcome]) -> Finding {
     let first_drift = drifted[0];
     let label = first_drift.object.label();
@@ -341,7 +322,6 @@ fn query_engine_version(socket: String) -> Option<Result<String>> {
 
 const OVS_CHECK_NAME: &str = "Open vSwitch";
 
-/// Checks that Open vSwitch's database answers, and lists its datapath types.
 fn check_ovsdb_and_datapaths(ctx: &Context) -> Finding {
     if !ctx.has_ovs() {
         let detail = format!("none at `{}`", ctx.ovsdb_address());

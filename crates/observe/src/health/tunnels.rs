@@ -1,17 +1,7 @@
 //! The checks of `netpipe status` for this host's tunnels, and for the VLANs of its bridge ports.
 //!
-//! A tunnel's link is up even if nothing gets through, so the only way to know is to send
-//! something. So each of a tunnel's remote addresses gets a `TunnelProber`. Bridges are probed for
-//! loops, which arise easily when three hosts are all connected to each other.
-//!
-//! A probe returns a `TunnelFault`. Its fields `lost_host` and `is_risk` decide which finding it
-//! becomes:
-//! - `HostUnreachable`: it names a host, and is certain.
-//! - `TunnelSilent`: it names a host, from which neither a reply nor an ICMP error came back. That
-//!   may mean a closed firewall, or just that the containers at the other end are stopped.
-//!   `downgrade_unproven_silent_tunnels` decides once the other hosts have reported.
-//! - `TunnelBroken`: it is about a tunnel or bridge on this host.
-//! - `TunnelAtRisk`: the same, but it deserves only a warning, like a loop that has not formed yet.
+//! A tunnel's link is up even if nothing gets through, so each remote address is probed. So is each
+//! bridge, for loops.
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -87,8 +77,6 @@ fn find_tunnels_lowering_bridges(ctx: &Context) -> Result<Vec<Finding>> {
 }
 
 fn fault_to_finding(fault: TunnelFault) -> Finding {
-    // Report a fault that names a remote host under that host. Report any other fault under the
-    // local tunnel or bridge.
     let finding = if let Some(silent_host) = fault.lost_host {
         let code = if fault.is_risk {
             FindingCode::TunnelSilent
@@ -160,7 +148,6 @@ pub fn downgrade_unproven_silent_tunnels(
     }
 }
 
-/// Probes each bridge for loops, and each remote of each tunnel for faults.
 fn probe_for_loops_and_broken_tunnels(
     ctx: &Context,
     snapshot: &TunnelAndBridgeSnapshot,
@@ -198,7 +185,6 @@ fn probe_for_loops_and_broken_tunnels(
     faults
 }
 
-/// Returns whether the tunnel is in a state in which probing it makes sense.
 fn is_tunnel_present_and_up(prober: &TunnelProber<'_>) -> bool {
     match prober.port {
         // A port that has no kernel link counts as up.

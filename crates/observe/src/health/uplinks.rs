@@ -1,17 +1,9 @@
 //! The checks of `netpipe status` for host routes and routing rules that clash with the tenants'
 //! source NAT (SNAT).
 //!
-//! A tenant is an isolated group of networks with its own router. That router translates outbound
-//! traffic to one address from the SNAT range, and sends it to the host through a veth pair, the
-//! uplink, whose host end is named `npr…`. The host thus does not see the containers' own
-//! addresses.
-//!
-//! This surprises a user who adds `ip rule add from 10.1.0.0/24 table 7` to send a tenant's network
-//! through a VPN: the rule does not match. The fix is a rule for the uplink. Trouble also arises if
-//! a tenant's SNAT address lies in a network that the host has a route to.
-//!
-//! The SNAT range is normally a private one. It can also be link-local, for example if no private
-//! range is free, and the user's own rules for private ranges then do not match the tenants.
+//! The host sees only a tenant's address from the SNAT range, so `ip rule add from 10.1.0.0/24`
+//! does not match its network; the fix is a rule for the uplink. The range can also be link-local,
+//! which the user's rules for private ranges then miss.
 
 use std::net::IpAddr;
 
@@ -36,8 +28,6 @@ const CHECK_NAME: &str = "uplinks";
 /// have exactly the tenant's address.
 const MIN_CONFLICT_PREFIX_LEN: u8 = 16;
 
-/// Finds `ip rule` entries that fail to match a tenant's traffic because NAT has changed its source
-/// address. Also finds host routes that overlap a tenant's SNAT address.
 pub fn check_snat_range_route_conflicts(ctx: &Context) -> Result<Vec<Finding>> {
     let managed_networks = &lookup::read_managed_networks(ctx)?;
     if !managed_networks.nat_config().has_ipv4_tenant_uplinks() {
@@ -140,7 +130,6 @@ fn find_ip_rules_on_pre_nat_subnets(
     findings
 }
 
-/// Returns whether a rule's source overlaps the network, and has none of the host's own addresses.
 fn is_source_meant_for_network(
     source: IpNetwork,
     spec: &NetworkSpec,
@@ -178,7 +167,6 @@ impl TranslatedTraffic {
     }
 }
 
-/// Returns the finding for `rule`, whose source `from` never matches the network `name`.
 fn ineffective_rule_finding(
     rule: &RoutingRule,
     from: IpNetwork,

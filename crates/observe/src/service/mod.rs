@@ -1,19 +1,9 @@
 //! The load-balanced services of all tenants, as `netpipe service list`, `netpipe status` and the
 //! metrics show them.
 //!
-//! A service such as `api` is a name and an address in a tenant, an isolated group of networks. Its
-//! connections go to containers, the *backends*, which can be on any host. A backend is identified
-//! by its *attachment*, the container's interface in the tenant. The status is put together from
-//! three sources:
-//! - `AllServicesStatus::read` gets the services and the backends' states from the store, the
-//!   database that the hosts share.
-//! - Only a backend's own host knows its open connections, so `fetch_host_reports` asks for those
-//!   separately.
-//! - While the store is unreachable, this host has just a copy of its own records. The remote
-//!   backends then come from a file in which netpipe's daemon, the agent, saves what it knows about
-//!   the other hosts, the *mesh*.
-//!
-//! The field names of the views are the keys of `--json`.
+//! The services and the backends' states come from the store. Only a backend's own host knows its
+//! open connections, so `fetch_host_reports` asks for those separately. The field names of the
+//! views are the keys of `--json`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -43,7 +33,6 @@ pub struct AllServicesStatus {
     pub all: Vec<ServiceView>,
     /// The names of the drained hosts, whose backends get no new connections.
     pub drained: BTreeSet<String>,
-    /// The state of each attachment that is a backend.
     states: BTreeMap<AttachmentId, BackendState>,
 }
 
@@ -69,7 +58,6 @@ pub struct ServicePortTakenOnHost {
     pub host: String,
     pub protocol: PortProtocol,
     pub port: u16,
-    /// A description of what uses the port.
     pub holder: String,
 }
 
@@ -85,7 +73,6 @@ pub struct BackendView {
     /// The backend's published ports. If the container is a backend of several services, the ports
     /// are listed only under the first service.
     pub ports: Vec<PortMapping>,
-    /// The attachment that is the backend: its host, target and interface.
     #[serde(skip)]
     pub owner: AttachmentId,
 }
@@ -108,7 +95,6 @@ impl AllServicesStatus {
             states,
         };
 
-        // During an outage, add the other hosts' backends and drains that the agent last saved.
         if ctx.records.is_offline() {
             let saved = mesh::read_saved_mesh(&ctx.state_dir)
                 .unwrap_or_default()
@@ -163,7 +149,6 @@ impl AllServicesStatus {
         }
     }
 
-    /// Returns an attachment's backend state, or `None` if the attachment is not a backend.
     pub fn backend_state(&self, owner: &AttachmentId) -> Option<BackendState> {
         self.states.get(owner).copied()
     }
@@ -204,7 +189,6 @@ impl AllServicesStatus {
         Ok(())
     }
 
-    /// Counts the connections of this host's backends.
     pub fn load_local_connection_counts(&mut self, ctx: &Context) -> Result<()> {
         self.set_connection_counts(&connections::count_backend_connections(ctx)?);
         Ok(())
@@ -243,8 +227,6 @@ impl AllServicesStatus {
         Ok(())
     }
 
-    /// Stores the connection counts that `host` reports for its own backends, and its port
-    /// conflicts.
     fn merge_host_report(&mut self, host: &str, mut report: HostConnectionCountsReport) {
         // A host can only know the connections of its own backends.
         report
@@ -288,7 +270,6 @@ impl AllServicesStatus {
     }
 }
 
-/// Returns the state of each attachment that is a backend of some service in `catalog`.
 fn read_backend_states(
     ctx: &Context,
     catalog: &ServiceCatalog,
@@ -392,7 +373,6 @@ impl ServiceView {
         }
     }
 
-    /// Returns the `netpipe service show` command for this service.
     pub fn show_command_hint(&self) -> String {
         let name = &self.name;
         let tenant = &self.tenant;

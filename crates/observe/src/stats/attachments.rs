@@ -1,9 +1,5 @@
-//! An index of this host's attachments, the interfaces that netpipe has given to containers and
-//! other namespaces (targets).
-//!
-//! The kernel tells `netpipe stats` that `eth1` of `web` has received so many bytes, but not which
-//! bridge, VLAN or network that interface belongs to. netpipe's records do, and they also have the
-//! published ports that the container engine does not know about.
+//! An index of this host's attachments. Their records tell `netpipe stats` each interface's bridge,
+//! VLAN and network, and the published ports that the engine does not know about.
 
 use std::collections::HashMap;
 
@@ -55,7 +51,6 @@ impl AttachmentsByTarget {
             .insert(record.owner.ifname.to_string(), record);
     }
 
-    /// Returns whether netpipe attached `target` to this network of its engine.
     pub fn is_attached_to_engine_network(&self, target: &str, network: &str) -> bool {
         self.records
             .get(target)

@@ -1,13 +1,8 @@
 //! Finds where `netpipe stats` can read each container's usage counters.
 //!
-//! CPU, memory and disk usage are in the container's cgroup. Its traffic is in
-//! `/proc/<PID>/net/dev` of any process in that cgroup. Such a pair of places is a source.
-//!
-//! The containers are found by walking the cgroup tree, without asking a container engine. A name
-//! such as `docker-<ID>.scope` contains the container's ID, by which the source is later matched
-//! with the engine's list. A namespace such as `netns:lab`, to which netpipe has given an
-//! interface, has no cgroup, and gets a source for its traffic alone. Start reading at
-//! `find_all_sources`.
+//! The containers are found by walking the cgroup tree, without asking an engine. A name such as
+//! `docker-<ID>.scope` has the ID by which the source is later matched with the engine's list. A
+//! namespace such as `netns:lab` has no cgroup, and gets a source for its traffic alone.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
@@ -23,10 +18,8 @@ use netpipe_sys::counters::{self, InterfaceCounters};
 use netpipe_sys::netns::{self, Netns};
 use netpipe_sys::procfile::OpenFileCache;
 
-/// The length of a container's id.
 const CONTAINER_ID_LEN: usize = 64;
 
-/// The prefix of an LXC container's cgroup.
 const LXC_CGROUP_PREFIX: &str = "lxc.payload.";
 
 /// Where one container's counters are read: its cgroup and a process in it, or a namespace without
@@ -63,8 +56,6 @@ impl ContainerCounterSource {
 /// The counter sources, by `ContainerCounterSource::key`.
 pub(super) type CounterSourcesByContainer = HashMap<String, ContainerCounterSource>;
 
-/// Returns the counter sources of all containers with a cgroup, and of the other namespaces that
-/// netpipe has attached.
 pub(super) fn find_all_sources(
     ctx: &Context,
     files: &OpenFileCache,
@@ -92,7 +83,6 @@ pub(super) fn find_all_sources(
     Ok(sources)
 }
 
-/// Returns a counter source for each container that has a cgroup.
 fn find_sources_with_cgroups(
     files: &OpenFileCache,
     attachments: &AttachmentsByTarget,
@@ -110,7 +100,6 @@ fn find_sources_with_cgroups(
     let mut counted_netns: HashSet<u64> = host_netns.into_iter().collect();
     containers.sort_by_cached_key(|container| {
         let is_unattached = !attachments.containers.contains_key(&container.key);
-        // `false` sorts first, so the containers that netpipe has attached come before the others.
         (is_unattached, container.pid)
     });
 
@@ -138,7 +127,6 @@ fn find_sources_with_cgroups(
     sources
 }
 
-/// A container's cgroup.
 struct ContainerCgroup {
     key: String,
     /// The path relative to the hierarchy's root.
@@ -211,7 +199,6 @@ fn is_podman_pod_cgroup(root: &Path, group: &Path) -> bool {
             .any(is_member)
 }
 
-/// A container's cgroup, and one of the processes in it.
 struct ContainerProcess {
     key: String,
     cgroup: PathBuf,
@@ -221,7 +208,6 @@ struct ContainerProcess {
     pid: Option<u32>,
 }
 
-/// The network namespace of a process.
 struct ProcessNetns {
     process_dir: PathBuf,
     inode: u64,

@@ -1,12 +1,7 @@
 //! Fetches the container engines' lists of containers and images for `netpipe stats`.
 //!
-//! The kernel has the usage counters, but only an engine such as Docker or Podman knows the
-//! containers' names and images. A host can run several engines, so each is queried in its own
-//! thread, while the caller reads the counters.
-//!
 //! With many containers, Docker's answer is the slowest part of the command. A long list is
-//! therefore saved in a file, together with a bookmark into the engine's events. The next command
-//! reuses the list if no event since that bookmark shows a change.
+//! therefore saved with a bookmark into the engine's events, and reused if none shows a change.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::{Path, PathBuf};
@@ -31,7 +26,6 @@ const MIN_CONTAINERS_TO_CACHE: usize = 32;
 /// engine event, such as a failed removal.
 const CACHE_MAX_AGE: Duration = Duration::from_mins(1);
 
-/// One engine's containers and images.
 #[derive(Serialize, Deserialize)]
 pub(super) struct EngineContainersAndImages {
     pub engine: String,
@@ -84,7 +78,6 @@ impl EngineContainersAndImages {
         Ok(listing)
     }
 
-    /// Returns the images, each with the names of the containers that use it.
     pub fn images_with_containers(&self) -> Vec<ImageSizeAndContainers> {
         let containers_using = |image: &ListedImage| {
             self.containers
@@ -109,7 +102,6 @@ impl EngineContainersAndImages {
 
 type EngineQueryHandle<'scope> = ScopedJoinHandle<'scope, Result<EngineContainersAndImages>>;
 
-/// Starts a query to each available engine.
 pub(super) fn spawn_fetch_and_cache_containers<'scope>(
     ctx: &Context,
     scope: &'scope Scope<'scope, '_>,

@@ -1,10 +1,8 @@
 //! Statistics of the host itself for `netpipe stats`: processors, memory, file systems and network
 //! interfaces.
 //!
-//! A host with a hundred containers also has a hundred veth ends and many overlay mounts. Listing
-//! them would bury the few interfaces and disks that the user cares about, so much of this file
-//! filters them out. How much is read depends on the `SamplingMode`: `netpipe top`, for example,
-//! needs neither disks nor interfaces.
+//! The containers' veth ends and overlay mounts would bury the few interfaces and disks that the
+//! user cares about, so much of this file filters them out.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -46,7 +44,6 @@ pub struct HostMemoryStats {
     pub swap_free_bytes: u64,
 }
 
-/// The size and usage of a mounted local file system.
 #[derive(Debug, Serialize)]
 pub struct FilesystemStats {
     pub mount: String,
@@ -63,7 +60,6 @@ pub struct FilesystemStats {
     pub number: (i32, i32),
 }
 
-/// A sample of the host's counters.
 #[derive(Debug)]
 pub(super) struct HostCounterSample {
     /// Total and idle ticks of all processors.

@@ -1,14 +1,8 @@
 //! Combines the list of running containers with two samples of their counters into the rows of
 //! `netpipe stats`.
 //!
-//! Three things are known about a container such as `web`, each from a different place. An engine's
-//! listing has its name, image and ID. Under that ID as the key, a source says which cgroup and
-//! network namespace its counters are read from. And netpipe's records of its interfaces, the
-//! attachments, say that `eth1` is on `br0`. The inventory holds all three.
-//!
-//! They do not always match up. A source that no engine lists, such as an LXC container or a plain
-//! namespace, still gets a row if it has a name. Start reading at
-//! `ContainerInventory::build_container_stats`.
+//! A source that no engine lists, such as an LXC container or a plain namespace, still gets a row
+//! if it has a name.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -20,7 +14,6 @@ use super::{ContainerResourceUsage, ContainerStats, InterfaceStats};
 use crate::list::attach_point_name;
 use netpipe_containers::ListedContainer;
 
-/// The running containers, the sources of their counters, and their attachments.
 pub(super) struct ContainerInventory {
     pub listings: Vec<EngineContainersAndImages>,
     /// Container names by id.
@@ -54,8 +47,6 @@ impl ContainerInventory {
         self.names.get(key).or_else(unlisted_name)
     }
 
-    /// Builds the statistics of all containers, sorted by name, including namespaces and containers
-    /// that no engine lists.
     pub fn build_container_stats(
         &self,
         before: &CounterSnapshot,

@@ -1,9 +1,7 @@
 //! Saves the counters of the last `netpipe stats`, so that the next one can answer at once.
 //!
-//! A rate needs two samples. On its own, the command takes both, a tenth of a second apart, which
-//! costs time and gives rough numbers. If a script runs it every five seconds, the previous run's
-//! sample serves as the first one instead. The sample is kept in a file in the state directory,
-//! with only the counters that rates are computed from, and is used for at most ten seconds.
+//! A rate needs two samples. Taking both costs a tenth of a second and gives rough numbers, so a
+//! recent run's sample serves as the first.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -29,13 +27,11 @@ type SavedInterfaceCounters = (String, [u64; 4]);
 
 #[derive(Serialize, Deserialize)]
 struct SavedSample {
-    /// The ID of the boot in which the sample was taken.
     boot: String,
     /// When the sample was taken, by `CLOCK_MONOTONIC`.
     at: Duration,
     /// The total and idle ticks of all processors.
     ticks: Option<(u64, u64)>,
-    /// The counters of the host's interfaces.
     host: Vec<SavedInterfaceCounters>,
     /// The usage of each container, by `ContainerCounterSource::key`.
     used: HashMap<String, SavedContainerUsage>,
@@ -86,7 +82,6 @@ fn saved_to_counters(saved: Vec<SavedInterfaceCounters>) -> Vec<InterfaceCounter
         .collect()
 }
 
-/// Returns the saved sample, if it is from this boot and recent.
 pub(super) fn read_if_recent(ctx: &Context) -> Option<CounterSnapshot> {
     let saved: SavedSample = cache_file::read_json(&sample_file_path(ctx))?;
     let age = time_since_boot()?.checked_sub(saved.at)?;

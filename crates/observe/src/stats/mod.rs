@@ -1,12 +1,8 @@
 //! Resource usage of this host and its containers, for `netpipe stats`, `netpipe top` and the
 //! metrics.
 //!
-//! The kernel keeps only running totals, such as the bytes that an interface has received. A rate
-//! therefore takes two samples: 1000 bytes and then 1500 bytes half a second later make 1000 bytes
-//! per second. Without an earlier sample, or after a counter was reset, the rate is zero.
-//!
-//! This file has the report, whose serialised field names are the stable `--json` output.
-//! `StatsSampler` produces the reports.
+//! A rate takes two samples. Without an earlier sample, or after a counter was reset, it is zero.
+//! The report's serialised field names are the stable `--json` output.
 
 mod attachments;
 mod counter_sources;
@@ -50,7 +46,6 @@ pub struct StatsReport {
     pub containers: Vec<ContainerStats>,
 }
 
-/// An image of a container engine, with its size and the containers that use it.
 #[derive(Debug, Serialize)]
 pub struct ImageSizeAndContainers {
     pub engine: String,
@@ -76,7 +71,6 @@ pub struct ContainerStats {
     /// When the container was created, in seconds since the Unix epoch.
     pub created: i64,
     pub ports: Vec<String>,
-    /// The engine's networks that the container is connected to.
     pub engine_networks: Vec<String>,
     /// The engine's networks whose links netpipe did not create.
     #[serde(skip)]
@@ -150,7 +144,6 @@ impl InterfaceStats {
     }
 }
 
-/// The totals and rates of one direction of an interface's traffic.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub struct OneWayTrafficStats {
     pub bytes: u64,

@@ -1,19 +1,8 @@
 //! Takes the samples behind `netpipe stats`, `netpipe top` and the metrics, and turns them into
 //! reports.
 //!
-//! A report needs an *inventory*, the list of running containers with the cgroup and network
-//! namespace (the *source*) from which each one's counters are read. It also needs two *snapshots*
-//! of all counters, to compute rates. The rest of this file is about getting these quickly, which
-//! differs by caller:
-//! - `netpipe stats` (`new`) reads the counters while it waits for the container engines. If the
-//!   previous command has saved a recent snapshot, that is the only reading. Otherwise a second one
-//!   follows.
-//! - `netpipe top` (`with_inventory_cache`) samples every second by default. It keeps the inventory
-//!   until a link changes, which happens when a container with a network starts or stops. For
-//!   containers that are not near the screen, it reads only the CPU time.
-//! - The metrics (`without_rates`) need just one snapshot.
-//!
-//! Start reading at `StatsSampler::sample`.
+//! A report needs an *inventory*, the running containers with the *source* of each one's counters,
+//! and two *snapshots* of all counters, to compute rates. The metrics need just one snapshot.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -50,7 +39,6 @@ struct TimedInventory {
     inventory: ContainerInventory,
 }
 
-/// Takes repeated samples of the counters, and reports the rates since the previous sample.
 pub struct StatsSampler<'a> {
     ctx: &'a Context,
     /// The targets to report; empty means all.
@@ -58,7 +46,6 @@ pub struct StatsSampler<'a> {
     controllers: CgroupControllerMounts,
     /// Keeps the counters' files open from one sample to the next.
     files: Arc<OpenFileCache>,
-    /// The previous sample, from which the rates are computed.
     previous: Option<CounterSnapshot>,
     /// The containers for which all counters are read; for the rest, only CPU time is read. `None`
     /// means all containers.
@@ -104,7 +91,6 @@ impl<'a> StatsSampler<'a> {
         })
     }
 
-    /// Creates a sampler that reports counters without rates.
     pub fn without_rates(ctx: &'a Context, files: &Arc<OpenFileCache>) -> Result<Self> {
         Ok(Self {
             files: Arc::clone(files),
@@ -119,12 +105,10 @@ impl<'a> StatsSampler<'a> {
         self.detailed_containers = containers;
     }
 
-    /// Returns whether the last sample queried the engines.
     pub fn has_queried_engines(&self) -> bool {
         self.queried_engines
     }
 
-    /// Takes a sample, and returns the report with the rates since the previous sample.
     pub fn sample(&mut self) -> Result<StatsReport> {
         // First get the inventory. Collecting a new one may yield a snapshot on the side, which
         // saves reading the counters again.
@@ -145,12 +129,9 @@ impl<'a> StatsSampler<'a> {
             snapshot.carry_over_unread_counters(previous);
         }
 
-        // Without a previous sample, all rates are zero.
         let before = self.previous.as_ref().unwrap_or(&snapshot);
         let report = self.build_report(&timed_inventory.inventory, before, &snapshot);
 
-        // Keep what the next sample needs: for the next command in a file, and for this sampler in
-        // memory.
         if self.mode == SamplingMode::Stats {
             last_sample::write_to_cache_file(self.ctx, &snapshot);
         }
@@ -200,7 +181,6 @@ impl<'a> StatsSampler<'a> {
         ))
     }
 
-    /// Takes the cached inventory, if no link has changed and it is not too old.
     fn take_cached_inventory(&mut self) -> Result<Option<TimedInventory>> {
         let Some(cache) = &mut self.inventory_cache else {
             return Ok(None);
@@ -218,7 +198,6 @@ impl<'a> StatsSampler<'a> {
         Ok(cached.filter(|cached| cached.collected_at.elapsed() < INVENTORY_MAX_AGE))
     }
 
-    /// Returns whether the report lists images, which only `netpipe stats` without targets does.
     fn should_list_images(&self) -> bool {
         self.targets.is_empty() && self.mode == SamplingMode::Stats
     }
@@ -374,7 +353,6 @@ impl<'a> StatsSampler<'a> {
         };
         Ok(StatsReport {
             time: unix_now_secs(),
-            // Round to whole milliseconds.
             seconds: (seconds * 1000.0).round() / 1000.0,
             host,
             images: inventory

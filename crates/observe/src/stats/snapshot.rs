@@ -1,13 +1,8 @@
-//! One sample of the counters of the host and of all containers. `netpipe stats` and `netpipe top`
-//! compute rates from two such snapshots.
+//! One sample of the counters of the host and of all containers.
 //!
-//! Each container's counters are read from its source, a cgroup and a network namespace, and are
-//! stored under the source's key, normally the container's ID.
-//!
-//! Reading everything every second is costly with many containers. `netpipe top` therefore takes a
-//! detailed sample only of those whose rows are on or near the screen. For the others it reads the
-//! processor time, which it needs for sorting, and carries their other counters over from the
-//! previous snapshot.
+//! Reading everything every second is costly, so `netpipe top` takes a detailed sample only of the
+//! containers on or near the screen. For the others it reads the processor time, which it sorts by,
+//! and carries their other counters over from the previous snapshot.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -91,8 +86,6 @@ impl CounterSnapshot {
             })
     }
 
-    /// Fills in the counters that were not read in this sample with their values from the previous
-    /// sample.
     pub fn carry_over_unread_counters(&mut self, before: &Self) {
         for (key, sample) in self
             .containers
@@ -113,7 +106,6 @@ impl CounterSnapshot {
     }
 }
 
-/// A sample of one container's or namespace's counters.
 #[derive(Debug, Default)]
 pub(super) struct ContainerCounterSample {
     pub usage: Option<CgroupUsage>,

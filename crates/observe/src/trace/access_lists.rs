@@ -1,25 +1,8 @@
-//! The part of `netpipe trace` that finds the firewall rules (access lists) on a path, and works
-//! out their verdicts.
-//!
-//! Suppose `db` has the inbound list `5432 from api`, and the user runs
-//! `netpipe trace web db:5432`. The probes would just vanish. Evaluating the list from netpipe's
-//! records gives a better answer: it has no entry for that port from `web`, and `5432 from web` is
-//! the entry to add. The verdicts also decide which probes make sense, because a list can allow a
+//! The part of `netpipe trace` that finds the access lists on a path, and works out their verdicts
+//! from the records. The verdicts also decide which probes make sense, because a list can allow a
 //! TCP port but no pings.
 //!
-//! Which lists apply depends on the path:
-//! - Inside a *tenant*, an isolated group of networks, it is the destination's inbound list (`in`).
-//! - Traffic that leaves the tenant passes the source's outbound list (`out`).
-//! - Traffic that enters a published port, from the host's *outer* address to the container's
-//!   *inner* one, passes that container's inbound list. The port can be on this host or on another
-//!   host of the fabric.
-//!
-//! Each list on the path becomes an `AccessListCheck`. Its *peer* is the other end of the
-//! connection, as seen from the container that has the list.
-//!
-//! A list with `watch` logs what it would deny, instead of blocking it. A container without a list
-//! of its own has its network's default, and a list from its image can only narrow that default.
-//! Start reading at `find_access_lists_on_path`.
+//! A published port leads from the host's *outer* address to the container's *inner* one.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -94,7 +77,6 @@ impl<'a> PathWalker<'a> {
             return AccessListsOnPath::default();
         };
 
-        // With a port, the trace is of a TCP connection, and without one, of pings.
         let traffic = port.map_or(TrafficProtocolPort::Ping, |port| {
             TrafficProtocolPort::Port(PortProtocol::Tcp, port)
         });
@@ -108,8 +90,6 @@ impl<'a> PathWalker<'a> {
 
         let mut checks = Vec::new();
         let lan_addresses = access::read_host_lan_addresses_by_netlink().unwrap_or_default();
-        // The source is a tenant's container, and its packets go to the tenant's router, which
-        // applies the lists.
         if let Some(source_attachment) = self.source_attachment_via_router(&egress) {
             let tenant = source_attachment.tenant;
 
@@ -146,7 +126,6 @@ impl<'a> PathWalker<'a> {
             }
         }
 
-        // A published port adds the inbound list of the container behind the port.
         if let Some((record, inner)) = published {
             checks.extend(self.find_list_behind_local_port(
                 record,
@@ -225,8 +204,7 @@ impl<'a> PathWalker<'a> {
             .source?;
 
         let outer = SocketAddr::new(destination_ip, port);
-        // Find the container on that host to which the port is forwarded. What counts as `host` is
-        // judged by that host's addresses.
+        // What counts as `host` is judged by the other host's addresses.
         for attachment in &topology.tenant_attachments.all {
             if attachment.host() == host
                 && let Some(inner) = attachment_dnat_address(&attachment.record, outer)
@@ -238,7 +216,6 @@ impl<'a> PathWalker<'a> {
         None
     }
 
-    /// Returns the name and the record of the other host of the fabric that has the destination address.
     fn find_other_fabric_host_at_destination(&self) -> Option<(String, VtepRecord)> {
         let is_in_fabric = self.ctx.fabric_overlay().is_some();
         if !is_in_fabric {
@@ -301,8 +278,6 @@ impl AccessListCheck<'_> {
             return None;
         }
 
-        // The effective list differs, so either the container has a list that was narrowed, or it
-        // has none and inherits the network's.
         let has_own_list = match direction {
             AccessDirection::In => attachment.record.inbound.is_some(),
             AccessDirection::Out => attachment.record.outbound.is_some(),
@@ -422,7 +397,6 @@ impl AccessListCheck<'_> {
         ))
     }
 
-    /// Returns a note if the list would refuse a DNS lookup of the destination's name.
     fn note_on_refused_name(&self) -> Option<String> {
         // The list may allow the connection by its address, and still refuse the DNS lookup of the
         // destination's name.
@@ -480,7 +454,6 @@ impl AccessListCheck<'_> {
     }
 }
 
-/// Returns the text of the list for `direction`, if that list is set.
 fn list_text(lists: &AccessLists, direction: AccessDirection) -> Option<String> {
     let [(_, inbound), (_, outbound)] = lists.text_by_direction();
     match direction {
@@ -497,13 +470,10 @@ pub(super) struct AccessListsOnPath<'a> {
 }
 
 impl<'a> AccessListsOnPath<'a> {
-    /// Returns the first list along the path that gives the traced traffic the verdict `state`.
     fn first_with_verdict(&self, state: AccessVerdict) -> Option<&AccessListCheck<'a>> {
         self.checks.iter().find(|check| check.verdict() == state)
     }
 
-    /// Returns the blockage for the first list that denies the traced traffic, or `None` if no list
-    /// does.
     pub fn first_denial(&self) -> Option<Blockage> {
         let check = self.first_with_verdict(AccessVerdict::Denied)?;
         let entry = check.peer.format_allow_entry(check.traffic);

@@ -10,7 +10,6 @@ use netpipe_base::command;
 use netpipe_spec::Target;
 
 impl PathWalker<'_> {
-    /// Improves the blockage's explanation and hint, and drops the hops that the packets do not reach.
     pub(super) fn finish_blockage(
         &mut self,
         blockage: Blockage,

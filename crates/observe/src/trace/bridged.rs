@@ -1,18 +1,7 @@
 //! The part of `netpipe trace` that follows packets across a bridge.
 //!
-//! Suppose `web` and `db` are both attached to `br0`. A packet leaves the interface inside `web`,
-//! which the code calls `inner`, and comes out at the host's side of that veth pair, the host end.
-//! It then crosses the bridge to the host end of `db`. Much can stop it on the way: a port that is
-//! down, two different VLANs, a duplicate MAC address, or the host's firewall, which also sees
-//! bridged frames if br_netfilter is on.
-//!
-//! Each `check_` function looks for one such cause. It returns a *blockage*, which says where and
-//! why packets stop, or `None` if they pass. Start reading at `walk_across_bridge`.
-//!
-//! These methods extend `PathWalker`, whose fields describe the trace:
-//! - `from` is the namespace of the source.
-//! - `address` is the destination's IP address.
-//! - `to` is the namespace of the destination, or `None` if that is not on this host.
+//! `inner` is the interface inside the container, whose veth peer is the host end. Each `check_`
+//! function looks for one cause, and returns a blockage, or `None` if the packets pass.
 
 use std::net::IpAddr;
 
@@ -65,7 +54,6 @@ impl PathWalker<'_> {
         self.check_bridge_packet_filters(&source_port, egress.source.unwrap_or(next_hop))
     }
 
-    /// Checks the host's firewall for packets from `source` that enter the bridge at `source_port`.
     fn check_bridge_packet_filters(
         &mut self,
         source_port: &TracedBridgePort,
@@ -99,8 +87,6 @@ impl PathWalker<'_> {
         &mut self,
         egress: &EgressRoute,
     ) -> std::result::Result<Option<TracedBridgePort>, Blockage> {
-        // `find_bridge_port` returns `None` if the interface has no veth end on the host, and a
-        // blockage if that end's bridge port cannot be found.
         let Some(source_port) = self.topology.find_bridge_port(&egress.link).transpose()? else {
             return Ok(None);
         };
@@ -156,8 +142,6 @@ impl PathWalker<'_> {
         Blockage::new(&self.ctx.host, reason, hint)
     }
 
-    /// Checks that a bridge port and its bridge are up, and that the port is in the forwarding
-    /// state.
     pub(super) fn check_port_forwards(&self, port: &TracedBridgePort) -> Option<Blockage> {
         let host = &self.ctx.host;
         let host_end = &port.host_end;
@@ -176,7 +160,6 @@ impl PathWalker<'_> {
             ));
         }
 
-        // `?` returns `None`, meaning no blockage, if the port is forwarding or has no port state.
         let state = host_end
             .port_state
             .filter(|state| *state != BR_STATE_FORWARDING)?;
@@ -203,8 +186,6 @@ impl PathWalker<'_> {
         Some(Blockage::new(host, reason, hint))
     }
 
-    /// Checks the destination's link and bridge port, and that the source's port can reach that
-    /// port.
     fn check_destination_bridge_port(
         &self,
         source_link: &Link,
@@ -367,7 +348,6 @@ fn stp_state_name(state: u8) -> &'static str {
 fn check_bridge_forward_rule(walker: &PathWalker<'_>, bridge: &Link) -> Result<Option<Blockage>> {
     let missing_rules = firewall::missing_bridge_accept_rules(&bridge.name, bridge.nf_call)?;
     let is_v4 = walker.address.is_ipv4();
-    // Just the rule for the IP family of the traced address matters.
     let is_missing = missing_rules
         .iter()
         .any(|rule| (rule.family == firewall::IpFamily::V4) == is_v4);

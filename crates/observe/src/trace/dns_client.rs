@@ -1,10 +1,5 @@
 //! A small DNS client, with which `netpipe trace` resolves a name the way the source container
-//! would.
-//!
-//! Packets from `web` may reach `db` while the name `db` does not resolve there. Asking the host's
-//! resolver would not show that. So this file reads the container's own `/etc/hosts` and
-//! `/etc/resolv.conf`, and sends queries to the listed servers from inside the container's network
-//! namespace.
+//! would: by its own `/etc/hosts` and `/etc/resolv.conf`, and from inside its network namespace.
 
 use std::net::{IpAddr, UdpSocket};
 use std::path::Path;

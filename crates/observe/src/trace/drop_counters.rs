@@ -1,20 +1,8 @@
 //! Finds the firewall rule or reverse path filter that drops the probes of `netpipe trace`.
 //!
-//! When probes vanish although the configuration looks right, the kernel's counters can tell where.
-//! They are read before and after the probes, in every namespace on the path, which the
-//! `PathWalker` knows. A drop rule whose counter has grown by the number of probes is a suspect.
-//! Other traffic could have raised it too, so the probes are sent again, and the rule is blamed
-//! only if its counter grows again.
-//!
-//! What to tell the user depends on whose rule it is, and `RulePurpose` lists the cases. For
-//! example:
-//! - For a rule of Docker, the hint is to connect both containers to one network.
-//! - For the connection limit of a *tenant* (an isolated group of networks), it is to raise the
-//!   limit.
-//! - For an unknown rule, it is the commands to see and delete it.
-//!
-//! The result is a `Blockage`, which says where and why packets stop. Start reading at
-//! `DropCounters::confirm_drop_cause`.
+//! The kernel's counters are read before and after the probes, in every namespace on the path.
+//! Other traffic could raise a counter too, so a rule is blamed only if its counter grows again in
+//! a second round.
 
 use std::path::Path;
 
@@ -34,7 +22,6 @@ use netpipe_tenants::{access, exit};
 /// path.
 pub(super) struct DropCounters(Vec<NetnsDropCounters>);
 
-/// The drop counters of one namespace.
 struct NetnsDropCounters {
     name: String,
     /// The firewall rules that drop packets and have a counter.
@@ -70,7 +57,6 @@ impl DropCounters {
             );
             Ok((firewall::list_counted_drop_rules()?, rp_filter_drops))
         };
-        // The first `?` is for entering the namespace, and the second for reading the rules.
         let (rules, rp_filter_drops) = netns.run_inside(read)??;
         Ok(NetnsDropCounters {
             name,
@@ -125,7 +111,6 @@ impl DropCounters {
     }
 }
 
-/// A firewall rule or filter that counts its drops.
 enum DropCause {
     Rule(DropRule),
     ReversePath,
@@ -159,14 +144,12 @@ impl DropCause {
 
 /// Which program wrote a drop rule, and what the rule is for.
 enum RulePurpose {
-    /// A tenant's limit on outbound connections.
     ConnectionLimit,
     /// The rule that cuts a reused address off from a host that still associates the address with
     /// its previous container.
     ReusedAddress,
-    /// A container's inbound or outbound firewall rules, applied in its tenant's router.
     AccessList,
-    /// The rule that keeps a tenant's traffic on its exit, the route that it must take.
+    /// The rule that keeps a tenant's traffic on its exit.
     TenantExit,
     /// The rule inside a container that keeps its other interfaces from bypassing the exit.
     ExitInContainer,
@@ -181,7 +164,6 @@ enum RulePurpose {
 }
 
 impl RulePurpose {
-    /// Classifies a rule by its table and chain.
     fn of(rule: &DropRule, walker: &PathWalker<'_>) -> Self {
         // The order matters: the special rules are recognised before the tables that contain them.
         if netpipe_tenants::router::connection_limit::is_limit_drop_rule(rule) {
@@ -222,7 +204,6 @@ fn is_docker_isolation_rule(rule: &DropRule, walker: &PathWalker<'_>) -> bool {
     is_raw_drop || is_in_docker_chain || rule.table == firewall::DOCKER_NFT_TABLE
 }
 
-/// Explains the drops of a firewall rule in the namespace called `at`.
 fn drop_rule_to_blockage(at: &str, rule: &DropRule, walker: &PathWalker<'_>) -> Blockage {
     let chain = format!("chain `{}` of table `{}`", rule.chain, rule.table);
     let tenant = walker
@@ -301,7 +282,6 @@ fn docker_network_connect_hint(walker: &PathWalker<'_>) -> String {
     )
 }
 
-/// Returns the commands that show and delete `rule` in the namespace called `at`.
 fn foreign_rule_hint(at: &str, rule: &DropRule, walker: &PathWalker<'_>) -> String {
     let mut commands = rule.list_and_delete_commands();
     // For a rule inside a container or router, the commands have to be run in that namespace.
@@ -315,7 +295,6 @@ fn foreign_rule_hint(at: &str, rule: &DropRule, walker: &PathWalker<'_>) -> Stri
     format!("see it: {list_command}; to remove it: {delete_command}")
 }
 
-/// Returns the first of the engine's networks that the destination is connected to.
 fn first_engine_network_of_destination(walker: &PathWalker<'_>) -> Option<String> {
     let name = &walker.to?.name;
     let containers = walker

@@ -1,11 +1,5 @@
-//! One end of the path in `netpipe trace`: an open network namespace of this host, with a snapshot
-//! of its links, addresses and routes.
-//!
-//! The namespace can be a container's, the host's own, or that of the router of a tenant (an
-//! isolated group of networks). The trace treats them alike, except in its hints. A command that
-//! fixes something inside `web` must be run there, so each endpoint knows a prefix such as
-//! `netpipe exec web --`. The checks here return a `Blockage`, which says where and why packets
-//! stop.
+//! One end of the path in `netpipe trace`: the open network namespace of a container, a router or
+//! this host, with a snapshot of its links, addresses and routes.
 
 use std::net::IpAddr;
 
@@ -32,7 +26,6 @@ pub(super) struct TraceEndpointNetns {
     exec_prefix: String,
 }
 
-/// The result of a route lookup: outgoing interface, source address and gateway.
 pub(super) struct EgressRoute {
     pub link: Link,
     pub source: Option<IpAddr>,
@@ -83,7 +76,6 @@ impl TraceEndpointNetns {
         })
     }
 
-    /// Returns the command line that runs `command` in this namespace.
     pub fn format_command_in_netns(&self, command: &str) -> String {
         if self.is_host {
             command.to_owned()
@@ -101,7 +93,6 @@ impl TraceEndpointNetns {
             .filter(move |address| !address.link_scope && !is_loopback(address.link))
     }
 
-    /// Finds `ip` among [`Self::global_addresses`].
     pub fn find_address(&self, ip: IpAddr) -> Option<&InterfaceAddress> {
         self.global_addresses()
             .find(|address| address.ip.ip() == ip)
@@ -156,8 +147,6 @@ impl TraceEndpointNetns {
         self.check_link_usable(link).map_or(Ok(link), Err)
     }
 
-    /// Returns a blockage if an interface is down, has no carrier, or has an address that another
-    /// machine also uses.
     pub fn check_link_usable(&self, link: &Link) -> Option<Blockage> {
         if !link.up {
             return Some(self.link_down_blockage(link));

@@ -1,18 +1,8 @@
 //! Works out what the two arguments of `netpipe trace FROM TO` refer to.
 //!
-//! The source must be on this host, and becomes an endpoint: an open network namespace. The
-//! destination is harder. Tenants, which are isolated groups of networks, can each have a container
-//! `db` and can use the same addresses. In `netpipe trace web db`, the user means the `db` that
-//! `web` would reach, so names and addresses are looked up from the source's point of view.
-//!
-//! A name can lead to several destinations, such as the replicas of a Compose service on different
-//! hosts. A container can also have several interfaces from netpipe (attachments), and the trace
-//! then takes the address that the source reaches most directly. `AttachmentDistance` and
-//! `AddressDistance` define those preferences.
-//!
-//! The entry points are `resolve_and_open_source_netns` and `resolve_destinations`. Throughout,
-//! `from` is the source, and a *target* is a container, process or namespace to which netpipe can
-//! attach.
+//! The source must be on this host. Tenants can each have a container `db` and can use the same
+//! addresses, so the destination is looked up from the point of view of the source, `from`. A name
+//! can lead to several destinations, such as the replicas of a Compose service.
 
 use std::net::IpAddr;
 
@@ -76,7 +66,6 @@ pub(super) fn resolve_and_open_source_netns(
     }
 }
 
-/// Opens the source with this name: a local target, a replica of a service, or this host.
 fn open_named_source(ctx: &Context, target: &Target) -> Result<TraceEndpointNetns> {
     let error = match TraceEndpointNetns::open_target(ctx, target) {
         Ok(source) => return Ok(source),
@@ -100,7 +89,6 @@ fn may_not_be_local_target(ctx: &Context, error: &Error) -> bool {
     error.kind() == ErrorKind::NotFound || ctx.connect_engine().is_err()
 }
 
-/// Resolves the argument `to` to one or more destinations.
 pub(super) fn resolve_destinations(
     topology: &HostTopology<'_>,
     to: &TraceEndpointArg,
@@ -138,8 +126,6 @@ pub(super) fn destination_for_address(
     });
     let is_remote = |record: &AttachmentRecord| record.owner.host != ctx.host;
 
-    // If a local container owns the address, open its namespace. Otherwise the address may be the
-    // host's own.
     let local_endpoint = if let Some(record) = &owner_record
         && !is_remote(record)
     {
@@ -197,8 +183,6 @@ fn resolve_name_to_destinations(
         return Ok(destinations);
     }
 
-    // No running container has this name. Report a stopped container of that name, or else try the
-    // name as this host's own name.
     if let Some(stopped_error) = name_lookup::stopped_container_error(topology, target, from) {
         return Err(stopped_error);
     }
@@ -344,7 +328,6 @@ fn addresses_to_destinations(
     }
 }
 
-/// Returns the attachments on all hosts that have the address `ip`.
 fn find_attachments_with_address(ctx: &Context, ip: IpAddr) -> Result<Vec<AttachmentRecord>> {
     let records = ctx
         .registry()?
@@ -361,8 +344,7 @@ fn find_attachments_with_address(ctx: &Context, ip: IpAddr) -> Result<Vec<Attach
     Ok(attachments)
 }
 
-/// Picks the attachment nearest to the source: preferably in one of the source's networks, then one
-/// that probably shares a link with the source, and then one on this host.
+/// Picks the attachment with the smallest `AttachmentDistance`.
 fn pick_attachment_nearest_source(
     topology: &HostTopology<'_>,
     from: &TraceEndpointNetns,
@@ -465,7 +447,6 @@ struct AddressDistance {
     is_other_segment: bool,
 }
 
-/// Rates how indirectly `from` reaches the address `ip` of `endpoint`.
 fn measure_address_distance(
     topology: &HostTopology<'_>,
     from: &TraceEndpointNetns,
@@ -501,7 +482,6 @@ fn measure_address_distance(
     }
 }
 
-/// Finds a target of this name on another host that shares the store.
 fn find_remote_destination(
     topology: &HostTopology<'_>,
     target: &Target,

@@ -1,10 +1,7 @@
 //! The part of `netpipe trace` that asks whether a firewall would let the traced traffic pass.
 //!
-//! No packet is sent here. The traffic is described as a flow, with its interfaces, addresses and
-//! protocol, and the rules are evaluated against that description. This can name the rule or the
-//! chain's policy that is in the way, together with a command that allows the traffic. Both the
-//! host's firewall and the one inside the destination container are checked, first for pings, and
-//! later for the TCP port that the user asked about.
+//! No packet is sent here: the rules of the host and of the destination container are evaluated
+//! against a description of the flow.
 
 use super::endpoint::EgressRoute;
 use super::{Blockage, PathWalker};
@@ -34,7 +31,6 @@ impl PathWalker<'_> {
         };
         self.flow = Some(flow);
 
-        // If both directions are blocked, join their fixes into one command line.
         let blocker = match (forward, reply) {
             (Some(mut forward), Some(reply)) if forward.is_command && reply.is_command => {
                 forward.fix = format!("{} && {}", strip_shell_comment(&forward.fix), reply.fix);

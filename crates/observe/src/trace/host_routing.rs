@@ -1,20 +1,7 @@
 //! The part of `netpipe trace` that follows packets which this host routes between its interfaces.
 //!
-//! Suppose `web` is on `br0`, its gateway is the host's address on that bridge, and the user traces
-//! to 192.0.2.1. The container's own route is called `egress`, and the route on which the host
-//! sends the packets onward is `host_route`. The host must have forwarding on, its `rp_filter` must
-//! accept the packets, and its firewall must let them through. The replies also need a way back,
-//! which usually takes masquerading.
-//!
-//! The same steps lead to another container, whose own interface is called `inner`. Each function
-//! returns a *blockage*, which says where and why packets stop, or `None` if it finds none. The
-//! entry points are:
-//! - `walk_via_gateway`, for a container that sends to a gateway.
-//! - `walk_from_host`, for a trace that starts on the host itself.
-//! - `probe_beyond_host`, for packets that leave the host and get no reply.
-//!
-//! These methods extend `PathWalker`. Its field `address` is the destination's IP address, `from`
-//! is the source's namespace, and `to` is the destination's, or `None` if that is not on this host.
+//! `egress` is the container's own route, and `host_route` the one on which the host sends the
+//! packets onward. `inner` is the destination container's interface.
 
 use std::net::IpAddr;
 
@@ -43,7 +30,6 @@ impl PathWalker<'_> {
             return Ok(Some(blockage));
         }
 
-        // Stop here unless this host has the gateway's address.
         let has_nat = self.is_nat_gateway(egress, gateway);
         let topology = self.topology;
         let Some(ingress_link) = topology.host.link_by_address(gateway) else {
@@ -75,7 +61,6 @@ impl PathWalker<'_> {
         }
     }
 
-    /// Returns whether `gateway` is one that netpipe provides for the source's network with `--nat`.
     fn is_nat_gateway(&self, egress: &EgressRoute, gateway: IpAddr) -> bool {
         let record = self.topology.attachment_of_link(self.from, &egress.link);
         let network = record.and_then(|record| self.topology.managed_network_of(record));
@@ -104,7 +89,6 @@ impl PathWalker<'_> {
         link_with_address.unwrap_or(&host_route.link).name.clone()
     }
 
-    /// Adds the host to the displayed path, with a note on where it routes the packets.
     fn add_routed_hop(&mut self, ingress_link: &Link, host_route: &EgressRoute, has_nat: bool) {
         let outgoing_name = self.outgoing_link_name(host_route);
         let detail = if outgoing_name == ingress_link.name {
@@ -187,8 +171,6 @@ impl PathWalker<'_> {
         let destination_address = to.find_address(self.address)?;
         let destination_bridge = bridge_of(to.link_by_address(self.address)?)?;
 
-        // Find the source's link on that same bridge, and its address of the destination's IP
-        // family.
         let source_link = self
             .from
             .netns_state
@@ -243,7 +225,6 @@ impl PathWalker<'_> {
         Ok(Some(Blockage::new(&self.ctx.host, reason, hint)))
     }
 
-    /// Follows a path that starts on this host.
     pub(super) fn walk_from_host(&mut self, egress: &EgressRoute) -> Result<Option<Blockage>> {
         if let Some(blockage) = self.walk_host_to_container(egress) {
             return Ok(Some(blockage));

@@ -1,19 +1,9 @@
 //! What `netpipe trace` knows about this host: its links, netpipe's records, and how containers are
 //! plugged in.
 //!
-//! A trace starts with an interface inside a container, called `inner` here, and needs to know
-//! where it leads:
-//! - If it is a veth pair, the other side is a link on the host, the *host end*
-//!   (`find_host_veth_end`). That is a port of a Linux or Open vSwitch bridge (`find_bridge_port`).
-//! - If it is a macvlan or similar link, it sits on one of the host's NICs (`find_parent_nic`).
-//!
-//! The bridge or NIC, together with the port's VLANs, is a *segment* (`find_segment`). A *blockage*
-//! says where and why packets stop.
-//!
-//! These answers come from the kernel, because the point of a trace is to find where reality
-//! differs from what was intended. The records of the interfaces that netpipe has created
-//! (attachments) mainly supply names and hints. An endpoint is the open network namespace of a
-//! container or of the host.
+//! `inner` is an interface inside a container. Where it leads is read from the kernel, because a
+//! trace is to find where reality differs from what was intended. The records mainly supply names
+//! and hints.
 
 use std::cell::OnceCell;
 use std::fmt;
@@ -44,15 +34,11 @@ const CONTAINER_START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct HostTopology<'a> {
     pub ctx: &'a Context,
-    /// The host's own namespace, with its links, addresses and routes.
     pub host: TraceEndpointNetns,
-    /// The attachments of this host.
     pub records: Vec<AttachmentRecord>,
-    /// The networks whose gateway netpipe provides, for a tenant or with `--nat`.
     pub managed_networks: TenantAndNatNetworkList,
     /// The containers of all tenants, on all hosts.
     pub tenant_attachments: TenantAttachmentIndex,
-    /// The load-balanced services and their backends.
     pub services: AllServicesStatus,
     /// The Open vSwitch bridges, read lazily. Open vSwitch may hang, so it is queried only once,
     /// and only if a traced link may be one of its ports.
@@ -151,7 +137,6 @@ impl<'a> HostTopology<'a> {
         self.host.netns_state.links.iter()
     }
 
-    /// Returns the records of the interfaces that netpipe has created in `endpoint`.
     pub fn attachments_of<'s>(
         &'s self,
         endpoint: &'s TraceEndpointNetns,
@@ -297,8 +282,6 @@ impl<'a> HostTopology<'a> {
     fn read_ovs_port(&self, host_end: &Link, inner: &Link) -> Result<TracedBridgePort, Blockage> {
         let name = &host_end.name;
         let record = self.find_record_by_host_ifname(name);
-        // Query Open vSwitch only if the record is of an Open vSwitch attachment. Without a record,
-        // query it if the host has Open vSwitch.
         let may_be_ovs_port = match record {
             Some(record) => record.kind == LinkKind::Ovs,
             None => self.ctx.has_ovs(),
@@ -439,7 +422,6 @@ impl<'a> HostTopology<'a> {
         let mut candidates = routes
             .filter_map(|route| route.gateway)
             .chain(host_addresses.map(|host_address| host_address.ip.ip()));
-        // A gateway has to be in the subnet of the endpoint's address.
         candidates.find(|ip| address.ip.contains(*ip))
     }
 

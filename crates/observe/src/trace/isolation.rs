@@ -1,26 +1,9 @@
 //! The part of `netpipe trace` that recognises endpoints which are kept apart because they are in
 //! different tenants.
 //!
-//! A tenant is an isolated group of networks with its own router, and two tenants can use the same
-//! addresses. Suppose `web` is in `acme`, and `db` is in `emca` with the address 10.1.0.5. A ping
-//! from `web` to that address might well be answered, but by another container of `acme`. So probes
-//! cannot detect this isolation, and it is worked out from netpipe's records of the containers'
-//! interfaces, the attachments.
-//!
-//! A container can be in several tenants, and then its route to the address decides which one
-//! counts. `check_tenant_isolation` tells these cases apart, and returns a *blockage*, which says
-//! why packets stop and suggests a way through:
-//! - The destination is in the source's tenant: nothing is in the way.
-//! - The source has a link into the destination's tenant, but its packets leave by another: that
-//!   link or a route needs fixing.
-//! - The destination is in another tenant: the separation is intended, and the way in is a
-//!   published port.
-//! - The destination is in no tenant, but the source's tenant uses the same address for one of its
-//!   own networks, which hides the destination.
-//!
-//! This file also checks whether a tenant's router differs from the records (drift), and explains
-//! why a tenant cannot ping the other hosts of its fabric, the cluster of hosts that share the
-//! tenants.
+//! Two tenants can use the same addresses, so a ping might well be answered, but by another
+//! container. The isolation is therefore worked out from the records. For a container in several
+//! tenants, its route to the address decides which one counts.
 
 use std::net::IpAddr;
 
@@ -44,7 +27,6 @@ pub(super) fn attachment_has_address(record: &AttachmentRecord, ip: IpAddr) -> b
 }
 
 impl HostTopology<'_> {
-    /// Returns the attachment record of an endpoint's interface.
     pub fn attachment_of_link<'s>(
         &'s self,
         endpoint: &'s TraceEndpointNetns,
@@ -54,7 +36,6 @@ impl HostTopology<'_> {
             .find(|record| record.owner.ifname.as_str() == link.name)
     }
 
-    /// Returns an attachment's network, if netpipe provides its gateway.
     pub fn managed_network_of(&self, record: &AttachmentRecord) -> Option<&TenantOrNatNetwork> {
         self.managed_networks.find_by_name(record.network.as_ref()?)
     }
@@ -70,7 +51,6 @@ impl HostTopology<'_> {
             .attachments_of(endpoint)
             .filter_map(|record| record.tenant.as_ref())
             .collect();
-        // Return `None` if the endpoint is in no tenant.
         let first_tenant = *tenants.first()?;
 
         // The link that has `ip`, or else the link that the route uses, decides. If that link is in
@@ -195,8 +175,6 @@ impl PathWalker<'_> {
         let topology = self.topology;
         let from = self.from;
         let ip = self.address;
-        // Find the destination's attachment: on this host by its address, or else the record from
-        // another host. A container that traces to itself is never isolated.
         let destination_record = match self.to {
             Some(to) if to.netns.is_same(&from.netns) => return None,
             Some(to) => topology
@@ -241,7 +219,6 @@ impl PathWalker<'_> {
             .or_else(|| Some(self.wrong_egress_link_blockage(source, tenant)))
     }
 
-    /// Explains why the source cannot reach `name`, which is in `destination_tenant`.
     fn describe_separation(
         &self,
         name: &str,
@@ -292,7 +269,6 @@ impl PathWalker<'_> {
         let ip = self.address;
         let tenant = self.topology.tenant_on_route_to(self.from, ip)?;
         let networks = &self.topology.managed_networks;
-        // Report this only in a fabric, and only for an address outside the tenant's own networks.
         if ctx.fabric_overlay().is_none() || networks.find_by_address(tenant, ip).is_some() {
             return None;
         }
@@ -370,13 +346,11 @@ impl PathWalker<'_> {
         })
     }
 
-    /// Returns a hint on how to reach a container of another tenant.
     fn cross_tenant_access_hint(
         &self,
         destination: &AttachmentRecord,
         port: Option<u16>,
     ) -> String {
-        // Find the published mapping of `port`, or the first mapping if no port was given.
         for mapping in &destination.publish {
             let container_port = port.unwrap_or(mapping.container_port);
             if mapping.protocol == PortProtocol::Tcp
@@ -389,8 +363,6 @@ impl PathWalker<'_> {
             }
         }
 
-        // The port is not published. If the source is the host and the destination's network is
-        // routed, also suggest attaching the host to that network.
         if self.from.is_host
             && destination.kind == LinkKind::Routed
             && let Some(network) = &destination.network

@@ -1,25 +1,8 @@
 //! Traces the path from one container, host or address to another, and finds where it is blocked.
-//! This is the work behind `netpipe trace web db:5432`.
 //!
-//! A failed ping says nothing about the cause, so the trace has two phases. First, a `PathWalker`
-//! follows the kernel's configuration hop by hop without sending anything: the route in `web`, its
-//! bridge port, the VLANs, any router, and the link of `db`. That may already predict a `Blockage`,
-//! which says where and why packets stop and how to fix it. Then it sends probes to test the
-//! prediction. If they are lost unexpectedly, the firewall rules' counters show which rule dropped
-//! them.
-//!
-//! Some paths are blocked on purpose. `web` and `db` may be in different tenants, which are
-//! isolated groups of networks with their own routers. Or the firewall rules of `db`, its access
-//! list, may not admit `web`. The blockage then explains the design. At the other extreme, an
-//! endpoint's interface may no longer match netpipe's record of it, which is called drift, and the
-//! hint is then to repair it.
-//!
-//! The submodules add the steps of the walk to `PathWalker`. The work narrows down through these
-//! functions:
-//! - `trace_and_probe_path` handles the whole command. Start reading there.
-//! - `Tracer::trace_destination` handles one address of the destination, and finds what blocks it
-//!   by design.
-//! - `PathWalker::walk_and_probe`, in `walk`, runs the two phases for one route.
+//! First, a `PathWalker` follows the kernel's configuration hop by hop without sending anything,
+//! which may already predict a `Blockage`. Then probes test the prediction. The submodules add the
+//! steps of the walk to `PathWalker`. Start reading at `trace_and_probe_path`.
 
 mod access_lists;
 mod blockage_report;
@@ -63,10 +46,8 @@ use netpipe_sys::firewall::SimulatedFlow;
 
 pub use access_lists::MissingAccessEntry;
 
-/// The source or destination of a trace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TraceEndpointArg {
-    /// This host itself.
     Host,
     Target(Target),
     Address(IpAddr),
@@ -95,10 +76,8 @@ pub struct TraceResult {
     pub host: Option<String>,
     /// The source address of the packets, or `None` if the trace found no route.
     pub source: Option<IpAddr>,
-    /// The destination address that was traced.
     pub address: IpAddr,
     pub reached: bool,
-    /// The hops of the path, in order.
     #[serde(rename = "way")]
     pub hops: Vec<TraceHop>,
     #[serde(rename = "stop", skip_serializing_if = "Option::is_none")]
@@ -109,7 +88,6 @@ pub struct TraceResult {
     /// Facts about access lists and NAT that the probes do not show.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
-    /// The service, if the destination is a service.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<crate::service::ServiceView>,
     /// The traces to the destination's other addresses, or to the service's other backends.
@@ -163,7 +141,6 @@ impl Blockage {
         }
     }
 
-    /// Marks this blockage as one that a network with `--nat` may remove.
     fn with_nat_as_remedy(self) -> Self {
         Self {
             may_need_nat: true,
@@ -177,8 +154,6 @@ impl Blockage {
         Self::new(at, reason, "netpipe check --repair").with_final_hint()
     }
 
-    /// Marks this blockage's hint as final. Otherwise the hint is replaced by a repair command if
-    /// an endpoint's attachment differs from its record.
     fn with_final_hint(self) -> Self {
         Self {
             keeps_own_hint: true,
@@ -194,7 +169,6 @@ impl Blockage {
     }
 }
 
-/// Says that the neighbour `ip` does not answer, in the protocol of its IP family.
 fn describe_missing_reply(ip: IpAddr) -> String {
     let protocol = if ip.is_ipv4() { "ARP" } else { "NDP" };
     format!("no {protocol} reply from {ip}")
@@ -212,7 +186,6 @@ struct PathWalker<'a> {
     remote_attachment: Option<&'a AttachmentRecord>,
     /// Whether the destination was given as an address, so that any machine may answer for it.
     is_address_only: bool,
-    /// The destination address.
     address: IpAddr,
 
     // The walk fills in the remaining fields.
@@ -340,8 +313,7 @@ pub fn trace_and_probe_path(
         port,
     };
 
-    // Trace to a service's backends and address. There are no such traces if the destination is not
-    // a service, and it is then traced address by address.
+    // `trace_service` returns no traces if the destination is not a service.
     let mut traces = tracer.trace_service(to)?;
     if traces.is_empty() {
         traces = tracer.trace_each_address(to)?;
@@ -383,7 +355,6 @@ struct Tracer<'a> {
 }
 
 impl Tracer<'_> {
-    /// Traces to each address of a destination that is not a service.
     fn trace_each_address(&self, to: &TraceEndpointArg) -> Result<Vec<TraceResult>> {
         let Self {
             topology,
@@ -439,7 +410,6 @@ impl Tracer<'_> {
         Ok(vec![self.trace_destination(to, destination)?])
     }
 
-    /// Traces the path to one address of the destination `to`.
     fn trace_destination(
         &self,
         to: &TraceEndpointArg,
@@ -485,8 +455,6 @@ impl Tracer<'_> {
             walker.find_access_lists_on_path(container_port, dns_name, port)
         };
 
-        // Trace in one of three ways: through the published port, not at all because the endpoints
-        // are separated, or along the source's route.
         let source_route = from.look_up_route(destination.address, walker.to, topology);
         let (source, blockage) = if let Some(published_port) = &published_port {
             walker.trace_published_port(published_port, access_lists.first_denial())?
@@ -496,7 +464,6 @@ impl Tracer<'_> {
             walker.trace_route(source_route, &access_lists, port)?
         };
 
-        // Log the probes, so that `netpipe denied` can tell them from real traffic.
         access_lists.append_to_probe_log(topology);
         let blockage = blockage
             .map(|blockage| walker.finish_blockage(blockage, &destination.name, &access_lists));

@@ -1,18 +1,8 @@
 //! The name lookups of `netpipe trace`, which follow what the source container would see.
 //!
-//! For `netpipe trace web db`, the name is needed twice. At the start, it is looked up to find
-//! every address that `web` may get. netpipe's own tables are separate for each *tenant*, an
-//! isolated group of networks, and the caller picks among these lookups:
-//! - `resolve_in_tenants_of_source` searches the tables of the source's tenants.
-//! - `resolve_in_tenantless_networks` searches the table of the networks outside tenants.
-//! - `resolve_external_name` asks real DNS, for a name such as `example.com`.
-//!
-//! In this file, a `dns_record` is one name with one address, and a plain `record` describes the
-//! container's interface that has the address, an *attachment*. `from` is the source.
-//!
-//! At the end, if packets reach those addresses, `check_source_can_resolve` tries the lookup for
-//! real, with the container's `/etc/hosts` and DNS servers. A stale `--add-host` entry or a stopped
-//! DNS server breaks the user's program just as a missing route does.
+//! A name is looked up twice: at the start in netpipe's own tables, to find every address that the
+//! source may get, and at the end for real, with the container's `/etc/hosts` and DNS servers. A
+//! `dns_record` is one name with one address, and a plain `record` is an attachment's.
 
 use std::net::{IpAddr, ToSocketAddrs as _};
 
@@ -56,7 +46,6 @@ pub(super) fn resolve_tenant_addresses(
     ))
 }
 
-/// Returns the DNS records for `name` in each tenant that the source is attached to.
 fn find_tenant_dns_entries(
     topology: &HostTopology<'_>,
     name: &str,
@@ -85,7 +74,6 @@ fn find_tenant_dns_entries(
     Ok(dns_records)
 }
 
-/// Resolves a name in the networks that have no tenant.
 pub(super) fn resolve_in_tenantless_networks(
     topology: &HostTopology<'_>,
     name: &str,
@@ -96,7 +84,6 @@ pub(super) fn resolve_in_tenantless_networks(
         .attachments_of(from)
         .filter(|record| record.tenant.is_none())
         .find_map(|record| record.static_and_leased_addresses().first().copied());
-    // `None` selects the table of the networks that have no tenant.
     let dns_records = tables
         .names_for_tenant(None)
         .and_then(|names| names.find(name, source_subnet));
@@ -131,7 +118,6 @@ fn match_dns_records_to_attachments(
     Ok(answers)
 }
 
-/// Sorts the DNS records, and drops duplicates and those that `filter_by_source_family` rejects.
 fn keep_distinct_records_of_source_family(
     dns_records: &mut Vec<&NameRecord>,
     from: &TraceEndpointNetns,
@@ -208,7 +194,6 @@ pub(super) fn check_source_can_resolve(
         return Ok(None);
     };
 
-    // Find the addresses that the records give for the name.
     let mut expected_addresses = resolve_tenant_addresses(topology, name, from)?;
     // Names outside tenants are expected to resolve only if netpipe has put its own DNS server into
     // the source's `resolv.conf`.
@@ -231,7 +216,6 @@ pub(super) fn check_source_can_resolve(
         return Ok(Some(lookup_blockage(from, name, &reason, hint)));
     }
 
-    // Query the source's DNS servers only if it has some, and the name should resolve.
     let servers = dns_client::first_three_resolv_conf_servers(&resolv_conf);
     if servers.is_empty() {
         return Ok(None);
@@ -253,13 +237,11 @@ pub(super) fn check_source_can_resolve(
     )))
 }
 
-/// Returns the addresses for `name` in the source's /etc/hosts, apart from netpipe's own lines.
 fn look_up_in_hosts_file(from: &TraceEndpointNetns, name: &str) -> Vec<IpAddr> {
     let text = dns_client::read_container_etc_file(from, "hosts").map(|file| file.engine_lines);
     dns_client::find_in_hosts_file(&text.unwrap_or_default(), name)
 }
 
-/// Returns whether some addresses are `expected`, but none of them is among `addresses`.
 fn contradicts(addresses: &[IpAddr], expected: &[IpAddr]) -> bool {
     !expected.is_empty() && !addresses.iter().any(|ip| expected.contains(ip))
 }
@@ -305,8 +287,6 @@ fn describe_bad_dns_answer(
     })
 }
 
-/// Returns what to do about a failed lookup: start netpipe's daemon if it is not running, and
-/// otherwise where to look.
 fn dns_failure_hint(topology: &HostTopology<'_>, from: &TraceEndpointNetns) -> String {
     let state_dir = &topology.ctx.state_dir;
     if netpipe_context::agent::running_pid(state_dir).is_none() {
@@ -375,7 +355,6 @@ pub(super) fn stopped_container_error(
 ) -> Option<Error> {
     let registry = topology.ctx.registry().ok()?;
     let requested = target.to_string();
-    // Search the source's own networks, and then all networks of its tenants.
     let tenants = topology
         .attachments_of(from)
         .filter_map(|record| record.tenant.as_ref());

@@ -19,7 +19,6 @@ use netpipe_spec::{LinkKind, NetworkSpec, subnets_overlap};
 use netpipe_sys::link::Link;
 
 impl PathWalker<'_> {
-    /// Replaces the hint of a blockage that a network with NAT would remove.
     pub(super) fn suggest_nat_if_it_helps(&self, blockage: Blockage) -> Blockage {
         let is_outside = self.to.is_none() && self.remote_attachment.is_none();
         if !blockage.may_need_nat || !is_outside || self.from.is_host {
@@ -138,7 +137,6 @@ impl PathWalker<'_> {
             && spec.subnets.iter().all(is_own_subnet)
     }
 
-    /// Returns this host's attachments that share the network of `record`.
     fn list_members<'r>(
         &'r self,
         record: &'r AttachmentRecord,

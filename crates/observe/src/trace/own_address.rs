@@ -1,11 +1,8 @@
 //! The case of `netpipe trace` in which the source itself has the destination's address.
 //!
-//! Suppose `web` and `db` both have 10.0.0.5. A ping from `web` to that address succeeds without
-//! ever leaving `web`, so a naive trace would report that `db` is reachable. If the user has named
-//! another container, the trace reports a blockage instead.
-//!
-//! The explanation depends on where the two are. On the same layer 2 segment, such as one VLAN of a
-//! bridge, the duplicate is a mistake. Separate segments may reuse an address on purpose.
+//! A ping then succeeds without leaving the source. If the user has named another container, the
+//! trace reports a blockage: on the same segment the duplicate is a mistake, whereas separate
+//! segments may reuse an address on purpose.
 
 use super::endpoint::TraceEndpointNetns;
 use super::{Blockage, PathWalker, probing};

@@ -1,10 +1,7 @@
 //! The part of `netpipe trace` that detects packets and replies which port security drops.
 //!
-//! Port security lets a container send only from the MAC and IP addresses that netpipe has given
-//! it. If someone runs `ip address add 10.0.0.9/24` inside such a container, everything looks right
-//! there, but the packets from that address are dropped at the container's bridge port. The checks
-//! compare what the container would send with netpipe's record of its interface. They return a
-//! blockage, or `None` if port security is not in the way.
+//! An address that someone adds inside a secured container looks right there, so the checks compare
+//! what the container would send with netpipe's record of its interface.
 
 use std::net::IpAddr;
 
@@ -14,12 +11,10 @@ use netpipe_plan::port_security::SecuredPort;
 use netpipe_sys::link::Link;
 
 impl PathWalker<'_> {
-    /// Checks port security on the bridge port by which packets leave the source.
     pub(super) fn check_source_port_security(&self, egress: &EgressRoute) -> Option<Blockage> {
         self.check_port_security(self.from, &egress.link, egress.source?)
     }
 
-    /// Checks port security on the bridge port by which replies leave the destination.
     pub(super) fn check_reply_port_security(&self, egress: &EgressRoute) -> Option<Blockage> {
         let to = self.to?;
         let return_route = to
@@ -32,8 +27,6 @@ impl PathWalker<'_> {
     /// address by itself, while port security is enabled on its link. Port security drops that
     /// container's replies, because the address is not in its attachment's record.
     pub(super) fn check_unrecorded_address_owner(&self, egress: &EgressRoute) -> Option<Blockage> {
-        // Search only if the address belongs to no known container, and the source reaches it
-        // without a gateway.
         if self.to.is_some() || self.remote_attachment.is_some() || egress.gateway.is_some() {
             return None;
         }

@@ -1,22 +1,8 @@
 //! The second phase of `netpipe trace`, which tests a path with real packets and explains any loss.
 //!
-//! The walker has already followed the path through the kernel's configuration, and may have
-//! predicted a blockage: a place where packets stop, and the reason. The probes start with small
-//! pings from the source's namespace.
-//!
-//! If the pings are answered, the trace is not over. Another machine may have answered for the same
-//! address, large packets may be lost, or nothing may listen on the TCP port. If the pings are
-//! lost, the explanation is the first of these that exists:
-//! - A predicted blockage that is marked as certain.
-//! - A firewall rule whose counter shows the drops.
-//! - Any other predicted blockage.
-//! - What `diagnose_unexplained_loss` finds by trying the remaining causes one by one.
-//!
-//! `walker.from` is the source, `walker.address` the destination's IP address, and `walker.to` the
-//! destination's namespace if it is on this host. `egress` is the source's route.
-//!
-//! Several tests use ARP or neighbour discovery. They are skipped if `walker.is_proxied`, because a
-//! router then answers for all neighbours. Start reading at `probe_path_and_explain_loss`.
+//! If small pings are answered, another machine may have answered, large packets may be lost, or
+//! nothing may listen on the port. If they are lost, the explanation is the first of: a certain
+//! prediction, a rule whose counter shows the drops, any other prediction, and a further diagnosis.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -92,14 +78,10 @@ pub(super) fn probe_path_and_explain_loss(
     Ok(Some(blockage.with_proof(proof)))
 }
 
-/// Explains lost packets for which the configuration gives no reason, by testing the possible
-/// causes in turn.
 fn diagnose_unexplained_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> Result<Blockage> {
     let from = walker.from;
     let destination_ip = walker.address;
 
-    // First come the causes that can be read from the kernel and the records, and then a probe of
-    // the tunnel to the destination's host.
     if let Some(blockage) =
         check_conntrack_full(walker).or_else(|| walker.check_fabric_host_isolation())
     {
@@ -116,8 +98,6 @@ fn diagnose_unexplained_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> R
         return Ok(blockage);
     }
 
-    // Check the first step of the path: whether the next hop answers at all, and whether the source
-    // knows its current MAC.
     if !walker.is_proxied {
         if let Some(blockage) = probe_for_silent_next_hop(walker, egress)? {
             return Ok(blockage);
@@ -127,7 +107,6 @@ fn diagnose_unexplained_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> R
         }
     }
 
-    // The first step works, so look further along: at the destination itself, and beyond this host.
     if let Some(blockage) = check_echo_ignore_sysctl(walker) {
         return Ok(blockage);
     }
@@ -173,7 +152,6 @@ fn diagnose_unexplained_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> R
     Ok(Blockage::new(last_hop_name(walker), reason, hint))
 }
 
-/// Detects a full conntrack table, in a router or on the host.
 fn check_conntrack_full(walker: &PathWalker<'_>) -> Option<Blockage> {
     let router_usage = match &walker.router {
         Some(router) => router
@@ -196,7 +174,6 @@ fn check_conntrack_full(walker: &PathWalker<'_>) -> Option<Blockage> {
         .or_else(|| full_table_blockage(&walker.router.as_ref()?.name, router_usage))
 }
 
-/// Returns a blockage if the destination is on this host and its kernel is set to ignore pings.
 fn check_echo_ignore_sysctl(walker: &PathWalker<'_>) -> Option<Blockage> {
     let key = match walker.address {
         IpAddr::V4(_) => "net/ipv4/icmp_echo_ignore_all",
@@ -236,7 +213,6 @@ fn connect_to_destination(walker: &PathWalker<'_>, port: u16) -> Result<TcpProbe
         .run_inside(|| reachability::probe_tcp_port(to))
 }
 
-/// Runs the tests that remain once small pings pass: a full-size ping, and then the TCP port.
 fn probe_mtu_and_port(
     walker: &PathWalker<'_>,
     egress: &EgressRoute,
@@ -298,7 +274,6 @@ fn probe_for_duplicate_address(
     Ok(blockage.map(|blockage| blockage.with_proof(proof)))
 }
 
-/// Returns a blockage if the `macs` that answered for the address belong to several machines.
 fn check_two_machines_answer(walker: &PathWalker<'_>, macs: &[Mac]) -> Option<Blockage> {
     // Count the destination's MACs as one machine: Linux answers ARP for each of its addresses on
     // all its interfaces in the segment.
@@ -308,7 +283,6 @@ fn check_two_machines_answer(walker: &PathWalker<'_>, macs: &[Mac]) -> Option<Bl
     let destination_mac = macs.iter().find(|mac| is_destination_mac(mac));
     let other_macs = macs.iter().filter(|mac| !is_destination_mac(mac));
     let mut machines = destination_mac.into_iter().chain(other_macs);
-    // With fewer than two machines, `?` returns `None`.
     let first_mac = machines.next()?;
     let second_mac = machines.next()?;
 
@@ -472,7 +446,6 @@ fn check_stale_neighbour_entry(
     }))
 }
 
-/// Explains why small packets pass, but packets of the interface's MTU do not.
 fn diagnose_mtu_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> Result<Blockage> {
     // Look for the link with the smallest MTU among those that this host can see. If none is below
     // the source's, the limit is further away, and has to be measured.
@@ -620,7 +593,6 @@ fn diagnose_unanswered_connection(
     })
 }
 
-/// Returns a blockage at the destination, with a hint to list its listening ports.
 fn closed_port_blockage(walker: &PathWalker<'_>, reason: String, proof: &str) -> Blockage {
     let name = walker
         .to

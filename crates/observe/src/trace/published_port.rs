@@ -1,18 +1,6 @@
 //! The part of `netpipe trace` that follows a connection to a published port of this host.
 //!
-//! Suppose `db` publishes `8080:80`, and the user runs `netpipe trace web host:8080`. The real
-//! destination is then not the host. NAT forwards the connection from the host's address and port
-//! 8080, called `outer`, to the address of `db` and port 80, called `inner`. If `db` is in a
-//! tenant, an isolated group of networks, the packets also pass that tenant's router.
-//!
-//! A ping would only reach the host, so this path is tested with a TCP connection. If that fails
-//! for no known reason, a second connection goes from the container's gateway straight to `inner`:
-//! - If it is accepted, the program in `db` works, and the NAT or a firewall before it is at fault.
-//! - If it is refused, nothing listens on the port in `db`.
-//! - If it gets no reply, the packets are lost in or right at `db`.
-//!
-//! The answer is a *blockage*, which says where and why packets stop. Start reading at
-//! `trace_published_port`.
+//! A ping would only reach the host, so this path is tested with a TCP connection.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
@@ -27,12 +15,10 @@ use netpipe_spec::{PortMapping, PortProtocol};
 use netpipe_sys::reachability::{self, TcpProbeResult};
 use netpipe_tenants::host_member::host_gateway;
 
-/// The probe result that is shown as evidence with a blockage of a published port.
 const NOT_ACCEPTED_PROOF: &str = "the connection was not accepted";
 
 /// A published port of the host, and the container's address and port behind it.
 pub(super) struct TracedPortMapping<'a> {
-    /// The record of the container's interface (attachment) that publishes the port.
     pub record: &'a AttachmentRecord,
     /// The host's address and port, to which the client connects.
     outer: SocketAddr,
@@ -199,7 +185,6 @@ impl<'a> PathWalker<'a> {
             self.walk_container_to_host(&egress)?
         };
 
-        // Walk from the host's port to the container, and then probe the port.
         let to = TraceEndpointNetns::open_target(self.ctx, &published.record.owner.target).ok();
         if predicted.is_none() {
             self.router = TraceEndpointNetns::open_tenant_router(self.ctx, published.record)?;
@@ -363,7 +348,6 @@ impl<'a> PathWalker<'a> {
     }
 }
 
-/// Probes the TCP port `to` from inside the namespace of `from`.
 fn connect_from(from: &TraceEndpointNetns, to: SocketAddr) -> Result<TcpProbeResult> {
     from.netns.run_inside(|| reachability::probe_tcp_port(to))
 }

@@ -1,11 +1,5 @@
 //! Looks up the route from a container or the host to an address for `netpipe trace`, and explains
 //! a missing route.
-//!
-//! "Network is unreachable" has many causes, each with its own fix. The container may have no
-//! interface at all, or one that is down. It may have no address of the right family, an address in
-//! another subnet than the destination's, or just no default route. `diagnose_missing_route` goes
-//! through these from the most basic one, and returns a `Blockage` with the command that fixes the
-//! first that applies.
 
 use std::net::IpAddr;
 
@@ -95,7 +89,6 @@ impl TraceEndpointNetns {
             return Blockage::new(name, format!("this host has no route to {to}"), hint);
         }
 
-        // Look for a missing or down interface, and for a missing address.
         let Some(link) = self.non_builtin_links().next() else {
             let hint = topology.attach_command_hint(name, other);
             return Blockage::new(name, "it has no network interface", hint);

@@ -1,18 +1,8 @@
 //! The part of `netpipe trace` that follows a connection to a load-balanced service.
 //!
-//! Suppose the service `api` has three containers as backends, and one of them is cut off. The
-//! tenant's router picks a backend at random, so a single probe of the service would usually
-//! succeed and prove little. For `netpipe trace web api`, each healthy backend is therefore traced
-//! separately. The service's own address is probed only if all of them are reachable.
-//!
-//! An address at which a service is reached is called a *frontend*, and there are two kinds:
-//! - The service's own address inside its tenant, an isolated group of networks. Start at
-//!   `Tracer::trace_service`.
-//! - A port that the backends publish on a host. There, `outer` is the host's address and port, and
-//!   `inner` is the backend's. Start at `trace_published_service_port`.
-//!
-//! A failure is reported as a blockage, which says where and why packets stop. Its proof is the
-//! probe result that confirms it.
+//! The router picks a backend at random, so a single probe would prove little. Each healthy backend
+//! is therefore traced separately, and the service's own address only if all are reachable. A
+//! *frontend* is that address, or a port that the backends publish on a host.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -35,7 +25,6 @@ use netpipe_tenants::{mesh, services};
 /// A ping payload size, in bytes, that fits every MTU.
 const SMALL_PING_BYTES: usize = 8;
 
-/// An address at which a source reaches a service.
 struct TracedFrontend<'a> {
     topology: &'a HostTopology<'a>,
     from: &'a TraceEndpointNetns,
@@ -43,14 +32,12 @@ struct TracedFrontend<'a> {
     address: IpAddr,
 }
 
-/// A port that a host publishes for a service.
 #[derive(Clone, Copy)]
 struct HostPort<'h> {
     host: &'h str,
     port: u16,
 }
 
-/// The result of probing a frontend.
 enum ProbeOutcome {
     Answered,
     Failed { proof: &'static str },
@@ -218,8 +205,6 @@ fn find_host_by_address(
     None
 }
 
-/// Returns the backend's address and port to which NAT forwards `outer`, or `None` if the backend
-/// does not publish it.
 fn backend_dnat_address(backend: &BackendView, outer: SocketAddr) -> Option<SocketAddr> {
     find_dnat_address(&backend.ports, &backend.addresses, outer)
 }
@@ -320,7 +305,6 @@ impl TracedFrontend<'_> {
                 self.diagnose_no_healthy_backend(&problem, Some(port))?,
             ));
         }
-        // Each backend whose access list denies the connection gets a trace of its own.
         if !denials.is_empty() {
             return Ok(denials);
         }
@@ -388,7 +372,6 @@ impl TracedFrontend<'_> {
         Ok(Some(blockage.with_proof(proof)))
     }
 
-    /// Probes the frontend with a TCP connection, or with pings if there is no port.
     fn probe(&self, port: Option<u16>) -> Result<ProbeOutcome> {
         let address = self.address;
         let netns = &self.from.netns;
@@ -491,8 +474,6 @@ impl TracedFrontend<'_> {
             let router = self
                 .backend_attachment(backend)
                 .and_then(|record| TraceEndpointNetns::open_tenant_router(ctx, record).ok()?);
-            // Skip a backend if its router, or the address and port that NAT forwards to, cannot be
-            // found.
             let Some((router, inner)) = router.zip(backend_dnat_address(backend, outer)) else {
                 continue;
             };

@@ -1,10 +1,4 @@
 //! The part of `netpipe trace` that follows a tenant's outbound traffic through the tenant's exit.
-//!
-//! A tenant is an isolated group of networks, whose router reaches the host over a link called the
-//! uplink. After `netpipe tenant set acme --exit wg0`, the traffic from that uplink must leave the
-//! host by `wg0`, whatever the host's own routes say. An exit can also be a source address. If
-//! `wg0` is missing or down, the tenant has no outbound access, and the trace names the exit as the
-//! cause.
 
 use super::{Blockage, PathWalker};
 use netpipe_base::Result;
@@ -15,8 +9,7 @@ use netpipe_tenants::exit::diagnose::ExitFault;
 use netpipe_tenants::{exit, lookup};
 
 impl PathWalker<'_> {
-    /// Returns the tenant's exit (its configured route to the outside) for the destination's IP
-    /// family, if the tenant has one.
+    /// Returns the tenant's exit for the destination's IP family, if the tenant has one.
     pub(super) fn find_tenant_exit(&self, tenant: &TenantName) -> Result<Option<ResolvedExit>> {
         let mut exits = exit::compare::read_and_resolve_exits(
             self.ctx,
@@ -28,9 +21,7 @@ impl PathWalker<'_> {
         }))
     }
 
-    /// Follows the path from the tenant's router through the host and out by the tenant's exit, its
-    /// configured route to the outside. Returns a blockage if the exit is faulty, the host has no
-    /// route, or the host's firewall blocks the traffic.
+    /// Follows the path from the tenant's router through the host and out by the tenant's exit.
     pub(super) fn walk_through_exit(
         &mut self,
         tenant_exit: &ResolvedExit,
@@ -38,8 +29,7 @@ impl PathWalker<'_> {
         let destination = self.address;
         let topology = self.topology;
         let host = self.ctx.host.as_str();
-        // Check the exit, the tenant's configured route to the outside. If it has no usable path at
-        // all, its fault is certainly why the packets are lost.
+        // If the exit has no usable path at all, its fault is certainly why the packets are lost.
         let fault = ExitFault::detect(tenant_exit)
             .map(|fault| Blockage::new(host, fault.message, fault.hint).with_final_hint());
         let Ok(exit_path) = &tenant_exit.egress_path else {
@@ -49,8 +39,6 @@ impl PathWalker<'_> {
             }));
         };
 
-        // Find the outgoing link: the one that the exit requires, or else the one on the host's
-        // route.
         let outgoing_link = match &exit_path.required_link {
             Some(required) => required.link.to_string(),
             None => match topology.host.look_up_route(destination, self.to, topology) {

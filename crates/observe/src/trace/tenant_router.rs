@@ -1,25 +1,8 @@
 //! The part of `netpipe trace` that follows packets through a tenant's router.
 //!
-//! A tenant, such as `acme`, is an isolated group of networks, and its router is a network
-//! namespace. In a routed network, each container has a veth pair straight to the router, which
-//! answers ARP for all neighbours (proxy ARP). Any other network is a VLAN of a bridge, to which
-//! the router has a link.
-//!
-//! A `PathWalker` follows the path from the source, `self.from`, to `self.address`, and notes each
-//! hop. `self.to` is the destination if it is on this host, and `self.remote_attachment` is its
-//! record if it is on another. From the router, a packet can go three ways:
-//! - To a container on this host: by the link to that container or its VLAN.
-//! - To a container on another host of the fabric (a group of hosts that share tenants): through a
-//!   tunnel to that host's router.
-//! - To an address outside the tenant: through the uplink, a veth pair to the host, with NAT in the
-//!   router and again on the host. Some destinations, such as the host's own addresses, are blocked
-//!   by design.
-//!
-//! A `Blockage` says where and why packets stop, with a hint for the user. `with_repair_hint`
-//! suggests a repair, and `with_final_hint` keeps a hint from being replaced by such a suggestion
-//! later. A step that can also fail with an ordinary error returns `Result<Option<Blockage>>`. Most
-//! others return the blockage as the error of `OkOrBlockage`, so that `?` works. Start reading at
-//! `walk_through_router`.
+//! In a routed network, each container has a veth pair straight to the router, which answers ARP
+//! for all neighbours (proxy ARP). Any other network is a VLAN of a bridge, to which the router has
+//! a link. Most steps return a blockage as the error of `OkOrBlockage`, so that `?` works.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -41,7 +24,6 @@ use netpipe_sys::reachability::{self, TcpProbeResult};
 /// A ping payload size, in bytes, that fits every MTU.
 const SMALL_PING_BYTES: usize = 8;
 
-/// A container's attachment to a tenant.
 #[derive(Clone, Copy)]
 pub(super) struct TenantAttachment<'a> {
     pub record: &'a AttachmentRecord,
@@ -53,7 +35,6 @@ pub(super) struct TenantAttachment<'a> {
 pub(super) type OkOrBlockage<T = ()> = std::result::Result<T, Blockage>;
 
 impl<'a> PathWalker<'a> {
-    /// Pairs a record with its network and tenant. Returns `None` if either is missing.
     pub(super) fn to_tenant_attachment(
         &self,
         record: &'a AttachmentRecord,
@@ -97,7 +78,6 @@ impl<'a> PathWalker<'a> {
         Ok(self.require_router_link_to(attachment).err())
     }
 
-    /// Follows the path from the source to wherever its router sends the packets.
     pub(super) fn walk_through_router(
         &mut self,
         egress: &EgressRoute,
@@ -145,7 +125,6 @@ impl<'a> PathWalker<'a> {
             .map(|()| name)
     }
 
-    /// Checks that a link of the router exists, is up and has carrier.
     pub(super) fn check_router_link_up(
         &self,
         attachment: TenantAttachment<'_>,
@@ -167,7 +146,6 @@ impl<'a> PathWalker<'a> {
         ))
     }
 
-    /// Checks that the router routes packets for `ip` through `link`.
     pub(super) fn check_router_route(&self, ip: IpAddr, link: &str) -> OkOrBlockage {
         let Some(router) = &self.router else {
             return Ok(());
@@ -180,7 +158,6 @@ impl<'a> PathWalker<'a> {
         Err(Blockage::with_repair_hint(&router.name, reason))
     }
 
-    /// Returns the router's bridge for a network if it has one, and otherwise `link`.
     fn router_bridge_or_link(&self, network: &TenantOrNatNetwork, link: IfName) -> IfName {
         let bridge = names::layer2_bridge_ifname(&network.name);
         match &self.router {
@@ -263,8 +240,6 @@ impl<'a> PathWalker<'a> {
             );
         };
 
-        // The destination is attached on this host. Both its interface and the router's link toward
-        // it must work, and the router's route must lead that way.
         let destination_link = destination_netns.require_usable_link(ip)?;
         let router_link = self.require_router_link_to(destination_attachment)?;
         self.check_router_route(
@@ -290,7 +265,6 @@ impl<'a> PathWalker<'a> {
         Ok(())
     }
 
-    /// Returns the tenant attachment on this host that has the destination address.
     fn local_destination_attachment(&self) -> Option<TenantAttachment<'a>> {
         let topology = self.topology;
         let record = topology
@@ -386,7 +360,6 @@ impl<'a> PathWalker<'a> {
         Ok((uplink, source))
     }
 
-    /// Checks both ends of the router's uplink.
     pub(super) fn check_uplink(
         &self,
         attachment: TenantAttachment<'_>,
@@ -404,7 +377,6 @@ impl<'a> PathWalker<'a> {
         Err(Blockage::with_repair_hint(&self.ctx.host, reason))
     }
 
-    /// Follows the path to an address outside the tenant's networks.
     fn walk_to_external_address(
         &mut self,
         attachment: TenantAttachment<'a>,
@@ -470,15 +442,12 @@ impl<'a> PathWalker<'a> {
         let ip = self.address;
         let topology = self.topology;
         let host = self.ctx.host.as_str();
-        // The host acts as a router here, which needs IP forwarding to be switched on.
         if forwarding::find_disabled_sysctl(IpFamily::from_ip(ip), uplink.as_str()).is_some() {
             return Ok(Some(Blockage::with_repair_hint(
                 host,
                 "this host does not forward packets",
             )));
         }
-        // An exit is a tenant's own configured route to the outside. Without one, the host's routes
-        // decide.
         if let Some(tenant_exit) = self.find_tenant_exit(tenant)? {
             return self.walk_through_exit(&tenant_exit);
         }
@@ -510,7 +479,6 @@ impl<'a> PathWalker<'a> {
         ))
     }
 
-    /// Creates a blockage that exists by design, and sets `is_blocked_by_design`.
     fn mark_intended_blockage(
         &mut self,
         location: String,
@@ -549,7 +517,6 @@ impl<'a> PathWalker<'a> {
 }
 
 impl TenantAttachment<'_> {
-    /// Returns the router's name as shown in the hops.
     pub fn router_label(&self) -> String {
         format!("router of {}", self.tenant)
     }

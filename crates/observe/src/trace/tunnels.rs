@@ -1,23 +1,9 @@
 //! The part of `netpipe trace` that follows packets from a bridge through its tunnels to another
 //! host.
 //!
-//! Suppose `web` is on `br0` here, `db` is on `br0` of `h2`, and a VXLAN tunnel joins the two
-//! bridges. The frames need an uplink, a port that leads off the host, which must carry their VLAN.
-//! The tunnel must also match its counterpart on `h2`, in its key for example. This host cannot
-//! look into the kernel of `h2`, but each host records its own end of a tunnel, so the ends can be
-//! compared.
-//!
-//! If the records agree, the walk cannot tell more. It keeps a prober (a local tunnel end together
-//! with one of its remote addresses) for each likely tunnel. These are tried if the trace's own
-//! probes are lost. Each check returns a blockage, which says where and why packets stop.
-//!
-//! The walk knows one of two things about the destination:
-//! - It is a recorded container on another host. `self.remote_attachment` has its record, and the
-//!   frames must leave this host.
-//! - There is no such record. The destination may be behind any tunnel, or on the bridge itself, so
-//!   fewer findings count as faults.
-//!
-//! Start reading at `walk_through_tunnels`.
+//! This host cannot look into another's kernel, but it can compare the records of a tunnel's two
+//! ends. A destination without a record may be behind any tunnel, or on the bridge itself, so fewer
+//! findings then count as faults.
 
 use super::endpoint::EgressRoute;
 use super::firewall_check::firewall_blocker_to_blockage;
@@ -51,12 +37,6 @@ fn retain_if_any(
 
 impl<'a> PathWalker<'a> {
     /// Follows the path from a bridge to another host, within the VLAN of the ingress port.
-    ///
-    /// The checks go in this order, and the first blockage ends the walk:
-    /// - A tunnel in the kernel differs from its record, as after a manual change.
-    /// - The bridge forwards the frames to no uplink.
-    /// - The records of a tunnel's two ends disagree.
-    /// - This host's firewall blocks a tunnel's outer packets.
     pub(super) fn walk_through_tunnels(
         &mut self,
         source_port: &TracedBridgePort,
@@ -79,7 +59,6 @@ impl<'a> PathWalker<'a> {
             return Ok(uplink_blockage);
         }
 
-        // The remaining checks concern tunnels, and the bridge may have none.
         let Some(&first_prober) = probers.first() else {
             return Ok(None);
         };
@@ -106,7 +85,6 @@ impl<'a> PathWalker<'a> {
         firewall_result
     }
 
-    /// Returns the recorded tunnels of all hosts.
     fn tunnel_topology(&self) -> &'a TunnelTopology {
         &self.topology.tunnels().topology
     }
@@ -182,7 +160,6 @@ impl<'a> PathWalker<'a> {
         faults.into_iter().min_by_key(|fault| fault.is_risk)
     }
 
-    /// Returns the first blockage of a tunnel's outer packets by this host's firewall.
     fn check_underlay_firewalls(&self, probers: &[TunnelProber<'_>]) -> Result<Option<Blockage>> {
         for prober in probers {
             if let Some(blockage) = self.check_underlay_firewall(prober)? {
@@ -216,7 +193,6 @@ impl<'a> PathWalker<'a> {
         self.if_unanswered = Some(self.tunnel_fault_to_blockage(fault));
     }
 
-    /// Detects a tunnel that differs from its record.
     fn check_tunnel_drift(&self, prober: &TunnelProber<'_>) -> Option<Blockage> {
         let ctx = self.ctx;
         let name = &prober.local_end.record.name;
@@ -249,11 +225,9 @@ impl<'a> PathWalker<'a> {
             .ends
             .iter()
             .filter(may_be_on_bridge)
-            // Prefer an end with a recorded bridge, and then one that carries the VLAN.
             .max_by_key(|end| (end.record.bridge.is_some(), end.carries_vlan(vlan)))
     }
 
-    /// Builds the general explanation for a destination that stays silent behind a tunnel.
     fn no_answer_fault(&self, prober: &TunnelProber<'_>) -> TunnelFault {
         let record = &prober.local_end.record;
         let detail = format!(
@@ -309,14 +283,11 @@ impl<'a> PathWalker<'a> {
     /// Detects a destination on another host that is in a different network than the source,
     /// although both networks have the same subnet.
     pub(super) fn check_separate_networks(&self, destination_name: &str) -> Option<Blockage> {
-        // The check is for a container on another host that was given by name and has no tenant.
         let remote = self
             .remote_attachment
             .filter(|record| !self.is_address_only && record.tenant.is_none())?;
         let ip = self.address;
         let from = &self.from.name;
-        // The check applies only if the source sees the destination as on-link, and so uses no
-        // gateway.
         let egress = self.from.look_up_route(ip, None, self.topology).ok();
         let egress = egress.filter(|egress| egress.gateway.is_none())?;
         let source = self.topology.attachment_of_link(self.from, &egress.link)?;
@@ -356,7 +327,6 @@ impl<'a> PathWalker<'a> {
         Some(Blockage::new(from, reason, hint).with_final_hint())
     }
 
-    /// Checks whether this host's firewall blocks a tunnel's outer packets.
     fn check_underlay_firewall(&self, prober: &TunnelProber<'_>) -> Result<Option<Blockage>> {
         let mut collector = FirewallBlockerCollector::new(self.ctx)?;
         // Check the tunnel as if the prober's remote were its only one, with no further peers.
@@ -401,14 +371,12 @@ impl<'a> PathWalker<'a> {
             None => uplink.name.as_str(),
         };
 
-        // No uplink is configured for the source's VLAN.
         if !live_bridge
             .uplinks()
             .any(|uplink| uplink.carries_vlan(vlan))
         {
             return self.explain_vlan_not_carried(source_port, uplink, uplink_name);
         }
-        // An uplink has the VLAN, but none forwards it at present.
         if live_bridge.uplinks_forwarding_vlan(vlan).next().is_none() {
             return self.explain_uplink_not_forwarding(source_port, &live_bridge, uplink);
         }
@@ -432,7 +400,6 @@ impl<'a> PathWalker<'a> {
         Some(self.tunnel_fault_to_blockage(TunnelFault::new(detail, hint)))
     }
 
-    /// Explains that no uplink carries the source's VLAN, with `uplink` as the example.
     fn explain_vlan_not_carried(
         &self,
         source_port: &TracedBridgePort,
@@ -481,7 +448,6 @@ impl<'a> PathWalker<'a> {
         self.check_port_forwards(&uplink_port)
     }
 
-    /// Explains a bridge that has neither a tunnel nor a NIC as a port.
     fn explain_no_uplink(&self, name: &IfName) -> Option<Blockage> {
         let host = &self.remote_attachment?.owner.host;
         let reason =

@@ -9,7 +9,6 @@ use super::{Blockage, PathWalker, probing};
 use netpipe_base::Result;
 use netpipe_sys::firewall::FlowProtocol;
 
-/// The probes with which a path is tested.
 enum ProbePlan {
     /// The path is known to be blocked, so only confirm that nothing passes.
     ConfirmIntended(Blockage),
@@ -29,8 +28,6 @@ impl PathWalker<'_> {
         port: Option<u16>,
     ) -> Result<(Option<IpAddr>, Option<Blockage>)> {
         let from = self.from;
-        // The source is tracing to one of its own addresses, so the packets stay inside its
-        // namespace.
         if let Some(link) = from.link_by_address(self.address) {
             return Ok((Some(self.address), self.trace_to_own_address(link, port)?));
         }
@@ -54,7 +51,6 @@ impl PathWalker<'_> {
         denial: Option<Blockage>,
         port: Option<u16>,
     ) -> ProbePlan {
-        // The walk found nothing wrong, so just the access lists can limit the probes.
         let Some(blockage) = predicted else {
             if let Some(denial) = denial {
                 return ProbePlan::ConfirmIntended(denial);
@@ -82,7 +78,6 @@ impl PathWalker<'_> {
         }
     }
 
-    /// Follows the path, and then tests it with the probes that its access lists permit.
     fn walk_and_probe(
         &mut self,
         egress: &EgressRoute,
@@ -137,8 +132,6 @@ impl PathWalker<'_> {
             return Ok(Some(blockage));
         }
 
-        // Packets that go to a tenant's router take a walk of their own. In a routed network that
-        // is every packet, and in a VLAN those for the gateway.
         if let Some(attachment) = self.source_attachment_via_router(egress) {
             return self.walk_through_router(egress, attachment);
         }
@@ -154,8 +147,6 @@ impl PathWalker<'_> {
             self.add_destination_hop();
         }
 
-        // The path to the destination has been checked. If it has no blockage, check the path of
-        // the replies and the destination's own firewall.
         Ok(blockage
             .or_else(|| self.check_return_route(egress))
             .or_else(|| self.check_reply_port_security(egress))
@@ -186,7 +177,6 @@ impl PathWalker<'_> {
         }
     }
 
-    /// Checks that the destination has a route back to the source.
     pub(super) fn check_return_route(&self, egress: &EgressRoute) -> Option<Blockage> {
         let to = self.to?;
         let source = egress.source?;

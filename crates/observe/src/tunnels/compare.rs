@@ -1,22 +1,8 @@
 //! Finds mistakes in a tunnel's configuration by comparing the records of its two ends, for
 //! `netpipe status` and `netpipe trace`.
 //!
-//! The user runs `netpipe tunnel add` once on each host, and each host records its own end. Nothing
-//! fails if `h1` says `--key 7` and `h2` says `--key 8`; the packets are just dropped. This file
-//! finds the end that was probably meant as the counterpart, and reports what differs and which
-//! host to change.
-//!
-//! Ends that agree can still be wrong. One may lack a VLAN, or swapped keys may join two networks
-//! that should be apart. Those checks look at the containers in each segment, which is one VLAN of
-//! a bridge on one host.
-//!
-//! Records cannot settle everything, so a fault has two independent flags:
-//! - `is_risk`, set by `warning_only_if`: the fault may be intended or harmless so far, like a
-//!   missing VLAN that no container needs. It is reported only as a warning.
-//! - `is_doubtful`, set by `doubtful`: manual configuration or NAT might explain the fault, as with
-//!   an end that has no record. It is dropped if a probe gets a reply through the tunnel.
-//!
-//! Start reading at `find_config_mismatches`.
+//! Records cannot settle everything, so a fault has two independent flags, `is_risk` and
+//! `is_doubtful`. A *segment* is one VLAN of a bridge on one host.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -43,7 +29,6 @@ enum Evidence {
     Proof,
 }
 
-/// A problem with a tunnel, with a hint on how to fix it.
 #[derive(Debug, Default, PartialEq)]
 pub struct TunnelFault {
     /// The name of the affected tunnel or bridge. It is empty unless `with_subject` has set it.
@@ -107,7 +92,6 @@ impl TunnelTopology {
         let Some(remote_end) = self.find_remote_end(local_end, remote_address) else {
             return Vec::from_iter(self.explain_missing_remote_end(local_end, remote_address));
         };
-        // The other end exists, but differs in kind, key or UDP port.
         if local_end.kind_key_and_port() != remote_end.kind_key_and_port() {
             return vec![self.explain_mismatch(local_end, remote_end).doubtful()];
         }
@@ -148,7 +132,6 @@ impl TunnelTopology {
         // Any other tunnel at that address identifies the host.
         let record = &self.ends_at_address(remote).next()?.record;
 
-        // The records may be incomplete, so a reply through the tunnel disproves this fault.
         let same_bridge = None;
         let mut fault = missing_remote_end_fault(local_end, &record.host, same_bridge).doubtful();
         // The hint is a command that creates the missing end. Give that end the tunnel's other
@@ -160,11 +143,9 @@ impl TunnelTopology {
         Some(fault)
     }
 
-    /// Builds the fault for two ends that differ in kind, key or UDP port.
     fn explain_mismatch(&self, local_end: &TunnelEnd, remote_end: &TunnelEnd) -> TunnelFault {
         let (local_kind, local_key, local_port) = local_end.kind_key_and_port();
         let (remote_kind, remote_key, remote_port) = remote_end.kind_key_and_port();
-        // Name the first setting that differs.
         let (setting, local_value, remote_value) = if local_kind != remote_kind {
             ("kind", local_kind.to_string(), remote_kind.to_string())
         } else if local_key != remote_key {
@@ -260,7 +241,6 @@ impl TunnelTopology {
         remote: &AttachmentRecord,
     ) -> Option<Evidence> {
         let mut strongest = None;
-        // The user gave the two networks different names.
         if let Some(local_name) = attachment_non_default_network_name(local)
             && let Some(remote_name) = attachment_non_default_network_name(remote)
             && local_name != remote_name
@@ -268,7 +248,6 @@ impl TunnelTopology {
             strongest = Some(Evidence::Weak);
         }
 
-        // Look for each attachment's network on the opposite host.
         for record in &self.attachments {
             let opposite_attachment = if record.owner.host == remote.owner.host {
                 local
@@ -444,7 +423,6 @@ impl TunnelTopology {
     }
 }
 
-/// Returns whether the VLAN is configured on the end's bridge port.
 fn lists_vlan(end: &TunnelEnd, vlan: u16) -> bool {
     end.vlan_ids().any(|id| id == vlan)
 }
@@ -453,7 +431,6 @@ fn is_trunk_with_one_remote(end: &TunnelEnd) -> bool {
     end.record.remotes().count() == 1 && end.is_trunk()
 }
 
-/// Returns a hint on how to add the VLAN `id` to the end that lacks it.
 fn add_vlan_hint(local_end: &TunnelEnd, remote_end: &TunnelEnd, id: VlanId) -> String {
     // If both lack it, each host reports its own end.
     let lacking_end = if lists_vlan(local_end, id.get()) {
@@ -525,7 +502,6 @@ pub fn missing_remote_end_fault(
     TunnelFault::new(detail, format!("on `{host}`: {command}"))
 }
 
-/// Builds the fault that the end `sender` does not list the host of `missing_peer` as a peer.
 pub fn missing_peer_fault(sender: &TunnelEnd, missing_peer: &TunnelEnd) -> TunnelFault {
     let record = &sender.record;
     let label = sender.label();
@@ -548,7 +524,6 @@ pub fn missing_peer_fault(sender: &TunnelEnd, missing_peer: &TunnelEnd) -> Tunne
     TunnelFault::new(detail, format!("on `{}`: {command}", record.host))
 }
 
-/// Returns the command that creates the remote end of a tunnel.
 pub fn format_add_remote_end_command(end: &TunnelEnd, bridge: Option<&IfName>) -> String {
     let record = &end.record;
     let TunnelEncapParams { kind, id, port, .. } = record.encap;

@@ -1,14 +1,8 @@
 //! Diagnoses the tunnels that `netpipe tunnel add` creates, for `netpipe status` and
 //! `netpipe trace`.
 //!
-//! A tunnel is set up separately on each host, and fails silently if the two sides disagree, say
-//! with VNI 10 on `h1` and VNI 11 on `h2`. Each host records its own side, called an end, so any
-//! host can compare them. This file takes a snapshot of all ends, and of this host's live bridges
-//! with their uplinks, the ports that lead off the host.
-//!
-//! Other faults lie in the underlay, the network that carries the tunnel's outer packets, and show
-//! up only when something is sent. An end can send to several addresses, its remotes, and a prober
-//! tests one end towards one remote.
+//! Each host records its own side of a tunnel, an *end*, so any host can compare them. An end can
+//! send to several addresses, its *remotes*, and a *prober* tests one end towards one remote.
 
 pub mod compare;
 mod neighbours;
@@ -123,7 +117,6 @@ impl TunnelAndBridgeSnapshot {
         Ok(())
     }
 
-    /// Returns the live bridge of a tunnel of this host, and the tunnel's port there.
     fn find_bridge_port(
         &self,
         record: &TunnelRecord,
@@ -135,7 +128,6 @@ impl TunnelAndBridgeSnapshot {
         Some((bridge, port))
     }
 
-    /// Returns a prober for each remote address of each of this host's tunnels.
     pub fn local_tunnels_per_remote<'a>(&'a self, ctx: &'a Context) -> Vec<TunnelProber<'a>> {
         let topology = &self.topology;
         let started_at = Instant::now();
@@ -192,7 +184,6 @@ fn complete_record_from_kernel(netlink: &mut NetlinkSocket, record: &mut TunnelR
     }
 }
 
-/// Returns the MTU of the host's link that leads to the tunnel's first remote.
 fn read_underlay_mtu(netlink: &mut NetlinkSocket, record: &TunnelRecord) -> Option<u32> {
     let remote = record.remotes().next()?;
     let path = resolve_for_tunnel_peer(netlink, record, remote).ok()?;
@@ -209,7 +200,6 @@ fn is_on_bridge_without_trunk(record: &AttachmentRecord) -> bool {
     matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs) && !is_trunk
 }
 
-/// Tests `bridge` for a loop with a probe, and returns the fault, or `None` if no loop was found.
 pub fn probe_for_loop(bridge: &LiveBridge, interrupt: &Interrupt) -> Option<TunnelFault> {
     let found = bridge.probe_for_loop(LoopProbeWait::Long, interrupt)?;
     let detail = format!("there is a loop: {}", found.evidence);

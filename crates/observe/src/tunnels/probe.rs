@@ -1,15 +1,8 @@
 //! Tests whether a tunnel carries packets to one of the addresses that it sends to, a remote.
 //!
-//! Suppose `vx10` sends to 192.0.2.2. The prober sends ARP requests through the tunnel, for that
-//! host and for some containers that are recorded behind it. Any reply shows that the tunnel works.
-//! A missing reply proves little, because Open vSwitch, other vendors' routers and hosts with
-//! `arp_ignore` do not answer ARP for their own addresses. So the prober then looks for ICMP
-//! errors, and pings 192.0.2.2 outside the tunnel to tell a dead host from a closed port. Another
-//! probe checks that the path carries the tunnel's largest packets.
-//!
-//! The probes are combined with a comparison of the tunnel's two ends, as each host has recorded
-//! its own. A fault from that comparison with `is_doubtful` is dropped if a reply comes through. A
-//! fault with `is_risk` is only a warning. Start reading at `TunnelProber::find_fault`.
+//! Any ARP reply through the tunnel shows that it works. A missing reply proves little, because
+//! Open vSwitch, other vendors' routers and hosts with `arp_ignore` do not answer for their own
+//! addresses. So the prober then looks for ICMP errors, and pings the remote outside the tunnel.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
@@ -24,7 +17,6 @@ use netpipe_sys::reachability::{self, TunnelProbeIcmpError};
 use netpipe_sys::segment_probe::{ProbeLinkAndVlanTag, probe_for_arp_reply};
 use netpipe_sys::signal::Interrupt;
 
-/// The maximum number of containers that are probed in one VLAN.
 const MAX_PROBE_TARGETS_PER_VLAN: usize = 4;
 
 /// A packet size that every IPv4 path carries (RFC 791).
@@ -39,7 +31,6 @@ const ICMP_TRIES_WITHOUT_ARP: u32 = 2;
 const LATE_ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 const LATE_ANSWER_INTERVAL: Duration = Duration::from_millis(120);
 
-/// The result of sending ARP probes through a tunnel.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ArpOutcome {
     Answered,
@@ -48,7 +39,6 @@ enum ArpOutcome {
     NotProbed,
 }
 
-/// Probes a tunnel of this host toward one of its remotes.
 #[derive(Clone, Copy)]
 pub struct TunnelProber<'a> {
     pub topology: &'a TunnelTopology,
@@ -100,7 +90,6 @@ impl TunnelProber<'_> {
             let delivery_fault = self.probe_delivery();
             let mtu_fault = mtu_probe.join().ok()?;
             let candidates = [delivery_fault, recorded_fault, mtu_fault];
-            // Prefer a real problem to a fault that is only a warning (`is_risk`).
             candidates
                 .into_iter()
                 .flatten()
@@ -126,7 +115,6 @@ impl TunnelProber<'_> {
         };
 
         for vlan in self.topology.used_vlans(remote_end) {
-            // Take one IPv4 address from each container in this VLAN of the remote bridge.
             let addresses = self
                 .topology
                 .attachments_in_vlan(remote_end.host_bridge_vlan(vlan))
@@ -329,7 +317,6 @@ impl TunnelProber<'_> {
         traffic
     }
 
-    /// Sends tunnel packets to the remote, and returns the ICMP error that they cause, if any.
     fn probe_for_icmp_error(&self, arp_outcome: ArpOutcome) -> Option<TunnelProbeIcmpError> {
         // Skip the probe with Open vSwitch's userspace datapath: the kernel may reject packets that
         // the switch accepts.
@@ -454,7 +441,6 @@ impl TunnelProber<'_> {
             return None;
         }
 
-        // Small packets pass and the largest do not, so search for the limit between them.
         let path_mtu =
             reachability::find_path_mtu(MIN_IPV4_PACKET_BYTES..needed_bytes, path_carries_size);
         let detail = format!(
@@ -463,7 +449,6 @@ impl TunnelProber<'_> {
         );
         let advice = mtu_change_hint(record, path_mtu - overhead);
         let mut hint = format!("lower the MTU at all ends; {advice}");
-        // For `gretap` over IPv4, the hint offers fragmenting as an alternative to a lower MTU.
         let can_fragment = remote.is_ipv4() && !record.ovs;
         if can_fragment && record.encap.kind == TunnelKind::Gretap {
             hint += "; or, where `ip route get` shows the path's MTU, repeat `tunnel add` unchanged \

@@ -1,14 +1,8 @@
 //! A model of the tunnels and bridges of all hosts, built from their records, and a simulation of
 //! where a broadcast spreads in it.
 //!
-//! To diagnose a tunnel, `netpipe status` and `netpipe trace` need to know which containers should
-//! be able to reach each other. The unit of the model is a segment, one VLAN of one bridge of a
-//! host, such as VLAN 10 of `br0` on `h1`. Each container's interface, or attachment, is in one
-//! segment. Each host has recorded its own end of a tunnel, and two ends that agree and send to
-//! each other connect their segments.
-//!
-//! `simulate_broadcast` follows those connections as a frame would. If the frame reaches the
-//! segment of `db`, then `db` should be reachable.
+//! The unit of the model is a segment, one VLAN of one bridge of a host. Two tunnel ends that agree
+//! and send to each other connect their segments.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
