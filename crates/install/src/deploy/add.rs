@@ -1,22 +1,8 @@
 //! `netpipe fabric add`: installs netpipe on other machines over SSH, and joins them to this host's
-//! fabric. Start at `FabricAddCommand::run`.
+//! fabric, which it creates if necessary.
 //!
-//! A *fabric* is a group of hosts joined by tunnels and a shared database, the store. A user on
-//! `h1` who runs `netpipe fabric add h2 h3` should end up with three such hosts, even if no fabric
-//! existed before.
-//!
-//! A mistake should be found before anything has changed, so the command works in two phases. It
-//! first opens a *session* to every new host, which is an SSH connection to an uploaded copy of
-//! netpipe, and checks names, ports and firewalls. Only then does it create the fabric if
-//! necessary, and add the hosts one at a time. Each gets a single-use token with which it joins at
-//! a *manager*, a host that admits new ones. The change is committed once the host's *agent*,
-//! netpipe's daemon, runs and packets reach it.
-//!
-//! A join may change the *voters*, the hosts that form the store's Raft quorum, so the command lets
-//! them settle before the next one. A failure is rolled back as far as it reaches:
-//! - A check fails: no host has been changed.
-//! - `h2` fails: it is rolled back, and so is the fabric if this command has created it.
-//! - `h3` fails: it is rolled back, `h2` stays, and the same command continues later.
+//! All hosts are checked before any is changed. They then join one at a time, and a host that fails
+//! is rolled back. So is a fabric that this command has created, unless an earlier host is in it.
 
 use std::net::{IpAddr, TcpListener};
 use std::time::Duration;
@@ -45,7 +31,6 @@ use netpipe_sys::wait_notice::print;
 /// The lifetime of a join token, in seconds. It must cover installing the binaries.
 const JOIN_TOKEN_LIFETIME_SECS: u64 = 600;
 
-/// How many hosts may join with one token.
 const JOIN_TOKEN_USES: u32 = 1;
 
 /// How long to wait for packets to reach a new host, or for the store to respond after its voters
@@ -58,7 +43,6 @@ const AT_FIRST_SUCCESS: Duration = Duration::ZERO;
 /// The action that the error names if this host is not a manager.
 const ADMIN_ACTION_LABEL: &str = "add a host";
 
-/// The arguments of one `netpipe fabric add`.
 pub struct FabricAddCommand<'a> {
     pub options: &'a HostGlobalOptions,
     pub destinations: &'a [SshDestination],
@@ -73,7 +57,6 @@ pub struct FabricAddCommand<'a> {
 /// The changes that `fabric add` made and kept, even if it failed later.
 #[derive(Debug, Default, Serialize)]
 pub struct FabricAddReport {
-    /// Whether this command created the fabric.
     pub created: bool,
     pub hosts: Vec<AddedHost>,
 }
@@ -88,7 +71,6 @@ pub struct AddedHost {
 }
 
 impl FabricAddReport {
-    /// Returns the hosts that have joined, without those that were already in the fabric.
     fn newly_added_hosts(&self) -> impl Iterator<Item = &AddedHost> {
         self.hosts
             .iter()
@@ -96,7 +78,6 @@ impl FabricAddReport {
     }
 }
 
-/// A host that has passed the checks.
 struct CheckedHost {
     session: InstallerSession,
     /// How to install netpipe there; `None` if the host is already in the fabric.
@@ -108,12 +89,10 @@ impl CheckedHost {
     /// it is a member is not checked: it has passed the connectivity checks before, and still
     /// occupies the fabric's ports.
     fn needs_connectivity_check(&self) -> bool {
-        // `facts` is what the host has reported about itself over the session.
         self.method.is_some() && self.session.facts.fabric.is_none()
     }
 }
 
-/// Returns a function that prefixes an error with the host that could not be added.
 fn cannot_add_error_prefixer(destination: &SshDestination) -> impl Fn(Error) -> Error {
     move |error| error.with_prefix(&format!("cannot add `{destination}`"))
 }
@@ -167,7 +146,6 @@ impl FabricAddCommand<'_> {
         }
     }
 
-    /// Adds hints that say which hosts were added before `error`, and how to continue.
     fn add_progress_hints(&self, mut error: Error, report: &FabricAddReport) -> Error {
         let added = join_with_commas(
             report
@@ -186,7 +164,6 @@ impl FabricAddCommand<'_> {
         ))
     }
 
-    /// Adds the hosts in order, and stops at the first failure.
     fn add_hosts(&self, hosts: Vec<CheckedHost>, report: &mut FabricAddReport) -> Result<()> {
         for (destination, host) in self.destinations.iter().zip(hosts) {
             let added = self
@@ -238,7 +215,6 @@ impl FabricAddCommand<'_> {
         Ok(existing_fabric)
     }
 
-    /// Opens a session to one host, and decides whether and how to install netpipe there.
     fn connect_and_check_host(
         &self,
         destination: &SshDestination,
@@ -249,7 +225,6 @@ impl FabricAddCommand<'_> {
         let session =
             InstallerSession::open(&label, Some(destination), self.releases, self.interrupt)?;
 
-        // Compare the host with the fabric's hosts, and with the earlier hosts of this command.
         let earlier = Vec::from_iter(
             earlier_hosts
                 .iter()
@@ -355,8 +330,6 @@ impl FabricAddCommand<'_> {
         self.interrupt.fail_if_interrupted()?;
         let name = session.facts.name.clone();
 
-        // A host that was in the fabric already is reported with the address and the release that
-        // it has.
         let (address, version, action) = match method {
             Some(method) => (
                 self.install_and_join(&mut session, method)?,
@@ -400,7 +373,6 @@ impl FabricAddCommand<'_> {
         })
     }
 
-    /// Looks up the address at which the other hosts reach the existing host `name`.
     fn read_fabric_address(&self, name: &str) -> Result<IpAddr> {
         self.fabric_monitor()
             .poll_until_ok(JOIN_TIMEOUT, AT_FIRST_SUCCESS, |ctx| {
@@ -429,8 +401,7 @@ impl FabricAddCommand<'_> {
                 .create_token(JOIN_TOKEN_LIFETIME_SECS, JOIN_TOKEN_USES)
         })?;
 
-        // Have the host install netpipe and join. The installation stays provisional until packets
-        // pass and it is committed below.
+        // The installation stays provisional until packets pass and it is committed below.
         let request = InstallerRequest::Install {
             method,
             token: Some(token.to_string()),
@@ -447,8 +418,6 @@ impl FabricAddCommand<'_> {
             Err(error) => error,
         };
 
-        // Undo both sides: the installation on the new host, and then its token or its entry in the
-        // fabric.
         let rollback_hint = format!("`{}` was left as it was", session.label);
         let error = session.undo(error, &rollback_hint);
         Err(match self.revoke_token_or_expel_host(&token, &name) {
@@ -510,7 +479,6 @@ impl FabricAddCommand<'_> {
         })
     }
 
-    /// Waits until the fabric is stable, and prints its remaining problems as warnings.
     fn warn_of_faults(&self) {
         print("waiting until the fabric is ready");
         let monitor = self.fabric_monitor();

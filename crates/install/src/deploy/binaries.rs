@@ -1,9 +1,8 @@
 //! Puts netpipe's programs in place on a host, in a way that can be undone.
 //!
-//! `netpipe fabric add` and `netpipe fabric upgrade` upload the programs to a temporary directory
-//! on the host, where they are called *staged*. This module copies them to their final place, or
-//! installs their Debian package. Whether the new version works is known only later, so a replaced
-//! `netpipe` is kept beside the new one, as `.netpipe.earlier`, until the change is confirmed.
+//! The programs are *staged* in a temporary directory on the host. Whether the new version works is
+//! known only later, so a replaced `netpipe` is kept beside the new one, as `.netpipe.earlier`,
+//! until the change is confirmed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,7 +15,6 @@ use netpipe_base::file::{self, AtomicFile, Durability, FileMode};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_host::setup::runc_wrapper;
 
-/// How netpipe's binaries are installed on a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum InstallMethod {
     /// Keep the existing executable at this path.
@@ -28,7 +26,6 @@ pub enum InstallMethod {
 }
 
 impl InstallMethod {
-    /// Returns the path of the `netpipe` executable after installation.
     pub fn program_path(&self) -> &Path {
         match self {
             Self::Keep(path) | Self::Copy(path) => path,
@@ -49,10 +46,8 @@ fn restore_file(path: &Path, backup: Option<&Path>) -> Result<()> {
     file::remove_if_exists(backup)
 }
 
-/// A file that the installation has written.
 struct WrittenFile {
     path: PathBuf,
-    /// The backup of the file that it replaced, if any.
     backup: Option<PathBuf>,
 }
 
@@ -85,7 +80,6 @@ impl BinaryInstallUndoLog {
         match method {
             InstallMethod::Keep(_) => Ok(()),
             InstallMethod::Copy(path) => {
-                // Install `netpipe-member`, which serves the hosts' shared database, and then `netpipe`.
                 let staged_member = find_raft_member_binary(&staged);
                 let member = find_raft_member_binary(path);
                 self.copy_with_backup(&staged_member, &member)

@@ -1,13 +1,8 @@
 //! Decides whether and how `netpipe fabric add` or `netpipe fabric upgrade` may install netpipe on
 //! a host.
 //!
-//! The decisions rest on the facts that the host has reported about itself, its `DeployHostFacts`,
-//! so this module performs no I/O. It catches the usual mistakes: the same machine is listed twice,
-//! two machines have the same name, or the host is in another *fabric* (a group of hosts joined by
-//! tunnels and a shared database, which gives each of them a unique number). It also refuses a
-//! downgrade, and leaves a program that belongs to a Debian package to `dpkg`.
-//!
-//! In error messages, "it" is the host that is being checked.
+//! The decisions rest on the host's `DeployHostFacts`, so this module performs no I/O. In error
+//! messages, "it" is the host that is being checked.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +20,6 @@ pub struct KnownFabricHosts {
     pub id: Option<HexBytes32>,
     /// This host's machine id, in the form of [`DeployHostFacts::machine`].
     pub machine: String,
-    /// This host's name.
     pub name: String,
     /// Each fabric host's number, by host name.
     pub hosts: BTreeMap<String, u16>,
@@ -70,7 +64,6 @@ impl KnownFabricHosts {
         Ok(true)
     }
 
-    /// Fails if the host is the same machine as this host or one of `earlier_hosts`.
     fn require_distinct_machine(
         &self,
         facts: &DeployHostFacts,
@@ -90,7 +83,6 @@ impl KnownFabricHosts {
         Ok(())
     }
 
-    /// Fails if this host, a host of the fabric or one of `earlier_hosts` has the host's name.
     fn require_unused_name(
         &self,
         facts: &DeployHostFacts,
@@ -124,7 +116,6 @@ impl KnownFabricHosts {
         Ok(())
     }
 
-    /// Fails unless `facts` describe the fabric's host called `name`.
     pub fn require_expected_host(&self, name: &str, facts: &DeployHostFacts) -> Result<()> {
         if facts.name == name && self.contains_host(facts) {
             return Ok(());
@@ -139,7 +130,6 @@ impl KnownFabricHosts {
     }
 }
 
-/// Fails if the installed `version` is newer than this release.
 pub fn reject_downgrade(version: &str) -> Result<()> {
     if parse_release_numbers(version) <= parse_release_numbers(VERSION) {
         return Ok(());

@@ -1,18 +1,8 @@
 //! Checks, before `netpipe fabric add` changes any host, that the hosts will be able to reach each
-//! other. Start at `check_new_hosts_can_reach_fabric`.
-//!
-//! A working SSH login proves little, because a *fabric*, a group of hosts joined by tunnels and a
-//! shared database, uses other ports and needs them in both directions. So this host sends requests
-//! to each new host's *installer*, a copy of netpipe that answers over SSH:
-//! - `Check`: test the kernel and the ports, and report the host's address.
-//! - `Firewall`: list the rules that the host's firewall lacks. The user is shown those rules.
-//! - `Connect`: try to connect to a *manager*, a host at which new ones join.
+//! other. A working SSH login proves little, because a fabric needs other ports, in both
+//! directions.
 //!
 //! `requirements` has the settings of the fabric, which may exist or merely be planned.
-//!
-//! NAT complicates the first join. A cloud machine may have only `10.0.0.4` on its interface, while
-//! others reach it at a public address. If a new host cannot reach the planned manager, the address
-//! that its SSH server sees for this host is tried instead.
 
 use std::net::IpAddr;
 
@@ -64,13 +54,11 @@ impl HostAddresses {
         &self.list[self.existing_count..]
     }
 
-    /// Returns whether the fabric already has hosts besides this one.
     fn has_other_hosts(&self) -> bool {
         self.existing_count > 1
     }
 }
 
-/// What stands between the new hosts and the fabric.
 struct Obstacles {
     /// The firewall rules that each host lacks, with the host's name in messages.
     missing_rules: Vec<(String, MissingFirewallRules)>,
@@ -80,7 +68,6 @@ struct Obstacles {
     connect_error: Option<Error>,
 }
 
-/// Sends `request` to a new host, and returns its reply. An error names that host.
 fn send_installer_request(
     host: &mut InstallerSession,
     request: &InstallerRequest,
@@ -119,7 +106,6 @@ fn plan_manager_at_nat_ip_if_unreachable(
     let local_address = requirements.managers()[0];
     let is_alternative =
         |ip: &IpAddr| *ip != local_address && ip.is_ipv6() == local_address.is_ipv6();
-    // `host.client` is this host's address as the new host's SSH server sees it.
     let Some(nat_address) = host.client.filter(is_alternative) else {
         return;
     };
@@ -136,7 +122,6 @@ fn plan_manager_at_nat_ip_if_unreachable(
     }
 }
 
-/// Asks `host` to connect to a manager in `requirements`, and returns whether it could.
 fn can_reach_manager(host: &mut InstallerSession, requirements: &FabricPreflightConfig) -> bool {
     host.send_and_expect_done(&InstallerRequest::Connect(requirements.clone()))
         .is_ok()
@@ -228,8 +213,7 @@ fn find_obstacles(
     new_hosts: &mut [&mut InstallerSession],
     addresses: &HostAddresses,
 ) -> Result<Obstacles> {
-    // Check this host's firewall first. Without a fabric, this host's address is the first in the
-    // list.
+    // Without a fabric, this host's address is the first in the list.
     let local_address = ctx
         .membership
         .as_ref()
@@ -247,7 +231,6 @@ fn find_obstacles(
         connect_error: None,
     };
 
-    // Then check each new host's firewall against all other hosts, and its connection to a manager.
     for (host, address) in new_hosts.iter_mut().zip(addresses.of_new_hosts()) {
         let peers = predict_peer_source_ips_after_nat(*address, &addresses.list);
         let request = InstallerRequest::Firewall(requirements.clone(), peers);
@@ -296,7 +279,6 @@ fn fail_or_warn(obstacles: Obstacles, addresses: &HostAddresses) -> Result<()> {
     Err(error.with_hint(advice.join("\n")))
 }
 
-/// Returns the messages that explain how to open each closed firewall.
 fn describe_missing_rules(obstacles: &Obstacles, addresses: &HostAddresses) -> Vec<String> {
     let mut messages = Vec::new();
     for (host, missing) in &obstacles.missing_rules {

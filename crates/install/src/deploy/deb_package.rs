@@ -1,10 +1,7 @@
-//! Installs netpipe's Debian package on a host, in a way that can be undone. Start at
-//! `PackageBackup`.
+//! Installs netpipe's Debian package on a host, in a way that can be undone.
 //!
-//! If `netpipe fabric upgrade` finds a host unhealthy with the new version, the previous package
-//! must go back on. But `dpkg` does not keep the file from which a package was installed. So before
-//! the installation, this module rebuilds a package from the installed files, and a rollback
-//! installs that one.
+//! `dpkg` does not keep the file from which a package was installed. So the previous package is
+//! first rebuilt from the installed files, and a rollback installs that one.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,7 +15,6 @@ pub const PROGRAM_PATH: &str = "/usr/bin/netpipe";
 
 const PACKAGE_NAME: &str = "netpipe";
 
-/// How many words of a failed command's stderr an error quotes.
 const MAX_QUOTED_WORDS: usize = 60;
 
 /// The state of netpipe's Debian package before an installation, for rolling it back.
@@ -78,12 +74,10 @@ impl PackageBackup {
     }
 }
 
-/// Returns the path of the Debian package that was uploaded next to the `staged` executable.
 pub fn staged_package_path(staged: &Path) -> PathBuf {
     staged.with_file_name("netpipe.deb")
 }
 
-/// Runs a dpkg command, and returns its standard output.
 fn run_dpkg_command(command: &mut Command) -> Result<String> {
     let name = command.get_program().display().to_string();
     let output = command.stdin(Stdio::null()).output();
@@ -122,7 +116,7 @@ pub fn is_installable() -> bool {
     has_own_architecture && pipework.is_err()
 }
 
-/// Rebuilds a package from the installed files, because dpkg does not keep the original package.
+/// Returns the path of a package that is rebuilt from the installed files, in `directory`.
 fn repack_installed_package(directory: &Path) -> Result<PathBuf> {
     let root = directory.join("earlier");
     let package = directory.join("earlier.deb");

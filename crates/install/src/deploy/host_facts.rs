@@ -1,12 +1,5 @@
-//! What a host reports about itself before netpipe is installed or upgraded there. Start at
-//! `DeployHostFacts::read`.
-//!
-//! `netpipe fabric add` and `netpipe fabric upgrade` upload ("stage") a copy of netpipe on the
-//! host, the *installer*, which first collects these facts and changes nothing. From them, the
-//! command decides what to do. The host may already be in a *fabric*, a group of hosts joined by
-//! tunnels and a shared database, which the program `netpipe-member` serves. It may lack systemd or
-//! a container engine. Or it may have the right programs on disk, while its *agent* (netpipe's
-//! daemon) or its *controller* (the process that keeps it in its fabric) still runs the old ones.
+//! What a host reports about itself before netpipe is installed or upgraded there. Collecting these
+//! facts changes nothing.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -62,7 +55,6 @@ pub struct InstalledProgram {
     pub path: PathBuf,
     /// The installed version; empty if the executable fails to run.
     pub version: String,
-    /// Whether a Debian package owns the executable.
     pub is_packaged: bool,
     /// Whether the installed `netpipe` and `netpipe-member` are identical to the uploaded binaries.
     pub is_same: bool,
@@ -114,7 +106,6 @@ fn find_installed_path() -> Option<PathBuf> {
     candidates.find_map(|path| path.canonicalize().ok())
 }
 
-/// Returns the version that `program --version` prints; `None` if it prints none.
 fn query_version(program: &Path) -> Option<String> {
     let output = Command::new(program)
         .arg("--version")
@@ -136,7 +127,6 @@ fn are_programs_identical(installed: &Path, staged: &Path) -> bool {
         )
 }
 
-/// Returns whether the agent runs `program`, as does the controller if there is one.
 fn do_services_run(program: &Path, state_dir: &Path) -> bool {
     let is_current = |pid| !is_running_old_binary(pid, program);
     agent::running_pid(state_dir).is_some_and(is_current)
@@ -163,7 +153,6 @@ fn collect_stateful_containers(ctx: &Context) -> Vec<String> {
 }
 
 impl InstalledProgram {
-    /// Inspects the installed `netpipe`, if there is one. `staged` is the uploaded executable.
     fn find(ctx: &Context, staged: &Path) -> Option<Self> {
         let path = find_installed_path()?;
         Some(Self {

@@ -1,21 +1,9 @@
-//! `netpipe fabric installer`: the remote half of `netpipe fabric add` and
-//! `netpipe fabric upgrade`. Start at `serve_stdin_requests`.
+//! `netpipe fabric installer`: the remote half of `netpipe fabric add` and `netpipe fabric
+//! upgrade`.
 //!
-//! A user who adds `h2` to a *fabric*, a group of hosts joined by tunnels and a shared database,
-//! runs the command on another host. That command opens an SSH connection to `h2`, the *session*,
-//! uploads netpipe, and starts the upload with this subcommand. The installer then inspects and
-//! changes `h2` on the session's requests: it checks the kernel and ports, installs the programs
-//! and joins the fabric.
-//!
-//! If the *agent*, netpipe's daemon, is running, the installer makes sure that it runs the new
-//! program. The same goes for the *controller*, the process that keeps a host in its fabric.
-//!
-//! An installation is provisional until the session has found the host healthy. It ends in one of
-//! three ways:
-//! - The session sends `Commit`: the backups of the replaced programs are deleted.
-//! - The session sends `Undo`: the host is restored.
-//! - The connection is lost, or the session stays silent for too long: nobody could ask for a
-//!   rollback any more, so the installer restores the host by itself.
+//! An installation is provisional until the session sends `Commit` or `Undo`. If the connection is
+//! lost, or the session stays silent for too long, nobody could ask for a rollback any more, so the
+//! installer restores the host by itself.
 
 use std::fs;
 use std::io::Write as _;
@@ -93,13 +81,11 @@ impl Drop for InstallLock {
 
 /// An installation that the session has not confirmed yet, with the state needed to roll it back.
 struct UncommittedInstall {
-    /// The state of the host before the installation.
     baseline: PreInstallSnapshot,
     programs: BinaryInstallUndoLog,
     _lock: InstallLock,
 }
 
-/// The state of the installer between requests.
 struct Installer<'a> {
     options: &'a HostGlobalOptions,
     /// Writes a line to the session.
@@ -157,7 +143,6 @@ fn read_host_facts(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result
 }
 
 impl Installer<'_> {
-    /// Carries out one request, and returns its final reply.
     fn handle_request(&mut self, request: InstallerRequest) -> Result<InstallerReply> {
         let options = self.options;
         let open_context = || options.build_context(StoreAccessMode::Report, Interrupt::default());
@@ -248,7 +233,6 @@ impl Installer<'_> {
             self.restart_services(method, agent_pid, &state_dir)?;
         }
 
-        // Without a token, as in an upgrade, the host has no fabric to join.
         let Some(token) = token else {
             return Ok(());
         };
@@ -305,7 +289,6 @@ impl Installer<'_> {
         }
         let output = child.wait_with_output().or_file_error("run", program)?;
 
-        // Pass the program's warnings on to the session, whether or not it has succeeded.
         let stderr = String::from_utf8_lossy(&output.stderr);
         for text in stderr
             .lines()

@@ -26,7 +26,6 @@ pub use release::{AvailableReleases, VERSION};
 pub use ssh_destination::SshDestination;
 pub use upgrade::{FabricUpgradeCommand, UpgradedHost};
 
-/// The result of adding or upgrading one host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum HostDeployOutcome {

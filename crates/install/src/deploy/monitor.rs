@@ -1,22 +1,8 @@
 //! Watches the fabric from this host, to judge whether `netpipe fabric add` or
 //! `netpipe fabric upgrade` has worked on another one.
 //!
-//! A *fabric* is a group of hosts joined by tunnels and a shared database, the store. An
-//! installation on `h2` that exits successfully proves little: its *agent*, netpipe's daemon, may
-//! crash a second later, or packets may not reach it. So the command polls from outside before it
-//! commits. A new host must run its agent and answer a ping. An upgraded host must run the new
-//! version and stay healthy for three seconds.
-//!
-//! Health is judged by *findings*, the results of netpipe's health checks. After an upgrade:
-//! - A *fault*, a finding about the fabric itself, fails the check in any case.
-//! - A problem that existed before the upgrade is excused, and so is another host's.
-//! - A container that is missing from service discovery may just be starting, so that problem is
-//!   watched over several checks.
-//! - Any other problem fails the check.
-//!
-//! Adding hosts can also change the *managers*, the hosts that keep a copy of the store, and the
-//! *voters*, those managers that form its Raft quorum. `wait_until_voters_settle` waits for a
-//! change that is under way. `wait_until_stable` also waits for promotions that have yet to start.
+//! An installation that exits successfully proves little: the agent may crash a second later, or
+//! packets may not reach the host. So the command polls from outside before it commits.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -157,7 +143,6 @@ impl FabricMonitor<'_> {
     /// Waits until a new host's agent is running and packets reach the host. Returns the host's
     /// address.
     pub fn wait_until_joined(&self, name: &str, timeout: Duration) -> Result<std::net::IpAddr> {
-        // One success is enough, hence the zero duration.
         self.poll_until_ok(timeout, Duration::ZERO, |ctx| {
             let status = collect_fabric_status(ctx)?;
             let host = status.hosts.iter().find(|host| host.name == name);
@@ -201,7 +186,6 @@ impl FabricMonitor<'_> {
     }
 }
 
-/// The repeated health check of one upgraded host.
 struct UpgradeWatch<'a> {
     host_name: &'a str,
     known_problems: &'a [FindingId],
@@ -210,14 +194,12 @@ struct UpgradeWatch<'a> {
     observation: Option<DiscoveryObservation>,
 }
 
-/// Tracks for how long containers have been missing from service discovery.
 struct DiscoveryObservation {
     started: Instant,
     debouncer: ProblemDebouncer,
 }
 
 impl UpgradeWatch<'_> {
-    /// Runs one health check, and fails if the fabric has a fault or there is a new problem.
     fn require_no_new_problem(&mut self, ctx: &Context) -> Result<()> {
         // Take `observation` out of `self`, so that an early return resets it. The problem that
         // causes such a return may have hidden that a container is missing from service discovery.
@@ -273,7 +255,6 @@ impl UpgradeWatch<'_> {
     }
 }
 
-/// Fails unless the host `name` runs an agent of this version.
 fn require_upgraded_agent(ctx: &Context, name: &str) -> Result<()> {
     let agents = host::list_running_agents(ctx.records.kv()?)?;
     if agents
@@ -324,8 +305,6 @@ fn retain_new_problems(findings: &mut Vec<Finding>, known_problems: &[FindingId]
     }
 }
 
-/// Probes all hosts of the fabric, without retrying those that do not respond, and returns the
-/// fabric's status.
 fn collect_fabric_status(ctx: &Context) -> Result<FabricStatus> {
     let membership = ctx.membership.as_ref().ok_or_else(not_in_fabric_error)?;
     let max_hosts = None;

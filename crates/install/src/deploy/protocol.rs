@@ -1,12 +1,8 @@
 //! The messages by which `netpipe fabric add` and `netpipe fabric upgrade` control another host,
 //! each sent as one line of JSON.
 //!
-//! The command's side is the *session*, an SSH connection. The other side is the *installer*, a
-//! copy of netpipe that the session has uploaded. The installer begins by sending `Facts` about its
-//! host. The session may then ask for checks, such as whether the host can reach a *manager*, a
-//! host that admits new ones to the *fabric* (a group of hosts joined by tunnels and a shared
-//! database). Finally it sends `Install`, followed by `Commit` to keep the result or `Undo` to roll
-//! it back.
+//! The installer begins by sending `Facts` about its host. The session may then ask for checks.
+//! Finally it sends `Install`, followed by `Commit` to keep the result or `Undo` to roll it back.
 
 use std::io::Read;
 use std::net::IpAddr;
@@ -36,7 +32,6 @@ pub enum InstallerRequest {
     Check(FabricPreflightConfig),
     /// Asks which rules the host's firewall lacks for the peers at these addresses.
     Firewall(FabricPreflightConfig, Vec<IpAddr>),
-    /// Checks that the host can reach a manager.
     Connect(FabricPreflightConfig),
     /// Installs the binaries, and joins the fabric if a token is given.
     Install {

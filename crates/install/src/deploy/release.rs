@@ -1,11 +1,8 @@
 //! Chooses the programs that `netpipe fabric add` and `netpipe fabric upgrade` upload to another
-//! host. Start at `AvailableReleases`.
+//! host.
 //!
-//! A release has two programs: `netpipe`, and `netpipe-member`, which serves the Raft database that
-//! the hosts share. Normally this host sends its own. That does not work if it is an `amd64`
-//! machine and the other host is `arm64`, so the user can pass a release archive or a Debian
-//! package with `--from`. The architecture of such a file is read from the ELF header of the
-//! `netpipe` inside it, and the file is preferred to this host's own programs.
+//! Normally this host sends its own `netpipe` and `netpipe-member`. A release archive or Debian
+//! package from `--from`, as another architecture needs, is preferred to those.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -51,7 +48,6 @@ pub(super) struct ReleaseBinaries {
     /// A description of where the binaries came from, for messages.
     pub source: String,
     pub netpipe: Vec<u8>,
-    /// The contents of `netpipe-member`.
     pub member: Vec<u8>,
     /// The contents of a Debian package for the same architecture; empty if there is none.
     pub package: Vec<u8>,
@@ -89,7 +85,6 @@ fn parse_elf_arch(program: &[u8]) -> Option<&'static str> {
     }
 }
 
-/// Returns the path of the `netpipe-member` executable that belongs to the `netpipe` at `program`.
 pub(super) fn find_raft_member_binary(program: &Path) -> PathBuf {
     let candidates = ["netpipe-member", "../lib/netpipe/netpipe-member"];
     let [sibling, in_lib_dir] = candidates.map(|candidate| program.with_file_name(candidate));
@@ -117,7 +112,6 @@ fn read_file_from_archive(path: &Path, is_package: bool, name: &str) -> Result<O
     extract_with_tar(tar, name)
 }
 
-/// Extracts the file `name` from a Debian package, by piping dpkg-deb into tar.
 fn extract_from_package(package: fs::File, name: &str) -> Result<Option<Vec<u8>>> {
     let mut unpacker = Command::new("dpkg-deb")
         .args(["--fsys-tarfile", "/dev/stdin"])
@@ -226,7 +220,6 @@ impl ReleaseBinaries {
 }
 
 impl AvailableReleases {
-    /// Reads this host's own programs, and those in the `files` that were passed with `--from`.
     pub fn read(files: &[PathBuf]) -> Result<Self> {
         let mut from_files = BTreeMap::<_, ReleaseBinaries>::new();
         for file in files {
@@ -254,7 +247,6 @@ impl AvailableReleases {
         Ok(Self { local, from_files })
     }
 
-    /// Returns the binaries for a host whose `uname -m` is `machine`.
     pub(super) fn for_architecture(&self, machine: &str) -> Result<&ReleaseBinaries> {
         let architecture = uname_to_release_arch(machine);
         let local_architecture = uname_to_release_arch(std::env::consts::ARCH);

@@ -1,17 +1,8 @@
 //! Remembers how a host was before an installation, so that a failed `netpipe fabric add` or
 //! `netpipe fabric upgrade` can put it back.
 //!
-//! What must be undone depends on where the host started:
-//! - A machine that never had netpipe (`was_unused`) leaves the *fabric*, the group of hosts joined
-//!   by tunnels and a shared database, the store. netpipe is then uninstalled.
-//! - A machine that used netpipe on its own also leaves, but keeps its data.
-//! - A host that was in the fabric already (`was_in_fabric`) stays in it, and gets its previous
-//!   programs back.
-//!
-//! The rollback also clears up after what ran in the meantime. It removes the Docker networks of a
-//! newly started *agent*, netpipe's daemon, and the backups that the host made as a *voter* in the
-//! store's Raft quorum. It also stops a *controller*, the process that keeps a host in its fabric,
-//! if that process still runs the removed program.
+//! A host that was in the fabric already gets its previous programs back. Any other host leaves the
+//! fabric, and netpipe is uninstalled from one that had never used it.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -27,7 +18,6 @@ use netpipe_plugins::docker::mirrored_network;
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::drain::DrainWaitOptions;
 
-/// A host's state before an installation, as far as a rollback needs it.
 pub struct PreInstallSnapshot {
     options: HostGlobalOptions,
     /// The part of the state that belongs to `netpipe setup`.
@@ -48,10 +38,8 @@ fn is_running_deleted_binary(pid: u32) -> bool {
     program.is_ok_and(|path| path.to_string_lossy().ends_with(" (deleted)"))
 }
 
-/// Returns the store's backup directory and its entries; empty if the directory does not exist.
 fn list_existing_store_backups(options: &HostGlobalOptions) -> BTreeSet<PathBuf> {
     let directory = membership::backup_dir_path(&options.state_dir_or_default());
-    // The first `flatten` skips an unreadable directory, and the second skips an unreadable entry.
     fs::read_dir(&directory)
         .into_iter()
         .flatten()
@@ -74,7 +62,6 @@ pub fn leave_fabric_without_drain(options: &HostGlobalOptions, force: bool) -> R
 }
 
 impl PreInstallSnapshot {
-    /// Records the host's present state. Changes nothing.
     pub fn capture(options: &HostGlobalOptions) -> Result<Self> {
         let options = options.with_settings_file_defaults()?;
         let state_dir = options.state_dir_or_default();
@@ -118,7 +105,6 @@ impl PreInstallSnapshot {
         // This lock keeps the agent from recreating its Docker networks until the rollback is over.
         let mut _suspend_lock = None;
 
-        // Uninstall netpipe from a host that did not use it before.
         if self.was_unused && options.state_dir_or_default().exists() {
             let removed = Uninstaller::new(options, SetupPaths::for_this_host())
                 .and_then(|uninstaller| uninstaller.run(&interrupt, &|_| ()));

@@ -1,20 +1,9 @@
 //! One SSH connection by which `netpipe fabric add` or `netpipe fabric upgrade` changes a host.
-//! Start at `InstallerSession::open`.
 //!
-//! The host may not have netpipe yet, and the user may need `sudo` there. The session therefore
-//! logs in, becomes root, uploads the binaries, and from then on exchanges requests and replies
-//! with the uploaded netpipe, the *installer*. All of that passes through the stdin and stdout of a
-//! single `ssh`.
-//!
-//! The remote command is `sh`, which every login shell can start. The stream then has three stages:
-//! - `BECOME_ROOT_SCRIPT` reports the login, and runs `sudo` if necessary.
-//! - `STAGE_BINARIES_SCRIPT` receives the binaries, and starts the installer.
-//! - The installer reads requests and writes replies, each as one line of JSON.
-//!
-//! Scripts and data share one stream, so a shell that read ahead would swallow data. Each script
-//! therefore prints a marker line such as `@netpipe size` before it waits for input, and that input
-//! is sent only after the marker. `RemoteShell` deals with these lines (*messages*), and
-//! `InstallerSession` with the installer's requests and replies.
+//! The remote command is `sh`, which every login shell can start. Its stdin carries
+//! `BECOME_ROOT_SCRIPT`, `STAGE_BINARIES_SCRIPT` with the binaries, and then the installer's
+//! requests. A shell that read ahead would swallow data, so each script prints a marker line (a
+//! *message*) before it waits for input, and that input is sent only after the marker.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -97,7 +86,6 @@ const SSH_OPTIONS: [&str; 4] = [
 
 const SSH_LOGIN_HINT: &str = "check that `ssh` alone can log in there from this shell";
 
-/// How long the host may take to remove its temporary directory.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a host may send nothing, or accept no input. The slowest step is a dpkg installation on
@@ -107,7 +95,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_mins(10);
 /// How long a host may take to commit an installation, which only deletes two backup files.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How often progress is printed during a slow upload.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The number of bytes that are uploaded between two checks for a signal.
@@ -153,7 +140,6 @@ impl InstallerSession {
             command.process_group(0);
         }
 
-        // Log in and become root. The host's architecture then decides which binaries are uploaded.
         let mut shell = RemoteShell::start(command, interrupt)?;
         let Login {
             machine,
@@ -188,7 +174,6 @@ impl InstallerSession {
         Ok(())
     }
 
-    /// Receives the next reply, printing any progress messages and warnings that precede it.
     fn receive_final_reply(&mut self) -> Result<InstallerReply> {
         loop {
             match self.shell.receive_reply()? {
@@ -203,7 +188,6 @@ impl InstallerSession {
         }
     }
 
-    /// Works like `send_and_receive`, for a request whose only successful reply is `Done`.
     pub fn send_and_expect_done(&mut self, request: &InstallerRequest) -> Result<()> {
         match self.send_and_receive(request)? {
             InstallerReply::Done => Ok(()),
@@ -269,17 +253,14 @@ impl InstallerSession {
     }
 }
 
-/// What a host reports about itself during the login.
 struct Login {
     /// The output of `uname -m`.
     machine: String,
     /// The client's address as the SSH server sees it.
     client: Option<IpAddr>,
-    /// The SSH server's own address.
     server: Option<IpAddr>,
 }
 
-/// A shell on the remote host, and the pipes to it.
 struct RemoteShell {
     child: Child,
     /// The shell's input. `None` once it has been closed, or a write has failed.
@@ -391,7 +372,6 @@ impl RemoteShell {
         Ok(rest.trim().into())
     }
 
-    /// Waits for the login, and becomes root, asking the user for sudo's password if necessary.
     fn become_root(&mut self, label: &str) -> Result<Login> {
         self.send(BECOME_ROOT_SCRIPT.as_bytes());
         let connection = self.expect_message("connected")?;
@@ -405,7 +385,6 @@ impl RemoteShell {
         self.read_timeout = Some(IDLE_TIMEOUT);
         self.last_line.clear();
 
-        // Answer sudo's prompts until the root shell reports the system's name and architecture.
         let mut prompt = format!("Password for sudo on {label}: ");
         loop {
             let message = self
@@ -447,7 +426,6 @@ impl RemoteShell {
         )
     }
 
-    /// Uploads the binaries and starts the installer.
     fn upload_and_start_installer(&mut self, label: &str, release: &ReleaseBinaries) -> Result<()> {
         self.last_line.clear();
         self.send(STAGE_BINARIES_SCRIPT.as_bytes());
@@ -460,7 +438,6 @@ impl RemoteShell {
         // The script compares the total with the output of `df -k`, so send it in KiB.
         self.send(format!("{}\n", total.div_ceil(1 << 10)).as_bytes());
 
-        // Upload each file after its size, in the order that the script expects.
         let mut sent = 0;
         let mut last_progress = Instant::now();
         for file in files {
@@ -513,7 +490,6 @@ impl RemoteShell {
         Err(Error::failed(problem).with_hint(hint))
     }
 
-    /// Receives one reply of the installer, which may be a progress message or a warning.
     fn receive_reply(&mut self) -> Result<InstallerReply> {
         serde_json::from_str(&self.receive_message()?).map_err(|_| unexpected_reply_error())
     }

@@ -1,9 +1,7 @@
 //! The `[USER@]HOST` with which netpipe reaches another host over SSH, such as `root@192.0.2.1`.
 //!
-//! `netpipe fabric add` installs netpipe on a host over SSH, and `netpipe fabric upgrade` later has
-//! to reach the same host again. So the destinations that `fabric add` has used are saved by host
-//! name in the state directory. A destination becomes an argument of `ssh`, and is therefore
-//! validated when it is parsed.
+//! The destinations that `fabric add` has used are saved by host name in the state directory, for
+//! `fabric upgrade`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -26,8 +24,6 @@ pub struct SshDestination {
 /// The maximum length of a DNS name.
 const MAX_NAME_BYTES: usize = 253;
 
-/// Returns whether `text` has only letters, digits, `._-` and the characters in `extra`, and does
-/// not start like an option.
 fn is_shell_safe_name(text: &str, extra: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c) || extra.contains(c);
     (1..=MAX_NAME_BYTES).contains(&text.len())
@@ -115,7 +111,6 @@ pub(super) fn load_saved(state_dir: &Path) -> BTreeMap<String, SshDestination> {
         .collect()
 }
 
-/// Remembers that the host `name` is reached at `destination`.
 pub(super) fn save(state_dir: &Path, name: &str, destination: &SshDestination) -> Result<()> {
     let mut destinations = load_saved(state_dir);
     destinations.insert(name.into(), destination.clone());

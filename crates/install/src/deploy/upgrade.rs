@@ -1,16 +1,8 @@
 //! `netpipe fabric upgrade`: installs a new release of netpipe on all hosts of a fabric.
 //!
-//! A fabric is a group of hosts joined by tunnels and a shared database. The user runs the command
-//! on one of them, and it reaches the others over SSH. To each host it uploads the *installer*, a
-//! copy of the new netpipe. A *session* is the connection to that copy.
-//!
 //! A bad release should not take the whole fabric down. So all hosts are checked before any is
-//! changed, and then they are upgraded one at a time, with this host last. Each must become healthy
-//! with its new *agent*, netpipe's daemon, before the next one begins. If a host does not, it is
-//! rolled back and the command stops. The hosts before it keep the new release, and running the
-//! command again continues the upgrade.
-//!
-//! Start at `FabricUpgradeCommand::run`.
+//! changed, and then they are upgraded one at a time, with this host last. A host that does not
+//! become healthy is rolled back, and the command stops; running it again continues the upgrade.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -33,7 +25,6 @@ use netpipe_spec::{escape_and_truncate, join_with_commas};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::wait_notice::print;
 
-/// The arguments of one `netpipe fabric upgrade`.
 pub struct FabricUpgradeCommand<'a> {
     pub options: &'a HostGlobalOptions,
     pub releases: &'a AvailableReleases,
@@ -55,7 +46,6 @@ pub struct UpgradedHost {
     pub action: HostDeployOutcome,
 }
 
-/// A host that has passed the pre-upgrade checks.
 struct CheckedHost {
     session: InstallerSession,
     method: InstallMethod,
@@ -67,7 +57,6 @@ fn cannot_upgrade_error(name: &str, cause: Error) -> Error {
     cause.with_prefix(&format!("cannot upgrade `{}`", escape_and_truncate(name)))
 }
 
-/// Adds hints that say which hosts were upgraded before `error`, and how to continue.
 fn add_progress_hints(
     mut error: Error,
     upgraded_names: &[String],
@@ -86,14 +75,8 @@ fn add_progress_hints(
         )
 }
 
-/// Chooses a host's SSH destination. Returns `None` if there is none.
-///
-/// The first of these that exists is used:
-/// - `explicit`, from `--ssh`.
-/// - `saved`, which `netpipe fabric add` has remembered.
-/// - `address`, the host's address in the fabric.
-///
-/// `user`, from `--user`, applies unless the explicit destination has a user.
+/// Chooses the first that exists of `explicit` (from `--ssh`), `saved` (by `fabric add`) and the
+/// host's `address` in the fabric. `user` applies unless the explicit destination has a user.
 fn choose_ssh_destination(
     explicit: Option<&SshDestination>,
     saved: Option<&SshDestination>,
@@ -194,7 +177,6 @@ impl FabricUpgradeCommand<'_> {
         Ok(ordered_hosts)
     }
 
-    /// Fails if `--ssh` names a host that is not among the fabric's `host_names`.
     fn reject_unknown_destinations(&self, host_names: &[&String]) -> Result<()> {
         let Some(name) = self
             .destinations
@@ -267,7 +249,6 @@ impl FabricUpgradeCommand<'_> {
         Ok(checked_hosts)
     }
 
-    /// Opens a session, checks that it leads to the host `name`, and chooses the install method.
     fn connect_and_check_host(
         &self,
         name: &str,
@@ -309,8 +290,8 @@ impl FabricUpgradeCommand<'_> {
             return Ok(report_entry(HostDeployOutcome::Unchanged));
         }
 
-        // Have the host install the programs. It is in the fabric already, so it needs no join
-        // token. The installation stays provisional until it is committed below.
+        // The host is in the fabric already, so it needs no join token. The installation stays
+        // provisional until it is committed below.
         let request = InstallerRequest::Install {
             method,
             token: None,
@@ -335,7 +316,6 @@ impl FabricUpgradeCommand<'_> {
             Err(error) => error,
         };
 
-        // The installation or the health check has failed, so roll the host back.
         let rollback_state = if keeps_programs {
             "keeps the new programs, because they were installed before this command"
         } else {

@@ -1,10 +1,8 @@
 //! Finds and removes the Docker networks that get their links or addresses from netpipe, for
 //! `netpipe setup --undo --all`.
 //!
-//! Such a network uses netpipe's Docker plugin, which is served by the *agent*, netpipe's daemon.
-//! Docker calls the plugin to remove the network, so after the uninstall the user would be stuck
-//! with it. The networks are therefore removed while the agent still runs, after their containers
-//! have been disconnected. If Docker or the agent is stopped, the user is asked to start it first.
+//! Docker calls the agent's plugin to remove such a network, so after the uninstall the user would
+//! be stuck with it. The networks are therefore removed while the agent still runs.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -96,8 +94,6 @@ pub(super) fn list_networks_or_fail_if_daemon_down(
     Ok(networks)
 }
 
-/// Disconnects the containers from each Docker network that uses netpipe's plugin, and removes the
-/// network.
 pub(super) fn remove_netpipe_networks(ctx: &Context) -> Result<()> {
     for network in list_netpipe_networks(ctx)? {
         let mut engine = mirrored_network::connect_to_engine(&network.socket)?;

@@ -1,11 +1,8 @@
 //! Removes netpipe's files at the end of `netpipe setup --undo --all`: the state directory, the
 //! settings, and the journals in `/run`.
 //!
-//! Deleted files cannot be brought back, so whatever may matter to someone else is kept, with a
-//! warning. A state directory that the user chose may hold the user's own files, and stays as a
-//! whole. In the default one, mount points stay, and so does the data of a *store member*. That is
-//! a process which serves a database of netpipe's records for several hosts, so its data may be the
-//! last copy of their records.
+//! Whatever may matter to someone else is kept, with a warning: a custom state directory, mount
+//! points, and a store member's data, which may be the last copy of several hosts' records.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -53,7 +50,6 @@ fn remove_journal(journal: &Path) {
     }
 }
 
-/// Removes the default state directory, except mount points and members' data.
 fn remove_state_dir(state_dir: &Path, warn: &dyn Fn(&str)) -> Result<()> {
     let warn_kept = |path: &Path, reason: &str| {
         warn(&format!("`{}` is kept, because {reason}", path.display()));

@@ -1,17 +1,9 @@
 //! `netpipe setup --undo --all`: removes what netpipe has put on this host, except its programs, a
 //! custom state directory, and store data that other hosts may need.
 //!
-//! The order matters:
-//! - A host that is in a *fabric*, a group of hosts joined by tunnels, leaves it first.
-//! - netpipe's networks are removed from Docker and from the kernel, while the *agent*, netpipe's
-//!   daemon, can still answer Docker.
-//! - The setup's files are removed, and the agent is stopped.
-//! - The *store*, the database of netpipe's records, and the settings file go last, so that a
-//!   failed or interrupted removal can be repeated.
-//!
-//! This cannot be undone, so `Uninstaller::new` and `describe_removals` make their checks before
-//! anything is removed. For example, a store may be shared between hosts and served by processes
-//! called *members*, and `Uninstaller::new` refuses a host that is set up to run one.
+//! The networks go while the agent can still answer Docker. The store and the settings file go
+//! last, so that a failed or interrupted removal can be repeated. Nothing can be undone, so
+//! `Uninstaller::new` and `describe_removals` make their checks before anything is removed.
 
 mod docker;
 mod files;
@@ -94,8 +86,7 @@ impl Uninstaller {
         let ctx = self.open_context(StoreAccessMode::Report, &interrupt)?;
 
         let mut removals = Vec::new();
-        // List the removals roughly in the order in which `run` makes them, starting with the
-        // fabric.
+        // The removals are listed roughly in the order in which `run` makes them.
         if ctx.membership.is_some() {
             let FabricHosts(hosts) = mesh::read_fabric_hosts(&ctx)?;
             if hosts.len() > 1 {
@@ -171,8 +162,6 @@ impl Uninstaller {
         finish_step(&plan.ctx, stop_result, warn)?;
         drop(suspend_lock);
 
-        // With the agent gone, remove what it has left behind, and finally the records and the
-        // settings.
         remove_agent_leftovers(&state_dir);
         let standalone_journal = self.remove_network_leftovers(interrupt, warn)?;
         journals.push(standalone_journal);
@@ -253,7 +242,6 @@ fn finish_step(ctx: &Context, result: Result<()>, warn: &dyn Fn(&str)) -> Result
     result.map_err(|error| error.with_hint("run the command again to remove the rest"))
 }
 
-/// Removes netpipe's networks from the container engine, and then its objects from the kernel.
 fn remove_networks(ctx: &Context, warn: &dyn Fn(&str)) -> Result<()> {
     let removed = docker::remove_netpipe_networks(ctx)
         .and_then(|()| network_objects::remove_all_netpipe_objects(ctx));

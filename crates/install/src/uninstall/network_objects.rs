@@ -1,16 +1,8 @@
 //! Removes the links, routes and networks that netpipe has created on this host, for
 //! `netpipe setup --undo --all`.
 //!
-//! netpipe keeps a record of each object in its database, the *store*. The objects are listed from
-//! those records, and removed so that nothing is still in use when its turn comes. For example, an
-//! interface that netpipe has put into a container, an *attachment*, goes before its network, and
-//! the network before its bridge. If several hosts share the store, the networks stay for the
-//! others.
-//!
-//! A record may have been lost. So netpipe also looks for its *owner mark*, a text on a kernel
-//! object by which it recognises the object as its own.
-//!
-//! Start at `remove_all_netpipe_objects`.
+//! The objects are listed from the records and, because a record may have been lost, by their owner
+//! marks.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -68,8 +60,6 @@ pub(super) fn list_in_removal_order(ctx: &Context) -> Result<Vec<ObjectToRemove>
     let registry = ctx.registry()?;
     let mut objects = Vec::new();
 
-    // First come the containers' interfaces, the direct routes and the tunnels. `flatten` skips the
-    // records that cannot be read.
     let attachments = registry.attachments()?.records.into_iter();
     objects.extend(attachments.map(|record| ObjectToRemove::Attachment(record.into())));
     let routes = direct_route::list_readable_records(ctx)?.into_iter();
@@ -80,14 +70,12 @@ pub(super) fn list_in_removal_order(ctx: &Context) -> Result<Vec<ObjectToRemove>
     let ovs_tunnels = ovs_tunnel::list_unrecorded(ctx)?.into_iter();
     objects.extend(ovs_tunnels.map(|record| ObjectToRemove::Tunnel(record.name)));
 
-    // Then come the networks. In a shared store they stay, and so may some of their bridges.
     let mut bridges = list_netpipe_bridges(ctx)?;
     let networks = registry.readable_networks()?;
     if ctx.records.is_shared() {
         for (_, spec) in networks {
-            // `is_managed` means that netpipe provides the network's gateway. The bridge has that
-            // gateway for as long as the host uses this store, so the bridge must stay. The
-            // exception is a host in a *fabric* (`membership`), a group of hosts joined by tunnels.
+            // A managed network's bridge has the gateway for as long as the host uses this store,
+            // so the bridge must stay, unless the host is in a fabric.
             let bridge_has_gateway = spec.is_managed() && ctx.membership.is_none();
             if bridge_has_gateway {
                 bridges.retain(|bridge| spec.bridge.as_ref() != Some(bridge));
@@ -101,7 +89,6 @@ pub(super) fn list_in_removal_order(ctx: &Context) -> Result<Vec<ObjectToRemove>
         );
     }
 
-    // Finally, the NICs leave their bridges, and the bridges go.
     let ports = registry.list_records::<NicPortRecord>(&keys::host_nic_ports_prefix(&ctx.host))?;
     let ports = ports.into_iter().flatten();
     objects.extend(
@@ -123,7 +110,6 @@ fn list_netpipe_bridges(ctx: &Context) -> Result<BTreeSet<IfName>> {
         .filter(BridgeRecord::records_bridge_itself);
     let mut names = BTreeSet::from_iter(bridge_records.map(|record| record.name));
 
-    // Add the Linux bridges whose link alias says that netpipe created them as permanent.
     let mut marked_links = links::list(&mut ctx.open_host_netlink()?)?;
     marked_links.retain(|link| {
         link.is_bridge() && link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK)
@@ -134,7 +120,6 @@ fn list_netpipe_bridges(ctx: &Context) -> Result<BTreeSet<IfName>> {
             .filter_map(|link| link.name.parse().ok()),
     );
 
-    // Add the Open vSwitch bridges that are labelled as netpipe's in that switch's database.
     if ctx.has_ovs() {
         let mut ovs_bridges = ovs_bridge::list(ctx)?;
         ovs_bridges.retain(|state| ovs_port_owner::is_netpipe_bridge(&state.bridge));
@@ -147,7 +132,6 @@ fn list_netpipe_bridges(ctx: &Context) -> Result<BTreeSet<IfName>> {
     Ok(names)
 }
 
-/// Removes the objects of `list_in_removal_order`, and stops at the first error.
 pub(super) fn remove_all_netpipe_objects(ctx: &Context) -> Result<()> {
     for object in list_in_removal_order(ctx)? {
         ctx.interrupt.fail_if_interrupted()?;
@@ -186,8 +170,6 @@ fn remove_object(ctx: &Context, object: ObjectToRemove) -> Result<()> {
 fn remove_attachment(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     let target = &record.owner.target;
     let selector = InterfaceSelector::Named(record.owner.ifname.clone());
-    // An interface that was not made for a Docker or Podman network is detached in the ordinary
-    // way.
     let Some(network) = &record.engine_network else {
         return detach::detach_interfaces(ctx, target, &selector).map(drop);
     };
