@@ -1,12 +1,7 @@
 //! netpipe's error type: what failed, on which object, why, and what to do next.
 //!
-//! Most errors end up in front of a person, so an `Error` is built from text, and grows on its way
-//! up. The code that fails writes a message such as "no such link on this host: eth7", with a hint
-//! about what to try. A caller prefixes what it was doing, such as "cannot attach …". The command
-//! line prints that as one line, followed by a line for each hint.
-//!
-//! Code looks at the `ErrorKind` instead. The kind selects the exit code, and lets a caller tell,
-//! say, an engine that does not answer from a container that does not exist.
+//! An `Error` is built from text for a person, and callers prefix what they were doing. Code looks
+//! at the `ErrorKind` instead, which also selects the exit code.
 
 use std::fmt;
 
@@ -81,7 +76,6 @@ impl Error {
         Self::new(ErrorKind::NotRun(status), message)
     }
 
-    /// Creates the error for a signal that stopped the operation.
     pub fn interrupted(signal: i32) -> Self {
         Self::new(ErrorKind::Interrupted(signal), "interrupted")
     }
@@ -127,12 +121,10 @@ impl Error {
         self.kind
     }
 
-    /// Returns the hints about what to do next, one line each.
     pub fn hints(&self) -> &[String] {
         &self.hints
     }
 
-    /// Returns the process exit code for this error.
     pub fn exit_code(&self) -> i32 {
         match self.kind {
             ErrorKind::Failed | ErrorKind::Unreachable => 1,
@@ -163,7 +155,6 @@ impl std::error::Error for Error {
     }
 }
 
-/// Converts any error into an [`Error`] with a message that names the failed operation.
 pub trait ResultExt<T>: Sized {
     /// Converts an error into an [`ErrorKind::Failed`] error whose `message` says what could not be
     /// done.

@@ -1,14 +1,9 @@
 //! File helpers: private files, optional files, and atomic replacement so that no reader sees a
 //! partial file.
 //!
-//! Several netpipe processes may read and write the same file at once, and any of them may be
-//! killed. So `AtomicFile` does not write a file in place. For a file named `data.json`, it writes
-//! `.data.json.1.new` in the same directory, and renames that when it is complete. A second writer
-//! finds that name taken, and uses `.data.json.2.new`.
-//!
-//! A killed writer leaves its temporary file behind. To tell such a file from one that is in use,
-//! each writer holds a lock on its own, which the kernel releases when the process dies. The next
-//! writer that wants the name deletes the unlocked file.
+//! Several processes may write the same file at once, and any of them may be killed. Each writer
+//! holds a lock on its temporary file, so that the next one can tell an abandoned file and delete
+//! it.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Read, Write as _};
@@ -138,7 +133,6 @@ impl AtomicFile {
         })
     }
 
-    /// Renames the temporary file to the final path.
     pub fn commit(mut self, durability: Durability) -> io::Result<()> {
         if durability == Durability::Synced {
             self.file.sync_all()?;
@@ -209,7 +203,6 @@ pub fn read_stream_truncated(input: impl Read, limit: u64) -> io::Result<Vec<u8>
     input.take(limit).read_to_end(&mut bytes).map(|_| bytes)
 }
 
-/// Reads at most the first `limit` bytes of a file.
 pub fn read_first_bytes(path: impl AsRef<Path>, limit: u64) -> io::Result<Vec<u8>> {
     read_stream_truncated(File::open(path)?, limit)
 }
@@ -224,7 +217,6 @@ pub fn read_key_file(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Converts a "not found" error into `Ok(None)`.
 pub fn none_if_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -232,7 +224,6 @@ pub fn none_if_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Removes a file, if it exists.
 pub fn remove_if_exists(path: &Path) -> Result<()> {
     none_if_not_found(fs::remove_file(path)).or_file_error("remove", path)?;
     Ok(())

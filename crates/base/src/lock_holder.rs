@@ -1,12 +1,9 @@
-//! Finds the process that holds a file lock, to name it in a timeout error.
-//!
-//! When a command gives up waiting for a lock, the user wants to know which process is in the way.
-//! flock(2) does not say, but `/proc/locks` lists each lock with its PID and the inode of its file.
+//! Finds the process that holds a file lock, to name it in a timeout error. flock(2) does not say,
+//! but `/proc/locks` does.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 
-/// How many times `/proc/locks` is searched before giving up.
 const MAX_READS: usize = 3;
 
 /// Returns the PID that holds a flock(2) lock on a file with the number `inode`, if `/proc/locks`

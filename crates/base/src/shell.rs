@@ -157,7 +157,6 @@ impl NsenterPrefix {
     }
 }
 
-/// Several words of a command.
 pub trait ShellWords {
     fn append_to(self, command: ShellCommand) -> ShellCommand;
 }
