@@ -38,7 +38,6 @@ impl Deref for GlobalOptions {
     }
 }
 
-/// Runs `work`, and prints the warnings that it added to the context.
 pub fn run_and_print_warnings(
     ctx: Context,
     out: &ConsolePrinter,

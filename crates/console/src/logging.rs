@@ -1,9 +1,7 @@
 //! Sets up netpipe's log, which uses `tracing` and writes to stderr.
 //!
-//! An ordinary command logs nothing, unless the user passes `-v` or sets `NETPIPE_LOG`. A server
-//! logs by default, and can do so as JSON for a log collector. A process has a single log, and the
-//! first of these functions to start one wins. That is how `-v` on a server's command line
-//! overrides the server's own level.
+//! A process has a single log, and the first of these functions to start one wins. That is how `-v`
+//! on a server's command line overrides the server's own level.
 
 use std::fmt::Debug;
 use std::io::IsTerminal as _;

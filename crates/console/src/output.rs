@@ -1,25 +1,8 @@
 //! Prints all of netpipe's output: tables and lines for people, and JSON for programs. No other
 //! module writes to stdout.
 //!
-//! Every command accepts `--json`, but most need not check for it. They hand both forms to a
-//! `ConsolePrinter`, which prints the one that applies:
-//!
-//! - Text, such as `print_line` and `print_field`, is silent with `--json`.
-//! - JSON, from `print_json` and `print_json_line`, is silent without `--json`.
-//! - `print_json_or_line`, `print_event` and `print_change` take both forms at once.
-//! - `print_notice`, `print_warning` and `print_error` write text to stderr in either case.
-//!
-//! There are four ways to print a table. They differ in what happens if the table is too wide:
-//!
-//! - `print_table`, the usual way, fits the table to a terminal and gives a pipe everything.
-//! - `print_table_to_fit` does the same, but also names columns that may be dropped.
-//! - `print_truncated_table` limits the width even in a pipe.
-//! - `print_boxed_table` has borders and ignores the width.
-//!
-//! Much of the text comes from outside, such as link names or an engine's messages, so control
-//! characters are escaped before they can reach a terminal. And printing does not fail, even in
-//! `netpipe list | head -1`. The first write error is kept, for `take_write_error` to return at the
-//! end.
+//! Much of the text comes from outside, so control characters are escaped before they can reach a
+//! terminal. Printing never fails: the first write error is kept for `take_write_error`.
 
 use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
@@ -51,8 +34,8 @@ const MIN_TRUNCATED_WIDTH: usize = 15;
 const COLUMN_GAP: usize = 2;
 
 /// The printer of one command. With `--json`, the methods for text and tables print nothing;
-/// without it, `print_json` and `print_json_line` print nothing. Raw bytes, Compose messages and
-/// JSON log lines are printed either way.
+/// without it, `print_json` and `print_json_line` print nothing. Raw bytes, Compose messages, JSON
+/// log lines and whatever goes to stderr are printed either way.
 #[derive(Debug)]
 pub struct ConsolePrinter {
     json: bool,
@@ -190,7 +173,6 @@ impl ConsolePrinter {
 
     /// Prints a message for Docker Compose, which reads one JSON object per line.
     pub fn print_compose_message(&self, kind: &str, text: &str) {
-        // Turn both strings into JSON string literals, with quotes and escapes.
         let [quoted_kind, text] =
             [kind, text].map(|text| serde_json::Value::from(text).to_string());
         let line = format!("{{\"type\":{quoted_kind},\"message\":{text}}}\n");
@@ -219,7 +201,6 @@ impl ConsolePrinter {
         }
     }
 
-    /// Prints the commands of a dry run.
     pub fn print_dry_run_commands(&self, commands: Result<Vec<String>>) -> Result<()> {
         let commands = commands?;
         self.print_json(&commands);
@@ -229,7 +210,6 @@ impl ConsolePrinter {
         Ok(())
     }
 
-    /// Prints `value` with `--json`, and otherwise `line`.
     pub fn print_json_or_line<T: Serialize>(&self, value: &T, line: &str) {
         self.print_json(value);
         self.print_line(line);
@@ -302,7 +282,6 @@ impl ConsolePrinter {
         if self.json {
             return;
         }
-        // Without a width to fit, as in a pipe, print every column in full.
         let Some(max_width) = terminal_width() else {
             return self.print_built_table(&self.build_borderless_table(header, rows));
         };
@@ -348,8 +327,6 @@ impl ConsolePrinter {
             return self.print_table_to_fit(&header, &optional_columns, rows);
         }
 
-        // The output goes to a pipe or file. Drop columns first, and then truncate what is still
-        // too wide.
         let mut layout = HeaderAndRowCells::new(&header, rows);
         layout.drop_columns_to_fit(&optional_columns, DEFAULT_TERMINAL_WIDTH);
         // The layout's first row has the names of the remaining columns.
@@ -370,7 +347,6 @@ impl ConsolePrinter {
         self.print_line(&lines.join("\n"));
     }
 
-    /// Clears the screen if stdout is a terminal.
     pub fn clear_screen(&self) {
         if !self.json && Self::is_terminal() {
             // The two escape sequences move the cursor to the top left and erase everything from
@@ -445,7 +421,6 @@ impl ConsolePrinter {
             && io::stderr().is_terminal()
     }
 
-    /// Asks a question, and returns whether the answer is yes.
     pub fn prompt_yes_no(question: &str) -> bool {
         let mut answer = String::new();
         let prompted = write!(io::stderr().lock(), "{question} [y/N] ");
@@ -495,8 +470,6 @@ fn escape_control_chars(text: &str, keep_colours: bool) -> Cow<'_, str> {
         return Cow::Borrowed(text);
     }
 
-    // Each round copies the plain text up to the next control character, and then handles that
-    // character.
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(index) = rest.find(needs_escape) {
@@ -600,7 +573,6 @@ fn terminal_width() -> Option<usize> {
     }
 }
 
-/// Splits a space-separated list of column names.
 pub fn split_column_names(header: &str) -> Vec<&str> {
     header.split(' ').collect()
 }

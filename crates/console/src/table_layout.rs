@@ -1,11 +1,7 @@
 //! Fits a table into a given width without cutting any word. Does no I/O.
 //!
-//! The output of `netpipe list` can be wider than the terminal, but a truncated container name or
-//! address is useless, because it cannot be copied. So a table gives way in other ways, one after
-//! another. First it drops columns that are empty or that the caller calls optional. Then it
-//! narrows the remaining ones, and wraps their cells at spaces and commas. A word that still does
-//! not fit, such as `customer-portal-background-worker-1`, is printed whole, and its row continues
-//! on the next line.
+//! A truncated name or address cannot be copied. So a table first drops empty or optional columns,
+//! and then narrows the rest and wraps their cells at spaces and commas.
 
 use tabled::grid::util::string::get_line_width;
 
