@@ -1,18 +1,7 @@
-//! Plans the addresses, routes and sysctls of an interface inside a container or namespace, the
-//! *target*.
+//! Plans the addresses, routes and sysctls of an interface in a target.
 //!
-//! For `netpipe attach web br0 10.0.0.5/24@10.0.0.1`, `ip_config_steps` returns the steps that add
-//! the address, set the link up, add a default route through `10.0.0.1`, and announce the address
-//! to the neighbours. The container probably has a default route already, from Docker. That route
-//! is deleted to make way, and is restored when the interface is detached.
-//!
-//! A few sysctls are adjusted unasked, because their defaults would cause surprises. Router
-//! advertisements are ignored, IPv6 is enabled if the link needs it, and strict reverse path
-//! filtering is loosened.
-//!
-//! Planning reads nothing itself, and each step has to carry the old value for its undo. So the
-//! caller first reads the sysctls that `sysctl_keys_to_read` lists. For a link that does not exist
-//! yet, those are the namespace's defaults.
+//! Planning reads nothing itself, and each step carries the old value for its undo. So the caller
+//! first reads the sysctls that `sysctl_keys_to_read` lists.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -72,7 +61,6 @@ pub fn ip_config_steps(
     Ok(steps)
 }
 
-/// The desired addresses, routes and sysctls of a link in the target.
 #[derive(Debug)]
 pub struct DesiredIpConfig<'a> {
     pub dev: &'a IfName,
@@ -90,9 +78,7 @@ pub struct DesiredIpConfig<'a> {
     pub keeps_other_defaults: bool,
     /// The routes other than `defaults`. Only those of the main table are planned here.
     pub routes: &'a [RouteSpec],
-    /// The sysctls that the user requested.
     pub sysctls: &'a [Sysctl],
-    /// Whether to announce the addresses to the neighbours.
     pub announce: bool,
     /// Whether the link may accept router advertisements. If true, `accept_ra` keeps the
     /// namespace's default.
@@ -107,7 +93,6 @@ pub struct DefaultRouteMetrics {
     pub v6: Option<u32>,
 }
 
-/// Where a default route leads: through a gateway, or straight out of the link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DefaultRouteNextHop {
     Via(IpAddr),
@@ -146,7 +131,6 @@ impl DefaultRouteNextHop {
     }
 }
 
-/// The IP address families that a plan covers. Each family has its own sysctls.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct IpFamilySet {
     pub v4: bool,
@@ -154,7 +138,6 @@ pub struct IpFamilySet {
 }
 
 impl IpFamilySet {
-    /// Returns the families for which an attachment requests addresses by DHCP or SLAAC.
     pub fn from_lease_requests(record: &AttachmentRecord) -> Self {
         Self {
             v4: record.leasing.requests_ipv4(),
@@ -181,7 +164,6 @@ impl std::ops::BitOr for IpFamilySet {
     }
 }
 
-/// Whether the link to configure already exists in the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TargetLinkPresence {
     Exists,
@@ -198,7 +180,6 @@ impl TargetLinkPresence {
     }
 }
 
-/// Plans the sysctls of one link.
 struct SysctlPlanner<'a> {
     desired: &'a DesiredIpConfig<'a>,
     netns_state: &'a NetnsSnapshot,
@@ -220,8 +201,6 @@ impl SysctlPlanner<'_> {
     fn disable_accept_ra_step(&self) -> Option<Step> {
         let desired = self.desired;
         let key = format!("net/ipv6/conf/{}/accept_ra", desired.dev);
-        // Leave the sysctl alone if a new link's MTU rules out IPv6, if the link should accept
-        // advertisements, or if the user sets it.
         let is_too_small_for_ipv6 =
             self.presence == TargetLinkPresence::ToBeCreated && desired.mtu < IPV6_MIN_MTU;
         let is_set_by_user = desired.sysctls.iter().any(|setting| setting.key == key);
@@ -230,7 +209,6 @@ impl SysctlPlanner<'_> {
         }
 
         let value_after_undo = if must_read_accept_ra(self.presence, self.netns_state) {
-            // No step is needed if the sysctl does not exist, or is off already.
             self.current_value(&key).filter(|value| *value != "0")?
         } else {
             // An undo deletes the new link, so its old value does not matter.
@@ -239,7 +217,6 @@ impl SysctlPlanner<'_> {
         Some(set_target_sysctl_step(key, "0", value_after_undo))
     }
 
-    /// Plans enabling IPv6 on the link and on the loopback.
     fn enable_ipv6_steps(&self) -> Vec<Step> {
         let dev = self.desired.dev;
         let mut steps = Vec::new();
@@ -270,7 +247,6 @@ impl SysctlPlanner<'_> {
         is_strict.then(|| set_target_sysctl_step(key, "2", link_rp_filter))
     }
 
-    /// Plans setting the sysctls that the user requested.
     fn requested_steps(&self) -> Result<Vec<Step>> {
         let mut steps = Vec::new();
         for setting in self.desired.sysctls {
@@ -290,7 +266,6 @@ impl SysctlPlanner<'_> {
     }
 }
 
-/// Builds the step that sets a sysctl in the target. An undo writes `before` back.
 fn set_target_sysctl_step(key: String, value: &str, before: &str) -> Step {
     Step::new_set_sysctl(NetnsSide::Target, Sysctl::new(key, value), before)
 }
@@ -414,7 +389,6 @@ pub fn sysctl_keys_to_read(
     netns_state: &NetnsSnapshot,
     presence: TargetLinkPresence,
 ) -> Vec<String> {
-    // A link that does not exist yet will start with the namespace's defaults.
     let conf_name = match presence {
         TargetLinkPresence::Exists => dev.as_str(),
         TargetLinkPresence::ToBeCreated => "default",

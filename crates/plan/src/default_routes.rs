@@ -1,15 +1,8 @@
-//! Decides which default routes a container has, when its engine and several netpipe interfaces
-//! (*attachments*) each want one.
+//! Decides which default routes a container has, when its engine and attachments each want one.
 //!
-//! After `netpipe attach web br0 10.0.0.5/24@10.0.0.1`, traffic should leave through `10.0.0.1`. So
-//! the attachment *displaces* Docker's default route: it deletes the route, saves it in its own
-//! record, and restores it when detached. A second attachment with a gateway displaces the first
-//! one's route in the same way.
-//!
-//! That makes it tricky to say whether a container is in order. The first attachment's record still
-//! asks for a route that is missing on purpose, and a repair must not bring it back. Conversely,
-//! the engine may later add a route that takes precedence over netpipe's. The functions here tell
-//! these cases apart, from the routes' metrics and from what each record has saved.
+//! An attachment *displaces* the default route of the engine or of an earlier attachment: it
+//! deletes the route, saves it in its own record, and restores it when detached. So a record may
+//! ask for a route that is missing on purpose, which a repair must not bring back.
 
 use crate::addressing::{DefaultRouteMetrics, DefaultRouteNextHop};
 use netpipe_lookup::NetnsSnapshot;
@@ -24,7 +17,6 @@ const CONTAINER_METRIC_V4: u32 = 1;
 /// (`IP6_RT_PRIO_USER`), which the engine uses.
 const CONTAINER_METRIC_V6: u32 = 1023;
 
-/// Returns the metrics of an attachment's default routes.
 pub fn metrics_for_attachment(record: &AttachmentRecord) -> DefaultRouteMetrics {
     let requested = record.metric;
     // `CONTAINER_METRIC_V4` and `CONTAINER_METRIC_V6` avoid clashes with a container engine. A
@@ -136,8 +128,6 @@ pub fn list_not_displaced_by_other_attachment(
         .collect()
 }
 
-/// Returns whether this default route of `record` should exist. It should not if another attachment
-/// in the same namespace has replaced it with its own.
 pub fn is_not_displaced_by_other_attachment(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],

@@ -1,22 +1,8 @@
-//! Plans what happens to a container's interface when it asks for, gets, renews or gives up an
-//! address from DHCP or SLAAC.
+//! Plans what happens to an attachment when it asks for, gets, renews or gives up a lease.
 //!
-//! For `netpipe attach web eth0 dhcp`, netpipe itself acts as the DHCP client of the new interface
-//! (the *attachment*). The address is not known in advance, so planning has two stages.
-//! `dhcp_or_slaac_request_steps` plans asking for a lease. Once the answer is there,
-//! `OldAndNewLeases::plan_steps` plans the way from the old leases to the new ones. A first lease
-//! adds an address and routes, a renewal usually just extends the address's lifetime, and a lease
-//! with another address replaces both.
-//!
-//! SLAAC addresses are recorded as leases too, but the kernel adds and removes those itself. The
-//! *target* is the container or namespace that has the interface.
-//!
-//! Up to three groups of routes come and go with a lease:
-//! - The classless static routes that the server offers, in `lease.routes`.
-//! - The default route through the server's router, `lease.default_via`. Only IPv4 ones are planned
-//!   here.
-//! - The routes that the user requested, which have to wait until the link has an address
-//!   (`LeaseDependentRoutes`).
+//! The address is not known in advance, so planning has two stages: `dhcp_or_slaac_request_steps`
+//! asks for a lease, and `OldAndNewLeases::plan_steps` leads from the old leases to the new ones.
+//! SLAAC addresses are recorded as leases too, but the kernel adds and removes those itself.
 
 use std::net::IpAddr;
 
@@ -41,15 +27,12 @@ use netpipe_sys::route::Route;
 /// derived from the attachment's ID alone, so that servers recognise the client after any restart.
 pub fn dhcp_client_identity(record: &AttachmentRecord) -> DhcpClientIdentity {
     let owner = &record.owner;
-    // Each identifier comes from its own hash of the attachment's ID. The IAID uses only the first
-    // four bytes of its hash.
     let digest = |purpose: &str| Md5::digest(format!("{purpose} {owner}").as_bytes());
     let options = &record.leasing.options;
     let configured_client_id = options.client_id.clone();
     let [a, b, c, d, ..] = <[u8; 16]>::from(digest("iaid"));
     let iaid = u32::from_be_bytes([a, b, c, d]);
 
-    // Unless another host name is given, the server is told the name of the container or namespace.
     let target_hostname = match &owner.target {
         Target::Container(name) | Target::Netns(name) => DhcpHostname::from_text_lossy(name),
         Target::Cgroup(name) => name
@@ -97,7 +80,6 @@ pub fn accepts_offered_default_routes(
     )
 }
 
-/// Decides [`accepts_offered_default_routes`] for one address family.
 fn accepts_offered_default_route(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
@@ -111,7 +93,6 @@ fn accepts_offered_default_route(
         return false;
     }
 
-    // The user asked for a default route, or a current lease provides one already.
     let is_requested = record.default_route || record.metric.is_some();
     let has_offered_default = record
         .leasing
@@ -142,7 +123,7 @@ pub(super) fn lease_family(lease: &AddressLease) -> IpFamily {
     }
 }
 
-/// Returns whether a lease came from a DHCP server. The kernel itself handles SLAAC addresses.
+/// The kernel itself handles SLAAC addresses, so they need no steps.
 fn is_dhcp_lease(lease: &AddressLease) -> bool {
     lease.kind != LeaseKind::Slaac
 }
@@ -156,7 +137,6 @@ pub fn dhcp_or_slaac_request_steps(
 ) -> Vec<Step> {
     let mut steps = Vec::new();
     if kinds.iter().any(|kind| !kind.is_v4()) {
-        // `Follow` makes the link accept router advertisements.
         steps.push(Step::Dhcp(DhcpStep::Follow(AcceptRaConfig {
             default_route: accepts_offered_default_route(record, netns_state, IpFamily::V6),
             ..build_accept_ra_config(record)
@@ -196,7 +176,6 @@ pub fn build_dhcp_or_slaac_request(
     }
 }
 
-/// Returns whether the attachment's link has the address of a lease.
 pub fn is_leased_address_on_link(
     record: &AttachmentRecord,
     lease: &AddressLease,
@@ -219,7 +198,6 @@ pub fn build_accept_ra_config(record: &AttachmentRecord) -> AcceptRaConfig {
     }
 }
 
-/// An attachment's old and new leases of one kind, with the state of the target's namespace.
 pub struct OldAndNewLeases<'a> {
     pub record: &'a AttachmentRecord,
     pub old: &'a [AddressLease],
@@ -228,8 +206,6 @@ pub struct OldAndNewLeases<'a> {
 }
 
 impl OldAndNewLeases<'_> {
-    /// Plans the change from the old leases to the new ones. The kernel itself handles SLAAC
-    /// addresses.
     pub fn plan_steps(&self, now_secs: u64) -> Result<Vec<Step>> {
         let mut steps: Vec<_> = self.mtu_step().into_iter().collect();
         steps.extend(self.address_steps(now_secs)?);
@@ -247,7 +223,6 @@ impl OldAndNewLeases<'_> {
         let is_deleted_earlier =
             |route: &RouteWithIfName| earlier_steps.contains(&Step::DelRoute(route.clone()));
 
-        // Delete the old routes that the new leases do not have, unless `earlier_steps` already do.
         let mut steps = Vec::new();
         for route in self.old_routes()? {
             if !is_wanted(&route) && !is_deleted_earlier(&route) {
@@ -255,10 +230,8 @@ impl OldAndNewLeases<'_> {
             }
         }
 
-        // Of the route steps for the new leases, keep only those that change something.
         for step in new_route_steps {
             let is_needed = match &step {
-                // Add each new route that the link lacks or is about to lose.
                 Step::AddRoute(route) => {
                     !self.link_has_route(&route.route) || is_deleted_earlier(route)
                 }
@@ -313,8 +286,6 @@ impl OldAndNewLeases<'_> {
             .then(|| Step::new_set_mtu(NetnsSide::Target, dev, desired_mtu, current_mtu))
     }
 
-    /// Plans removing the addresses of the old DHCP leases, and adding or extending those of the
-    /// new ones.
     fn address_steps(&self, now_secs: u64) -> Result<Vec<Step>> {
         let mut steps = Vec::new();
         let has_address =
@@ -351,8 +322,6 @@ impl OldAndNewLeases<'_> {
     fn add_new_route_steps(&self) -> Result<Vec<Step>> {
         let record = self.record;
         let netns_state = self.netns_state;
-        // The servers' classless routes come first, and then the user's routes together with the
-        // default routes.
         let no_defaults = &[];
         let mut steps = add_or_replace_route_steps(
             record,
@@ -431,7 +400,6 @@ fn delete_route_step(dev: &IfName, route: Route) -> Step {
     Step::DelRoute(RouteWithIfName { dev, route })
 }
 
-/// Returns the classless static routes that the servers offered in `leases`.
 fn classless_routes_from_leases(leases: &[AddressLease]) -> Vec<RouteSpec> {
     leases
         .iter()
@@ -468,16 +436,12 @@ pub fn dry_run_user_route_steps(
     Ok(steps)
 }
 
-/// What to do with a leased address on its link.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LeaseAddressAction {
-    /// Add an address that the link did not lease before.
     Add,
-    /// Extend the lifetimes of an address that the link leased before.
     Extend,
 }
 
-/// Plans adding a lease's address to the link, or extending its lifetimes.
 fn set_address_step(
     dev: &IfName,
     lease: &AddressLease,

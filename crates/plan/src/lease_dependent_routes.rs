@@ -1,14 +1,8 @@
-//! Handles the routes that the user has requested for a container, but that cannot exist until it
-//! has an address from DHCP or SLAAC (a *lease*).
+//! Handles the routes that the user has requested, but that cannot exist without a lease.
 //!
-//! Suppose an interface gets its only address by DHCP, and the user asks for a route to
-//! `10.1.0.0/16` via `192.0.2.9`. The kernel refuses that route while the link has no address in
-//! the gateway's subnet, and drops it when the address goes. So the route is held back when the
-//! link is created, added when the lease arrives, and removed with it. If the link also had the
-//! static address `192.0.2.77/24`, the route would not depend on the lease at all.
-//!
-//! The lease may turn out to be in another subnet than the user expected. The route is then left
-//! out, and `unreachable_gateway_errors` says why.
+//! The kernel refuses a route while the link has no address in the gateway's subnet, and drops it
+//! when the address goes. So such a route is added with the lease, and removed with it. If the
+//! lease is in another subnet, the route is left out, and `unreachable_gateway_errors` says why.
 
 use std::net::IpAddr;
 
@@ -23,7 +17,6 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{RouteSpec, check_gateway_in_subnet, has_onlink_route_to};
 use netpipe_sys::firewall::IpFamily;
 
-/// Routes that the user has requested, and that need a lease.
 #[derive(Default)]
 pub(super) struct LeaseDependentRoutes {
     pub routes: Vec<RouteSpec>,
@@ -36,7 +29,6 @@ fn has_only_leased_ipv4(record: &AttachmentRecord) -> bool {
     record.leasing.requests_ipv4() && !record.addresses.iter().any(IpNetwork::is_ipv4)
 }
 
-/// Returns whether a gateway is reachable only through an address from DHCP or SLAAC.
 fn gateway_needs_lease(record: &AttachmentRecord, gateway: IpAddr) -> bool {
     let requests_lease = if gateway.is_ipv4() {
         record.leasing.requests_ipv4()
@@ -62,7 +54,6 @@ fn gateway_needs_lease(record: &AttachmentRecord, gateway: IpAddr) -> bool {
     loses_routes_with_lease || !has_onlink_route_to(&record.routes, gateway)
 }
 
-/// Returns whether one of the user's routes can exist only while the link has a lease.
 fn route_needs_lease(record: &AttachmentRecord, route: &RouteSpec) -> bool {
     match route.via {
         Some(via) => gateway_needs_lease(record, via),
@@ -165,7 +156,6 @@ pub(super) fn user_routes_enabled_by_new_leases(
     new_leases: &[AddressLease],
     netns_state: &NetnsSnapshot,
 ) -> LeaseDependentRoutes {
-    // A lease stays if its address is on the link, and this change does not remove the address.
     let lease_stays = |lease: &AddressLease| {
         let is_renewed = new_leases
             .iter()

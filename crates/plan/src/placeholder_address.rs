@@ -1,17 +1,13 @@
 //! Temporary addresses and routes that keep a container's connections alive while its real
 //! addresses are rebuilt.
 //!
-//! Suppose `netpipe attach --exact` changes a container's address from `fd00::5/64` to
-//! `fd00::5/60`. The kernel cannot change the prefix length of an IPv6 address, so the address has
-//! to be deleted and added again, and packets in between would be lost. IPv4 has two similar gaps.
-//! The kernel cannot reorder addresses either. And when the primary address of a subnet is deleted,
-//! the routes of all others are missing for a moment (`__inet_del_ifa` in net/ipv4/devinet.c).
+//! The kernel can neither change the prefix length of an IPv6 address nor reorder addresses, so
+//! they are deleted and added again. And when the primary IPv4 address of a subnet is deleted, the
+//! routes of all others are missing for a moment (`__inet_del_ifa` in net/ipv4/devinet.c).
 //!
-//! *Placeholders* cover these gaps. They are added before the change and deleted after it. A
-//! placeholder address (`Step::AddStandIn`) is a /32 or /128 copy with a short lifetime, here
-//! `fd00::5/128` on the loopback. A placeholder route is a copy with a very high metric, so it is
-//! used only while the real route is missing. These traits also let a later change recognise the
-//! placeholders of a killed command, and clean them up.
+//! A placeholder address (`Step::AddStandIn`) is a /32 or /128 copy with a short lifetime. A
+//! placeholder route is a copy with a very high metric. These traits also let a later change
+//! recognise the placeholders of a killed command, and clean them up.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -60,7 +56,6 @@ impl PlaceholderAddressesAndRoutes {
         self.include_route(dev, route);
     }
 
-    /// Adds a placeholder for a route, unless there already is one for that destination.
     pub fn include_route(&mut self, dev: &IfName, mut route: Route) {
         if self
             .routes
@@ -198,13 +193,11 @@ fn is_lasting_copy(address: &InterfaceAddress, ip: IpAddr) -> bool {
     takes_placeholders_spot && !looks_like_placeholder(address)
 }
 
-/// Returns whether an address is a host address without a prefix route, and with a short lifetime.
 fn looks_like_placeholder(address: &InterfaceAddress) -> bool {
     let (valid_secs, _preferred_secs) = address.lifetimes;
     is_host_address(address) && !address.prefix_route && valid_secs <= PLACEHOLDER_LIFETIME_SECS
 }
 
-/// Returns whether an address has the full prefix length: /32 or /128.
 fn is_host_address(address: &InterfaceAddress) -> bool {
     address.ip == IpNetwork::from(address.ip.ip())
 }

@@ -1,12 +1,9 @@
-//! Builds the nftables rules behind `--port-security`, which limit what a container may send into
-//! its bridge.
+//! Builds the nftables rules behind `--port-security`, which filter frames as they enter a
+//! container's port on the host.
 //!
-//! On a plain bridge, a container with `10.0.0.5` can answer ARP for its neighbour's `10.0.0.6`, or
-//! pose as a router or DHCP server, and so receive other containers' traffic. The rules filter
-//! frames as they enter the container's port on the host. The chain `sources` drops a frame unless
-//! it comes from the container's own MAC and one of its addresses, apart from what a host must send
-//! before it has an address. `from-ipv4` and `from-ipv6` then drop the messages that only a router
-//! or server may send.
+//! The chain `sources` drops a frame unless it comes from the container's own MAC and one of its
+//! addresses, apart from what a host must send before it has an address. `from-ipv4` and
+//! `from-ipv6` then drop the messages that only a router or server may send.
 //!
 //! A rule is a list of matches that ends in a verdict. The matches compare raw bytes:
 //! - `Frame(offset, bytes)`: in the Ethernet header.
@@ -149,7 +146,6 @@ impl SecuredPort {
         ]
     }
 
-    /// Builds the rules that check a frame's source MAC and IP address.
     fn build_source_rules(&self) -> Vec<Vec<NftExpr>> {
         // The rules for the port's own IP addresses come first, because they match most frames.
         let mut rules = Vec::new();
@@ -160,8 +156,6 @@ impl SecuredPort {
             });
         }
 
-        // Next come the packets from `0.0.0.0` or `::`, and ARP from each of the port's IPv4
-        // addresses. The last rule drops whatever is left.
         rules.extend(self.build_unspecified_source_rules());
         for ip in &self.addresses {
             if let IpAddr::V4(ip) = ip {
@@ -180,7 +174,6 @@ impl SecuredPort {
             Port(Udp, PacketSide::Destination, DHCP_SERVER_PORT),
             Accept,
         ];
-        // IPv4: an ARP probe or a DHCP request from `0.0.0.0`.
         let mut rules = vec![
             self.accept_arp_from(Ipv4Addr::UNSPECIFIED),
             [
@@ -190,7 +183,6 @@ impl SecuredPort {
             .concat(),
         ];
 
-        // IPv6: these four ICMPv6 messages, from `::`.
         for message_type in [
             MLD_REPORT,
             ND_ROUTER_SOLICIT,
@@ -232,7 +224,6 @@ impl SecuredPort {
         ]
     }
 
-    /// Builds a rule that accepts ARP packets whose sender is the port's MAC with the address `ip`.
     fn accept_arp_from(&self, ip: Ipv4Addr) -> Vec<NftExpr> {
         // Match ARP for IPv4 over Ethernet: protocol type 0x0800, with address lengths of 6 (MAC) and
         // 4 (IPv4) bytes.
@@ -398,7 +389,6 @@ pub fn reject_userspace_ovs(record: &AttachmentRecord, bridge: &OvsBridge) -> Re
 pub(crate) fn secure_and_bring_up_steps(record: &AttachmentRecord) -> impl Iterator<Item = Step> {
     let link_up_step =
         SecuredPort::from_record(record).map(|port| Step::new_link_up(NetnsSide::Host, &port.name));
-    // A new port has no earlier record to compare with, hence `None`.
     write_nft_table_step(record, None)
         .into_iter()
         .chain(link_up_step)

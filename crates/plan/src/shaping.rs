@@ -1,9 +1,8 @@
 //! Turns a request such as `netpipe shape web --rate 10mbit --delay 100ms` into queueing
 //! disciplines (qdiscs), and into the equivalent `tc` commands.
 //!
-//! The user names only the effect, while the kernel also wants buffer and queue sizes. Poor values
-//! do harm quietly: a small token bucket never reaches the rate, and a short netem queue drops
-//! packets that were merely to be delayed. So most of this file computes sensible defaults.
+//! The kernel also wants buffer and queue sizes. Poor values do harm quietly: a small token bucket
+//! never reaches the rate, and a short netem queue drops packets that were merely to be delayed.
 //!
 //! Delay and loss need netem, and a rate needs tbf. Either one alone is the link's root qdisc. With
 //! both, netem is the root and tbf sits below it, in class `6e70:1`. netpipe recognises its own
@@ -89,7 +88,6 @@ pub(crate) fn format_rate_limit_commands(dev: &IfName, limit: Option<&SharedRate
         .join("\n")
 }
 
-/// Computes the qdiscs that implement a shape on a link with the given MTU.
 pub fn shape_to_qdiscs(shape: &TrafficShape, mtu: u32) -> Result<ShapingQdiscs> {
     Ok(ShapingQdiscs {
         netem: shape
@@ -213,14 +211,11 @@ pub fn find_qdisc_mismatch(
     let root = netns_state.root_qdisc(link.index);
     let foreign_root_is_in_the_way =
         matches!(root, RootQdiscOwnership::Foreign(..)) && !desired.is_empty();
-    // If the record has a shape, another program's root qdisc is a mismatch in itself. Otherwise
-    // compare the record with the qdiscs that netpipe recognises as its own.
     let differs =
         foreign_root_is_in_the_way || !desired.matches_within_rounding(&root.netpipe_shaping());
     differs.then(|| Box::new((root, desired)))
 }
 
-/// Builds the step that changes a link's qdiscs from `before` to `desired`.
 pub fn set_qdiscs_step(name: &IfName, desired: ShapingQdiscs, before: ShapingQdiscs) -> Step {
     Step::Shape(Box::new(ShapingStep {
         dev: name.clone(),
@@ -239,7 +234,6 @@ pub fn new_link_qdisc_steps(
     if let Some(step) = initial_qdisc_step(record)? {
         steps.push(step);
     }
-    // `peer_view` is the record as seen from the other end of the veth pair.
     if let (Some(enter), Some(peer_record)) = (enter_peer, record.peer_view())
         && let Some(step) = initial_qdisc_step(&peer_record)?
     {
@@ -248,7 +242,6 @@ pub fn new_link_qdisc_steps(
     Ok(steps)
 }
 
-/// Plans the qdiscs of a link that has none yet. Returns `None` if the record has no shape.
 fn initial_qdisc_step(record: &AttachmentRecord) -> Result<Option<Step>> {
     let desired = desired_qdiscs(record)?;
     if desired.is_empty() {
@@ -279,8 +272,7 @@ impl ShapingStep {
         }
     }
 
-    /// Returns the equivalent `tc` commands. `enter` is the command prefix that runs a program in
-    /// the container's namespace.
+    /// Returns the equivalent `tc` commands.
     ///
     /// `tc qdisc replace` adds or changes a qdisc. Four changes need a `del` too:
     /// - All shaping ends: the root is deleted.

@@ -1,15 +1,6 @@
-//! Plans the steps of `netpipe detach`, which removes an interface that netpipe has given to a
-//! container (an *attachment*).
-//!
-//! Deleting the link is the easy part. The attach may also have replaced the container's default
-//! route, changed sysctls, and created a bridge or VLAN link on the host. Its stored record lists
-//! what was replaced, and the functions here plan putting that back and removing what is no longer
-//! used.
-//!
-//! Much may have happened in between, so each piece is checked first. Docker's old default route is
-//! not restored if someone has added another in its place. A bridge is deleted only if it is unused
-//! and an attachment created it. The bridge's alias, the *owner mark*, shows that, or its MAC if
-//! the mark was never set.
+//! Plans the steps of `netpipe detach`: deleting the link, putting back what the attachment
+//! replaced, and removing what is no longer used. Much may have happened since the attach, so each
+//! piece is checked first.
 
 use ipnetwork::IpNetwork;
 
@@ -80,7 +71,6 @@ pub fn restore_routes_and_sysctls_steps(
     steps
 }
 
-/// Returns whether a saved route's link is up, and no route of another link has taken its place.
 fn can_restore_route(
     record: &AttachmentRecord,
     saved: &RouteWithIfName,
@@ -120,7 +110,6 @@ pub fn unused_bridge_cleanup_steps(
     record: &AttachmentRecord,
     rules: Vec<BridgeAcceptRule>,
 ) -> Vec<Step> {
-    // The first step covers an Open vSwitch bridge. The others are only for a Linux bridge.
     let mut steps: Vec<_> = ovs::delete_unused_bridge_step(record).into_iter().collect();
     if record.kind != LinkKind::Bridge {
         return steps;
@@ -156,8 +145,6 @@ pub fn is_unused_auto_bridge(
     is_auto_created && bridge.is_bridge() && !has_dependents_or_addresses(bridge, links, addresses)
 }
 
-/// Returns whether a link has ports or upper links, or any address other than an IPv6 link-local
-/// one.
 fn has_dependents_or_addresses(
     link: &Link,
     links: &[Link],
@@ -202,7 +189,6 @@ pub fn roll_back_added_address_steps(record: &AttachmentRecord) -> Vec<Step> {
     steps
 }
 
-/// Plans deleting the shim, the link through which the host reaches containers on a NIC.
 pub fn delete_host_shim_step(shim: &HostShim) -> Step {
     Step::DelLink {
         side: NetnsSide::Host,

@@ -1,15 +1,8 @@
-//! Plans the kernel steps that make a GRE, VXLAN or Geneve tunnel match its stored record, and
-//! those that remove it.
+//! Plans the kernel steps that make a GRE, VXLAN or Geneve tunnel match its record, and those that
+//! remove it. `converge_all_links_steps` serves creation, changes and repairs alike.
 //!
-//! One function, `converge_all_links_steps`, serves `netpipe tunnel add`, later changes and repairs
-//! alike. It compares each link with the record and plans only what is missing. For a new tunnel
-//! that is everything: the bridge if necessary, the link, its VLANs, addresses, routes and remote
-//! hosts (*peers*). For an intact tunnel it is nothing. A link whose encapsulation differs is
-//! deleted and created again.
-//!
-//! A GRE or Geneve link has one remote address, so a tunnel to `192.0.2.2` and `192.0.2.3` needs
-//! two links. Such a tunnel is called a *mesh*. Its links are isolated bridge ports, which do not
-//! forward to each other and so cannot form a loop.
+//! A GRE or Geneve link has one remote address, so several peers need a link each, a *mesh*. Its
+//! links are isolated bridge ports, which do not forward to each other and so cannot form a loop.
 //!
 //! The functions compare up to three descriptions of a tunnel:
 //! - `record`: what the tunnel should be now.
@@ -31,7 +24,6 @@ use netpipe_spec::{BridgeOrPortFlag, IPV6_MIN_MTU, IfName, PortVlans, TunnelKind
 use netpipe_sys::link::Link;
 use netpipe_sys::tunnel::KernelTunnel;
 
-/// The desired bridge port settings of one link of a tunnel.
 struct DesiredBridgePort {
     /// Whether this is the tunnel's first link. Only that link's steps change the bridge itself.
     is_first: bool,
@@ -120,7 +112,6 @@ fn converge_one_link_steps(
     kernel_state: &TunnelKernelState,
     port: &DesiredBridgePort,
 ) -> Vec<Step> {
-    // A link that does not match the record is deleted, and then counts as missing.
     let mut steps = Vec::new();
     let mut existing = kernel_state.tunnel.as_ref();
     if existing.is_some() && !link_matches_record(record, kernel_state) {
@@ -136,7 +127,6 @@ fn converge_one_link_steps(
         None => steps.extend([add_link_step(record), mark_link_step(record)]),
     }
 
-    // A bridged tunnel becomes a port. Otherwise the link belongs to the host's own IP stack.
     if let Some(bridge_name) = &record.bridge {
         steps.extend(join_bridge_steps(
             record,
@@ -166,7 +156,6 @@ fn converge_one_link_steps(
     steps
 }
 
-/// Plans giving an existing link the recorded owner mark and MTU.
 fn update_link_steps(record: &TunnelRecord, link: &Link) -> Vec<Step> {
     let mut steps = Vec::new();
     if link.alias != Some(record.owner_mark()) {
@@ -183,8 +172,6 @@ fn update_link_steps(record: &TunnelRecord, link: &Link) -> Vec<Step> {
     steps
 }
 
-/// Builds the step that sets the link's owner mark, the alias by which netpipe recognises its own
-/// links.
 fn mark_link_step(record: &TunnelRecord) -> Step {
     Step::Tunnel(TunnelStep::Mark {
         name: record.name.clone(),
@@ -212,7 +199,6 @@ fn create_bridge_steps(record: &TunnelRecord, kernel_state: &TunnelKernelState) 
             let owner = record.owner_id();
             bridge::create_bridge_steps(bridge_name, store, &owner, Some(record.mtu), accept_ra)
         }
-        // The tunnel is not meant to be in a bridge.
         (None, None) => Vec::new(),
     }
 }
@@ -240,7 +226,7 @@ fn join_bridge_steps(
 ) -> Vec<Step> {
     let bridge = kernel_state.bridge.as_ref();
     let mut steps = Vec::new();
-    // A port's VLANs take effect only if the bridge filters by VLAN, so switch that on if needed.
+    // A port's VLANs take effect only if the bridge filters by VLAN.
     let is_filtering = bridge.is_some_and(|bridge| bridge.vlan_filtering);
     if port.is_first && record.port_vlans().is_some() && !is_filtering {
         steps.push(Step::Vlan(VlanStep::new_enable_filtering(bridge_name)));
@@ -327,7 +313,6 @@ fn add_port_steps(
     steps
 }
 
-/// Plans changing the isolation and the VLANs of the port `name` to the `desired` ones.
 fn configure_port_steps(
     name: &IfName,
     desired: &DesiredBridgePort,
@@ -353,7 +338,6 @@ fn configure_port_steps(
     steps
 }
 
-/// Plans adding the tunnel's missing addresses, routes and peers.
 fn address_route_and_peer_steps(
     record: &TunnelRecord,
     kernel_state: &TunnelKernelState,

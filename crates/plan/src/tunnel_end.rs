@@ -12,7 +12,6 @@ pub const DEFAULT_VLAN: u16 = 1;
 /// tunnel whose record names no bridge.
 pub type HostBridgeVlan<'a> = (&'a str, Option<&'a IfName>, u16);
 
-/// One host's end of a tunnel.
 #[derive(Clone)]
 pub struct TunnelEnd {
     pub record: TunnelRecord,

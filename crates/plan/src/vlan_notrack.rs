@@ -13,8 +13,7 @@
 //!   reply to a packet that the host has translated.
 //!
 //! Frames to the bridge's own MAC stay tracked. The table matches ports by name, because
-//! `meta ibrpvid` needs `CONFIG_NFT_BRIDGE_META`. In the code, a rule is a list of matches and
-//! actions, such as `[ToOwnMac, Accept]`. `Accept` without `NoTrack` leaves a frame tracked.
+//! `meta ibrpvid` needs `CONFIG_NFT_BRIDGE_META`.
 
 use std::collections::BTreeSet;
 
@@ -32,7 +31,6 @@ use netpipe_sys::firewall::{
 /// tracking (-200), which therefore keeps working.
 const CHAIN_PRIORITY: i32 = -100;
 
-/// The offset of the EtherType in an Ethernet header.
 const ETHERTYPE_OFFSET: u32 = 12;
 const ETHERTYPE_IPV4: [u8; 2] = [0x08, 0x00];
 const ETHERTYPE_IPV6: [u8; 2] = [0x86, 0xdd];
@@ -57,7 +55,6 @@ pub fn build_notrack_table(bridges: &[VlanFilteringBridge]) -> Option<NftTable> 
         return None;
     }
 
-    // Each IP family gets one chain, and one set of port names for each kind of exemption.
     let mut chains = Vec::new();
     let mut sets = Vec::new();
     for family in IpFamily::ALL {
@@ -88,7 +85,6 @@ fn family_chain_name(family: IpFamily) -> &'static str {
     }
 }
 
-/// Returns the name of the nftables set that lists the ports with this exemption and IP family.
 fn bridge_ports_nft_set_name(exemption: NotrackAllOrFragments, family: IpFamily) -> &'static str {
     match (exemption, family) {
         (NotrackAllOrFragments::All, IpFamily::V4) => "ports4",
@@ -98,7 +94,6 @@ fn bridge_ports_nft_set_name(exemption: NotrackAllOrFragments, family: IpFamily)
     }
 }
 
-/// The ports whose frames are exempt from connection tracking.
 struct ExemptPorts {
     /// Each port, in the set for its address family and kind of exemption.
     elements: BTreeSet<SetElement>,
@@ -176,10 +171,9 @@ fn build_family_chain(family: IpFamily, host_macs: &BTreeSet<Mac>) -> NftChain {
         NoTrack,
         Accept,
     ]];
-    // Of the rest, frames to the host stay tracked. `host_macs` has the host's MACs that the base
-    // chain's `ToOwnMac` does not cover.
+    // On the other ports, frames to the host stay tracked. `host_macs` has the host's MACs that the
+    // base chain's `ToOwnMac` does not cover.
     rules.extend(host_macs.iter().map(|mac| vec![ToMac(*mac), Accept]));
-    // The remaining fragments are untracked if their port is exempt for fragments.
     rules.push(vec![
         is_fragment,
         is_from_port_with(NotrackAllOrFragments::Fragments),

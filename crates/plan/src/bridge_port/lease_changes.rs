@@ -14,8 +14,6 @@ pub fn port_record_with_new_nic_config(
     snapshot: &BridgeAndNicSnapshot,
 ) -> Option<NicPortRecord> {
     let moved = record.moved.as_ref()?;
-    // Collect what the NIC has now and the record lacks, as after a DHCP client has configured it
-    // again.
     let mut new_addresses = snapshot.nic_addresses_to_move();
     new_addresses.retain(|on_nic| {
         !moved
@@ -45,7 +43,6 @@ pub fn port_record_with_new_nic_config(
         return None;
     }
 
-    // Drop the recorded routes and addresses that are on neither link and must not be restored.
     let mut updated = moved.clone();
     let route_exists = |route: &_| {
         let mut links = [&snapshot.nic, &snapshot.bridge].into_iter();
@@ -58,7 +55,7 @@ pub fn port_record_with_new_nic_config(
         .addresses
         .retain(|address| !is_lease_gone_from_nic_and_bridge(record, moved, snapshot, address));
 
-    // Add the NIC's new addresses and routes, keeping routes without a gateway first.
+    // Routes without a gateway stay first.
     updated.addresses.extend(new_addresses.into_iter().cloned());
     updated.routes.extend(new_routes);
     updated.routes.sort_by_key(|route| route.gateway.is_some());
@@ -145,8 +142,6 @@ fn has_route_expired_with_lease(
     any_reaches_gateway(&expired) && !any_reaches_gateway(&valid)
 }
 
-/// Returns whether `route` belongs to the lease of `address`: it has that source address, or is a
-/// DHCP route of the same address family.
 fn came_with_lease(route: &RawRoute, address: &RawAddress) -> bool {
     let same_family = address.ip.is_ipv4() == route.destination.is_ipv4();
     route.source == Some(address.ip.ip()) || (route.is_proto_dhcp() && same_family)

@@ -1,25 +1,14 @@
-//! Plans how a bridge takes over the addresses and routes of a NIC (`add_nic_to_bridge_steps`), and
-//! how it gives them back (`move_ip_config_back_to_nic_steps`).
+//! Plans how a bridge takes over the addresses and routes of a NIC, and how it gives them back.
 //!
-//! This is the core of `netpipe bridge port add br0 eth0 --take-address`, which the user may be
-//! running over SSH through `eth0`. So the order of the steps keeps the host reachable. `br0` gets
-//! the addresses before it gets the NIC's frames, so ARP and neighbour solicitations are always
-//! answered. Packets leave by `eth0`, even as a port, until the bridge's routes take precedence.
-//! The addresses are removed from `eth0` last. That keeps a rollback short, and each address is
-//! always on some interface. Otherwise the kernel would delete the routes that have the address as
-//! their preferred source (`fib_sync_down_addr` in net/ipv4/fib_semantics.c).
+//! The user may be connected through the NIC, so the order of the steps keeps the host reachable.
+//! The bridge gets the addresses before it gets the NIC's frames, so ARP and neighbour
+//! solicitations are always answered. Packets leave by the NIC, even as a port, until the bridge's
+//! routes take precedence. The NIC loses the addresses last. That keeps a rollback short, and each
+//! address is always on some interface. Otherwise the kernel would delete the routes that have it
+//! as their preferred source (`fib_sync_down_addr` in net/ipv4/fib_semantics.c).
 //!
-//! What moves is listed in the field `moved` of the port's stored record:
-//! - `addresses` and `routes`: what the NIC had, such as `192.0.2.10/24` and a default route.
-//! - `connected`: the subnet routes that the kernel derives from the addresses, such as
-//!   `192.0.2.0/24`.
-//! - `copied`: the link-local addresses that both links have.
-//! - `settings`: the NIC's sysctls to copy, with the bridge's old values in `saved`.
-//!
-//! The same planning serves to repair the port later, and then the record cannot be taken at its
-//! word. If `192.0.2.10` came from DHCP and its lease has expired, another machine may have it by
-//! now, so neither the address nor the routes that depended on it may be restored. The rules for
-//! that are in `lease_changes`.
+//! A repair cannot take the record at its word: an expired lease may belong to another machine by
+//! now. `lease_changes` has the rules for that.
 
 mod lease_changes;
 mod neighbours;
@@ -43,9 +32,7 @@ use netpipe_sys::raw_ip_config::{RawAddress, RawRoute, StaticNeighbour};
 /// The state of a bridge and a NIC, read once so that planning needs no I/O.
 #[derive(Debug, Default)]
 pub struct BridgeAndNicSnapshot {
-    /// The bridge's link. `None` if the bridge does not exist.
     pub bridge: Option<Link>,
-    /// The NIC's link. `None` if the NIC does not exist.
     pub nic: Option<Link>,
     /// The addresses of the bridge and the NIC, each with its link's index.
     pub addresses: Vec<(u32, RawAddress)>,
@@ -93,7 +80,6 @@ impl BridgeAndNicSnapshot {
         routes.iter().any(|route| route.is_same(needle))
     }
 
-    /// Returns whether a route is from `netpipe direct-route add`, and so has its own record.
     pub fn is_separately_recorded_route(&self, route: &RawRoute) -> bool {
         self.separately_recorded
             .iter()
@@ -117,7 +103,6 @@ impl BridgeAndNicSnapshot {
 #[derive(Clone, Copy)]
 struct NamedLink<'a> {
     name: &'a IfName,
-    /// `None` if the link does not exist.
     link: Option<&'a Link>,
 }
 
@@ -143,14 +128,12 @@ fn is_repair(record: &NicPortRecord) -> bool {
     record.lifecycle.is_active()
 }
 
-/// Returns whether the gateway of `route` is in the subnet of `address`.
 fn reaches_gateway(address: &RawAddress, route: &RawRoute) -> bool {
     route
         .gateway
         .is_some_and(|gateway| address.ip.contains(gateway))
 }
 
-/// Returns the items whose link index is that of `link`.
 fn filter_by_link<'a, T>(link: Option<&Link>, items: &'a [(u32, T)]) -> Vec<&'a T> {
     items
         .iter()
@@ -184,7 +167,6 @@ pub fn add_nic_to_bridge_steps(
         ));
     }
 
-    // Make the NIC a port, and then move its routes and remove its addresses.
     steps.extend(bring_port_up_step(&record.nic, snapshot.nic.as_ref()));
     if !snapshot.is_nic_in_bridge() {
         let old_master = None;
@@ -321,7 +303,6 @@ fn move_config_to_bridge_steps(
         .into_iter()
         .collect();
 
-    // Move the neighbours and routes, and delete the NIC's connected (subnet) routes.
     let source_link = NamedLink::nic(record, snapshot);
     let destination_link = NamedLink::bridge(record, snapshot);
     steps.extend(copy_neighbour_steps(
@@ -379,7 +360,6 @@ fn move_config_to_bridge_steps(
     steps
 }
 
-/// Plans lowering the bridge's MTU to the NIC's, if it is larger.
 fn limit_bridge_mtu_step(bridge: &IfName, snapshot: &BridgeAndNicSnapshot) -> Option<Step> {
     let bridge_link = snapshot.bridge.as_ref()?;
     let port = snapshot.nic.as_ref()?;
@@ -451,7 +431,6 @@ pub fn move_ip_config_back_to_nic_steps(
         ));
     }
 
-    // If the NIC was down before it became a port, leave it as it was found.
     if leave_bridge && !record.nic_up && nic_link.is_some_and(|nic| nic.up) {
         let name = nic.clone();
         steps.push(Step::Lan(HostIpConfigStep::SetAdmin { name, up: false }));
@@ -576,8 +555,6 @@ fn direct_routes_to_move_back<'a>(
     routes
 }
 
-/// Plans returning the routes to the NIC, removing the NIC's addresses from the bridge, and
-/// restoring the bridge's own settings.
 fn return_routes_and_reset_bridge_steps(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
@@ -606,8 +583,7 @@ fn return_routes_and_reset_bridge_steps(
         }
     }
 
-    // Restore the bridge's MAC, unless someone has changed it since, and then its MTU, sysctls and
-    // state.
+    // Restore the bridge's MAC, unless someone has changed it since.
     if let (Some(mac), Some(before)) = (moved.bridge_mac, bridge_link.mac)
         && mac != before
         && bridge_link.mac == record.nic_mac
@@ -625,7 +601,6 @@ fn return_routes_and_reset_bridge_steps(
     }
 
     steps.extend(sysctls::restore_sysctl_steps(moved, snapshot));
-    // If the bridge was down before it took over the NIC's addresses, set it down again.
     if !moved.bridge_up && bridge_link.up {
         let name = bridge.clone();
         steps.push(Step::Lan(HostIpConfigStep::SetAdmin { name, up: false }));

@@ -1,11 +1,8 @@
-//! Plans connecting a container to a Linux bridge, as in `netpipe attach web br0`. The container
-//! (the *target*) gets one end of a veth pair, and the bridge gets the other.
+//! Plans connecting a target to a Linux bridge, which is created if it is missing.
 //!
-//! If `br0` does not exist, the plan creates it first, as an *automatic* bridge that goes away with
-//! its last user. To know later that it may delete the bridge, netpipe sets an alias on it, the
-//! *owner mark*. That is a separate step, and the command may be killed before it. So the bridge is
-//! created in a special link group, by which the next command recognises it as half created and
-//! finishes the job.
+//! Such an *automatic* bridge goes away with its last user. Its owner mark is set in a separate
+//! step, before which the command may be killed. So the bridge is created in a special link group,
+//! by which the next command recognises it as half created and finishes the job.
 
 use super::{DEFAULT_MTU, LinkPlanInput, add_veth_pair_step};
 use crate::step::vlan_step::VlanStep;
@@ -32,7 +29,6 @@ pub fn has_risky_mcast_snooping(bridge: &Link) -> bool {
     }
 }
 
-/// Plans turning multicast snooping off on a netpipe bridge, if snooping could cut ports off.
 pub fn disable_mcast_snooping_step(bridge: &Link) -> Option<Step> {
     let name = bridge.name.parse().ok()?;
     (is_created_by_netpipe(bridge) && has_risky_mcast_snooping(bridge))
@@ -119,7 +115,6 @@ pub fn disable_accept_ra_step(name: &IfName, accept_ra: Option<&str>) -> Option<
     Some(Step::new_set_sysctl(NetnsSide::Host, setting, before))
 }
 
-/// Returns whether a bridge has VLAN filtering, and the default VLAN of a new port, if any.
 fn vlan_filtering_and_pvid(bridge: &ExistingOrMissingBridge) -> (bool, Option<VlanId>) {
     match bridge {
         // A new bridge gets the kernel's defaults (`br_vlan_init` in net/bridge/br_vlan.c).
@@ -130,9 +125,6 @@ fn vlan_filtering_and_pvid(bridge: &ExistingOrMissingBridge) -> (bool, Option<Vl
 
 /// Plans connecting the target to the bridge, without addresses. The bridge and its port come up
 /// before the target's end, so that the bridge forwards the target's announcements.
-///
-/// # Errors
-/// Fails if the record names no host end, or if the existing bridge's name is not a valid `IfName`.
 pub fn attach_steps(
     input: &LinkPlanInput<'_>,
     bridge: &ExistingOrMissingBridge,
@@ -141,7 +133,6 @@ pub fn attach_steps(
     let owner = record.owner.to_string();
     let (host_ifname, _) = record.host_end()?;
 
-    // Create or finish the bridge, and prepare it for the port.
     let mut steps = Vec::new();
     let (name, master) = match bridge {
         ExistingOrMissingBridge::Missing(name) => {
@@ -173,7 +164,6 @@ pub fn attach_steps(
         steps.push(Step::AddRules(input.rules.to_vec()));
     }
 
-    // Create the veth pair, and set the requested flags on the port or the bridge.
     steps.push(add_veth_pair_step(record, Some(name.clone()), master)?);
     for flag in &record.bridge_flags {
         let bridge_has_flag =

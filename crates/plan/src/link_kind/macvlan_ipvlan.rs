@@ -1,14 +1,7 @@
-//! Plans connecting a container straight to the LAN of a host NIC, with a macvlan or ipvlan link,
-//! as in `netpipe attach web eth0 192.0.2.77/24`.
+//! Plans connecting a target to the LAN of a host NIC with a macvlan or ipvlan link.
 //!
-//! If the user asks for a VLAN, the container's link sits on a VLAN link such as `eth0.10`, which
-//! is created if it is missing.
-//!
-//! Such a container can reach every machine in the LAN except its own host, because the kernel
-//! passes no traffic between a macvlan and its parent. With `--host-shim`, the host therefore gets
-//! a link of the same kind on the NIC, the *shim*, and a route through it to `192.0.2.77`. Most of
-//! this file is about making the shim answer for the host's addresses without disturbing the rest
-//! of the LAN.
+//! The kernel passes no traffic between such a link and its parent. With `--host-shim`, the host
+//! therefore gets a link of the same kind on the NIC, the *shim*, and routes through it.
 
 use std::net::IpAddr;
 
@@ -27,9 +20,6 @@ use netpipe_sys::link::Link;
 
 /// Plans creating the target's link and any missing parent VLAN links. If requested, also plans the
 /// shim and routes through which the host reaches the target.
-///
-/// # Errors
-/// Fails if the record names no NIC, or if the NIC's name is not a valid `IfName`.
 pub fn attach_steps(input: &LinkPlanInput<'_>, nic: &ParentNic) -> Result<Vec<Step>> {
     let record = input.record;
     let mut steps = plan_link_creation(record, nic)?;
@@ -66,7 +56,6 @@ pub fn plan_link_creation(record: &AttachmentRecord, nic: &ParentNic) -> Result<
     Ok(steps)
 }
 
-/// Plans creating the missing parent VLAN links, and setting them up if they are down.
 fn plan_parent_vlan_link_setup(record: &AttachmentRecord, nic: &ParentNic) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
     let mut parent: IfName = nic.link.name.parse()?;

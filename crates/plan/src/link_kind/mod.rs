@@ -1,11 +1,5 @@
-//! Plans creating the interface that `netpipe attach` gives to a container or namespace, the
-//! *target*. Its addresses are planned separately.
-//!
-//! The kind of interface depends on what the user attaches to, the *attach point*.
-//! `netpipe attach web br0` needs a veth pair with one end in the bridge, `netpipe attach web eth0`
-//! a macvlan on that NIC, and `phys:eth1` moves the NIC itself. `create_link_steps` picks the
-//! submodule for the case. Each plan also sets an *owner mark*, the link alias by which netpipe
-//! later recognises the link as its own.
+//! Plans creating an attachment's link, by the kind of its attach point. Its addresses are planned
+//! separately.
 
 pub mod bridge;
 pub mod macvlan_ipvlan;
@@ -26,7 +20,6 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::IfName;
 use netpipe_sys::firewall::BridgeAcceptRule;
 
-/// The inputs for planning an attachment's link.
 #[derive(Debug)]
 pub struct LinkPlanInput<'a> {
     pub record: &'a AttachmentRecord,
@@ -40,7 +33,6 @@ pub struct LinkPlanInput<'a> {
     pub peer: Option<veth::VethPeerTarget<'a>>,
 }
 
-/// Plans creating the target's link and setting its owner mark.
 pub fn create_link_steps(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
     use netpipe_spec::LinkKind::{Ipoib, Phys};
     match input.attach_point {
@@ -80,7 +72,6 @@ fn add_veth_pair_step(
     }))
 }
 
-/// Plans setting the alias by which netpipe recognises the attachment's link inside the target.
 fn set_owner_mark_step(record: &AttachmentRecord) -> Step {
     // A link without a MAC of its own, such as an ipvlan, cannot be recognised by its MAC. It is
     // created in a special link group, which identifies it until its alias is set.
@@ -94,7 +85,6 @@ fn set_owner_mark_step(record: &AttachmentRecord) -> Step {
     Step::new_set_owner_mark(NetnsSide::Target, &record.owner.ifname, record.owner_mark())
 }
 
-/// Plans creating a dummy link in the target, for addresses that need no network.
 fn create_dummy_steps(record: &AttachmentRecord) -> Vec<Step> {
     let link = NewTargetLink {
         ifname: record.owner.ifname.clone(),
@@ -116,7 +106,6 @@ pub fn record_to_ipoib_child(record: &AttachmentRecord) -> IpoibChild {
     }
 }
 
-/// Plans creating a child interface of an InfiniBand NIC in the target.
 fn create_ipoib_steps(record: &AttachmentRecord) -> Vec<Step> {
     let add = IpoibStep::Add(record_to_ipoib_child(record));
     vec![Step::Ipoib(add), set_owner_mark_step(record)]

@@ -1,9 +1,7 @@
-//! Plans connecting a container to an Open vSwitch bridge, as in `netpipe attach web ovs0`.
+//! Plans connecting a target to an Open vSwitch bridge, which is created if it is missing.
 //!
-//! The container (the *target*) gets one end of a veth pair, as with a Linux bridge. The other end,
-//! however, joins the bridge through a row in the Open vSwitch database, so it has to be removed
-//! from there again too. A missing bridge is created, with an *owner mark* that allows netpipe to
-//! delete it when its last port goes.
+//! The host's end of the veth pair joins the bridge through a row in the Open vSwitch database, so
+//! it has to be removed from there again too.
 
 use super::bridge::{derive_bridge_mac, disable_accept_ra_step};
 use super::{DEFAULT_MTU, LinkPlanInput, add_veth_pair_step};
@@ -72,7 +70,6 @@ pub fn create_bridge_steps(
     steps
 }
 
-/// Plans creating the Open vSwitch bridge for an attachment.
 pub fn create_attachment_bridge_steps(
     record: &AttachmentRecord,
     bridge: &OvsBridge,
@@ -82,8 +79,7 @@ pub fn create_attachment_bridge_steps(
     create_bridge_steps(bridge, record.store, mac, None, accept_ra)
 }
 
-/// Plans adding the attachment's host-side link to its Open vSwitch bridge. Returns `None` for
-/// other kinds of attachment.
+/// Returns `None` for other kinds of attachment.
 pub fn add_port_step(record: &AttachmentRecord) -> Option<Step> {
     let (db, name) = record.ovs_db.clone().zip(record.host_ifname.clone())?;
     Some(Step::Ovs(OvsStep::AddPort {
@@ -114,8 +110,7 @@ pub fn confine_port_step(record: &AttachmentRecord) -> Option<Step> {
     Some(Step::Ovs(OvsStep::SetPort { db, port, before }))
 }
 
-/// Plans removing the attachment's host-side link from Open vSwitch. Returns `None` for other kinds
-/// of attachment.
+/// Returns `None` for other kinds of attachment.
 pub fn delete_port_step(record: &AttachmentRecord) -> Option<Step> {
     let (db, name) = record.ovs_db.clone().zip(record.host_ifname.clone())?;
     Some(Step::Ovs(OvsStep::DelPort {

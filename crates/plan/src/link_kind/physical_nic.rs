@@ -1,8 +1,5 @@
-//! Plans moving a host NIC into a container (the *target*), as in `netpipe attach web phys:eth1`,
-//! and moving it back at the detach.
-//!
-//! Unlike other interfaces, the NIC is only borrowed. Inside the container it may get another name,
-//! MAC and MTU, so the stored record keeps its original state, which is restored when it returns.
+//! Plans moving a host NIC into a target, and back. The NIC may get another name, MAC and MTU
+//! there, so the record keeps its original state.
 
 use super::LinkPlanInput;
 use crate::step::physical_nic_step::{NicMovedIntoTarget, PhysicalNicStep};
@@ -10,8 +7,6 @@ use crate::{NetnsSide, Step};
 use netpipe_base::{Error, Result};
 use netpipe_registry::record::AttachmentRecord;
 
-/// Extracts from a record what is needed to move its NIC. Fails if the record lacks the NIC's
-/// original state.
 pub fn record_to_moved_nic(record: &AttachmentRecord) -> Result<NicMovedIntoTarget> {
     let Some(original_state) = &record.original_nic_state else {
         return Err(Error::failed(format!(
@@ -62,7 +57,6 @@ pub fn move_into_target_steps(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
     Ok(steps)
 }
 
-/// Plans moving the NIC back to the host, and then removing netpipe's owner mark from it.
 pub fn return_to_host_steps(record: &AttachmentRecord) -> Result<Vec<Step>> {
     let nic = record_to_moved_nic(record)?;
     Ok(vec![

@@ -1,10 +1,5 @@
-//! Plans connecting a container to a network of a *tenant*, an isolated group of networks such as
-//! `netpipe network add shop --tenant acme` creates.
-//!
-//! Each tenant has a *router*, a network namespace on the host. The container (the *target*) gets
-//! one end of a veth pair, and the router gets the other, called its *port*. In a routed network
-//! there is no bridge in between: the router has a route to each of the container's addresses
-//! through that port.
+//! Plans connecting a target to its tenant's router with a veth pair, whose end in the router is
+//! the *port*. In a routed network, the router has a route through the port to each address.
 
 use ipnetwork::IpNetwork;
 
@@ -50,7 +45,6 @@ pub fn attach_to_tenant_router_steps(
     Ok(steps)
 }
 
-/// Plans the router's configuration for reaching these addresses of an attachment.
 pub fn router_to_container_config_steps(
     record: &AttachmentRecord,
     router: &RouterAttachPoint,

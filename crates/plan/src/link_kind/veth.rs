@@ -1,9 +1,8 @@
-//! Plans a veth pair that connects two containers directly, as in `netpipe attach web veth:db`.
+//! Plans a veth pair that connects the target directly to a second one, the *peer*.
 //!
-//! `web` is the *target*, and `db` the *peer*. Steps normally run on the host or in the target, so
-//! the peer's end is planned as if the peer were the target, and each step is then wrapped to run
-//! in the peer's namespace. A veth has no carrier until both ends are up, which is why the peer
-//! announces its addresses in a later, separate part of the plan.
+//! The peer's end is planned as if the peer were the target, and each step is then wrapped to run
+//! in the peer's namespace. A veth has no carrier until both ends are up, so the peer announces its
+//! addresses in a later part of the plan.
 
 use super::{LinkPlanInput, set_owner_mark_step};
 use crate::step::veth_step::{TargetToTargetVeth, VethStep, step_in_peer_netns};
@@ -12,7 +11,6 @@ use netpipe_base::{Error, NsenterPrefix, Result};
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::record::AttachmentRecord;
 
-/// The peer target, which gets the other end of the veth pair.
 #[derive(Debug, Clone, Copy)]
 pub struct VethPeerTarget<'a> {
     /// The command prefix that runs a program in the peer's namespace, for the commands shown to
@@ -68,7 +66,6 @@ pub fn create_pair_steps(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
     Ok(steps)
 }
 
-/// Plans waiting for the carrier at the peer's end, and then announcing the peer's addresses.
 pub fn peer_announce_steps(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
     let (peer, peer_record) = require_peer_end(input)?;
     let announcements = peer_ip_config_steps(&peer_record, &peer_record.addresses, peer)?

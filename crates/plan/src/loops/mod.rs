@@ -84,7 +84,6 @@ pub fn has_same_path(a: &TunnelRecord, b: &TunnelRecord) -> bool {
 }
 
 impl RecordedPaths {
-    /// Adds or replaces a tunnel.
     pub fn set_tunnel(&mut self, record: TunnelRecord) {
         let key = (record.host.clone(), record.name.clone());
         if record.bridge.is_none() {
@@ -123,7 +122,6 @@ impl RecordedPaths {
         self.tunnels.remove(&(host.to_owned(), name.clone()));
     }
 
-    /// Adds or replaces a network.
     pub fn set_network(&mut self, name: &NetworkName, spec: &NetworkSpec) {
         match fabric_vlan_of(spec) {
             Some(place) => self.fabric_vlans.insert(name.clone(), place),
@@ -138,7 +136,6 @@ impl RecordedPaths {
         }
     }
 
-    /// Returns whether a tunnel has a VLAN that the fabric carries too.
     pub fn has_tunnel_in_fabric_vlan(&self) -> bool {
         !Graph::new(self).list_fabric_exits().is_empty()
     }
@@ -276,7 +273,6 @@ impl<'a> Graph<'a> {
         ends.get(name).copied()
     }
 
-    /// Returns the fabric's port in the VLAN and bridge of `port`.
     fn fabric_at(&self, port: Port<'a>) -> Option<Port<'a>> {
         let path = Path::Fabric(self.networks.get(&(port.bridge, port.vlan))?);
         let is_member = self.paths.fabric_hosts.contains_key(port.host);

@@ -11,7 +11,6 @@ use netpipe_lookup::attach_point::AttachPoint;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IPV6_MIN_MTU, Mtu, VlanId};
 
-/// The default MTU of a link, in bytes.
 pub const DEFAULT_MTU: u32 = 1500;
 
 /// What limits the MTU of the links on a bridge, NIC or router.

@@ -1,16 +1,9 @@
-//! Fills in what the user leaves out of `netpipe network add shop --tenant acme`, and checks the
-//! new network against the existing ones.
+//! Fills in what the user leaves out of a new managed network, and checks it against the existing
+//! ones. In these checks, `spec` is the new network and `other` an existing one.
 //!
-//! This concerns *managed* networks, whose gateway netpipe provides, either for a *tenant* (an
-//! isolated group of networks) or with NAT. Without `--subnet`, the network gets the first free
-//! /22, starting at `10.64.0.0/22`. A new tenant gets a number (`router` in its networks' records),
-//! and so does each of its layer 2 networks (the *segment* number). Both become part of the VNI
-//! that carries the network between hosts. The number of a removed tenant is *retired* for a while,
-//! because a host that was cut off may still use it.
-//!
-//! Tenants are isolated from each other, so two of them may use the same subnet.
-//! `describe_why_overlap_conflicts` lists the cases in which subnets must not overlap. In these
-//! checks, `spec` is the new network and `other` an existing one.
+//! A tenant's number and the *segment* number of each of its layer 2 networks become part of a VNI.
+//! The number of a removed tenant is *retired* for a while, because a host that was cut off may
+//! still use it.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -121,7 +114,6 @@ pub fn choose_tenant_number(
         return Ok(number);
     }
 
-    // The tenant is new, so search for a free number.
     let numbers_in_use: BTreeSet<u16> = records().filter_map(|record| record.router).collect();
     let mut has_retired_number = false;
     for number in (1..=MAX_TENANTS).filter(|number| !numbers_in_use.contains(number)) {
@@ -161,8 +153,6 @@ pub fn choose_layer2_segment_number(
         return None;
     }
 
-    // Segment numbers are per tenant. Collect those of this tenant's networks, unless the network
-    // itself turns up with one.
     let mut used_numbers = BTreeSet::new();
     for (other_name, record) in networks {
         if record.spec.tenant == spec.tenant
@@ -226,7 +216,6 @@ pub fn shared_vlan_error(owner: &str, segment: &Segment) -> Error {
     .with_hint("choose another VLAN")
 }
 
-/// Fails if a managed network overlaps the ranges of the links between routers and hosts.
 fn reject_reserved_subnets(spec: &NetworkSpec) -> Result<()> {
     // The link-local ranges of IPv4 and IPv6, and the IPv6 range of the routers' uplinks to the
     // host.
@@ -268,8 +257,6 @@ fn reject_shared_tenant_vlan(
     Ok(())
 }
 
-/// Fails if a subnet overlaps one of the network `other_name`, and the two networks must not
-/// overlap.
 fn reject_overlapping_subnets(
     spec: &NetworkSpec,
     other_name: &NetworkName,
@@ -315,7 +302,6 @@ fn are_on_same_bridge(spec: &NetworkSpec, other: &NetworkSpec) -> bool {
     spec.bridge.is_some() && spec.bridge == other.bridge
 }
 
-/// Returns the first pair of overlapping subnets from the two lists.
 pub fn first_overlapping_subnets(
     subnets: &[IpNetwork],
     others: &[IpNetwork],

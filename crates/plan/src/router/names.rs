@@ -1,12 +1,6 @@
 //! Derives the names, MACs and addresses of netpipe's routers from a few numbers, so that they need
 //! not be stored and every host arrives at the same ones.
 //!
-//! A *tenant* is an isolated group of networks, with a *router* on each host: a network namespace.
-//! If `acme` is tenant number 1, its router is joined to the host by a veth pair, the *uplink*,
-//! whose host end is `npr1` with `169.254.64.2/31`. Hosts that form a cluster (a *fabric*) are
-//! numbered too, and their routers are connected by VXLAN, the *overlay*. One more namespace, the
-//! *hub*, has the links between the hosts themselves.
-//!
 //! A link's prefix shows its purpose:
 //! - `npr`: the host's end of an uplink
 //! - `nph`: the host's own link into a network
@@ -22,8 +16,7 @@
 //! - `100.64.0.0/16`: a host inside the GRE or WireGuard tunnel
 //! - `100.65.0.0/16`: the second WireGuard address of a host behind NAT
 //!
-//! A `StoreId` identifies the store that holds netpipe's records. It keeps apart the names of
-//! installations that share a machine.
+//! The `StoreId` in a name keeps apart the installations that share a machine.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -98,17 +91,14 @@ pub fn parse_tenant_from_netns(netns: &str, store: StoreId) -> Option<TenantName
     rest.strip_suffix(&format!("-{store}"))?.parse().ok()
 }
 
-/// Returns the name of the hub in /run/netns.
 pub fn fabric_hub_netns_name(store: StoreId) -> String {
     format!("netpipe.fabric-{store}")
 }
 
-/// Returns the owner mark (link alias) of a router's links on the host.
 pub fn router_owner_mark(tenant: &TenantName, store: StoreId) -> String {
     format!("{OWNER_MARK_PREFIX}router:{store}:{tenant}")
 }
 
-/// Parses the store ID and the tenant from a router's owner mark.
 pub fn parse_router_owner_mark(alias: &str) -> Option<(StoreId, TenantName)> {
     let rest = alias
         .strip_prefix(OWNER_MARK_PREFIX)?
@@ -117,7 +107,6 @@ pub fn parse_router_owner_mark(alias: &str) -> Option<(StoreId, TenantName)> {
     Some((store.parse().ok()?, tenant.parse().ok()?))
 }
 
-/// Returns the name of the host's end of a router's uplink.
 pub fn host_uplink_ifname(tenant_number: u16) -> IfName {
     IfName::with_number_suffix("npr", tenant_number.into())
 }
@@ -148,7 +137,6 @@ pub fn vlan_link_ifname(network: &NetworkName) -> IfName {
     hashed_network_ifname(VLAN_LINK_PREFIX, network)
 }
 
-/// Returns the name of a router's bridge for a layer 2 network.
 pub fn layer2_bridge_ifname(network: &NetworkName) -> IfName {
     hashed_network_ifname(BRIDGE_IFNAME_PREFIX, network)
 }
@@ -158,17 +146,14 @@ pub fn layer2_vxlan_ifname(network: &NetworkName) -> IfName {
     hashed_network_ifname("npx", network)
 }
 
-/// Returns the name of a router's VXLAN link for routed traffic to other hosts.
 pub fn routed_vxlan_ifname() -> IfName {
     IfName::from_static("npx")
 }
 
-/// Returns the name of the hub's WireGuard link.
 pub fn wireguard_ifname() -> IfName {
     IfName::from_static("npw")
 }
 
-/// Returns the name of the hub's GRE tunnel to a host.
 pub fn gre_to_peer_host_ifname(host_number: u16) -> IfName {
     IfName::with_number_suffix("npg", host_number.into())
 }
@@ -228,7 +213,6 @@ pub fn tenant_segment_to_vni(tenant_number: u16, segment: u8) -> u32 {
         | u32::from(segment)
 }
 
-/// Extracts the tenant number from a VNI built by [`tenant_segment_to_vni`].
 pub fn vni_to_tenant_number(vni: u32) -> u16 {
     // `MAX_TENANTS` has all 13 bits set, and so serves as the mask.
     u16::try_from((vni >> VNI_SEGMENT_BITS) & u32::from(MAX_TENANTS)).unwrap_or_default()

@@ -1,11 +1,8 @@
 //! Describes the configuration of a network namespace as a set of small, comparable pieces: one
 //! address, one route, one sysctl.
 //!
-//! netpipe's routers are namespaces, and are kept up to date by comparing two such sets. When a
-//! container with `10.1.0.5` joins a network, the desired set gains a `Route` to that address,
-//! among other things. Whatever is desired and missing gets added, and whatever is no longer
-//! desired gets deleted. Creating a router, changing it and repairing it are thus the same
-//! operation.
+//! A router is kept up to date by comparing the desired set with the actual one, so creating,
+//! changing and repairing it are the same operation.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -19,7 +16,6 @@ use netpipe_sys::route::static_route::StaticRoute;
 /// only on earlier ones.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NetnsConfigObject {
-    /// A sysctl.
     Setting {
         /// The link that the sysctl belongs to. `None` for a sysctl of the whole namespace.
         link: Option<IfName>,
@@ -79,7 +75,6 @@ impl NetnsConfigObject {
         }
     }
 
-    /// Returns whether this object is a sysctl of the whole namespace.
     pub fn is_global_sysctl(&self) -> bool {
         matches!(self, Self::Setting { link: None, .. })
     }
@@ -124,7 +119,6 @@ impl NetnsConfigObject {
         }
     }
 
-    /// Describes the problem that a namespace lacks this object.
     pub fn format_missing_message(&self) -> String {
         match self {
             Self::Setting { key, value, .. } => format!("the sysctl `{key}` is not {value}"),

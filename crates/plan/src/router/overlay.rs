@@ -1,17 +1,9 @@
-//! Describes how a router reaches the containers on other hosts. A *router* is the network
-//! namespace of one *tenant*, an isolated group of networks.
+//! Describes how a router reaches the containers on other hosts.
 //!
-//! In a cluster of hosts (a *fabric*), each host has a number, and each router has a VXLAN link
-//! `npx`. Suppose `10.1.0.5` runs on host 2. The routers of the other hosts then have a route to it
-//! via `169.254.128.2`, a next hop derived from that number. Static neighbour and forwarding
-//! entries map the next hop to a MAC, and the MAC to the address at which host 2 receives tunnel
-//! traffic, which its *VTEP record* names. So routed traffic needs no ARP, flooding or learning,
-//! and a new container costs each other host one route. Layer 2 networks have their own VXLAN
-//! links, which do flood and learn.
-//!
-//! This VXLAN network, the *overlay*, runs over the hosts' own network (the *underlay*) either
-//! directly, or inside GRE or WireGuard. Those GRE or WireGuard links are in a separate namespace,
-//! the *hub*.
+//! A route leads to a next hop that is derived from the other host's number. Static neighbour and
+//! forwarding entries map that to a MAC, and the MAC to the address in the host's VTEP record. So
+//! routed traffic needs no ARP, flooding or learning, and a new container costs each other host one
+//! route. Layer 2 networks have their own VXLAN links, which do flood and learn.
 
 use std::net::IpAddr;
 
@@ -32,7 +24,6 @@ const PROBE_TENANT_NUMBER: u16 = 0;
 /// The segment number in the VNI of routed traffic.
 const ROUTED_SEGMENT: u8 = 0;
 
-/// This host's settings for the fabric's overlay network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LocalOverlayConfig {
     pub transport: FabricTransport,
@@ -41,7 +32,6 @@ pub struct LocalOverlayConfig {
     /// The UDP port of peer hosts that do not announce a port. It differs from `port` only with
     /// WireGuard.
     pub fabric_port: Option<u16>,
-    /// This host's number in the fabric.
     pub number: u16,
     /// This host's underlay address.
     pub local: IpAddr,
@@ -64,7 +54,6 @@ pub struct DesiredOverlayLink {
 }
 
 impl LocalOverlayConfig {
-    /// Returns the MTU of `subject` on this host.
     pub fn choose_mtu(&self, subject: RoutedMtuSubject) -> u32 {
         let path = FabricPath {
             transport: self.transport,
@@ -87,7 +76,6 @@ impl LocalOverlayConfig {
         })
     }
 
-    /// Finds this host's own node and VTEP records.
     pub fn find_own_host_records<'h>(
         &self,
         hosts: &'h FabricHosts,
@@ -98,7 +86,6 @@ impl LocalOverlayConfig {
             .find(|(node, _vtep)| node.number == self.number)
     }
 
-    /// Returns the node and VTEP records of all hosts except this one.
     pub fn peer_hosts<'h>(
         &self,
         hosts: &'h FabricHosts,
@@ -228,7 +215,6 @@ impl LocalOverlayConfig {
             .collect()
     }
 
-    /// Returns the route to a container on another host.
     pub fn remote_container_route(
         &self,
         ip: IpAddr,

@@ -1,9 +1,8 @@
-//! Describes what a router needs on the link (*port*) that leads to one container. A router is the
-//! network namespace that connects a tenant's networks.
+//! Describes what a router needs on the port that leads to one container.
 //!
-//! A container with `10.1.0.5/24` believes that it shares a LAN with its neighbours, but in a
-//! routed network its veth pair leads only to the router. So the port answers ARP on behalf of the
-//! neighbours (proxy ARP), has the gateway's address `10.1.0.1`, and gets a route to `10.1.0.5`.
+//! In a routed network, the container's veth pair leads only to the router. So the port answers ARP
+//! on behalf of the neighbours (proxy ARP), has the gateway's address, and gets a route to the
+//! container.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

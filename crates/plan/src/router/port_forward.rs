@@ -1,10 +1,6 @@
-//! Represents a published port, such as `8080:80`, as an element of an nftables DNAT map.
-//!
-//! Instead of one rule per port, netpipe's tables have a few maps, so publishing a port just adds
-//! an element like "TCP 8080 goes to `10.1.0.5:80`". There are four maps: for IPv4 and for IPv6,
-//! one for ports that are published on all addresses (`ports`) and one for those bound to a single
-//! address (`bound`). `PortForward` converts to and from their elements, so that the kernel's maps
-//! can be compared with the desired ones.
+//! Represents a published port as an element of an nftables DNAT map. Each IP family has two maps:
+//! `ports` for the ports that are published on all addresses, and `bound` for those on a single
+//! one.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -70,7 +66,6 @@ impl DnatPortMapKind {
     }
 }
 
-/// A port whose connections are forwarded to another address and port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PortForward {
     /// The destination address to match, of the same family as `to`. `None` matches all addresses

@@ -1,14 +1,7 @@
-//! Renumbers the networks that a host brings into a shared database (*store*), at
-//! `netpipe fabric join` or after a restore.
+//! Renumbers the networks that a host brings into a shared store, at a join or after a restore.
 //!
-//! Each *tenant*, an isolated group of networks, has a number (`router` in its networks' records),
-//! and each of its layer 2 networks has a *segment* number. A host that has been on its own may
-//! have given number 1 to `emca`, while the store has given it to `acme`. `emca` then gets a free
-//! number, say 2.
-//!
-//! The number is also part of the name of the tenant's *uplink*, the link from its router to the
-//! host. So `npr1` becomes `npr2`, and the records and index keys of the containers that name this
-//! link are rewritten to match.
+//! The store may have given their tenant or segment numbers to others. A tenant's number is part of
+//! its uplink's name, so the records and index keys that name the uplink are rewritten too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -100,7 +93,6 @@ fn rename_uplink_in_record(
     Some(record)
 }
 
-/// Returns the new name of the renamed uplink whose old name satisfies `is_wanted`.
 fn find_new_uplink_name(
     numbers: &BTreeMap<u16, u16>,
     is_wanted: impl Fn(&IfName) -> bool,

@@ -1,13 +1,11 @@
 //! Describes what the kernel must forget when a router's nftables table changes.
 //!
-//! New rules apply to new connections, but a tracked connection keeps its old treatment. Suppose
-//! the container `10.1.0.5` stops being a *backend* of a *service*, a load-balanced address. A UDP
-//! client would go on being forwarded to it. Likewise, when an address is *vacated* by its
-//! container and goes to another, the new owner must not inherit the old one's connections, or the
-//! addresses that DNS had allowed for it.
+//! New rules apply to new connections, but a tracked connection keeps its old treatment. A UDP
+//! client would go on being forwarded to a former backend. An address's new owner would inherit the
+//! old one's connections, and the addresses that DNS had allowed for it.
 //!
-//! The types here list such conntrack entries and set elements. `RouterStep::PatchTable` carries
-//! them, so that the code that executes steps can purge them without knowing any table.
+//! `RouterStep::PatchTable` carries these types, so that the executor can purge without knowing any
+//! table.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -17,7 +15,6 @@ use serde::{Deserialize, Serialize};
 
 use netpipe_sys::firewall::{IpFamily, L4Protocol, NftSet};
 
-/// What to purge when a table is patched.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StaleFlowsAndSetElements {
     /// For the table of access lists: whatever belongs to the previous owners of addresses.

@@ -1,16 +1,10 @@
-//! Chooses the IPv4 addresses under which the host sees its *tenants*, the isolated groups of
-//! networks.
+//! Chooses the IPv4 addresses under which the host sees its tenants.
 //!
-//! Two tenants may both use `10.1.0.0/24`, so each tenant's router translates outgoing traffic
-//! (SNAT) to one address of its own before the host sees it. The obvious choice would be the
-//! router's end of its *uplink*, its veth pair to the host, such as `169.254.64.3` for tenant 1.
-//! But firewall and VPN rules meant for containers match the private ranges, and would miss a
-//! link-local source.
-//!
-//! So if a private range is free, the router translates to the same offset in that range, here
-//! `172.16.192.3`, and the host routes that address to the uplink. No link has the address, so it
-//! cannot clash with a tenant's own subnets. If no private range is free, the link-local address is
-//! used after all.
+//! Tenants may use the same subnets, so each router translates outgoing traffic (SNAT) to one
+//! address of its own. Firewall and VPN rules meant for containers match the private ranges, and
+//! would miss the uplink's link-local address. So if a private range is free, the router translates
+//! to the same offset in that range, and the host routes that address to the uplink. No link has
+//! the address, so it cannot clash with a tenant's own subnets.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
@@ -40,7 +34,6 @@ pub struct TenantSnatRange(Option<Ipv4Addr>);
 impl TenantSnatRange {
     const LINK_LOCAL: Self = Self(None);
 
-    /// Returns the private ranges, in order of preference.
     fn private_candidates() -> [Self; 3] {
         CANDIDATE_PRIVATE_RANGES.map(|first| Self(Some(first)))
     }
@@ -77,7 +70,6 @@ impl TenantSnatRange {
         }
     }
 
-    /// Returns the translated address of the tenant with this number.
     pub fn tenant_address(self, number: u16, family: IpFamily) -> IpAddr {
         if family == IpFamily::V4
             && let Some(private_ip) = self.tenant_private_ipv4(number)

@@ -1,10 +1,7 @@
-//! The steps with which a container's interface gets an address by DHCP or SLAAC, as in
-//! `netpipe attach web eth0 dhcp`: requesting a lease, configuring its address with a lifetime, and
-//! releasing it.
+//! The steps with which a container's interface gets an address by DHCP or SLAAC, and releases it.
 //!
 //! netpipe has its own DHCP client. The commands formatted here, with `udhcpc`, `dhclient` and
-//! `rdisc6`, are only what `--dry-run` shows as the nearest equivalent. In them, `enter` is the
-//! prefix that runs a program in the container, the *target*.
+//! `rdisc6`, are only what `--dry-run` shows as the nearest equivalent.
 
 use std::net::IpAddr;
 
@@ -16,7 +13,6 @@ use netpipe_base::{NsenterPrefix, command};
 use netpipe_registry::lease::{AddressLease, INFINITE_LEASE_SECS, LeaseKind};
 use netpipe_spec::{DhcpClientId, DhcpHostname, IfName, Mac};
 
-/// The identity of a DHCP client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DhcpClientIdentity {
     pub dev: IfName,
@@ -55,7 +51,6 @@ pub struct DhcpOrSlaacRequest {
     pub keep_previous_on_timeout: bool,
     /// Whether the link is created without the address if none is offered.
     pub optional: bool,
-    /// How many seconds to wait for an answer.
     pub timeout_secs: u32,
     /// Whether the user set the timeout. A user's timeout includes the wait for the bridge port to
     /// forward.
@@ -115,11 +110,9 @@ pub struct AddressWithLifetimes {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DhcpStep {
-    /// Requests a lease.
     Ask(Box<DhcpOrSlaacRequest>),
     /// Undoes a request: releases the lease that it obtained.
     Forget(Box<DhcpOrSlaacRequest>),
-    /// Gives a lease back to its server.
     Release(Box<(DhcpClientIdentity, AddressLease)>),
     /// Makes a link accept router advertisements.
     Follow(AcceptRaConfig),
@@ -148,8 +141,6 @@ impl DhcpStep {
         }
     }
 
-    /// Returns the equivalent shell command. `enter` is the command prefix that runs a program in
-    /// the target.
     pub fn to_shell_command(&self, enter: &NsenterPrefix) -> String {
         match self {
             Self::Ask(request) => format_udhcpc_or_rdisc6_command(request, enter),
@@ -221,7 +212,6 @@ fn format_client_id_hex(id: &DhcpClientId) -> String {
     format_colon_hex(&octets).replace(':', "")
 }
 
-/// Returns the `udhcpc` option that asks for the previous lease's address. Empty if there is none.
 fn find_requested_ip(previous_lease: Option<&AddressLease>) -> Option<IpAddr> {
     let ip = previous_lease?.address.ip();
     (ip.is_ipv4() && !ip.is_unspecified()).then_some(ip)

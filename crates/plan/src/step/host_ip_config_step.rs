@@ -1,10 +1,7 @@
 //! Steps that change the host's own network configuration, as opposed to a container's.
 //!
-//! Their main users are `netpipe bridge port add br0 eth0 --take-address`, which moves a NIC's
-//! addresses and routes to its bridge, and `netpipe direct-route add`, which routes to another
-//! host's containers. The addresses and routes that move were set up by other programs, so they are
-//! carried as `RawAddress` and `RawRoute`, with attributes such as lifetimes. Each step knows its
-//! inverse, for a rollback, and its equivalent shell command, for `--dry-run`.
+//! The addresses and routes that move to a bridge were set up by other programs, so they are
+//! carried as `RawAddress` and `RawRoute`, with attributes such as lifetimes.
 
 use std::net::IpAddr;
 
@@ -31,7 +28,6 @@ pub enum HostIpConfigStep {
         dev: IfName,
         address: RawAddress,
     },
-    /// Extends an address's lifetime.
     RenewAddress {
         dev: IfName,
         address: RawAddress,
@@ -65,7 +61,6 @@ pub enum HostIpConfigStep {
         mac: Mac,
         before: Mac,
     },
-    /// Sets a link up or down.
     SetAdmin {
         name: IfName,
         up: bool,
@@ -89,7 +84,6 @@ pub enum HostIpConfigStep {
         dev: IfName,
         mac: Mac,
         queries: Vec<NeighbourQuery>,
-        /// How long to wait, in seconds.
         seconds: u32,
     },
     /// Announces the host's addresses to its neighbours, with several frames.
@@ -104,7 +98,6 @@ pub enum HostIpConfigStep {
 }
 
 impl HostIpConfigStep {
-    /// Returns the step that undoes this one, or `None` if the step needs no undo or has none.
     pub fn inverse(&self) -> Option<Self> {
         Some(match self.clone() {
             Self::AddAddress { dev, address } => Self::DelAddress { dev, address },
@@ -142,7 +135,6 @@ impl HostIpConfigStep {
         })
     }
 
-    /// Returns the equivalent iproute2, iptables or arping commands.
     pub fn to_shell_command(&self) -> String {
         match self {
             Self::AddAddress { dev, address } => {

@@ -6,7 +6,6 @@ use crate::step::shell_command::run_in;
 use netpipe_base::{NsenterPrefix, command, split_words};
 use netpipe_spec::{IfName, IpoibOptions};
 
-/// A child interface of an InfiniBand NIC, in the target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IpoibChild {
     pub ifname: IfName,
@@ -16,7 +15,6 @@ pub struct IpoibChild {
     pub mark: String,
 }
 
-/// One change to an InfiniBand child interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IpoibStep {
     Add(IpoibChild),
@@ -33,8 +31,6 @@ impl IpoibStep {
         }
     }
 
-    /// Returns the equivalent shell command. `enter` is the command prefix that runs a program in
-    /// the target.
     pub fn to_shell_command(&self, enter: &NsenterPrefix) -> String {
         match self {
             Self::Add(child) => {

@@ -1,20 +1,9 @@
 //! Defines `Step`: one change to the system, as plain data.
 //!
-//! A command such as `netpipe attach web br0 10.0.0.5/24` does not call the kernel as it goes. It
-//! first plans a list of steps: create a veth pair, add the address, set the link up. That list can
-//! be run, or printed as shell commands for `--dry-run`. And if a step fails halfway, the `inverse`
-//! of each finished step undoes the work. For that, a step that overwrites a value carries the old
-//! one in `before`.
-//!
-//! A step's `side` says whether it runs on the host or in the *target*, the container or namespace
-//! that the command works on. `name` and `dev` both name the link that a step changes. `DelLink`
-//! and `DelUnusedBridge` also carry the link's MAC or its *owner mark*, the alias by which netpipe
-//! recognises its own links, because by then the name may belong to someone else's link.
-//!
-//! The variants come in two kinds:
-//! - The basic changes, such as `AddAddress`, are defined here in full.
-//! - The variants from `Router` onward each wrap the step type of one feature, such as `OvsStep`
-//!   for Open vSwitch, which has an `inverse` of its own.
+//! A list of steps can be run, or printed as shell commands for `--dry-run`. If a step fails, the
+//! `inverse` of each finished step undoes the work. For that, a step that overwrites a value
+//! carries the old one in `before`. A step that deletes a link also carries its MAC or owner mark,
+//! because by then the name may belong to someone else's link.
 
 pub mod created_link;
 pub mod dhcp_step;
@@ -56,7 +45,6 @@ use tunnel_step::TunnelStep;
 use veth_step::VethStep;
 use vlan_step::VlanStep;
 
-/// A veth pair between the host and the target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostToTargetVeth {
     pub host_ifname: IfName,
@@ -137,17 +125,14 @@ pub enum Step {
         mtu: u32,
         before: u32,
     },
-    /// Turns the spanning tree protocol on a bridge on or off.
     SetStp {
         name: IfName,
         on: bool,
     },
-    /// Turns a bridge's multicast snooping on or off.
     SetSnooping {
         name: IfName,
         on: bool,
     },
-    /// Turns a flag of a bridge or bridge port on or off.
     SetFlag {
         name: IfName,
         flag: BridgeOrPortFlag,
@@ -234,7 +219,6 @@ pub enum Step {
     Router(HostOrRouterNetns, Box<RouterStep>),
     /// Changes the host's own addresses, routes or links.
     Lan(HostIpConfigStep),
-    /// Changes Open vSwitch.
     Ovs(OvsStep),
     Tunnel(TunnelStep),
     Vlan(VlanStep),
@@ -244,18 +228,15 @@ pub enum Step {
     Veth(VethStep),
     /// Moves a host NIC into the target, or back.
     Phys(Box<PhysicalNicStep>),
-    /// Changes an IP over InfiniBand link.
     Ipoib(IpoibStep),
     /// Changes the traffic shaping of a link in the target.
     Shape(Box<ShapingStep>),
     /// Requests, applies or releases an address from DHCP or SLAAC.
     Dhcp(DhcpStep),
-    /// Changes policy routing.
     Policy(PolicyRoutingStep),
 }
 
 impl Step {
-    /// Creates a step that sets a link up.
     pub fn new_link_up(side: NetnsSide, name: &IfName) -> Self {
         let name = name.clone();
         Self::SetUp { side, name }
@@ -270,7 +251,6 @@ impl Step {
         }
     }
 
-    /// Creates a step that moves a link from the bridge `before` to the bridge `master`.
     pub fn new_set_master(name: &IfName, master: Option<&IfName>, before: Option<&IfName>) -> Self {
         Self::SetMaster {
             name: name.clone(),
@@ -291,7 +271,6 @@ impl Step {
         }
     }
 
-    /// Creates a step that changes a sysctl from the value `before`.
     pub fn new_set_sysctl(side: NetnsSide, setting: Sysctl, before: &str) -> Self {
         let before = before.to_owned();
         Self::SetSysctl {
@@ -308,7 +287,6 @@ impl Step {
         Self::Nic(NicSubinterfaceStep::Mark { side, name, mark })
     }
 
-    /// Creates a step that turns a bridge or port flag on.
     pub fn new_enable_bridge_flag(name: &IfName, flag: BridgeOrPortFlag) -> Self {
         Self::SetFlag {
             name: name.clone(),
@@ -330,8 +308,6 @@ impl Step {
     /// Returns the step that undoes this one, or `None` if the step needs no undo or has none. A
     /// deleted link or namespace, for example, cannot be recreated as it was.
     pub fn inverse(&self) -> Option<Self> {
-        // For a step that overwrites a value, swapping the old and the new value is the whole
-        // inverse.
         let swapped = self.with_old_and_new_swapped();
         Some(match swapped {
             Self::SetAlias { .. }
@@ -347,7 +323,6 @@ impl Step {
                 before: Some(port),
             },
             Self::UnsecurePort(port) => Self::SecurePort { port, before: None },
-            // A switch is undone by setting it the other way.
             Self::SetSnooping { name, on } => Self::SetSnooping { name, on: !on },
             Self::SetStp { name, on } => Self::SetStp { name, on: !on },
             Self::SetFlag { name, flag, on } => Self::SetFlag {
@@ -371,7 +346,6 @@ impl Step {
                 mark: None,
             },
             Self::AddLink(link) => link.inverse(),
-            // Adding and deleting undo each other.
             Self::AddAddress { side, dev, ip } => Self::DelAddress { side, dev, ip },
             Self::DelAddress { side, dev, ip } => Self::AddAddress { side, dev, ip },
             Self::AddStandIn { dev, ip } => Self::DelStandIn { dev, ip },
@@ -381,8 +355,6 @@ impl Step {
             Self::AddRules(rules) => Self::DelRules(rules),
             Self::DelRules(rules) => Self::AddRules(rules),
             Self::AddNetns { name } => Self::DelNetns { name },
-            // A feature's step knows its own inverse. For `Nic`, `Veth` and `Dhcp`, that inverse is
-            // a whole `Step` already, and needs no wrapping.
             Self::Router(netns, step) => netns.wrap_step(step.inverse()?),
             Self::Lan(step) => Self::Lan(step.inverse()?),
             Self::Ovs(step) => Self::Ovs(step.inverse()?),

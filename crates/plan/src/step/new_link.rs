@@ -1,10 +1,4 @@
-//! Describes a dummy, macvlan or ipvlan link that is created directly inside a container (the
-//! *target*), as for `netpipe attach web eth0`.
-//!
-//! netpipe recognises its links by an alias, the *owner mark*, which is set in a later step. A
-//! rollback before that step must still be sure that it deletes the right link. Most links can be
-//! identified by their MAC. An ipvlan shares its parent's MAC, so it is created in an interface
-//! group that is derived from the mark.
+//! Describes a dummy, macvlan or ipvlan link that is created directly inside the target.
 
 use std::fmt;
 
@@ -12,7 +6,6 @@ use crate::{NetnsSide, Step};
 use netpipe_base::{NsenterPrefix, ShellCommand, command, split_words};
 use netpipe_spec::{IfName, Mac, NicSubinterfaceMode};
 
-/// A dummy, macvlan or ipvlan link to create in the target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewTargetLink {
     pub ifname: IfName,
@@ -26,7 +19,6 @@ pub struct NewTargetLink {
     pub spec: DummyOrSubinterfaceSpec,
 }
 
-/// The kind of a new link, with its properties.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DummyOrSubinterfaceSpec {
     Dummy,
@@ -73,8 +65,6 @@ impl NewTargetLink {
         }
     }
 
-    /// Returns the equivalent iproute2 command. `enter` is the command prefix that runs a program
-    /// in the target.
     pub fn to_shell_command(&self, enter: &NsenterPrefix) -> String {
         let Self {
             ifname, mtu, spec, ..

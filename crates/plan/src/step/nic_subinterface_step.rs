@@ -1,13 +1,8 @@
-//! Steps for the links that netpipe stacks on a host NIC, when a container joins the NIC's LAN with
-//! a macvlan or ipvlan.
+//! Steps for the links that netpipe stacks on a host NIC: a container's macvlan or ipvlan, its
+//! parent VLAN link, and the host's shim.
 //!
-//! A container in VLAN 10 of `eth0` needs the VLAN link `eth0.10` as its parent. And since a host
-//! cannot reach such containers through the NIC itself, `--host-shim` gives it a macvlan or ipvlan
-//! of its own, the *shim*, with a route to each container.
-//!
-//! netpipe recognises its own links by an alias, the *owner mark*, which takes a second step to
-//! set. So such a link is created in an interface group derived from the mark, and the group
-//! identifies it until `Mark` has run.
+//! The owner mark takes a second step to set. So a link is created in an interface group derived
+//! from the mark, and the group identifies it until `Mark` has run.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -27,7 +22,6 @@ pub struct NewVlanLink {
     pub mark: String,
 }
 
-/// The mode of a macvlan or ipvlan link.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MacvlanOrIpvlanMode {
     pub mode: NicSubinterfaceMode,
@@ -45,7 +39,6 @@ impl MacvlanOrIpvlanMode {
     }
 }
 
-/// The host's route to one address of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostRouteToContainer {
     /// The route's link: the host's own macvlan or ipvlan link on the NIC (the shim).
@@ -131,8 +124,6 @@ impl NicSubinterfaceStep {
         })
     }
 
-    /// Returns the equivalent iproute2 commands. `enter` is the command prefix that runs a program
-    /// in the target.
     pub fn to_shell_command(&self, enter: &NsenterPrefix) -> String {
         match self {
             Self::AddVlan(vlan) => command!(

@@ -1,10 +1,7 @@
-//! Steps that change Open vSwitch, each with its inverse for a rollback and its equivalent
-//! `ovs-vsctl` command for `--dry-run`.
+//! Steps that change Open vSwitch through its database at `db`.
 //!
-//! netpipe talks to the Open vSwitch database directly, and `db` is that database's address. It
-//! labels the bridges and ports that it creates with an *owner mark* in their `external_ids`. A
-//! step that deletes one carries the expected `mark`, so that it does not remove someone else's
-//! bridge or port of the same name.
+//! Bridges and ports have their owner mark in `external_ids`. A step that deletes one carries the
+//! expected `mark`, so that it does not remove someone else's bridge or port of the same name.
 
 use std::fmt::Display;
 
@@ -76,8 +73,7 @@ pub enum OvsStep {
 }
 
 impl OvsStep {
-    /// Returns the step that undoes this one, or `None` if the step has no undo. A deleted bridge
-    /// or port is not recreated.
+    /// A deleted bridge or port is not recreated.
     pub fn inverse(&self) -> Option<Self> {
         match self.clone() {
             Self::AddBridge { db, bridge } => Some(Self::DelBridge {
@@ -125,7 +121,6 @@ impl OvsStep {
         }
     }
 
-    /// Returns the equivalent `ovs-vsctl` or `ethtool` command.
     pub fn to_shell_command(&self, enter: &NsenterPrefix) -> String {
         let (db, arguments) = match self {
             Self::AddBridge { db, bridge } => (db, format_add_bridge_args(bridge)),
@@ -197,7 +192,6 @@ fn format_add_bridge_args(bridge: &OvsBridgeConfig) -> ShellCommand {
     }
 }
 
-/// Formats the `ovs-vsctl` arguments that apply one setting to the bridge `name`.
 fn format_bridge_setting_args(name: &IfName, setting: &OvsBridgeSetting) -> ShellCommand {
     match setting {
         OvsBridgeSetting::Stp(on) => command!("set Bridge", name).joined("stp_enable=", on),

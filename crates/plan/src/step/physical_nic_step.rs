@@ -1,10 +1,8 @@
-//! Steps that lend a host NIC to a container (the *target*), as in `netpipe attach web phys:eth1`,
-//! and bring it back.
+//! Steps that lend a host NIC to a target, and bring it back.
 //!
-//! Moving a NIC to another namespace strips it of its addresses and routes, and it may get another
-//! name there. So each step carries the NIC's original state, from which the return restores it. If
-//! the container exits first, the kernel moves the NIC back by itself, and netpipe finds it by its
-//! alias, the *owner mark*.
+//! Moving a NIC strips it of its addresses and routes, so each step carries its original state. If
+//! the container exits first, the kernel moves the NIC back, and netpipe finds it by its owner
+//! mark.
 
 use crate::step::host_ip_config_step::format_neighbour_addition;
 use crate::step::shell_command::{join_lines, run_in};
@@ -22,7 +20,6 @@ pub struct NicMovedIntoTarget {
     pub original_state: OriginalNicState,
 }
 
-/// One change to a host NIC that is moved into a target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PhysicalNicStep {
     /// Moves the NIC into the target and renames it, leaving it down, in one message. A wireless
@@ -44,8 +41,6 @@ impl PhysicalNicStep {
         }
     }
 
-    /// Returns the equivalent shell commands. `enter` is the command prefix that runs a program in
-    /// the target.
     pub fn to_shell_command(&self, enter: &NsenterPrefix) -> String {
         match self {
             Self::MoveIn(nic) => {

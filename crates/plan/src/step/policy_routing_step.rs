@@ -1,15 +1,8 @@
 //! Plans routes in tables other than the main one, and the rules that select those tables by source
 //! address.
 //!
-//! A container with two interfaces and two gateways has a problem: its replies all follow the one
-//! default route, whichever interface the request came in on. The user solves that with
-//! `--route default,via=10.0.0.1,table=7` for the interface that has `10.0.0.5/24`. This module
-//! then adds that route to table 7 inside the container (the *target*), a route to `10.0.0.0/24` in
-//! the same table so that neighbours are still reached directly, and the rule
-//! `from 10.0.0.5 table 7`.
-//!
-//! The routes vanish with the interface (the *attachment*), but the rules do not, and have to be
-//! deleted explicitly.
+//! Without them, the replies of a container with two gateways would all follow one default route.
+//! The routes vanish with the interface, but the rules have to be deleted explicitly.
 
 use std::net::IpAddr;
 
@@ -24,7 +17,6 @@ use netpipe_spec::{IfName, escape_and_truncate};
 use netpipe_sys::route::Route;
 use netpipe_sys::route::policy_routing::{NonMainTableRoute, SourceRoutingRule};
 
-/// One change to the policy routing inside the target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PolicyRoutingStep {
     AddRoute {
@@ -50,8 +42,6 @@ impl PolicyRoutingStep {
         }
     }
 
-    /// Returns the equivalent shell command. `enter` is the command prefix that runs a program in
-    /// the target.
     pub fn to_shell_command(&self, enter: &NsenterPrefix) -> String {
         let command = match self {
             Self::AddRoute { dev, route } => format_route_command("add", dev, route),
@@ -82,7 +72,6 @@ fn format_rule_command(
     command!(..ip, "rule", verb, "from", source, "table", table)
 }
 
-/// Plans adding the attachment's missing routes and rules for non-main tables.
 pub fn plan_route_and_rule_additions(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
@@ -210,7 +199,6 @@ pub(crate) fn desired_source_ip_rules(
     rules
 }
 
-/// Returns the non-main table of each requested route in the address family of `source`.
 fn tables_for_source(record: &AttachmentRecord, source: IpAddr) -> impl Iterator<Item = u32> {
     record
         .routes

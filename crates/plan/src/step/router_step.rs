@@ -1,10 +1,5 @@
 //! Steps that change a tenant's router, or the host's NAT.
 //!
-//! `netpipe network add shop --tenant acme` creates a network in the *tenant* `acme`, an isolated
-//! group of networks. The tenant's *router* is a network namespace, with a link (*port*) for each
-//! container, and its own routes and nftables tables. The host needs the same kinds of change for
-//! NAT, so a step here does not say where it runs; the enclosing `Step::Router` does.
-//!
 //! Unlike most steps, few of these have an inverse. A router's desired state follows from netpipe's
 //! records, so a failed change is rolled back by applying the earlier records again.
 
@@ -31,7 +26,6 @@ use netpipe_sys::qdisc::SharedRateLimit;
 use netpipe_sys::route::static_route::StaticRoute;
 use netpipe_sys::wireguard::KernelWireguardPeer;
 
-/// The network namespace in which a router step runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostOrRouterNetns {
     Host,
@@ -66,7 +60,6 @@ pub enum RouterStep {
     },
     /// Adds or replaces a configuration object, such as a route, an address or a sysctl.
     Add(NetnsConfigObject),
-    /// Deletes a configuration object.
     Del(NetnsConfigObject),
     /// Disables checksum offload on a router's port, which Open vSwitch's userspace datapath needs.
     DisableChecksumOffload(IfName),
@@ -212,7 +205,6 @@ impl RouterStep {
     }
 }
 
-/// Whether a configuration object is added to a namespace or deleted from it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ObjectChange {
     Add,

@@ -1,10 +1,8 @@
-//! Formats each planned step as the shell command that would have the same effect, for `--dry-run`
-//! and the log.
+//! Formats each step as the shell command that would have the same effect, for `--dry-run` and the
+//! log. netpipe does not run these commands. A step without one is shown as a `#` comment.
 //!
-//! netpipe talks to the kernel directly and does not run these commands. They exist so that an
-//! administrator can read a plan in familiar terms. A step inside a container (the *target*) gets a
-//! prefix, passed around as `enter`, as in `nsenter --net=/run/netns/blue ip link set eth1 up`. A
-//! step that has no such command, like waiting for a port to forward, is shown as a `#` comment.
+//! `enter` is the prefix that runs a program in the target, such as
+//! `nsenter --net=/run/netns/blue`.
 
 use std::net::IpAddr;
 
@@ -22,8 +20,6 @@ const RTPROT_BOOT: u8 = 3;
 const RTPROT_STATIC: u8 = 4;
 
 impl Step {
-    /// Returns the equivalent iproute2, sysctl, iptables or arping commands. `enter` is the command
-    /// prefix that runs a program in the target, such as `nsenter --net=/run/netns/blue`.
     pub fn to_shell_command(&self, enter: &NsenterPrefix) -> String {
         let mut commands = vec![self.format_own_command(enter)];
         commands.extend(created_link::format_setup_commands(self));
@@ -149,7 +145,6 @@ impl Step {
     }
 }
 
-/// Joins commands, or values that display as commands, with newlines.
 pub(crate) fn join_lines(commands: impl IntoIterator<Item = impl ToString>) -> String {
     let lines: Vec<_> = commands
         .into_iter()
@@ -158,12 +153,10 @@ pub(crate) fn join_lines(commands: impl IntoIterator<Item = impl ToString>) -> S
     lines.join("\n")
 }
 
-/// Formats `command` behind the prefix `enter`.
 pub(crate) fn run_in(enter: &NsenterPrefix, command: &ShellCommand) -> String {
     enter.prepend_to(command).into()
 }
 
-/// Formats a command that runs on `side`.
 pub(super) fn run_on(side: NetnsSide, enter: &NsenterPrefix, command: &ShellCommand) -> String {
     match side {
         NetnsSide::Host => command.to_string(),
@@ -171,7 +164,6 @@ pub(super) fn run_on(side: NetnsSide, enter: &NsenterPrefix, command: &ShellComm
     }
 }
 
-/// Returns `ip`, with the option that selects the address family of `destination`.
 pub(super) fn ip_for_family(destination: IpNetwork) -> ShellCommand {
     command!("ip").literal_if(destination.is_ipv6(), "-6")
 }

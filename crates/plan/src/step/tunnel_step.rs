@@ -1,13 +1,8 @@
-//! The steps with which `netpipe tunnel` changes GRE, VXLAN and Geneve links, each with its inverse
-//! for a rollback and its shell command for `--dry-run`.
+//! The steps with which `netpipe tunnel` changes GRE, VXLAN and Geneve links.
 //!
-//! Creating a link takes two steps. `Add` creates it in a special interface group, and `Mark` then
-//! sets the alias by which netpipe recognises its own links, the *owner mark*. A command killed
-//! between the two leaves a link that the group still identifies.
-//!
-//! A VXLAN link reaches further remote hosts (*peers*) through `AddPeer`. The other kinds need one
-//! link per peer, a *mesh*, whose first link has the tunnel's name. `Rename` and `TakeOverPeer`
-//! exist for when the first peer of a mesh leaves.
+//! A VXLAN link reaches further peers through `AddPeer`. The other kinds need one link per peer, a
+//! *mesh*, whose first link has the tunnel's name. `Rename` and `TakeOverPeer` exist for when the
+//! first peer of a mesh leaves.
 
 use std::net::IpAddr;
 
@@ -32,7 +27,6 @@ pub struct NewTunnelLink {
     pub group: u32,
 }
 
-/// The name, alias and MAC of one link of a tunnel that has one link per peer (a mesh).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MeshLinkNameAliasMac {
     pub name: IfName,
@@ -110,8 +104,6 @@ pub enum TunnelStep {
 }
 
 impl TunnelStep {
-    /// Returns the step that undoes this one, or `None` for `Del` and `TakeOverPeer`, which cannot
-    /// be undone.
     pub fn inverse(&self) -> Option<Self> {
         Some(match self.clone() {
             // Delete the link only if it is still in the interface group that it was created in.
@@ -239,7 +231,6 @@ fn format_ip_link_add_command(tunnel: &NewTunnelLink) -> String {
         .into()
 }
 
-/// Formats the `ip link add` arguments for the tunnel's key or VNI, endpoints and underlay device.
 fn format_endpoint_args(tunnel: &NewTunnelLink) -> ShellCommand {
     let encap = &tunnel.encap;
     let id_keyword = if encap.kind.is_gre() { "key" } else { "id" };
@@ -255,7 +246,6 @@ fn format_endpoint_args(tunnel: &NewTunnelLink) -> ShellCommand {
         .option("dev", tunnel.dev.as_ref())
 }
 
-/// Formats the `ip link add` arguments that control the outer IP and UDP headers.
 fn format_outer_header_args(tunnel: &NewTunnelLink) -> ShellCommand {
     let encap = &tunnel.encap;
     let ttl = match encap.ttl {

@@ -1,16 +1,11 @@
-//! Steps for a veth pair that joins two containers or namespaces directly, as in
-//! `netpipe attach web veth:db`.
-//!
-//! Ordinary steps run on the host or in the *target*, here `web`. The other end lies in a third
-//! namespace, that of the *peer* `db`. `InPeer` wraps an ordinary step so that it runs there
-//! instead, which saves having a second variant of every step.
+//! Steps for a veth pair that joins the target directly to a second one, the *peer*. `InPeer` runs
+//! an ordinary step there, which saves having a second variant of every step.
 
 use crate::step::Step;
 use crate::step::shell_command::run_in;
 use netpipe_base::{NsenterPrefix, command};
 use netpipe_spec::{IfName, Mac};
 
-/// A veth pair with an end in each of two targets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TargetToTargetVeth {
     pub ifname: IfName,
@@ -30,8 +25,6 @@ pub enum VethStep {
     Add(TargetToTargetVeth),
     /// Runs a target-side step in the peer target instead.
     InPeer {
-        /// The command prefix that runs a program in the peer target, for the commands shown to
-        /// users.
         enter: NsenterPrefix,
         step: Box<Step>,
     },
@@ -39,8 +32,6 @@ pub enum VethStep {
     /// target's end comes up (net/core/link_watch.c). Until then, the peer's end has no routes for
     /// its IPv6 addresses.
     AwaitCarrier {
-        /// The command prefix that runs a program in the peer target, for the commands shown to
-        /// users.
         enter: NsenterPrefix,
         ifname: IfName,
     },
@@ -60,8 +51,6 @@ impl VethStep {
         })
     }
 
-    /// Returns the equivalent shell command. `enter` is the command prefix that runs a program in
-    /// the target.
     pub fn to_shell_command(&self, enter: &NsenterPrefix) -> String {
         match self {
             Self::Add(pair) => {
@@ -92,7 +81,6 @@ impl VethStep {
     }
 }
 
-/// Wraps a target-side step so that it runs in the peer target.
 pub fn step_in_peer_netns(enter: &NsenterPrefix, step: Step) -> Step {
     Step::Veth(VethStep::InPeer {
         enter: enter.clone(),

@@ -1,17 +1,14 @@
-//! Steps that change the VLANs of a Linux bridge and its ports, as for `netpipe vlan add`.
+//! Steps that change the VLANs of a Linux bridge and its ports.
 //!
-//! A step states a port's complete VLANs before and after, so its inverse simply swaps the two. The
-//! kernel, however, takes additions and deletions. `PortVlanDiff` works out the smallest such
-//! change, so that a VLAN that stays is not interrupted. Moving an access port from VLAN 1 to 10
-//! becomes `bridge vlan add dev port0 vid 10 pvid untagged`, followed by
-//! `bridge vlan del dev port0 vid 1`.
+//! A step states a port's complete VLANs before and after, but the kernel takes additions and
+//! deletions. `PortVlanDiff` is the smallest such change, so that a VLAN that stays is not
+//! interrupted.
 
 use std::mem::swap;
 
 use netpipe_base::command;
 use netpipe_spec::{IfName, Mac, PortVlans, VlanId, VlanProtocol, VlanSet};
 
-/// One change to the VLANs of a bridge or one of its ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VlanStep {
     SetFiltering {
@@ -43,7 +40,6 @@ pub enum VlanStep {
 }
 
 impl VlanStep {
-    /// Creates a step that turns a bridge's VLAN filtering on.
     pub fn new_enable_filtering(bridge: &IfName) -> Self {
         Self::SetFiltering {
             bridge: bridge.clone(),
@@ -103,7 +99,6 @@ impl VlanStep {
     }
 }
 
-/// The VLANs to add to a port and to remove from it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PortVlanDiff {
     pub to_add: PortVlans,
@@ -111,7 +106,6 @@ pub struct PortVlanDiff {
 }
 
 impl PortVlanDiff {
-    /// Computes the smallest change that turns `before` into `desired`.
     pub fn between(before: &PortVlans, desired: &PortVlans) -> Self {
         let mut to_add = PortVlans {
             tagged: desired.tagged.without(&before.tagged),

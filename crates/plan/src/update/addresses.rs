@@ -20,12 +20,10 @@ pub fn promote_secondaries_sysctl_key(dev: &str) -> String {
 /// The steps of an address change, in three groups that the caller runs at different times.
 #[derive(Debug)]
 pub struct AddressUpdateSteps {
-    /// The steps that add placeholder addresses and routes. They run before any change to the
-    /// link's routes.
+    /// Runs before any change to the link's routes.
     pub add_placeholders: Vec<Step>,
-    /// The steps that change the real addresses.
     pub changes: Vec<Step>,
-    /// The steps that delete the placeholders. They run after the last new route is added.
+    /// Runs after the last new route is added.
     pub delete_placeholders: Vec<Step>,
 }
 
@@ -63,7 +61,6 @@ pub fn address_update_steps(
 /// - `10.0.0.5/24` becomes `10.0.0.7/24 10.0.0.5/24`: the new address is `missing`, and the old one
 ///   is `demoted`, because the first address of a subnet should be its primary.
 struct AddressChanges<'a> {
-    /// The addresses to add.
     missing: &'a [IpNetwork],
     /// The old IPv6 addresses that get another prefix length. A link cannot have one IPv6 address
     /// twice, so these are deleted before they are added again.
@@ -87,8 +84,6 @@ impl<'a> AddressChanges<'a> {
             .addresses
             .iter()
             .filter(|ip| !after.addresses.contains(ip));
-        // A dropped IPv6 address that comes back with another prefix length is resized, not
-        // removed.
         let (resized, removed): (Vec<IpNetwork>, Vec<IpNetwork>) =
             dropped.partition(|ip| ip.is_ipv6() && missing.iter().any(|new| new.ip() == ip.ip()));
 
@@ -322,7 +317,6 @@ fn find_addresses_to_reorder(
         let desired_primary = find_first_address_in_subnet(&after.addresses, *ip);
         let precedes_primary =
             desired_primary.is_some_and(|primary| later_addresses.contains(primary));
-        // An address that stays, but would come before the desired primary, has to move behind it.
         if new_ipv4.contains(ip) && precedes_primary {
             demoted.push(*ip);
         }

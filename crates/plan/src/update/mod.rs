@@ -1,18 +1,5 @@
-//! Plans how `netpipe attach --exact` changes a container's interface (an *attachment*) in place,
-//! from the stored record `before` to `after`.
-//!
-//! The container keeps running, so its connections should survive. That takes care, because the
-//! kernel ties addresses and routes together. Changing `10.0.0.5/24` to `10.0.0.7/24` adds the new
-//! address first, since a link without an address loses its routes. The kernel would then delete
-//! `10.0.0.7` along with `10.0.0.5`, the subnet's *primary* address, so `promote_secondaries` is
-//! switched on meanwhile. Where an address or route must be missing for a moment, a temporary
-//! *placeholder* carries its traffic.
-//!
-//! The plan has parts for the host (`host_side_update_steps`), for the router of a tenant's network
-//! (`router_port_update_steps`), and for the container itself, the *target*
-//! (the modules `stale_routes` and `addresses`). The last functions deal with *displaced* routes
-//! and sysctls, which the attachment has replaced and must restore once it no longer overrides
-//! them.
+//! Plans how `netpipe attach --exact` changes an attachment in place, from the record `before` to
+//! `after`, so that the container's connections survive.
 //!
 //! The steps are correct for any state between the two records. The same plan therefore finishes an
 //! interrupted change, and undoes a change if the records are swapped.
@@ -46,7 +33,6 @@ pub fn host_side_update_steps(
         return Ok(steps);
     };
 
-    // Port security is being switched off, so delete the filter that the port had.
     if !after.is_port_secured() {
         steps.extend(SecuredPort::from_record(before).map(Step::UnsecurePort));
     }
@@ -59,7 +45,6 @@ pub fn host_side_update_steps(
                 before.port_mtu(),
             ));
         }
-        // Set or clear each port flag that only one of the two records has.
         for &flag in before.bridge_flags.iter().chain(&after.bridge_flags) {
             let on = after.bridge_flags.contains(&flag);
             if flag.is_port_flag() && on != before.bridge_flags.contains(&flag) {
@@ -69,7 +54,6 @@ pub fn host_side_update_steps(
         }
     }
 
-    // Delete the host's routes to the addresses that the container gives up.
     steps.extend(teardown::delete_host_route_steps(
         before,
         &find_freed_addresses(before, after),
@@ -93,7 +77,6 @@ pub struct RouterPortUpdateSteps {
     pub after_lists: Vec<Step>,
 }
 
-/// Plans changing the addresses, routes and MTU that the router has for a container's `port`.
 pub fn router_port_update_steps(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -101,8 +84,6 @@ pub fn router_port_update_steps(
     router: &RouterAttachPoint,
 ) -> RouterPortUpdateSteps {
     let router_netns = HostOrRouterNetns::Router(router.netns.clone());
-    // List what the router needs for the port under each record. The differences between the two
-    // sets become the steps.
     let [old_objects, new_objects] = [before, after].map(|record| {
         let addresses = record.routed_addresses();
         let mut objects = desired_objects_for_container_port(
@@ -173,7 +154,6 @@ pub fn routes_and_sysctls_still_displaced(
             displaces(before, &saved_route.route) && !displaces(after, &saved_route.route);
         !is_released
     });
-    // Keep a saved sysctl unless `before` set it and `after` does not.
     saved.sysctls.retain(|setting| {
         let is_released = before.required_sysctl_value(&setting.key).is_some()
             && after.required_sysctl_value(&setting.key).is_none();

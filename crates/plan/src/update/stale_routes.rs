@@ -44,7 +44,6 @@ pub fn find_routes_to_delete_first(
     stale
 }
 
-/// A link's routes and addresses before and after a change, to find out what the link loses.
 struct LinkLosses {
     old_routes: Vec<Route>,
     new_routes: Vec<Route>,
