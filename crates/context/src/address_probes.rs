@@ -1,13 +1,9 @@
 //! Remembers which IP addresses the current command has probed for, and which it has yet to probe.
 //!
-//! Before `netpipe attach web eth0 192.0.2.77/24` uses that address, it asks the LAN by ARP whether
-//! another machine has it. Such a *probe* must wait for a timeout, and planning holds locks that
-//! other commands need.
-//!
-//! So planning runs more than once. In the first pass, `owner_mac_or_queue_probe` merely notes the
-//! address and reports it as free. The pass ends with `fail_and_schedule_if_pending`, whose error
-//! releases the locks. The caller then sends the scheduled probes, stores their answers here, and
-//! plans again, this time with the real answer.
+//! A probe must wait for a timeout, and planning holds locks that other commands need. So the first
+//! planning pass merely queues the address and reports it as free. It ends with
+//! `fail_and_schedule_if_pending`, whose error releases the locks. The caller then sends the
+//! probes, stores their answers here, and plans again.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, HashMap};
@@ -22,7 +18,6 @@ use netpipe_sys::lock::PidFileLock;
 /// How long the result of a probe counts for a request that came after it.
 const EARLY_ANSWER_LIFETIME: Duration = Duration::from_secs(5);
 
-/// The layer 2 segment that a probe is sent into.
 #[derive(Debug, Clone)]
 pub struct ProbeSegment {
     pub link: Link,
@@ -43,7 +38,6 @@ impl ProbeSegment {
     }
 }
 
-/// A probe that has not been sent yet.
 #[derive(Debug)]
 pub struct QueuedAddressProbe {
     pub ip: IpAddr,
@@ -74,7 +68,6 @@ impl EarlyAnswer {
 
 type AddressOnSegment = (ProbeSegmentId, IpAddr);
 
-/// This command's probe results and pending probes, with two caches for the same address checks.
 #[derive(Debug, Default)]
 pub struct ProbeResultsAndQueue {
     /// The result of each probe that was sent: the MAC that answered, or `None` if the address is
@@ -98,7 +91,6 @@ pub struct ProbeResultsAndQueue {
 }
 
 impl ProbeResultsAndQueue {
-    /// Returns the addresses that probes found to be in use.
     pub fn addresses_in_use(&self) -> Vec<IpAddr> {
         self.answers
             .borrow()

@@ -1,21 +1,9 @@
-//! How other processes talk to the *agent*, netpipe's daemon on each host, and to its DNS server.
+//! How other processes talk to the agent and to its DNS server.
 //!
-//! The agent's socket takes no requests. Whoever connects gets one line of JSON with the agent's
-//! status, followed by a line for each event. `netpipe agent status` reads the first line, and
-//! `netpipe events` the rest. Lock files tell more cheaply whether an agent is running at all. The
-//! DNS server is a separate process, whose socket takes one `DnsControlRequest` per connection.
-//!
-//! During an upgrade, the two ends can be different releases. So the serialised field names are
-//! stable, and the set of locks that an agent holds reveals how old it is.
-//!
-//! The file has five parts, in this order:
-//!
-//! - `AgentStatus`, the first line on the socket.
-//! - The *active warnings*: conditions that hold right now. Each is logged when it appears, and is
-//!   listed in the status until it is cleared.
-//! - `AgentEvent`, each later line on the socket.
-//! - The client of the agent's socket, and the agent's locks.
-//! - `DnsControlRequest`, and the functions that send it.
+//! The agent's socket takes no requests. Whoever connects gets one line of JSON with the status,
+//! followed by a line for each event. The DNS server is a separate process, whose socket takes one
+//! `DnsControlRequest` per connection. During an upgrade, the two ends can be different releases,
+//! so the serialised field names are stable.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -55,7 +43,6 @@ pub struct AgentStatus {
     pub connected: Vec<PathBuf>,
     /// How many events of each kind the agent has sent.
     pub events: BTreeMap<String, u64>,
-    /// Whether the agent provides DNS.
     pub dns: bool,
     /// The PID of the DNS server. `None` if it is not running.
     pub dns_pid: Option<u32>,
@@ -69,7 +56,6 @@ pub struct AgentStatus {
     pub paused: Vec<AgentPause>,
 }
 
-/// A problem that the agent cannot repair, or an active warning.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct UnrepairedProblemReport {
     pub kind: String,
@@ -93,7 +79,8 @@ impl UnrepairedProblemReport {
     }
 }
 
-/// This process's active warnings, keyed by the task that raised them.
+/// This process's active warnings, keyed by the task that raised them. Each is logged when it
+/// appears, and is listed in the status until it is cleared.
 static ACTIVE_WARNINGS: Mutex<BTreeMap<String, Vec<UnrepairedProblemReport>>> =
     Mutex::new(BTreeMap::new());
 
@@ -131,8 +118,6 @@ pub fn raise_or_clear_failure_warning(
     error: Option<impl Display>,
     hint: &str,
 ) -> Option<String> {
-    // Each operation has at most one such warning, so the kind and the name can both be just
-    // `agent`. Without an error, the list of warnings is empty, which clears the old one.
     let failure_warning = |error| {
         UnrepairedProblemReport::new("agent", "agent", format!("{operation}: {error}"), hint)
     };
@@ -142,7 +127,6 @@ pub fn raise_or_clear_failure_warning(
 /// The maximum number of warnings to list. One cause may affect every container.
 const MAX_LISTED_WARNINGS: usize = 100;
 
-/// Lists this process's active warnings, up to a limit.
 pub fn list_active_warnings() -> Vec<UnrepairedProblemReport> {
     let active = lock_ignoring_poison(&ACTIVE_WARNINGS);
     active
@@ -153,7 +137,6 @@ pub fn list_active_warnings() -> Vec<UnrepairedProblemReport> {
         .collect()
 }
 
-/// The kinds of event that this release's agent sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AgentEventKind {
@@ -231,7 +214,6 @@ pub fn socket_path(state_dir: &Path) -> PathBuf {
 /// How long to wait for the agent's status, because the agent may be suspended.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Asks the running agent for its status, and waits up to `STATUS_TIMEOUT` for it.
 pub fn query_status(state_dir: &Path) -> Result<AgentStatus> {
     query_status_with_timeout(state_dir, STATUS_TIMEOUT)
 }
@@ -304,7 +286,6 @@ pub fn try_acquire_agent_locks(state_dir: &Path) -> Result<Option<[PidFileLock; 
 /// Returns the PID of the running agent. Reads the lock file instead of querying the agent, so it
 /// never waits.
 pub fn running_pid(state_dir: &Path) -> Option<u32> {
-    // `AGENT_LOCK` is both the lock's class and its name.
     lock::read_pid_lock_holder(state_dir, AGENT_LOCK, AGENT_LOCK)?
         .trim()
         .parse()
@@ -349,11 +330,9 @@ pub enum DnsControlRequest {
     Retire,
 }
 
-/// The lock class of the DNS server's lock.
 pub const DNS_LOCK: &str = "dns";
 
 pub fn dns_server_pid(state_dir: &Path) -> Option<u32> {
-    // The DNS server's lock is identified by its class alone, so the name is empty.
     lock::read_pid_lock_holder(state_dir, DNS_LOCK, "")?
         .trim()
         .parse()
@@ -413,8 +392,6 @@ pub fn call_dns_server_with_retries<T: DeserializeOwned>(
     let timer =
         Interrupt::default().retry_timer(2 * DNS_CONTROL_TIMEOUT, Duration::from_millis(10));
     loop {
-        // Retry both when no server answers and when the reply is not valid JSON, such as an empty
-        // one.
         let answer = call_dns_server(state_dir, request)
             .and_then(|bytes| serde_json::from_slice(&bytes).ok());
         if answer.is_some() || !timer.sleep_before_retry().ok()? {

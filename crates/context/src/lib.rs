@@ -3,15 +3,9 @@
 //!
 //! Start reading at `Context`, which `ResolvedHostOptions::build_context` creates.
 //!
-//! Whether the user types `netpipe attach web br0` or Docker calls one of netpipe's drivers, the
-//! entry point builds one `Context` and passes it to every operation as `ctx`. Through it, the code
-//! locks the container or namespace that it works on (the *target*), notices Ctrl-C, and collects
-//! warnings to print at the end.
-//!
-//! Above all, the context leads to the *store*, the database in which netpipe records what it has
-//! set up. `records` is the handle on the store, opened for a purpose (a `StoreAccessMode`), and
-//! the *registry* is the typed view of the records. Several hosts can share a store, as those of a
-//! *fabric* do. Each then keeps a *local copy* to work from during an outage.
+//! Each entry point builds one `Context` and passes it to every operation as `ctx`. `records` is
+//! its handle on the store, opened for a purpose (a `StoreAccessMode`), and the *registry* is the
+//! typed view of the records.
 
 pub mod address_probes;
 pub mod agent;
@@ -63,7 +57,6 @@ use netpipe_sys::signal::Interrupt;
 use records::membership::FabricMembership;
 use records::{RecordStore, STORE_RESTART_TIMEOUT};
 
-/// A callback that shows a warning to the user.
 pub type WarningPrinter<'a> = &'a dyn Fn(&str);
 
 /// The container engines' most recent answers, for use while a lock is held. The key is the
@@ -71,8 +64,7 @@ pub type WarningPrinter<'a> = &'a dyn Fn(&str);
 /// exist.
 type ContainerLookupCache = HashMap<(String, String), Option<Container>>;
 
-/// The host's settings, store and locks, as used by one request. Created by
-/// [`ResolvedHostOptions::build_context`].
+/// The host's settings, store and locks, as used by one request.
 ///
 /// A context can be derived from another in several ways, which differ in what the two share:
 ///
@@ -93,7 +85,6 @@ pub struct Context {
     pub engine: Option<String>,
     /// The configured Open vSwitch database. `None` for the default.
     pub ovs_db: Option<OvsdbRemote>,
-    /// This host's fabric membership. `None` if the host is in no fabric.
     pub membership: Option<Arc<FabricMembership>>,
     /// The settings from which this context was built. Another thread can build its own context
     /// from them.
@@ -105,11 +96,8 @@ pub struct Context {
     pub interrupt: Interrupt,
     warnings: Rc<RefCell<Vec<String>>>,
     target_locks: Rc<HeldTargetLocks>,
-    /// The cached containers of Compose services.
     services: Rc<targets::compose_services::ContainerNamesByService>,
-    /// The time of the first call to `find_netns_path`.
     first_netns_scan: Rc<OnceCell<Instant>>,
-    /// The results and the queue of this command's duplicate address probes.
     pub probes: Rc<ProbeResultsAndQueue>,
     /// The MTU limits of the bridges in which this command has recreated links, by interface index
     /// and MTU.
@@ -155,8 +143,6 @@ impl Context {
         }
     }
 
-    /// Returns a context for a request from `origin`, which shares this context's records, locks
-    /// and warnings.
     #[must_use]
     pub fn for_origin(&self, origin: RequestOrigin) -> Self {
         Self {
@@ -199,20 +185,16 @@ impl Context {
         self.with_new_store_connection(Interrupt::default())
     }
 
-    /// Adds a warning for the user.
     pub fn warn(&self, text: String) {
         self.warnings.borrow_mut().push(text);
     }
 
-    /// Adds a warning unless the same text has already been added, for example by another part of
-    /// the same command.
     pub fn warn_once(&self, text: String) {
         if !self.warnings.borrow().contains(&text) {
             self.warn(text);
         }
     }
 
-    /// Takes the warnings collected since the last call.
     pub fn take_warnings(&self) -> Vec<String> {
         [self.records.take_warnings(), self.warnings.take()].concat()
     }
@@ -252,7 +234,6 @@ impl Context {
 
         let mut attempt_ctx = self.clone();
         for _ in 0..MAX_RETRIES {
-            // Stop after a success, or after a failure that has nothing to do with the store.
             if !attempt_ctx.may_have_failed_from_outage(&outcome) {
                 break;
             }
@@ -291,7 +272,6 @@ impl Context {
         }
     }
 
-    /// Runs `work` unless a signal has arrived.
     pub fn run_unless_interrupted<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
         self.interrupt.fail_if_interrupted()?;
         work()
@@ -308,7 +288,6 @@ impl Context {
         self.records.registry()
     }
 
-    /// Returns the kernel's ID for the current boot.
     pub fn boot_id(&self) -> Result<&str> {
         self.records.boot_id()
     }
@@ -339,7 +318,6 @@ impl Context {
         Ok(())
     }
 
-    /// Returns this host's overlay settings, if it is in a fabric.
     pub fn fabric_overlay(&self) -> Option<LocalOverlayConfig> {
         self.membership
             .as_deref()
@@ -359,7 +337,6 @@ impl Context {
         ovs::resolve_db_address(self.ovs_db.as_ref())
     }
 
-    /// Returns whether an Open vSwitch database is configured or present on this host.
     pub fn has_ovs(&self) -> bool {
         ovs::is_db_given_or_present(self.ovs_db.as_ref())
     }

@@ -1,12 +1,4 @@
 //! Looks up the links and addresses of a network namespace, with error messages fit for the user.
-//!
-//! Beyond the plain lookups, two complications are handled here. The host can itself join a network
-//! of a *tenant*, an isolated group of networks, and its address there means nothing to anyone
-//! else. Code that wants the host's real addresses uses `list_non_tenant_addresses`.
-//!
-//! And a link can have alternative names, so the user may call one NIC `eth0` today and `enp0s3`
-//! tomorrow. netpipe's records must not take those for two links, so `canonical_link_name` picks
-//! the name to record.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -21,7 +13,6 @@ use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route::{self, Route};
 
-/// Looks up a link by name. Returns `None` if there is no such link.
 pub fn find(netlink: &mut NetlinkSocket, name: &IfName) -> Result<Option<Link>> {
     link::find(netlink, name.as_str()).or_fail_with(|| format!("cannot look up the link `{name}`"))
 }
@@ -35,7 +26,6 @@ pub fn list_shared(netlink: &mut NetlinkSocket) -> Result<Rc<Vec<Link>>> {
     link::list_shared(netlink).or_fail_with(|| "cannot list links".into())
 }
 
-/// Lists the addresses of all links.
 pub fn list_addresses(netlink: &mut NetlinkSocket) -> Result<Vec<InterfaceAddress>> {
     addr::list(netlink).or_fail_with(|| "cannot read the host's addresses".into())
 }
@@ -54,14 +44,12 @@ pub fn list_addresses_and_routes(
     ))
 }
 
-/// Returns whether a link's alias shows that netpipe created it, whichever state directory that
-/// netpipe used. Such an alias is called an owner mark.
+/// Returns whether netpipe created the link, with whichever state directory.
 pub fn has_owner_mark(link: &Link) -> bool {
     let alias = link.alias.as_deref();
     alias.is_some_and(|alias| alias.starts_with(OWNER_MARK_PREFIX))
 }
 
-/// Looks up a host link that must exist.
 pub fn require_link(netlink: &mut NetlinkSocket, name: &IfName) -> Result<Link> {
     find(netlink, name)?.ok_or_else(|| {
         Error::not_found(format!("no such link on this host: {name}")).with_hint("see `ip link`")
@@ -106,8 +94,6 @@ pub fn filter_out_host_ips_in_tenants(
     Ok(())
 }
 
-/// Lists the host's addresses like [`list_addresses`], without those [inside
-/// tenants](filter_out_host_ips_in_tenants).
 pub fn list_non_tenant_addresses(netlink: &mut NetlinkSocket) -> Result<Vec<InterfaceAddress>> {
     let mut addresses = list_addresses(netlink)?;
     filter_out_host_ips_in_tenants(netlink, &mut addresses)?;
@@ -143,7 +129,6 @@ impl Context {
         Ok(None)
     }
 
-    /// Puts the primary and alternative names of the link `name` into `records.link_names`.
     fn cache_link_names(&self, name: &IfName) -> Result<()> {
         self.find_primary_name_to_record(name).map(drop)
     }

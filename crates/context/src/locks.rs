@@ -1,9 +1,5 @@
-//! The file locks that keep concurrent netpipe processes from changing the same container, bridge,
-//! tunnel or routes.
-//!
-//! When Compose starts ten containers on `br0`, ten processes may each find the bridge missing and
-//! try to create it. So each takes the lock of its container or namespace (the *target*), and then
-//! that of the bridge. Names are hashed to a fixed number of lock files, called *buckets*, so two
+//! The file locks that keep concurrent netpipe processes from changing the same target, bridge,
+//! tunnel or routes. Names are hashed to a fixed number of lock files, called *buckets*, so two
 //! names may share a lock.
 //!
 //! A fixed order prevents deadlocks. Locks of one kind are taken in the order of their buckets. A
@@ -61,7 +57,6 @@ impl Context {
         Ok(self.target_locks.add(bucket, new_lock))
     }
 
-    /// Locks several targets in the order that prevents deadlock.
     pub fn lock_targets<'t>(
         &self,
         targets: impl IntoIterator<Item = &'t Target>,
@@ -75,7 +70,6 @@ impl Context {
             .collect()
     }
 
-    /// Locks a record's target, and also the peer target of a veth pair.
     pub fn lock_target_and_peer(&self, record: &AttachmentRecord) -> Result<Vec<TargetLock>> {
         let peer_target = record.peer.iter().map(|peer| &peer.target);
         self.lock_targets(std::iter::once(&record.owner.target).chain(peer_target))
@@ -125,7 +119,6 @@ impl Context {
         Ok(locks)
     }
 
-    /// Locks several bridges or NICs in a global order. Returns the links as read under the locks.
     pub fn lock_links(
         &self,
         netlink: &mut NetlinkSocket,
@@ -134,8 +127,6 @@ impl Context {
         self.lock_base_links(netlink, names, &self.interrupt)
     }
 
-    /// Locks the link `name` or, for a VLAN link, the NIC below it. A single name yields exactly
-    /// one lock.
     fn lock_base_link(&self, name: &IfName, interrupt: &Interrupt) -> Result<FileLock> {
         let names = BTreeSet::from([name]);
         let (mut locks, _) =
@@ -224,16 +215,13 @@ impl Context {
 /// The maximum depth of stacked links (`MAX_NEST_DEV` in linux/netdevice.h).
 const MAX_LINK_NESTING: usize = 8;
 
-/// The names of base links, by the bucket of their lock.
 type BaseLinksByBucket = BTreeMap<u8, String>;
 
-/// Adds the base link that the name `link_name` implies.
 fn insert_base_link(bases: &mut BaseLinksByBucket, link_name: &str) {
     let base = strip_vlan_suffix(link_name);
     bases.insert(lock::hash_name_to_lock_bucket(base), base.to_owned());
 }
 
-/// Some host links and their base links, as the kernel has them.
 #[derive(Default)]
 struct LinksAndBases {
     links: HostLinksByName,
@@ -241,7 +229,6 @@ struct LinksAndBases {
 }
 
 impl LinksAndBases {
-    /// Looks up each of `names` in the kernel, and determines its base link.
     fn read(netlink: &mut NetlinkSocket, names: &BTreeSet<&IfName>) -> Result<Self> {
         let mut found = Self::default();
         for &name in names {
@@ -269,8 +256,7 @@ fn find_lowest_link_name(netlink: &mut NetlinkSocket, name: &IfName, link: Link)
         // If the VLAN's parent is in another namespace, its index means nothing in this one.
         let is_local_vlan = current.vlan.is_some() && !current.peer_in_other_netns;
         lowest_name = current.name;
-        // For a VLAN, the field `peer` is the index of its parent link. Step down to that parent,
-        // and stop at a link that has none in this namespace.
+        // For a VLAN, the field `peer` is the index of its parent link.
         if is_local_vlan
             && let Some(parent_index) = current.peer
             && let Some(parent) = link::get_by_index(netlink, parent_index)
@@ -288,7 +274,6 @@ fn format_lookup_error(name: &IfName) -> String {
     format!("cannot look up the link `{name}`")
 }
 
-/// Returns the NIC part of a VLAN link's name, such as `eth0` for `eth0.10`.
 fn strip_vlan_suffix(name: &str) -> &str {
     match name.split_once('.') {
         Some((base, _)) if !base.is_empty() => base,
@@ -309,13 +294,11 @@ pub struct HeldTargetLocks(RefCell<BTreeMap<u8, Weak<FileLock>>>);
 pub struct TargetLock(#[allow(dead_code)] Rc<FileLock>);
 
 impl HeldTargetLocks {
-    /// Returns another handle to the lock of `bucket`, if that lock is still held.
     pub fn get(&self, bucket: u8) -> Option<TargetLock> {
         let locks = self.0.borrow();
         locks.get(&bucket)?.upgrade().map(TargetLock)
     }
 
-    /// Records a newly taken lock, and returns the first handle to it.
     pub fn add(&self, bucket: u8, lock: FileLock) -> TargetLock {
         let lock = Rc::new(lock);
         self.0.borrow_mut().insert(bucket, Rc::downgrade(&lock));

@@ -1,20 +1,13 @@
 //! Helpers for what the user reads: the prefix of an error, and descriptions of planned steps.
-//!
-//! A step is one change to the kernel, and is shown in two ways. `--dry-run` prints it as a shell
-//! command, such as `ip link set br0 up`. `netpipe check` plans a repair without running it, and
-//! turns the same step into the complaint that `br0` is down.
 
 use netpipe_base::{NsenterPrefix, Result};
 pub use netpipe_exec::mtu_pin::with_pin_steps;
 use netpipe_plan::{HostIpConfigStep, OvsStep, Step, TunnelStep, VlanStep};
 
-/// Runs `work`, and prefixes any error's message with `error_prefix`.
 pub fn with_error_context<T>(error_prefix: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
     work().map_err(|error| error.with_prefix(error_prefix))
 }
 
-/// Returns the shell command for each step. `enter` is the command prefix that runs a program in
-/// the target.
 pub fn steps_to_shell_commands(steps: &[Step], enter: &NsenterPrefix) -> Vec<String> {
     with_pin_steps(steps)
         .iter()
@@ -22,8 +15,6 @@ pub fn steps_to_shell_commands(steps: &[Step], enter: &NsenterPrefix) -> Vec<Str
         .collect()
 }
 
-/// Calls `plan` and returns its steps as shell commands. Any error's message is prefixed with
-/// `error_prefix`.
 pub fn plan_to_shell_commands(
     error_prefix: &str,
     plan: impl FnOnce() -> Result<Vec<Step>>,

@@ -1,11 +1,8 @@
 //! The global options that tell netpipe where its state is, such as `--state-dir` and `--kv`.
 //!
-//! A command, the agent and a container engine's hook must all find the same records. So these
-//! options can also come from CNI and netavark configurations, and the host's settings file
-//! supplies any that are not set. `with_defaults_from` does that merging. It is careful with
-//! credentials: if the file names one shared database (*store*) and the user types `--kv` with
-//! another, the file's certificates and user must not be sent there. A *member* is one server of
-//! such a store.
+//! A command, the agent and an engine's hook must all find the same records. So the options can
+//! also come from CNI and netavark configurations, and the settings file supplies any that are not
+//! set.
 //!
 //! In `define_options!`, `= parse_x` after a field names its parser, and `..field` embeds another
 //! group of options.
@@ -25,20 +22,15 @@ use netpipe_spec::{OvsdbRemote, is_valid_name};
 use netpipe_store::MemberEndpointUrl;
 use netpipe_store::client_config::{ClientTlsFiles, KvClientConfig, UserCredentials};
 
-/// The maximum number of bytes read from a password file.
 const MAX_PASSWORD_FILE_BYTES: u64 = 4096;
 
 const DEFAULT_STATE_DIR: &str = "/var/lib/netpipe";
 
-/// The value of `--kv` that selects the embedded store in the state directory.
 pub const EMBEDDED_STORE_KEYWORD: &str = "embedded";
 
-/// A value of `--kv`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KvOptionValue {
-    /// The keyword `embedded`: use the local store in the state directory.
     Embedded,
-    /// The URL of one server of a shared store.
     Member(MemberEndpointUrl),
 }
 
@@ -162,7 +154,6 @@ impl HostGlobalOptions {
             .unwrap_or_else(|| DEFAULT_STATE_DIR.into())
     }
 
-    /// Returns the state directory, or `None` if it is the default.
     pub fn custom_state_dir(&self) -> Option<&Path> {
         self.state_dir
             .as_deref()

@@ -1,13 +1,8 @@
 //! Says who has asked for the current operation: the user, a file of `netpipe apply`, or a
 //! container engine.
 //!
-//! The same code connects a container whether the user types `netpipe attach` or Docker calls
-//! netpipe's network driver, but details differ. Docker moves the new link into the container by
-//! itself, for example, so netpipe must leave the link on the host.
-//!
-//! Each entry point sets the origin. Operations then ask about a consequence, such as
-//! `leaves_link_on_host`, instead of checking for a particular engine. That keeps the knowledge of
-//! each engine's quirks in one place.
+//! Operations ask about a consequence, such as `leaves_link_on_host`, instead of checking for a
+//! particular engine. That keeps the knowledge of each engine's quirks in one place.
 
 use std::rc::Rc;
 
@@ -42,7 +37,6 @@ pub enum RequestOrigin {
 /// An engine's call to connect a container to one of its networks, or to disconnect it.
 #[derive(Debug, Clone)]
 pub struct NetworkDriverCall {
-    /// The container's name.
     pub target: Target,
     /// The container's network namespace. `None` if it is not known yet, because the engine will
     /// move the new link there itself.
@@ -88,7 +82,6 @@ impl RequestOrigin {
         }
     }
 
-    /// Returns the engine's network that the request's link belongs to, for a driver call.
     pub fn engine_network(&self) -> Option<&EngineNetworkMembership> {
         self.driver_call().map(|call| &call.network)
     }
@@ -120,8 +113,6 @@ impl RequestOrigin {
             .is_some_and(|call| call.sandbox.is_none())
     }
 
-    /// Fails if an engine manages the attachment's link, unless the request is a network driver
-    /// call.
     pub fn reject_engine_managed_link(&self, record: &AttachmentRecord) -> Result<()> {
         let Some(network) = &record.engine_network else {
             return Ok(());

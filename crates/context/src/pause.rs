@@ -1,11 +1,5 @@
-//! Stores the pauses of `netpipe agent pause`, which make netpipe's daemon (the *agent*) leave
-//! something alone for a while.
-//!
-//! The agent normally repairs whatever differs from its records, which gets in the way of an
-//! administrator who is changing `br0` by hand. `netpipe agent pause br0 --for 30m` holds it off. A
-//! pause can cover a container, a link, a subnet or the whole host. Pauses are kept in a file in
-//! the state directory, so they need neither the agent nor netpipe's database, and survive a
-//! restart.
+//! Stores the pauses of `netpipe agent pause`. They are kept in a file in the state directory, so
+//! they need neither the agent nor the store, and survive a restart.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -29,7 +23,6 @@ pub fn pause_file_path(state_dir: &Path) -> PathBuf {
     state_dir.join("paused.json")
 }
 
-/// Returns the pauses that have not expired.
 pub fn list_active_agent_pauses(state_dir: &Path) -> Result<Vec<AgentPause>> {
     let path = pause_file_path(state_dir);
     let text = file::none_if_not_found(fs::read(&path)).or_file_error("read", &path)?;

@@ -1,14 +1,8 @@
-//! Turns the global options into a `Context`, the object through which a request reaches the host's
-//! records.
+//! Turns the global *options*, the values as given, into validated *settings*, and those into a
+//! `Context`.
 //!
-//! A plain `netpipe list` has to find the right database (*store*) and know the host's name in it.
-//! Three sources decide that. Options such as `--kv` come first, and `/etc/netpipe/netpipe.toml`
-//! fills the gaps. But if the host has joined a cluster of hosts (a *fabric*), the membership file
-//! in the state directory determines both, and options that name another store are an error.
-//!
-//! Here, "options" (`HostGlobalOptions`) are the values as given, and "settings"
-//! (`ResolvedHostOptions`) are the validated result. Most callers need only `build_context`, which
-//! goes all the way.
+//! The settings file fills the options' gaps. In a fabric, the membership file determines the store
+//! and the host's name, and options that name another store are an error.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -73,7 +67,6 @@ impl HostGlobalOptions {
         Ok(file)
     }
 
-    /// Returns these options, with unset options taken from the host's settings file.
     pub fn with_settings_file_defaults(&self) -> Result<Self> {
         Ok(self.with_defaults_from(&self.read_settings_file()?.options))
     }
@@ -96,7 +89,6 @@ impl HostGlobalOptions {
             return Ok(settings);
         };
 
-        // In a fabric (a cluster of hosts), the fabric determines the store and the host's name.
         let fabric_store = build_fabric_store_config(&membership, &settings.state_dir)?;
         settings.remote = Some(match settings.remote.take() {
             Some(configured) => {

@@ -1,14 +1,9 @@
 //! Reads the host's settings file, `/etc/netpipe/netpipe.toml`.
 //!
-//! Container engines and systemd run netpipe without the user's options or environment, so
-//! `netpipe setup` saves the options there. Each top-level key is named after a global command-line
-//! option, and is checked by that option's parser: `kv = "http://192.0.2.9:2379"` means the same as
-//! `--kv`. The `[member]` table holds the options of `netpipe kv serve`, netpipe's database server.
-//!
-//! Administrators edit the file by hand, and an ignored typo could send a host to the wrong
-//! database. So unknown keys, and keys that would have no effect, are errors that name the line.
-//!
-//! Start at `SettingsFile::load_from_root`.
+//! Engines and systemd run netpipe without the user's options or environment, so `netpipe setup`
+//! saves the options there. Each top-level key is named after a global option, and is checked by
+//! that option's parser. An ignored typo could send a host to the wrong store, so unknown keys, and
+//! keys that would have no effect, are errors that name the line.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -38,10 +33,8 @@ pub const CDI_SPEC_FILE: &str = "etc/cdi/netpipe.json";
 /// `setup` wrote for that directory.
 pub const CDI_SPEC_SYMLINK: &str = "devices";
 
-/// The name of the TOML table that holds the options of `netpipe kv serve`.
 pub const MEMBER_TOML_TABLE: &str = "member";
 
-/// The maximum size of a settings file, in bytes. A longer file is refused.
 const MAX_FILE_BYTES: u64 = 64 << 10;
 
 /// Values of `netpipe kv serve` options, keyed by the option names shown in the help.
@@ -55,7 +48,6 @@ pub struct SettingsFile {
     /// not exist.
     pub text: Option<String>,
     pub options: HostGlobalOptions,
-    /// The `[member]` table, if the file has one.
     pub member: Option<KvServeSettings>,
     /// Where each global option was set, as `FILE:LINE` or `FILE`, keyed by option name.
     pub option_sources: BTreeMap<String, String>,
@@ -93,7 +85,6 @@ pub fn parse_hook_command_in_cdi_spec(spec_text: &str) -> Option<(PathBuf, Vec<S
     Some((hook["path"].as_str()?.into(), options.collect()))
 }
 
-/// Returns whether an option's value is the path of a file or directory.
 pub fn is_path_option(key: &str) -> bool {
     let has_path_suffix = ["-dir", "-file", "-cacert"]
         .iter()
@@ -183,7 +174,6 @@ impl SettingsFile {
         Ok(file)
     }
 
-    /// Parses the `[member]` table into the options of `netpipe kv serve`.
     fn parse_member_table(
         &self,
         table: &dyn TableLike,
@@ -201,7 +191,6 @@ impl SettingsFile {
         Ok(member)
     }
 
-    /// Sets a global option, and notes the line that has set it.
     fn parse_global_option(
         &mut self,
         key: &str,
@@ -260,7 +249,6 @@ impl SettingsFile {
         self.validate_option(key, value)
     }
 
-    /// Makes the further checks that some options need, after the option has been set.
     fn validate_option(&self, key: &str, value: &Value) -> Result<()> {
         // The engine's URL and the list of store members are evaluated just for their errors, so
         // that a mistake is reported with its line.
@@ -279,7 +267,6 @@ impl SettingsFile {
     }
 }
 
-/// A settings file's path and text, for pointing at its lines in errors.
 struct SourceText<'a> {
     shown_path: String,
     text: &'a str,
@@ -292,7 +279,6 @@ impl SourceText<'_> {
         1 + preceding_bytes.filter(|byte| *byte == b'\n').count()
     }
 
-    /// Returns `error` as a usage error that names the file and the line.
     fn locate_error(&self, error: &Error, line: usize) -> Error {
         let shown_path = &self.shown_path;
         let mut located_error = Error::usage(format!("`{shown_path}`, line {line}: {error}"));
@@ -330,7 +316,6 @@ fn list_prerequisite_keys(key: &str) -> &'static [&'static str] {
     }
 }
 
-/// Builds the error for an unknown key, and suggests a similar one of `known_keys` if there is one.
 fn unknown_setting_error<'a>(key: &str, known_keys: impl Iterator<Item = &'a str>) -> Error {
     let error = Error::usage(format!("unknown setting `{}`", escape_and_truncate(key)));
     match find_similar_name(key, known_keys) {

@@ -14,7 +14,6 @@ fn has_agent_unit(root: &Path) -> bool {
     AGENT_UNIT_FILES.iter().any(|file| root.join(file).exists())
 }
 
-/// Returns the command that starts the agent on this host.
 pub fn choose_agent_start_command(state_dir: &Path) -> &'static str {
     if !has_agent_unit(&settings_file::resolve_setup_root(Some(state_dir))) {
         "netpipe setup"

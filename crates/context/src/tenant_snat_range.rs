@@ -25,7 +25,6 @@ pub fn read_saved(ctx: &Context) -> Option<TenantSnatRange> {
         .ok()
 }
 
-/// Returns the saved SNAT range, or the default link-local range if none is saved.
 pub fn read_or_default(ctx: &Context) -> TenantSnatRange {
     read_saved(ctx).unwrap_or_default()
 }

@@ -1,9 +1,5 @@
-//! Makes a list of kernel changes (*steps*) all or nothing, and tells the user about anything that
-//! a rollback could not undo.
-//!
-//! If `netpipe bridge add` creates a bridge and then fails to add its address, the bridge is
-//! removed again. Such an undo can fail too. The user then still gets the original error, with a
-//! hint for each leftover, such as "not undone" followed by the equivalent `ip` command.
+//! Makes a list of steps all or nothing. If an undo fails too, the user still gets the original
+//! error, with a hint for each leftover.
 
 use crate::Context;
 use netpipe_base::{Error, NsenterPrefix, Result};
@@ -46,7 +42,6 @@ pub fn keep_or_roll_back_steps(
     Ok(())
 }
 
-/// Adds hints to an error for everything that its rollback left behind.
 pub fn add_failed_undo_hints(
     error: Error,
     failed_undo_steps: FailedSteps,
@@ -81,7 +76,6 @@ pub fn first_error_with_rest_as_hints(errors: Vec<Error>) -> Error {
     first
 }
 
-/// Returns the first error among the failed steps, or `Ok` if none failed.
 pub fn first_failed_step_error(failed: FailedSteps) -> Result<()> {
     let first = failed.into_iter().next();
     first.map_or(Ok(()), |(_, error)| Err(error))

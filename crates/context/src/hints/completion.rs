@@ -1,8 +1,7 @@
 //! Lists the names that the shell offers when the user presses Tab, as after `netpipe attach`.
 //!
 //! An error message would garble the user's command line. So a source that cannot be read, such as
-//! a stopped container engine, just yields no candidates. Containers and namespaces are called
-//! *targets* here, and the interfaces that netpipe has given them are *attachments*.
+//! a stopped container engine, just yields no candidates.
 
 use crate::{Context, links};
 use netpipe_plan::router::names::{fabric_hub_netns_name, parse_tenant_from_netns};
@@ -33,7 +32,6 @@ pub fn list_container_and_netns_names(ctx: &Context) -> Vec<String> {
     sort_and_dedup(names)
 }
 
-/// Lists the possible source and destination arguments of a trace.
 pub fn list_trace_endpoints(ctx: &Context) -> Vec<String> {
     let mut names = list_container_and_netns_names(ctx);
     names.push("host".to_owned());
@@ -54,7 +52,6 @@ pub fn list_services(ctx: &Context) -> Vec<String> {
     sort_and_dedup(names.map(|(_, name)| name.to_string()).collect())
 }
 
-/// Lists the named network namespaces, except the tenants' routers and the fabric's hub.
 pub fn list_netns_names_except_routers(ctx: &Context) -> Vec<String> {
     let mut names = named_netns::list_names().unwrap_or_default();
     let is_router = |name: &str| {
@@ -74,14 +71,12 @@ pub fn list_attachable_links(ctx: &Context) -> Vec<String> {
     names
 }
 
-/// Lists the host's links, except loopback, bridges, and links that netpipe created.
 pub fn list_host_interfaces(ctx: &Context) -> Vec<String> {
     list_matching_link_names(ctx, |link| {
         !link.is_loopback() && !link.is_bridge() && !links::has_owner_mark(link)
     })
 }
 
-/// Lists Linux bridges and Open vSwitch bridges.
 pub fn list_bridges(ctx: &Context) -> Vec<String> {
     let mut names = list_matching_link_names(ctx, Link::is_bridge);
     if ctx.has_ovs() {
@@ -151,7 +146,6 @@ pub fn list_hosts(ctx: &Context) -> Vec<String> {
     sort_and_dedup(hosts.into_iter().flatten().collect())
 }
 
-/// Lists the objects for which the agent can be paused.
 pub fn list_agent_pause_candidates(ctx: &Context) -> Vec<String> {
     sort_and_dedup(
         [

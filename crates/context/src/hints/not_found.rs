@@ -1,10 +1,5 @@
 //! Guesses what the user meant when `netpipe attach TARGET LINK` names something that does not
 //! exist, and suggests a command line that would work.
-//!
-//! Most such mistakes follow a few patterns. `netpipe attach br0 web` has its arguments swapped, as
-//! pipework would take them. `netpipe attach web eth0.10` probably means `eth0` with `--vlan 10`.
-//! `netpipe attach web db` names another container, and needs `veth:db`. Or the container is in
-//! Podman while netpipe has asked Docker. If no pattern fits, the error is returned as it is.
 
 use super::spelling;
 use crate::{Context, RequestOrigin, links};
@@ -153,7 +148,6 @@ pub fn add_missing_link_hint(
     error.replace_hints(hint)
 }
 
-/// Returns whether a network called `name` exists, and has a bridge or router to attach to.
 fn is_attachable_network(ctx: &Context, name: &IfName) -> bool {
     if let Ok(network_name) = name.as_str().parse()
         && let Ok(registry) = ctx.registry()

@@ -1,17 +1,13 @@
-//! Catches typos in the names of containers and namespaces (*targets*).
+//! Catches typos in the names of targets.
 //!
-//! Some commands succeed when their target does not exist, since there is then nothing to do. After
-//! a typo such as `wbe` for `web`, the user would believe that the command had acted on `web`. So a
-//! missing name that resembles an existing one is an error, with a "did you mean" hint. Names such
-//! as `web1` and `web2` are deliberately not treated as similar.
+//! Some commands succeed when their target does not exist, so after a typo the user would believe
+//! that the command had acted. A missing name that resembles an existing one is therefore an error.
 
 use super::completion;
 use crate::Context;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_spec::{Target, escape_and_truncate, find_similar_name};
 
-/// Removes the digits from a name, so that `web1` can be recognised as a sibling of `web2` instead
-/// of a typo.
 fn strip_digits(name: &str) -> String {
     name.chars().filter(|c| !c.is_ascii_digit()).collect()
 }
@@ -64,7 +60,6 @@ pub fn reject_misspelled_target(ctx: &Context, name: &Target) -> Result<()> {
     }
 }
 
-/// Works like [`reject_misspelled_target`], but fails for any target that does not exist.
 pub fn reject_unknown_target(ctx: &Context, name: &Target) -> Result<()> {
     reject_misspelled_target(ctx, name)?;
     match ctx.resolve_target(name, None) {

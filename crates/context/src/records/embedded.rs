@@ -1,14 +1,8 @@
-//! Opens the *embedded store*, the database in the state directory, and determines the host's name
-//! in it.
+//! Opens the embedded store, and determines the host's name in it.
 //!
-//! This is the store that netpipe uses when none is configured, and that default has a trap.
-//! Suppose the user has always passed `--kv` to use a *shared store*, an etcd-compatible cluster,
-//! and forgets it once. netpipe would find an empty database, and take all of its own links for
-//! orphans. A host that uses a shared store keeps a *local copy* of its records in the state
-//! directory, so that copy gives the mistake away, and the command is refused.
-//!
-//! Records are filed under the host's name, so the name is saved on first use. Otherwise renaming
-//! the machine would make netpipe lose track of everything.
+//! If a host that uses a shared store forgot `--kv` once, netpipe would find an empty database, and
+//! take all of its own links for orphans. The local copy gives that mistake away, and the command
+//! is refused. Records are filed under the host's name, so the name is saved on first use.
 
 use std::fs;
 use std::path::Path;
@@ -59,14 +53,11 @@ impl RecordStore {
             let _ = self.kv.set(kv);
         }
 
-        // Also read the store ID and the boot ID now, so that they are cached. Errors are reported
-        // on later use.
         let _ = self.store_id();
         let _ = self.boot_id();
     }
 
-    /// Opens the embedded store for writing. Returns `None` after any error, or if another process
-    /// holds the store's lock.
+    /// Returns `None` after any error, or if another process holds the store's lock.
     fn try_open_embedded_without_waiting(&self) -> Option<Box<dyn Kv>> {
         self.check_embedded_store_allowed().ok()?;
         let kv = LocalKv::open(&self.config.state_dir)

@@ -9,7 +9,6 @@ use std::time::{Duration, SystemTime};
 use netpipe_base::file::{self, Durability, FileMode};
 use netpipe_base::{Result, ResultExt as _, command, path_word};
 
-/// The files in the host's fabric directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FabricFileName {
     /// The host's membership. The host is in a fabric while this file exists.
@@ -26,7 +25,6 @@ pub enum FabricFileName {
     CaPending,
     /// The hosts that were removed from the fabric.
     Removed,
-    /// The host's private key.
     Key,
     /// The host's certificate for `Key`.
     Certificate,
@@ -59,7 +57,6 @@ pub enum FabricFileName {
     BackupError,
     /// The SSH destinations that `fabric add` has used.
     Destinations,
-    /// The controller's log.
     Log,
     /// The CA certificates of an external etcd. The next three files are the credentials for that
     /// etcd.
@@ -103,7 +100,6 @@ impl FabricFileName {
         })
     }
 
-    /// Reads the file, or returns `None` if it is missing.
     pub fn read_if_exists(self, state_dir: &Path) -> Result<Option<String>> {
         let path = self.path(state_dir);
         match fs::read_to_string(&path) {
@@ -116,7 +112,6 @@ impl FabricFileName {
         }
     }
 
-    /// Parses the file as JSON, or returns `None` if it is missing.
     pub fn read_json<T: serde::de::DeserializeOwned>(self, state_dir: &Path) -> Result<Option<T>> {
         self.read_if_exists(state_dir)?
             .map(|text| serde_json::from_str(&text))

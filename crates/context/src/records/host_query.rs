@@ -1,13 +1,8 @@
-//! Asks the netpipe daemons (*agents*) of other hosts a question, such as how healthy their host
-//! is.
+//! Asks the agents of other hosts a question, such as how healthy their host is.
 //!
-//! Hosts cannot always reach each other, but all of them reach the database that they share, so
-//! that serves as the mailbox. The asking host writes one key, with the kind of question and the
-//! hosts that should answer. Each of those agents sees the key appear, and writes its answer under
-//! its own key for that `HostQueryKind`. The asker watches those keys for a few seconds, and a host
-//! that stays silent is simply missing from the result.
-//!
-//! All these keys expire, and nothing is written unless a host asks.
+//! Hosts cannot always reach each other, so the shared store serves as the mailbox. The asker
+//! writes one key, and each agent that it names answers under its own key for that `HostQueryKind`.
+//! A host that stays silent is missing from the result. All these keys expire.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc;
@@ -25,16 +20,13 @@ use netpipe_sys::signal::Interrupt;
 /// How long to wait for the store, and then for the responses.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often the wait for responses checks for a signal.
 const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The lifetime of the query and response keys.
 const KEY_TTL_SECS: i64 = 15;
 
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-/// What a host can ask the others about.
 #[serde(rename_all = "lowercase")]
 pub enum HostQueryKind {
     /// The traffic that the access lists have denied.
@@ -74,7 +66,6 @@ struct HostQuery {
     version: u32,
     #[serde(default)]
     subject: HostQueryKind,
-    /// The hosts that should respond.
     hosts: BTreeSet<String>,
 }
 
@@ -127,8 +118,6 @@ fn subscribe_to_responses(
     events
 }
 
-/// Returns whether one of `hosts` is still awaited: it has not responded, and `is_lost` is false
-/// for it.
 fn is_any_response_due(
     hosts: &BTreeSet<String>,
     responses: &BTreeMap<String, Vec<u8>>,
@@ -152,8 +141,6 @@ impl RecordStore {
         self.publish_query_and_wait_unless_lost(subject, hosts, interrupt, &|_| false)
     }
 
-    /// Works like `publish_query_and_wait`, but stops waiting for a host once `is_lost` returns
-    /// true for that host.
     pub fn publish_query_and_wait_unless_lost(
         &self,
         subject: HostQueryKind,
@@ -213,7 +200,6 @@ impl RecordStore {
         self.put_expiring_key(subject.response_key(&self.config.host), value)
     }
 
-    /// Writes a key that expires after `KEY_TTL_SECS`.
     fn put_expiring_key(&self, key: Vec<u8>, value: Vec<u8>) -> Result<()> {
         let kv = self.open_unjournaled_store()?;
         let let_store_choose_id = 0;

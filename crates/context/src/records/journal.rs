@@ -1,10 +1,6 @@
-//! The *journal*: this host's own log of the records that it has written since boot.
-//!
-//! Suppose the host gives `10.0.0.5` to `web`, and then someone restores netpipe's database (the
-//! *store*) from an older backup. The container still has the address, but the store would hand it
-//! out again. The journal lets the host notice. It notes the store revision of the host's last
-//! change, called its *position*. If the journal says 120 and the store says 90, changes have been
-//! lost, and the host writes its records back from the journal.
+//! The *journal*: this host's own log of the records that it has written since boot, from which it
+//! writes them back if the store loses them. Its *position* is the store revision of the host's
+//! last change.
 //!
 //! The file is in `/run`, so restoring a backup of the store or of the state directory does not
 //! roll it back. A reboot removes it together with the links that it describes. It is never synced.
@@ -42,7 +38,6 @@ pub const CHANGES_LOST_POSITION: Revision = Revision::MAX;
 
 const POSITION_DIGITS: usize = 20;
 
-/// The maximum size of the first two lines, in bytes.
 const MAX_HEAD_BYTES: usize = 4096;
 
 /// The journal is compacted once it is larger than twice the size that its changes had after the
@@ -57,7 +52,6 @@ const MAX_KEPT_DELETIONS: usize = 1000;
 /// lost, for example in a restore from a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalStoreIdentity {
-    /// The ID of the boot in which the journal was started.
     pub boot: String,
     pub id: StoreId,
     /// The key prefix of a shared store, or `None` for the embedded store.
@@ -120,13 +114,10 @@ impl JournalRevisionAndStoreId {
 /// One change: its revision, its key, and the new value (`None` for a deletion).
 type JournalEntry<T> = (Revision, T, Option<T>);
 
-/// The number of lines before the first change.
 const HEAD_LINES: usize = 2;
 
-/// An open journal file.
 pub struct CommittedWritesJournal(File);
 
-/// Excludes other writers of the journal until it is dropped.
 pub struct JournalLockGuard<'a>(&'a File);
 
 impl Drop for JournalLockGuard<'_> {
@@ -166,8 +157,6 @@ impl CommittedWritesJournal {
         File::open(path).map(Self)
     }
 
-    /// Opens the journal for reading and writing. Creates a missing file, and its directory if
-    /// necessary.
     pub fn open_or_create(path: &Path) -> Result<Self> {
         let mut options = File::options();
         options.read(true).write(true).create(true).mode(0o600);
@@ -220,7 +209,6 @@ impl CommittedWritesJournal {
         Ok(self.0.metadata()?.len())
     }
 
-    /// Overwrites the first line in place, and leaves the rest of the file alone.
     pub fn write_position(&self, position: Revision) -> Result<()> {
         let digits = format!("{position:0POSITION_DIGITS$}");
         self.0.write_all_at(digits.as_bytes(), 0)
@@ -236,7 +224,6 @@ impl CommittedWritesJournal {
             .collect())
     }
 
-    /// Returns the latest change of each key.
     pub fn read_latest_entry_per_key(&self) -> Result<Vec<JournalEntry<Vec<u8>>>> {
         let length = usize::try_from(self.file_size()?).unwrap_or_default();
         let mut text = vec![0; length];
@@ -244,7 +231,6 @@ impl CommittedWritesJournal {
 
         let mut latest: BTreeMap<String, (Revision, Option<String>)> = BTreeMap::new();
         for line in text.split(|byte| *byte == b'\n').skip(HEAD_LINES) {
-            // A torn line is skipped.
             let Ok((revision, key, value)) = serde_json::from_slice::<JournalEntry<String>>(line)
             else {
                 continue;
@@ -354,8 +340,7 @@ impl CommittedWritesJournal {
         // Two processes may append out of order, and the position must not move backwards.
         let position = position.max(head.position);
         self.0.write_all_at(&new_lines, old_file_size)?;
-        // Compact the file once it has doubled since the last rewrite, plus some slack. The rewrite
-        // writes the position too.
+        // The rewrite writes the position too.
         if old_file_size > 2 * head.rewritten_bytes + REWRITE_SLACK_BYTES {
             return self.rewrite(&head.header, position, self.read_latest_entry_per_key()?);
         }

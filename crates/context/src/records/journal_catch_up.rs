@@ -1,24 +1,8 @@
-//! Keeps a request that works during an outage from acting on records that this host has since
-//! changed.
+//! Brings the local copy up to date from the journal before each access during an outage.
 //!
-//! While the shared database (*store*) is unreachable, requests use the *local copy*, the host's
-//! saved part of it. Refreshing the copy needs the store. Suppose the user detaches `web`, and the
-//! store fails before the copy is refreshed. A repair would still find `web` in the copy, and
-//! restore its link. The same happens if the store returns for other requests while this one is
-//! still on the copy. But the host also logs its own writes in a *journal*, so before each access,
-//! the copy catches up from there.
-//!
-//! What is missing follows from revisions. The *position* is the store revision of the host's last
-//! change. The copy's *cursor* has three revisions:
-//!
-//! - `position`: the latest position that the copy knows of.
-//! - `revision`: the store's revision at the copy's last refresh.
-//! - `last_complete_revision`: the revision up to which the copy also has all deletions, which a
-//!   partial refresh can miss.
-//!
-//! A key may also have an *offline change*, made to the copy during the outage. The copy keeps that
-//! key's pre-outage value until the change is replayed to the store, which allows the two changes
-//! to be merged.
+//! Refreshing the copy needs the store, so the copy may lack this host's last changes, and a repair
+//! would then restore a link that was just detached. The same happens if the store returns for
+//! other requests while this one is still on the copy.
 
 use std::sync::Mutex;
 
@@ -48,7 +32,6 @@ impl OfflineStoreWithJournal {
     /// containers still start on a full disk.
     fn sync_from_journal(&self) -> &OfflineStore {
         let mut last_synced = lock_ignoring_poison(&self.last_synced);
-        // Do the work only if the journal has changed since the last successful sync.
         if let Some(journal_state) = self.read_journal_state()
             && journal_state != *last_synced
         {
@@ -73,7 +56,6 @@ impl OfflineStoreWithJournal {
         Some((head.position, self.journal.file_size().ok()?))
     }
 
-    /// Writes the changes that the copy lacks, for a journal that is at `position`.
     fn apply_journal_changes(&self, position: Revision) -> netpipe_base::Result<()> {
         // Check first without the copy's lock: a process that sends offline changes to the store
         // holds that lock while it waits for the store.
@@ -119,8 +101,6 @@ impl OfflineStoreWithJournal {
             }
         }
 
-        // Record the new position in the cursor, which is stored in the copy under
-        // `COPY_SOURCE_KEY`.
         if !ops.is_empty() {
             cursor.position = cursor.position.max(position);
             ops.push(Op::put(COPY_SOURCE_KEY, encode(&cursor)?));
@@ -145,28 +125,22 @@ fn plan_merging_store_value_into_copy(
     stored: Option<Vec<u8>>,
 ) -> KvResult<Vec<Op>> {
     let copy_value = copy.get(&key)?.map(|pair| pair.value);
-    // Compute the key under which an offline change saves the old value, and the store's value in
-    // that saved form.
     let (pre_outage_key, new_pre_outage_value) =
         build_pre_outage_value_entry(&key, stored.as_deref());
 
     let Some(pre_outage) = copy.get(&pre_outage_key)? else {
-        // The key has no offline change, so simply take the store's value.
         if copy_value == stored {
             return Ok(Vec::new());
         }
         return Ok(vec![put_or_delete_op(&key, stored.as_deref())]);
     };
-    // The store still has the value from before the outage, so the offline change stands.
     if pre_outage.value == new_pre_outage_value {
         return Ok(Vec::new());
     }
-    // A deletion in the store wins over the offline change.
     let Some(stored) = stored else {
         return Ok(vec![Op::delete(key), Op::delete(pre_outage_key)]);
     };
 
-    // The key has changed both offline and in the store.
     let change = OfflineChange {
         key,
         before: decode_pre_outage_value(&pre_outage.value),

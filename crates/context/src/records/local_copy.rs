@@ -1,26 +1,11 @@
-//! Keeps a local copy of this host's records from a shared database (*store*), for the times when
-//! that store is unreachable.
-//!
-//! At boot, the host has to restore its bridges and its containers' links, yet the store may only
-//! be reachable once those are up. So commands end by refreshing a copy in the state directory.
-//! During an outage, `super::offline` works on the copy, and saves the previous value of each
-//! record that it changes. A refresh leaves a copy with such *offline changes* as it is, until they
-//! have been replayed to the store.
+//! Keeps a *local copy* of this host's records in a shared store, for the times when that store is
+//! unreachable, as at boot. Start at `LocalStoreCopy::refresh`.
 //!
 //! A refresh must be cheap, so it reads only the records that changed after the last one, the
 //! *delta*. A delta does not show what others have deleted. The numbers of keys are therefore
 //! compared too, and if they differ, the missing keys are looked up. If that does not settle it, or
-//! the store has been restored from a backup, everything is read again.
-//!
-//! The copy's *cursor*, under the key `source`, says which store it mirrors and how far. Other
-//! terms:
-//!
-//! - A *revision* counts the changes of all hosts.
-//! - The *position* is the revision of this host's last change.
-//! - The *journal* is this host's log of its own writes.
-//! - A *fabric* is a group of hosts that share a store.
-//!
-//! Start at `LocalStoreCopy::refresh`.
+//! the store has been restored, everything is read again. A copy with *offline changes*, which were
+//! made during an outage, stays as it is until they have been replayed to the store.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -75,7 +60,6 @@ pub(super) struct MirroredStoreCursor {
 }
 
 impl MirroredStoreCursor {
-    /// Returns the revision up to which the copy has all changes, including deletions.
     pub(super) fn last_complete_revision(&self) -> Revision {
         self.complete_at.unwrap_or(self.revision)
     }
@@ -234,7 +218,6 @@ impl LocalStoreCopy {
             return Ok(needs_full_refresh);
         };
 
-        // Under the lock, check that the delta still fits the copy.
         let lock = lock_local_copy(&self.state_dir)?;
         let cursor = match self.judge_delta(&copy, since, delta.revision) {
             DeltaVerdict::Apply(cursor) => cursor,
@@ -246,8 +229,6 @@ impl LocalStoreCopy {
             }
         };
 
-        // Work out the writes, and the key ranges in which the copy would then have a different
-        // number of keys than the store.
         let DeltaWrites {
             ops,
             key_count_changes,
@@ -267,8 +248,6 @@ impl LocalStoreCopy {
         }
         drop(lock);
 
-        // Ask the store which keys of those ranges differ. If that fails, `ok()` yields `None`,
-        // which requests a full refresh.
         Ok(host_records::find_unsynced_keys(shared, &copy, mismatched_ranges).ok())
     }
 
@@ -313,7 +292,6 @@ impl LocalStoreCopy {
         DeltaVerdict::Apply(cursor)
     }
 
-    /// Reads all of the host's records again, and makes the copy match them.
     pub(super) fn refresh_fully(&self, shared: &dyn Kv, touched: &BTreeSet<Vec<u8>>) -> Result<()> {
         let copy = LocalKv::open(&self.directory)?;
         let cursor_before = read_mirrored_store_cursor(&copy).unwrap_or_default();
@@ -381,7 +359,6 @@ impl LocalStoreCopy {
         write_in_batches(copy, &Vec::from_iter(ops))
     }
 
-    /// Writes `ops` to the copy, followed by a cursor with the given revisions.
     fn write_changes(
         &self,
         copy: &LocalKv,
@@ -420,7 +397,6 @@ enum DeltaVerdict {
     Unusable,
 }
 
-/// The effect of a delta on the copy.
 struct DeltaWrites<'a> {
     ops: Vec<Op>,
     /// For each key of the delta: 1 if it is new to the copy, -1 if it is deleted, and otherwise 0.
@@ -446,7 +422,6 @@ impl<'a> DeltaWrites<'a> {
     }
 }
 
-/// Returns the keys of the addresses in the copy, plus the keys that this process has changed.
 fn list_address_keys_to_read(copy: &LocalKv, touched: &BTreeSet<Vec<u8>>) -> BTreeSet<Vec<u8>> {
     let copied_addresses = copy
         .get_prefix(&keys::all_addresses_prefix())
@@ -457,7 +432,6 @@ fn list_address_keys_to_read(copy: &LocalKv, touched: &BTreeSet<Vec<u8>>) -> BTr
 }
 
 impl RecordStore {
-    /// Removes the copy of a shared store that the host has left.
     pub fn delete_local_copy(&self) -> Result<()> {
         let _lock = lock_local_copy(&self.config.state_dir)?;
         remove_dir_with_retries(&self.config.state_dir.join(LOCAL_COPY_DIR))
@@ -492,7 +466,6 @@ pub(super) fn open_if_present(
     Some((copy, cursor.members, cursor.host))
 }
 
-/// The complete contents of a copy.
 pub(super) struct LocalCopySnapshot {
     pub pairs: KeyValueMap,
     revision: Revision,
@@ -538,8 +511,6 @@ impl LocalCopySnapshot {
             decode::<AddressRecord>(key, value)
                 .is_ok_and(|record| record.is_for_stopped_container())
         };
-        // Keep a record if the copy has it too, or if it is anything other than a stopped
-        // container's address.
         journal.retain(|key, value| self.pairs.contains_key(key) || !is_stopped(key, value));
     }
 
@@ -589,7 +560,6 @@ pub(super) fn has_offline_changes(copy: &LocalKv) -> bool {
         .is_ok_and(|saved_values| !saved_values.is_empty())
 }
 
-/// Returns the operations that turn the `current` records into the `desired` records.
 fn diff_to_ops(current: Vec<KeyValue>, mut desired: KeyValueMap) -> Vec<Op> {
     let mut ops = Vec::new();
     for pair in current {

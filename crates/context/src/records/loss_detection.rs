@@ -1,28 +1,10 @@
-//! Detects that the store has lost changes made by this host, and writes them back before any other
-//! work. Start at `RecordStore::claim_host_and_recover_losses`.
+//! Detects that the store has lost changes made by this host, and *republishes* them, that is,
+//! writes them back, before any other work. Start at `RecordStore::claim_host_and_recover_losses`.
 //!
-//! Suppose that the store is backed up at revision 90, that this host gives `10.0.0.5` to the
-//! container `web` at revision 120, and that an administrator then restores the backup. The store
-//! now considers the address free, although `web` still uses it. The next `netpipe attach` must not
-//! hand it out again.
-//!
-//! The host therefore logs its own writes in a *journal* under `/run/netpipe`, together with its
-//! *position*, the revision of its last change. In a shared store, that is the revision of a marker
-//! key that the host updates with its changes, whatever other hosts have written since. In the
-//! embedded store, it is the store's own revision. The position never decreases, so a store whose
-//! position is below the journal's has lost something. The host then *republishes* its records,
-//! that is, it writes them back.
-//!
-//! Three sources can reveal a loss:
-//!
-//! - The journal, as above. It does not survive a reboot.
-//! - The *local copy*, the host's on-disk copy of its part of a shared store, which takes the
-//!   journal's place after a reboot.
-//! - The record that `netpipe fabric restore` leaves in the store, so that a host republishes even
-//!   the records that it had only read.
-//!
-//! The *head* of the journal is its position together with its *header*, which identifies the boot
-//! and the store.
+//! The host's *position* is the revision of a marker key that it updates with its changes, or the
+//! embedded store's own revision. It never decreases, so a store whose position is below the
+//! journal's has lost something. After a reboot, the local copy takes the journal's place. And
+//! `netpipe fabric restore` leaves a record, so that a host republishes even what it had only read.
 
 use std::io;
 use std::path::PathBuf;
@@ -54,7 +36,6 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// For this many seconds after a loss, the store may still lack the records of other hosts.
 pub const LOSS_RECOVERY_PERIOD_SECS: u64 = 24 * 60 * 60;
 
-/// The maximum number of the store's member URLs in the journal's header.
 const MAX_HEADER_MEMBER_URLS: usize = 9;
 
 /// The largest gap of revisions that `advance_store_revision` closes with dummy writes.
@@ -102,7 +83,6 @@ fn add_journal_error_context<T>(result: io::Result<T>) -> Result<T> {
     result.or_fail_with(|| "cannot use the journal in /run/netpipe".into())
 }
 
-/// The position to use if that of the host's last change is not known.
 const UNKNOWN_POSITION: Revision = 0;
 
 /// A restore of the store after which this host has not yet republished its records.
@@ -135,7 +115,6 @@ fn find_unhandled_restore(
         Some(head) => Some(head.header.restored),
         None => copy_progress.map(|(restored_at, _revision)| restored_at),
     };
-    // The host has already written its records back after this very restore.
     if handled_restore_time == Some(restore.at) {
         return None;
     }
@@ -167,8 +146,6 @@ impl LossDetector {
         self.header.prefix.is_some()
     }
 
-    /// Reads what the store knows of this host, including the host's position and the store's last
-    /// restore.
     fn read_store_position(&self, kv: &dyn Kv) -> Result<StoredHostRegistration> {
         if self.is_store_shared() {
             StoredHostRegistration::read(kv, &self.host)
@@ -256,7 +233,6 @@ impl LossDetector {
         self.start_new_journal(kv, local, &registration)
     }
 
-    /// Combines what the journal and the local copy know.
     fn collect_local_records(
         &self,
         head: Option<JournalRevisionAndStoreId>,
@@ -322,7 +298,6 @@ impl LossDetector {
         ))
     }
 
-    /// Writes the host's records back to the store.
     fn republish(
         &self,
         kv: &dyn Kv,
@@ -403,7 +378,6 @@ impl LossDetector {
             let StoredHostRegistration {
                 position, revision, ..
             } = self.read_store_position(kv)?;
-            // Stop when the host's position has caught up, or if the gap is too large to close.
             if position >= lost_at || lost_at - revision > MAX_SKIPPED_REVISIONS {
                 return Ok(());
             }
@@ -414,8 +388,6 @@ impl LossDetector {
         }
     }
 
-    /// Writes `snapshot` to the store, and collects warnings about the conflicts and the number of
-    /// restored keys.
     fn republish_and_warn(&self, kv: &dyn Kv, snapshot: &LocalRecordSnapshot<'_>) -> Result<()> {
         let result = republish_networks::republish_records_lost_by_store(kv, snapshot);
         let (count, conflicts) = result.map_err(|error| error.with_prefix(STORE_BEHIND_WARNING))?;
@@ -440,7 +412,6 @@ impl LossDetector {
         txn: &Txn,
         run: impl FnOnce() -> netpipe_store::KvResult<TxnResponse>,
     ) -> netpipe_store::KvResult<TxnResponse> {
-        // A transaction that only reads leaves nothing to log.
         if txn.success.iter().all(|op| matches!(op, Op::Range(_))) {
             return run();
         }
@@ -472,8 +443,6 @@ impl LossDetector {
         };
         let journal = &self.journal;
         let header = &self.header;
-        // If the change cannot be logged, empty the journal, because a journal with a gap would
-        // later undo that change.
         if response.succeeded
             && let Err(error) = journal.append(header, revision, position, &txn.success)
         {
@@ -616,7 +585,6 @@ impl RecordStore {
         })
     }
 
-    /// Returns whether the local copy of a shared store has changes that the store lacks.
     fn is_store_behind_local_copy(&self, kv: &dyn Kv) -> bool {
         let Some(remote) = &self.config.remote else {
             return false;
@@ -690,7 +658,6 @@ impl RecordStore {
         read().unwrap_or_default()
     }
 
-    /// Opens the journal, if it belongs to this boot and store.
     pub(super) fn open_journal(&self) -> Option<CommittedWritesJournal> {
         let detector = self.read_only_loss_detector()?;
         let header = detector.journal.read_head_blocking()?.header;

@@ -1,5 +1,4 @@
-//! Lets a running process follow the fabric's store when it moves to other managers, the hosts that
-//! run the store's servers.
+//! Lets a running process follow the fabric's store when it moves to other managers.
 
 use std::path::PathBuf;
 

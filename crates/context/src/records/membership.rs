@@ -41,7 +41,6 @@ pub const STORE_SWITCH_LOCK: (&str, &str) = ("switch", "the host's records");
 /// This host's place in its fabric, as saved in `membership.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FabricMembership {
-    /// The version of the file's format.
     pub version: u32,
     /// This host's copy of the fabric's own record, which lists the managers.
     pub fabric: FabricRecord,
@@ -54,9 +53,7 @@ pub struct FabricMembership {
     /// The URLs that the fabric's etcd no longer has. Settings that name one are overruled too.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub replaced_urls: BTreeSet<String>,
-    /// The host's name in the fabric.
     pub name: String,
-    /// The host's number in the fabric.
     pub number: u16,
     /// The source address of this host's packets.
     pub local: IpAddr,
@@ -238,7 +235,6 @@ impl FabricMembership {
         self.fixed.port = free.filter(|port| Some(*port) != first);
     }
 
-    /// Returns this host's settings for the tunnels to the other hosts.
     pub fn overlay_config(&self) -> LocalOverlayConfig {
         LocalOverlayConfig {
             transport: self.fabric.transport,
@@ -251,7 +247,6 @@ impl FabricMembership {
         }
     }
 
-    /// Returns `127.0.0.1` or `::1`, whichever is in the family of this host's address.
     pub fn loopback_address(&self) -> IpAddr {
         match self.local {
             IpAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
@@ -271,7 +266,6 @@ impl FabricMembership {
         addresses
     }
 
-    /// Returns the addresses of the managers other than this host.
     pub fn other_manager_addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.fabric
             .managers
@@ -311,8 +305,6 @@ impl FabricMembership {
         fabric::read_fabric_record(&*kv)
     }
 
-    /// Probes the store members at `addresses` in parallel, and returns whether each serves a
-    /// linearizable read.
     pub fn probe_store_members(
         &self,
         state_dir: &Path,
@@ -393,7 +385,6 @@ impl FabricMembership {
         Ok(configured)
     }
 
-    /// Returns the settings for reaching the store that the fabric's managers run.
     fn own_store_config(
         &self,
         state_dir: &Path,
@@ -433,7 +424,6 @@ impl ExternalEtcdConfig {
         })
     }
 
-    /// Returns the settings for reaching the etcd, with the TLS files and password in `state_dir`.
     pub fn store_config(&self, state_dir: &Path) -> Result<SharedStoreConfig> {
         let path_if_exists =
             |file: FabricFileName| Some(file.path(state_dir)).filter(|path| path.exists());

@@ -7,16 +7,8 @@
 //! - The *local copy*, the host's saved part of the shared store, during an outage.
 //! - The *cache* of a long-running process, an in-memory copy that may lag.
 //!
-//! What should happen during an outage depends on the request, so `RecordStore::open` takes a
-//! `StoreAccessMode`. A restarted container should get its old address back even then, and that
-//! request works on the local copy. But `netpipe attach` must fail, because it *claims* an address,
-//! and only the shared store knows whether that is free.
-//!
-//! So a `Registry`, the typed view of the records, may be stale. Code that must not act on stale
-//! records uses `FreshReadRegistry`.
-//!
-//! The store can be wrong too, for example after a backup has been restored. The host notices that
-//! from its *journal*, a log of its own writes, and then writes its records back.
+//! What happens during an outage depends on the request's `StoreAccessMode`, so a `Registry` may be
+//! stale. Code that must not act on stale records uses `FreshReadRegistry`.
 
 mod dry_run_store;
 mod embedded;
@@ -154,7 +146,6 @@ impl<'a> Deref for FreshReadRegistry<'a> {
     }
 }
 
-/// One request's handle to the records.
 pub struct RecordStore {
     config: StoreConfig,
     access_mode: StoreAccessMode,
@@ -198,12 +189,10 @@ impl RecordStore {
         &self.config
     }
 
-    /// Returns the access mode with which the handle was opened.
     pub fn purpose(&self) -> StoreAccessMode {
         self.access_mode
     }
 
-    /// Returns the shared store's settings, if one is configured.
     pub fn shared_store_config(&self) -> Option<&SharedStoreConfig> {
         self.config.remote.as_ref()
     }
@@ -254,8 +243,6 @@ impl RecordStore {
             return Ok(&**kv);
         }
 
-        // This is the first access, so choose the source. A read-only request prefers the cache.
-        // Otherwise the shared store is used if one is configured, and the embedded store if not.
         let mut kv = match (self.cache_if_read_only(), self.shared_store_config()) {
             (Some(cache), _) => self.open_cache_or_local_copy(cache)?,
             (None, Some(remote)) => self.open_shared_or_local_copy(remote)?,
@@ -268,7 +255,6 @@ impl RecordStore {
             source: self.snapshot_source,
             is_remote: self.is_shared() && !self.is_offline(),
         });
-        // In a dry run, wrap the store so that no write reaches it.
         if dry_run::is_enabled() {
             kv = Box::new(dry_run_store::DryRunStore(kv));
         }
@@ -373,7 +359,6 @@ impl RecordStore {
         self.is_full.get()
     }
 
-    /// Returns whether an earlier read found the shared store unreachable.
     pub fn is_offline(&self) -> bool {
         self.unreachable_members.get().is_some()
     }
@@ -385,7 +370,6 @@ impl RecordStore {
         cache.filter(|_| self.access_mode.is_read_only())
     }
 
-    /// Takes the warnings collected since the last call.
     pub fn take_warnings(&self) -> Vec<String> {
         self.findings.take_warnings()
     }
@@ -414,7 +398,6 @@ impl RecordStore {
         Ok(*self.store_id.get_or_init(|| id))
     }
 
-    /// Reads the saved store ID. If there is none, returns a substitute without saving it.
     fn read_or_invent_store_id(&self) -> StoreId {
         match store_id::read(&self.config.state_dir) {
             Ok(Some(id)) => id,
@@ -423,7 +406,6 @@ impl RecordStore {
         }
     }
 
-    /// Reads the saved store ID. If there is none, saves the journal's ID, or else a random one.
     fn read_or_create_store_id(&self) -> Result<StoreId> {
         let state_dir = &self.config.state_dir;
         let result = match store_id::read(state_dir) {

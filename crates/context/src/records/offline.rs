@@ -1,15 +1,9 @@
-//! Lets a host work from its own copy of the records while the shared store is unreachable.
+//! Lets a host work from its local copy while the shared store is unreachable.
 //!
-//! A container that restarts during an outage must still get its network back. Each host therefore
-//! saves its part of the store on disk, as the *local copy*, and `OfflineStore` stands in for the
-//! store by reading and writing that copy. This host's existing records can be changed, but no new
-//! address can be allocated: the container `web` gets its recorded `10.0.0.5` again, whereas a
-//! request for a fresh address fails, because another host might have taken that address.
-//!
-//! The changes must reach the store once it is back. The first change to a key therefore also saves
-//! the key's value from before the outage, which later shows whether somebody else has changed the
-//! record meanwhile. A saved value is `=` followed by the record, or empty if the record did not
-//! exist.
+//! This host's existing records can be changed, but no new address can be allocated, because
+//! another host might have taken it. The first change to a key also saves the key's value from
+//! before the outage, which later shows whether somebody else has changed the record meanwhile. A
+//! saved value is `=` followed by the record, or empty if the record did not exist.
 
 use std::path::{Path, PathBuf};
 
@@ -26,11 +20,8 @@ use netpipe_sys::signal::Interrupt;
 /// The key prefix under which the local copy saves each changed key's value from before the outage.
 pub const PRE_OUTAGE_VALUE_PREFIX: &[u8] = b"before";
 
-/// The prefix of a saved pre-outage value if the record existed. Otherwise the saved value is
-/// empty.
 const EXISTED_PREFIX: &[u8] = b"=";
 
-/// Builds the error for work that needs the unreachable shared store at `members`.
 pub fn outage_error(members: &str) -> Error {
     Error::unreachable(format!(
         "the shared store at {members} does not respond; nothing new can be recorded until it \
@@ -164,7 +155,6 @@ impl Kv for OfflineStore {
     }
 }
 
-/// Locks the local copy against other processes.
 pub fn lock_local_copy(state_dir: &Path) -> netpipe_base::Result<FileLock> {
     lock::acquire_exclusive(
         state_dir,
@@ -174,7 +164,6 @@ pub fn lock_local_copy(state_dir: &Path) -> netpipe_base::Result<FileLock> {
     )
 }
 
-/// Builds the key and value that save a record's pre-outage value.
 pub fn build_pre_outage_value_entry(key: &[u8], previous: Option<&[u8]>) -> (Vec<u8>, Vec<u8>) {
     let saved_value = previous.map_or_default(|value| [EXISTED_PREFIX, value].concat());
     ([PRE_OUTAGE_VALUE_PREFIX, key].concat(), saved_value)

@@ -1,12 +1,5 @@
-//! Waits until other hosts have applied a change to the networks.
-//!
-//! A command that changes a network writes the new definition to the shared store, but each other
-//! host has to change its own links. That is done by the host's *agent*, netpipe's daemon, which
-//! then publishes the store revision up to which it has applied the networks. If the change was
-//! written at revision 120 and `h2` has published 118, the command waits up to five seconds for
-//! `h2` to catch up. It does not wait for a host that runs no agent.
-//!
-//! This module also opens the store for writing such progress keys, which are not records.
+//! Waits until other hosts have applied a change to the networks. Each host's agent publishes the
+//! store revision up to which it has applied them. A host without an agent is not waited for.
 
 use std::collections::BTreeSet;
 use std::sync::mpsc;
@@ -22,12 +15,11 @@ use netpipe_sys::signal::Interrupt;
 
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often the wait checks for a signal.
 const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl RecordStore {
-    /// Opens the shared store without the journal (the host's log of its own writes), for keys that
-    /// are not records. Writes fail once this host has been removed from its fabric.
+    /// Opens the shared store without the journal, for keys that are not records. Writes fail once
+    /// this host has been removed from its fabric.
     ///
     /// Every change also updates a last-write key, by which a host notices that a store has lost
     /// changes. This handle updates the agent's key instead of the host's, because the host's key
@@ -78,8 +70,6 @@ impl RecordStore {
     }
 }
 
-/// Waits until each host with an agent has applied `revision`, a signal arrives, or time runs out.
-/// Returns the hosts that are still pending.
 fn wait_for_agents(
     cache: &KvCache,
     mut pending_hosts: BTreeSet<String>,
@@ -101,8 +91,6 @@ fn wait_for_agents(
 
         let progress = AppliedRevisionsByHost::read(cache)?;
         pending_hosts.retain(|host| progress.revisions_reported_by(host).networks < revision);
-        // No host is left, or those that are left run no agent, so more waiting would change
-        // nothing.
         if !pending_hosts.iter().any(|host| progress.has_agent(host)) {
             break;
         }

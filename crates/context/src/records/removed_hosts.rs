@@ -1,14 +1,11 @@
 //! Remembers which hosts were removed from the fabric, and stops this host from writing once it is
 //! one of them.
 //!
-//! A *fabric* is a group of hosts that share a store. After `netpipe host del h3 --force`, the
-//! store has a removal record for `h3`, which identifies that host by the digest of its public key.
 //! Each host copies the removals that it learns of to a local file, because a store that is
 //! restored from a backup may have lost them.
 //!
-//! `h3` itself may still be running. The fabric's own store rejects it, but an external etcd does
-//! not. The *fence* covers that case: it adds the condition "this host has no removal record" to
-//! the host's writes.
+//! The fabric's own store rejects a removed host, but an external etcd does not. The *fence* covers
+//! that case: it adds the condition "this host has no removal record" to the host's writes.
 
 use std::path::{Path, PathBuf};
 
@@ -31,7 +28,6 @@ pub fn host_removed_error() -> Error {
     Error::not_found(HOST_REMOVED_MESSAGE).with_hint(REJOIN_HINT)
 }
 
-/// Reads the host removals that this host has learned of.
 pub fn read_removed_hosts_file(state_dir: &Path) -> Result<RemovedHosts> {
     Ok(FabricFileName::Removed
         .read_json(state_dir)?
@@ -59,7 +55,6 @@ pub fn add_to_removed_hosts_file(state_dir: &Path, removals: &RemovedHosts) -> R
     FabricFileName::Removed.write(state_dir, encode(&after)?)
 }
 
-/// Returns whether this host has learned of its own removal.
 pub fn is_this_host_removed(state_dir: &Path) -> bool {
     let Ok(Some(text)) = FabricFileName::Removed.read_if_exists(state_dir) else {
         return false;
@@ -99,7 +94,6 @@ pub struct RemovalFence {
 }
 
 impl RecordStore {
-    /// Returns whether this host knows that it was removed from its fabric.
     pub fn is_host_removed(&self) -> bool {
         self.config.fabric.is_some() && is_this_host_removed(&self.config.state_dir)
     }
@@ -139,7 +133,6 @@ const SPARE_COMPARES: usize = 2;
 struct FencedStore {
     kv: Box<dyn Kv>,
     fence: RemovalFence,
-    /// The store key of this host's removal record.
     removal_key: Vec<u8>,
 }
 

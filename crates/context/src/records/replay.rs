@@ -1,19 +1,9 @@
 //! Writes the changes that a host made during an outage to the shared store. Start at
 //! `replay_offline_changes`.
 //!
-//! While the store is unreachable, a host changes its on-disk copy of its records, the *local
-//! copy*, and saves each changed key's value from before the outage. Once the store is back, what
-//! happens to a change depends on what the store has:
-//!
-//! - The value from before the outage, which is the usual case: the change is written as it is.
-//! - The new value already, because an earlier replay was cut short: nothing is written.
-//! - Another value, because somebody else has changed the record too: the two versions are merged
-//!   field by field.
-//!
-//! If this host has changed the boot ID while another writer has changed the MTU, the merged record
-//! has both changes. If both have changed the MTU, the other writer's value stays. A change that
-//! cannot be merged is dropped. Only the deletions that `is_unconditional_deletion` describes are
-//! written regardless.
+//! A record that somebody else has changed too is merged field by field, and the other writer wins
+//! a field that both have changed. A change that cannot be merged is dropped. Only the deletions
+//! that `is_unconditional_deletion` describes are written regardless.
 
 use std::collections::BTreeMap;
 
@@ -39,17 +29,14 @@ pub(super) struct OfflineChange {
 }
 
 impl OfflineChange {
-    /// Returns whether the key's value differs from its value before the outage.
     fn is_effective(&self) -> bool {
         self.before != self.now
     }
 
-    /// Returns the key under which the local copy has saved the pre-outage value.
     fn pre_outage_key(&self) -> Vec<u8> {
         [PRE_OUTAGE_VALUE_PREFIX, &self.key].concat()
     }
 
-    /// Returns the condition that the store still has the key as it was before the outage.
     fn unchanged_precondition(&self) -> Compare {
         match &self.before {
             Some(value) => Compare::value_equals(self.key.clone(), value.clone()),
@@ -195,7 +182,6 @@ fn try_replay_atomically(
 /// Returns whether a change deletes an attachment that must go even if its record has changed in
 /// the store.
 fn is_unconditional_deletion(shared: &dyn Kv, change: &OfflineChange) -> bool {
-    // A deletion has a value before the outage and none now.
     let (Some(before), None) = (&change.before, &change.now) else {
         return false;
     };
@@ -223,7 +209,6 @@ fn is_unconditional_deletion(shared: &dyn Kv, change: &OfflineChange) -> bool {
         .is_ok_and(|record| record == previous.to_active())
 }
 
-/// What became of one offline change whose atomic replay failed.
 #[derive(PartialEq, Eq)]
 enum ReplayOutcome {
     /// The store already had the change, as when a process died after replaying it.
@@ -246,8 +231,6 @@ fn confirm_replayed_or_merge(shared: &dyn Kv, change: &OfflineChange) -> Result<
     if let Some(stored) = stored
         && let Some(merged) = three_way_merge(change, &stored.value)
     {
-        // Write the merged record only if the store's record has not changed again since it was
-        // read.
         let unchanged = Compare::mod_revision_equals(stored.key.clone(), stored.mod_revision);
         shared.txn(&Txn::when([unchanged]).then([Op::put(stored.key, merged)]))?;
     }
@@ -270,8 +253,6 @@ pub(super) fn three_way_merge(change: &OfflineChange, stored: &[u8]) -> Option<V
     for field in before.keys().chain(now.keys()) {
         let old_value = before.get(field);
         let new_value = now.get(field);
-        // This host has changed the field and the other writer has not, so this host's value is
-        // taken.
         if old_value != new_value && merged.get(field) == old_value {
             match new_value {
                 Some(new_value) => merged.insert(field.clone(), new_value.clone()),

@@ -12,18 +12,9 @@
 //! - *Foreign*: the store has a network of the same name for another tenant. This host's addresses
 //!   in it are not written back.
 //!
-//! Numbers can collide too. Each *tenant*, an isolated group of networks, has a number, which is
-//! `router` in its networks' records. Suppose that `acme` got number 3 after the backup, and that
-//! the restored store has since given 3 to another tenant. The networks of `acme` are then written
-//! back with a free number, and this host's records are adjusted to match. Every tenant ends up
-//! with exactly one number, which no other tenant has.
-//!
-//! Throughout this file, `local` is this host's snapshot of its records, with these fields:
-//!
-//! - `pairs`: the records, by key.
-//! - `restored`: set if `netpipe fabric restore` created the store.
-//! - `position`: the last revision that the store shares with this host.
-//! - `is_complete`: whether the host has seen all of its own records.
+//! Tenant numbers can collide too. A tenant whose number the store has given to another is written
+//! back with a free one, and this host's records are adjusted to match. Every tenant ends up with
+//! exactly one number, which no other tenant has.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -94,8 +85,6 @@ struct RepublishPlan {
 }
 
 impl RepublishPlan {
-    /// Plans the changes from this host's snapshot and the `stored` keys under the networks'
-    /// prefix.
     fn new(local: &LocalRecordSnapshot<'_>, stored: &[KeyValue]) -> Result<Self> {
         let local_networks: Vec<_> = local
             .pairs
@@ -171,8 +160,7 @@ impl RepublishPlan {
             };
             let is_same_tenant = stored_record.spec.tenant == local_record.spec.tenant;
             if is_same_tenant {
-                // `router` is the tenant's number. Note which number in the store corresponds to
-                // this host's.
+                // `router` is the tenant's number.
                 self.renumbering
                     .extend(local_record.router.zip(stored_record.router));
             } else {
@@ -209,7 +197,6 @@ impl RepublishPlan {
     }
 }
 
-/// Fails if the subnets or the VLAN of `record` conflict with one of `networks`.
 fn check_network_conflict(record: &NetworkRecord, networks: &[NamedNetwork]) -> Result<()> {
     let others = networks.iter().map(|(name, other)| (name, &other.spec));
     allocation::reject_subnet_or_vlan_conflict(&record.spec, others)
@@ -254,8 +241,6 @@ struct StoredNetworks {
 }
 
 impl StoredNetworks {
-    /// Splits the `stored` networks into current and removed ones, and leaves out those in
-    /// `to_republish`.
     fn classify(
         local: &LocalRecordSnapshot<'_>,
         stored: &[KeyValue],
@@ -294,7 +279,6 @@ struct TenantNumbers {
 }
 
 impl TenantNumbers {
-    /// Gathers every tenant number that is known, from the store and from this host.
     fn collect(local: &LocalRecordSnapshot<'_>, stored: &[KeyValue]) -> Self {
         let key = keys::tenant_numbers_key();
         let decode_numbers = |value: &[u8]| decode::<UsedOrRetiredTenantNumbers>(&key, value).ok();
@@ -341,12 +325,10 @@ impl TenantNumbers {
     }
 }
 
-/// Returns whether this host has an address in the network.
 fn is_used_locally(local: &LocalRecordSnapshot<'_>, name: &NetworkName) -> bool {
     list_local_ips_in_network(local, name).next().is_some()
 }
 
-/// Returns the addresses in a network for which this host has records.
 fn list_local_ips_in_network<'k>(
     local: &LocalRecordSnapshot<'k>,
     name: &NetworkName,
@@ -358,7 +340,6 @@ fn list_local_ips_in_network<'k>(
         .filter_map(|(key, _)| Some(keys::parse_network_and_ip(key)?.1))
 }
 
-/// Returns whether this host's version of a network should be written to the store.
 fn should_republish_network(
     local: &LocalRecordSnapshot<'_>,
     (name, record): &NamedNetwork,
@@ -371,7 +352,6 @@ fn should_republish_network(
             || should_restore_unused_network(local, record, stored);
     };
 
-    // The store already has this host's version.
     if local.pairs.get(&key) == Some(&stored_pair.value) {
         return false;
     }

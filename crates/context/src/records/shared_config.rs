@@ -1,8 +1,5 @@
 //! The settings of a store that several hosts share: where it is, how to log in, and under which
 //! prefix netpipe's keys are.
-//!
-//! A user gives them with options such as `--kv http://192.0.2.9:2379` and `--kv-prefix`. This
-//! module connects with those settings, and can turn them back into command line options.
 
 use std::ffi::OsString;
 use std::path::{Path, absolute};
@@ -17,10 +14,8 @@ use netpipe_store::{Kv, KvClientConfig, StoreLocation, local_member};
 /// The connect timeout for callers that wait only a limited time for the store.
 const SHORT_DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The environment variable with the store user's password.
 pub const KV_PASSWORD_ENV_VAR: &str = "NETPIPE_KV_PASSWORD";
 
-/// The shared store's endpoints, credentials and key prefix.
 #[derive(Debug, Clone)]
 pub struct SharedStoreConfig {
     pub access: KvClientConfig,
@@ -53,7 +48,6 @@ impl SharedStoreConfig {
         Vec::from_iter(self.access.endpoints.iter().map(ToString::to_string))
     }
 
-    /// Formats the members' URLs for a message.
     pub fn format_member_urls(&self) -> String {
         join_with_commas(&self.access.endpoints)
     }
@@ -111,7 +105,6 @@ impl SharedStoreConfig {
         Ok(args)
     }
 
-    /// Returns whether a user or any TLS setting is given.
     pub fn has_credentials(&self) -> bool {
         self.access.user.is_some() || self.access.tls.is_configured()
     }

@@ -1,15 +1,8 @@
-//! Opens a store that several hosts share, and falls back to this host's copy of it during an
-//! outage. Start at `RecordStore::open_shared_or_local_copy`.
-//!
-//! A container that restarts needs its network even while the store is down. Each host therefore
-//! keeps its own records on disk, as the *local copy*, which this module keeps current. Work that
-//! may use the copy does so when the store is unreachable or full, and the first process that
-//! reaches the store again writes the changes back.
+//! Opens a shared store, and falls back to the local copy while the store is unreachable or full.
+//! Start at `RecordStore::open_shared_or_local_copy`.
 //!
 //! Finding out that the store is down takes a timeout, which would slow down every command. So the
-//! *agent*, netpipe's daemon, holds a lock while the store is unreachable, and other processes that
-//! see the lock make just a short attempt. Without an outage, checking that lock costs one failed
-//! `open`.
+//! agent holds a lock during an outage, and processes that see the lock make just a short attempt.
 //!
 //! The *last-contact file* tells how long an outage has lasted. Its contents are one of these:
 //!
@@ -163,7 +156,6 @@ impl RecordStore {
         }
     }
 
-    /// Connects, and falls back to the copy if the store does not respond or is full.
     fn connect_or_open_local_copy(&self, remote: &SharedStoreConfig) -> Result<Box<dyn Kv>> {
         let shared = match self.connect_shared_store(remote) {
             Err(error)
@@ -245,8 +237,6 @@ impl RecordStore {
         let kv = kv.map_err(|error| self.explain_connect_error(error))?;
         // `kv` already adds netpipe's prefix to each key.
         let key_prefix = "";
-        // The wrapper is the *removal fence*, which keeps a host that was removed from its fabric
-        // from writing to the store.
         Ok(RemovalFence::wrap_store(
             self.removal_fence(),
             kv,
@@ -254,7 +244,6 @@ impl RecordStore {
         ))
     }
 
-    /// Makes one attempt to connect, and notes the result in the last-contact file.
     fn connect_and_save_result(
         &self,
         remote: &SharedStoreConfig,
@@ -324,7 +313,6 @@ impl RecordStore {
         let file = self.last_contact_file_path()?;
         let text = fs::read_to_string(&file).ok()?;
         let age = file.metadata().ok()?.modified().ok()?.elapsed();
-        // An empty file means an outage, which began when the file was emptied.
         if text.is_empty() {
             return Some(age.unwrap_or(Duration::MAX));
         }
@@ -456,8 +444,6 @@ impl RecordStore {
             .into_iter()
             .map(|pair| (pair.key, pair.value))
             .collect();
-        // The candidates are this host's reserved addresses according to the cache, and every
-        // address in the copy. Keep those whose two values differ.
         let mut stale_keys: BTreeSet<_> = reservation_keys
             .into_iter()
             .chain(copied.keys().cloned())
@@ -506,7 +492,7 @@ impl RecordStore {
         };
 
         // A request that writes must not act on outdated records, so its copy catches up with the
-        // journal, the host's log of its own writes.
+        // journal.
         let writes = !self.access_mode.is_read_only() && !dry_run::is_enabled();
         if writes && let Some(journal) = self.open_journal() {
             return Ok(Box::new(OfflineStoreWithJournal {
@@ -533,8 +519,6 @@ impl RecordStore {
         }
     }
 
-    /// Replays the offline changes, if there are any, and then refreshes the copy. Returns the number
-    /// of conflicts.
     fn replay_and_refresh_copy(&self, copy: LocalStoreCopy, shared: &dyn Kv) -> Result<usize> {
         let Some(conflict_count) = copy.replay_offline_changes(shared)? else {
             return Ok(0);
@@ -557,8 +541,6 @@ impl RecordStore {
         {
             return;
         }
-        // There is nothing to refresh from without a shared store, if the request never opened the
-        // store, or if it has worked on the copy.
         let (Some(remote), Some(shared)) = (&self.config.remote, self.kv.get()) else {
             return;
         };

@@ -1,10 +1,5 @@
-//! The wrapper through which a command reads and writes a store that it has opened.
-//!
-//! The wrapper does three things that the callers should not have to think about. It logs writes in
-//! the host's journal, so that a store that later loses them is noticed. It notes deleted keys and
-//! written addresses, so that the host's on-disk copy of a shared store can be refreshed. And if
-//! the process keeps a cache of the records, it serves reads of key ranges from that cache, after
-//! waiting for the cache to catch up with the store.
+//! The wrapper through which a command uses an open store. It journals writes, notes the keys that
+//! the next refresh of the local copy must read, and serves key ranges from the process's cache.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -95,7 +90,6 @@ impl Kv for TrackedStore {
     }
 }
 
-/// Whether a store was opened for writing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StoreOpenMode {
     ReadOnly,

@@ -1,13 +1,8 @@
-//! Finds a container by an *alias*, one of the other names under which commands print it.
+//! Finds a container by an *alias*, one of the other names under which commands print it, such as a
+//! DNS name or its Compose service.
 //!
-//! A user who sees a name in netpipe's output expects the next command to accept it, even if the
-//! container engine does not know that name. The container `shop-web-1` may also appear under a DNS
-//! name such as `web`, as `web.lan` in the network `lan`, or as its Compose service `shop-web`. It
-//! may also run on another host.
-//!
-//! Aliases are looked up in the records of *attachments*, the interfaces that netpipe has given to
-//! containers. That means reading the records of all hosts, which is slow, so commands first try
-//! the name as that of a local container.
+//! The search reads the records of all hosts, which is slow, so commands first try the name as
+//! that of a local container.
 
 use std::collections::BTreeSet;
 
@@ -32,7 +27,6 @@ pub fn matches_name_or_alias(record: &AttachmentRecord, target: &Target) -> bool
         || is_in_compose_service(record, name)
 }
 
-/// Returns whether the attachment is known as `name`, which may end in `.NETWORK` or `.TENANT`.
 fn has_dns_name(record: &AttachmentRecord, name: &str) -> bool {
     // A Compose job shares the names of its service only for the purpose of access lists, so those
     // names must not find it here.
@@ -51,7 +45,6 @@ fn has_dns_name(record: &AttachmentRecord, name: &str) -> bool {
     bare_names.any(|bare_name| names.contains(bare_name))
 }
 
-/// Returns whether `name` is the `PROJECT-SERVICE` of the attachment's container.
 fn is_in_compose_service(record: &AttachmentRecord, name: &str) -> bool {
     record
         .compose_project_and_service()
@@ -145,7 +138,6 @@ impl Context {
         self.resolve_single_local_target(target)
     }
 
-    /// Resolves a name to exactly one local target. Fails if the name refers to several.
     pub fn resolve_single_local_target(&self, target: &Target) -> Result<Target> {
         match &self.resolve_local_targets(target)?[..] {
             [only] => Ok(only.clone()),

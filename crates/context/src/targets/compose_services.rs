@@ -1,8 +1,6 @@
 //! Lets a command that runs in a Compose hook name a service instead of a container.
 //!
-//! The author of a Compose file knows the service `web`, but the container is called something like
-//! `shop-web-1`. In a hook, a name is therefore first looked up among the services of the hook's
-//! project. A name that is no service is left as it is.
+//! A name is first looked up among the services of the hook's project.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -11,11 +9,9 @@ use crate::Context;
 use netpipe_base::{Error, Result, command};
 use netpipe_spec::{Target, join_with_commas};
 
-/// The names of the containers of each service.
 pub type ContainerNamesByService = BTreeMap<String, Vec<String>>;
 
 impl Context {
-    /// Returns a context for a command that runs in a hook of a project with these services.
     #[must_use]
     pub fn with_compose_services(&self, services: ContainerNamesByService) -> Self {
         Self {

@@ -1,9 +1,5 @@
-//! Waits inside a container until an interface is usable.
-//!
-//! A container often starts before the host has run `netpipe attach` for it, so its program may
-//! find no `eth1` yet. The code here lets the container wait until the interface exists, is up and
-//! has carrier. It listens to the kernel's link events, and needs no privilege, container engine or
-//! store.
+//! Waits inside a container until an interface exists, is up and has carrier. This listens to the
+//! kernel's link events, and needs no privilege, container engine or store.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -73,7 +69,6 @@ pub fn wait_until_any_ready<'n>(
     }
 }
 
-/// The result of one look at the awaited interfaces.
 enum Readiness<'n> {
     /// The first interface that is usable.
     Ready(&'n IfName),
@@ -84,7 +79,6 @@ enum Readiness<'n> {
     },
 }
 
-/// Looks up the interfaces in order, and stops at the first that is usable.
 fn check_interfaces<'n>(
     netlink: &mut NetlinkSocket,
     names: &'n [IfName],
@@ -98,13 +92,10 @@ fn check_interfaces<'n>(
         }
     }
 
-    // The reason with the most progress wins, and the name breaks a tie.
     let most_advanced = not_ready.into_iter().max();
     Ok(Readiness::Waiting { most_advanced })
 }
 
-/// Returns what a link still lacks, or `None` if it is usable. `link` is `None` if the interface
-/// does not exist.
 fn find_not_ready_reason(link: Option<&Link>) -> Option<NotReadyReason> {
     match link {
         None => Some(NotReadyReason::Missing),

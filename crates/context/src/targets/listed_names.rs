@@ -1,11 +1,5 @@
-//! Finds attachments by any name that `netpipe ls` or `netpipe show` lists for them. Start at
-//! `Context::find_local_attachments`.
-//!
-//! An *attachment* is an interface that netpipe has given to a *target*, which is a container, a
-//! process or a namespace. After `netpipe attach web br0 10.0.0.5/24`, a user may think of that
-//! attachment as `10.0.0.5`, as the one on `br0`, or by its MAC. Any such text is a *search term*.
-//! Some terms, such as an address or a network, mean the same on all hosts, and so can also find
-//! the attachments of other hosts.
+//! Finds attachments by any name that `netpipe ls` or `netpipe show` lists for them, a *search
+//! term*. Start at `Context::find_local_attachments`.
 //!
 //! A veth pair between two targets has only one record. Its *peer view* is a copy of that record
 //! which describes the interface in the second target. The searches cover both.
@@ -17,8 +11,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{AttachmentSearchTerm, Target};
 
 impl Context {
-    /// Returns this host's attachments that match `term` in any field. Each end of a veth pair
-    /// between two targets is searched as a record of its own.
+    /// Returns this host's attachments that match `term` in any field.
     pub fn find_local_attachments(
         &self,
         term: &AttachmentSearchTerm,
@@ -30,9 +23,8 @@ impl Context {
         Ok(interfaces)
     }
 
-    /// Returns the other hosts' attachments whose address, network or tenant is `term`. Each end of
-    /// a veth pair between two targets is searched as a record of its own. Reads the records of all
-    /// hosts.
+    /// Returns the other hosts' attachments whose address, network or tenant is `term`. Reads the
+    /// records of all hosts.
     pub fn find_remote_attachments(
         &self,
         term: &AttachmentSearchTerm,
@@ -127,7 +119,6 @@ pub fn filter_by_ifname_else_other_fields(
     }
 }
 
-/// Returns whether `term` is any of the names that are listed for the attachment.
 fn matches_any_field(record: &AttachmentRecord, term: &AttachmentSearchTerm) -> bool {
     let text = term.as_str();
     let is_ifname = record.owner.ifname.as_str() == text;
@@ -167,7 +158,6 @@ fn matches_across_hosts(record: &AttachmentRecord, term: &AttachmentSearchTerm) 
     matches_ip(record, term) || is_network || is_tenant
 }
 
-/// Returns whether `term` is one of the attachment's static or leased IP addresses.
 fn matches_ip(record: &AttachmentRecord, term: &AttachmentSearchTerm) -> bool {
     let Some(ip) = term.to_ip() else {
         return false;
@@ -204,7 +194,6 @@ fn add_peer_views(records: Vec<AttachmentRecord>) -> Vec<AttachmentRecord> {
     interfaces
 }
 
-/// Returns whether `error` means that the target was not found, or that its engine is unreachable.
 fn is_unknown_target_error(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable)
 }

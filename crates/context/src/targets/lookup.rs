@@ -1,17 +1,9 @@
 //! Turns the name that a user has typed into a network namespace, and into the name under which it
 //! is recorded. Start at `Context::resolve_target`.
 //!
-//! In `netpipe attach web br0 10.0.0.5/24`, `web` is the *target*: the container, process or
-//! namespace that gets the interface. For a container, netpipe normally asks the *engine*, Docker
-//! or Podman. Some containers are known only from a call in which an engine passed a namespace path
-//! or a PID. That value, the *sandbox*, is kept in the records and serves as a fallback.
-//!
-//! The records stay under the name that the container had when it was attached. If `web` has since
-//! been renamed to `shop`, or the user gives its ID, the recorded name is found through the
-//! container's ID.
-//!
-//! A *hook* here is an OCI hook: the engine runs netpipe while it starts a container, and waits for
-//! it.
+//! Some containers are known only from a call in which an engine passed a namespace path or a PID.
+//! That value, the *sandbox*, is kept in the records and serves as a fallback. The records stay
+//! under the name that the container had when it was attached, which is found through its ID.
 
 use std::path::Path;
 use std::time::Duration;
@@ -25,7 +17,6 @@ use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{HOST_KEYWORD, HOST_NETNS_PATH, IfName, Target, TargetArg};
 
-/// The shortest text that is looked up as a prefix of a recorded container ID.
 const MIN_ID_PREFIX_LEN: usize = 4;
 
 impl Context {
@@ -117,7 +108,6 @@ impl Context {
         }
     }
 
-    /// Returns a client for this command's engine.
     pub fn connect_engine(&self) -> Result<EngineClient> {
         let url = self.engine.as_deref();
         match self.origin.starting_container() {
@@ -143,7 +133,6 @@ impl Context {
         Ok(if is_this_host { Target::Host } else { target })
     }
 
-    /// Warns, at most once, that the word `host` was read as a container's name.
     pub fn warn_container_named_host(&self) {
         self.warn_once(format!(
             "`host` means the container of that name; for this host itself, write \
@@ -151,7 +140,6 @@ impl Context {
         ));
     }
 
-    /// Returns whether the records or the engine have a container named `host`.
     pub fn has_container_named_host(&self) -> Result<bool> {
         let registry = self.registry()?;
         if registry.target_has_attachments(&TargetArg::HostWord.into_target_as_container())? {
@@ -247,7 +235,6 @@ impl Context {
         Ok(Some(last.owner.target))
     }
 
-    /// Returns the ID of the attachment that a target's interface has on this host.
     pub fn attachment_id(&self, target: &Target, ifname: &IfName) -> AttachmentId {
         AttachmentId {
             host: self.host.clone(),

@@ -1,9 +1,7 @@
 //! Runs one of the host's programs in the network namespace of a container, a process or a named
 //! namespace.
 //!
-//! This is `netpipe exec`, which lets a user inspect a container's network with a tool such as
-//! `tcpdump` that the container's image lacks. The command calls `enter_target_netns`, then
-//! `exec_program`.
+//! This is `netpipe exec`, which calls `enter_target_netns`, then `exec_program`.
 
 use std::ffi::{OsStr, OsString};
 use std::process::{Command, ExitStatus};
@@ -88,8 +86,6 @@ fn resolve_target_or_replica(ctx: &Context, target: &Target) -> Result<ResolvedT
     };
 
     let replica = ctx.resolve_single_local_target(target)?;
-    // The name does not stand for another container either, so return the error of the first
-    // lookup.
     if replica == *target {
         return Err(lookup_error);
     }

@@ -1,15 +1,9 @@
 //! Finds and deletes an interface that has stayed behind in a container's previous network
 //! namespace. Start at `find_netns_with_stale_link`.
 //!
-//! Suppose that the container `web` has a macvlan with the address `10.0.0.5`, and that a second
-//! container shares its network. When `web` restarts, it gets a new namespace, but the second
-//! container keeps the old one alive. The macvlan there is a *stale link*: it still answers for
-//! `10.0.0.5`, and has to go before a new link takes that address.
-//!
-//! The name `web` no longer leads to the old namespace. But the record of the *attachment*, the
-//! interface that netpipe gave to `web`, has the namespace's *cookie*, the kernel's ID for it
-//! within one boot, and the namespace is found by that. A veth needs none of this, because it can
-//! be deleted through its *host end*, its peer on the host.
+//! A second container that shares the network keeps the old namespace alive after a restart. A
+//! macvlan there still answers for its address, and has to go before a new link takes that address.
+//! The name no longer leads to the old namespace, so it is found by the recorded cookie.
 
 use crate::Context;
 use crate::undo::first_failed_step_error;
@@ -22,7 +16,6 @@ use netpipe_sys::link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
 
-/// The cookie in a record whose namespace cookie is unknown.
 const UNKNOWN_COOKIE: u64 = 0;
 
 /// A target's previous namespace, with a netlink socket that was opened inside it.
@@ -81,7 +74,6 @@ fn has_cookie_from_this_boot(ctx: &Context, record: &AttachmentRecord) -> Result
     Ok(is_from_this_boot && record.netns_cookie != UNKNOWN_COOKIE)
 }
 
-/// Opens the namespace that has this cookie. Returns `None` if it cannot be found or opened.
 fn open_netns_by_cookie(ctx: &Context, cookie: u64) -> Option<Netns> {
     let path = ctx.find_netns_path(cookie)?;
     let netns = Netns::open(&path).ok()?;
@@ -91,8 +83,6 @@ fn open_netns_by_cookie(ctx: &Context, cookie: u64) -> Option<Netns> {
     (current_cookie == cookie).then_some(netns)
 }
 
-/// Returns whether the namespace of `netlink` has the attachment's link. The link is recognised by
-/// its MAC, or by its owner mark: the text that netpipe has written into the link's alias.
 fn has_recorded_link(netlink: &mut NetlinkSocket, record: &AttachmentRecord) -> Result<bool> {
     let (_side, _ifname, mac) = record.primary_link();
     let mark = record.owner_mark();

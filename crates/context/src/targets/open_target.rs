@@ -1,14 +1,6 @@
-//! Everything that a command needs in hand to change a container's network. Start at
-//! `OpenTarget::open`.
-//!
-//! Before `netpipe attach web br0 10.0.0.5/24` can plan its steps, it must know what is already in
-//! the namespace of `web`, and to run them it needs a netlink socket there and one on the host.
-//! `OpenTarget` holds that snapshot and those sockets for a *target*, which is a container, a
-//! process or a namespace.
-//!
-//! Creating an *attachment*, the interface that netpipe gives a target, can take several attempts,
-//! as when another process takes the chosen address first. `OpenTarget` also carries what one
-//! attempt passes on to the next.
+//! Everything that a command needs in hand to change a target's network: a snapshot of its
+//! namespace, netlink sockets there and on the host, and what one attempt at an attach passes on to
+//! the next.
 
 use super::target_state::{self, TargetState};
 use crate::{Context, links};
@@ -22,7 +14,6 @@ use netpipe_spec::{IfName, NetworkName, StaticAddress};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::sysctl;
 
-/// A target that is open for changes.
 #[derive(Debug)]
 pub struct OpenTarget<'a> {
     pub resolved_target: &'a ResolvedTarget,
@@ -79,7 +70,6 @@ impl<'a> OpenTarget<'a> {
         })
     }
 
-    /// Opens a target for work on a recorded attachment.
     pub fn open_for_record(
         ctx: &Context,
         resolved_target: &'a ResolvedTarget,
@@ -101,7 +91,6 @@ impl<'a> OpenTarget<'a> {
     }
 }
 
-/// The open target at the peer end of a veth pair.
 #[derive(Debug)]
 pub struct OpenVethPeerTarget {
     pub resolved_target: ResolvedTarget,
@@ -125,7 +114,6 @@ impl OpenVethPeerTarget {
         })
     }
 
-    /// Opens the peer target of a requested veth pair.
     pub fn open_for_request(
         resolved_target: ResolvedTarget,
         addresses: &[StaticAddress],

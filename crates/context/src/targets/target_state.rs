@@ -1,27 +1,9 @@
-//! Determines whether the container, process or namespace that a record describes, its *target*,
-//! still exists. Start at `query_for_record`.
-//!
-//! A record says that the container `web` has `10.0.0.5`. `netpipe gc` and `netpipe check --repair`
-//! must know what has become of `web` since then:
-//!
-//! - It runs, perhaps after a restart or under a new name: `Here`.
-//! - It exists, but `docker stop` has ended it: `Stopped`.
-//! - It was removed, and a new container runs under its name: `Recreated`.
-//! - It was removed for good: `Gone`.
+//! Determines whether a record's target still exists. Start at `query_for_record`.
 //!
 //! A wrong "gone" is the costly mistake, because the address of a running container could then be
-//! handed out again. So whenever the evidence is doubtful, as when the container's engine has
-//! started without its data, the query fails and the record is left alone.
-//!
-//! Names prove little. A container is identified by its ID, and a namespace by its *cookie*, the
-//! kernel's ID for it within one boot. Some records have a *sandbox*, the namespace path or PID
-//! that an engine passed for the container, and are checked through that. A veth gives further
-//! evidence: its *host end*, the side on the host, disappears with the target's namespace.
-//!
-//! The query may run in an OCI *hook*, where the engine has called netpipe during a container's
-//! start and is waiting for it.
-//!
-//! Two uses of the result have their own modules: `locking` and `reclaim`.
+//! handed out again. So whenever the evidence is doubtful, the query fails and the record is left
+//! alone. Names prove little: a container is identified by its ID, and a namespace by its cookie. A
+//! veth gives further evidence, because its host end disappears with the target's namespace.
 
 mod locking;
 mod reclaim;
@@ -42,7 +24,6 @@ use netpipe_sys::netns::Netns;
 /// The length of a container ID as `docker ps` prints it.
 const SHORT_CONTAINER_ID_CHARS: usize = 12;
 
-/// The cookie in a record whose namespace cookie is unknown.
 const UNKNOWN_COOKIE: u64 = 0;
 
 /// The current state of a record's target.
@@ -64,7 +45,6 @@ pub enum TargetState {
 }
 
 impl TargetState {
-    /// Returns the resolved target, or `None` if the target is stopped or gone.
     pub fn into_resolved(self) -> Option<Box<ResolvedTarget>> {
         match self {
             Self::Here(resolved_target)
@@ -74,7 +54,6 @@ impl TargetState {
         }
     }
 
-    /// Returns the resolved target, or the reason why it is unavailable.
     pub fn into_resolved_or_reason(
         self,
         target: &Target,
@@ -88,7 +67,6 @@ impl TargetState {
         }
     }
 
-    /// Returns the resolved target, or an error with a hint.
     pub fn into_resolved_or_error(self, target: &Target) -> Result<Box<ResolvedTarget>> {
         let is_gone = matches!(self, Self::Gone(_));
         self.into_resolved_or_reason(target).map_err(|reason| {
@@ -105,7 +83,6 @@ impl TargetState {
 /// `TargetState`, and also covers a query that has failed.
 #[derive(Debug, Clone, Copy)]
 pub enum TargetPresence<'a> {
-    /// The target exists, with this namespace.
     Here(&'a ResolvedTarget),
     /// The target no longer exists or, unlike in `TargetState::Gone`, is merely not running.
     Gone,
@@ -204,7 +181,6 @@ fn reject_if_netns_exists_elsewhere(
     Ok(())
 }
 
-/// Queries the state of the container that is recorded as `name`, through its engine.
 fn query_container_state(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -215,13 +191,12 @@ fn query_container_state(
     // Ignore it if it is not visible, as when netpipe runs in a container.
     let metadata_dir = record.described_in.as_deref().filter(|path| path.is_dir());
 
-    // First look for the very container that was recorded.
     let recorded = find_recorded_container(ctx, record, &mut engine, metadata_dir, name)?;
     if let Some(container) = recorded {
         return classify_running_or_stopped(ctx, record, &mut engine, container);
     }
 
-    // That container has been removed, but a new one may have taken its name.
+    // The recorded container has been removed, but a new one may have taken its name.
     let replacement = find_replacement_by_name(ctx, record, &mut engine, metadata_dir, name)?;
     if let Some(container) = replacement {
         return classify_replacement(ctx, record, &mut engine, container);
@@ -253,7 +228,6 @@ fn find_recorded_container(
     Ok(container)
 }
 
-/// Finds the new container that has taken the `name` of the record's removed container.
 fn find_replacement_by_name(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -371,7 +345,6 @@ fn classify_replacement(
         return Ok(TargetState::Gone(reason.into()));
     }
 
-    // Carry over the directory in which the engine keeps its containers' metadata.
     resolved_target
         .described_in
         .clone_from(&record.described_in);
@@ -508,8 +481,6 @@ fn host_end_exists(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     };
 
     let link = links::find(&mut ctx.open_host_netlink()?, name)?;
-    // A link of that name counts only if its MAC or netpipe's owner mark shows that it is the
-    // recorded one.
     Ok(link
         .is_some_and(|link| link.matches_mac_or_owner_mark(Some(mac), Some(&record.owner_mark()))))
 }
@@ -538,7 +509,6 @@ fn query_netns_target_state(ctx: &Context, record: &AttachmentRecord) -> Result<
     })
 }
 
-/// Returns whether `error`, from resolving the record's target, proves that the target is gone.
 fn proves_target_gone(record: &AttachmentRecord, error: &Error) -> Result<bool> {
     if error.kind() == ErrorKind::Usage && is_target_in_host_netns(record)? {
         // The target is in the host's own namespace. For a PID, this means that a host process has
@@ -552,7 +522,6 @@ fn proves_target_gone(record: &AttachmentRecord, error: &Error) -> Result<bool> 
     ))
 }
 
-/// Returns whether the record's target refers to netpipe's own namespace.
 fn is_target_in_host_netns(record: &AttachmentRecord) -> Result<bool> {
     let Some(path) = record.owner.target.netns_path() else {
         return Ok(false);

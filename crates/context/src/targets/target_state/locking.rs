@@ -69,7 +69,6 @@ pub fn query_and_lock_attachment(
     }
 }
 
-/// Returns whether two records name the same container, network namespace and veth peer.
 fn has_same_ends(a: &AttachmentRecord, b: &AttachmentRecord) -> bool {
     let a_peer = a.peer.as_ref().map(|peer| &peer.target);
     let b_peer = b.peer.as_ref().map(|peer| &peer.target);

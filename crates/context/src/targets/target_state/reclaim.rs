@@ -32,8 +32,6 @@ pub fn may_plugin_reuse_gone_targets_ips(ctx: &Context, record: &AttachmentRecor
     is_target_provably_gone(ctx, record, &state, ReclaimRequester::Engine)
 }
 
-/// The kind of caller that wants to reuse the addresses and ports of a target that seems to no
-/// longer exist.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReclaimRequester {
     /// A container engine, which may call netpipe in another mount namespace.
@@ -75,7 +73,6 @@ fn is_target_provably_gone(
     }
 }
 
-/// Returns whether a container that seems to be removed has certainly lost its namespace.
 fn is_removed_containers_netns_gone(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     // A hook may not see the sandbox of another engine's container, so require that the host end
     // has disappeared.
