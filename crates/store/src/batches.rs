@@ -1,9 +1,5 @@
-//! Splits many changes into transactions that a store accepts.
-//!
-//! Like etcd, the key-value store limits both the number of operations in a transaction and the
-//! size of a request. A caller that has a thousand records to write therefore needs several
-//! transactions. With a limit of three items, seven small ones become batches of 3, 3 and 1, and
-//! large values end a batch earlier. The batches are not atomic as a whole.
+//! Splits many changes into transactions that a store accepts. The batches are not atomic as a
+//! whole.
 
 use crate::Op;
 use crate::state::MAX_REQUEST_BYTES;
@@ -24,7 +20,6 @@ pub fn split_into_txn_batches<T>(
             return None;
         }
 
-        // An oversized item fits into no batch, so it goes alone.
         let batch_len = count_fitting_items(items, max_items, &value_size).max(1);
         let (batch, rest) = items.split_at(batch_len);
         items = rest;
@@ -32,7 +27,6 @@ pub fn split_into_txn_batches<T>(
     })
 }
 
-/// Returns how many of the first `items` fit into one batch.
 fn count_fitting_items<T>(
     items: &[T],
     max_items: usize,
@@ -51,7 +45,6 @@ fn count_fitting_items<T>(
 }
 
 impl Op {
-    /// Returns the length of a put's value, or 0 for other operations.
     pub fn put_value_len(&self) -> usize {
         match self {
             Self::Put(put) => put.value.len(),

@@ -1,10 +1,8 @@
 //! Reads the names and expiry times of X.509 certificates (RFC 5280, section 4.1), without
 //! verifying them.
 //!
-//! An expired certificate cuts hosts off from their shared store, so `netpipe status` warns ahead
-//! of time. For that it needs the expiry of each certificate, and the issuer, in order to find the
-//! CA's certificate too. These few fields are near the start of a certificate, so a small reader of
-//! its binary encoding, DER, is enough. Each DER element is a tag, a length and the contents.
+//! The few fields that `netpipe status` needs are near the start, so a small reader of DER is
+//! enough.
 
 const DER_TAG_INTEGER: u8 = 2;
 const DER_TAG_UTC_TIME: u8 = 0x17;
@@ -50,7 +48,6 @@ impl CertNamesAndExpiry {
     }
 }
 
-/// A cursor over consecutive DER elements.
 struct DerReader<'d> {
     rest: &'d [u8],
 }
@@ -63,7 +60,6 @@ impl<'d> DerReader<'d> {
         Some(contents)
     }
 
-    /// Reads a sequence, and returns a cursor over its elements.
     fn enter_sequence(&mut self) -> Option<Self> {
         let rest = self.read(&[DER_TAG_SEQUENCE])?;
         Some(Self { rest })
@@ -105,7 +101,6 @@ pub fn split_der_element<'d>(der: &'d [u8], tags: &[u8]) -> Option<(&'d [u8], &'
     rest.split_at_checked(length)
 }
 
-/// Returns the length at the start of `der`, and the remaining bytes.
 fn split_der_length(der: &[u8]) -> Option<(usize, &[u8])> {
     // A length is one byte below 0x80, or 0x80 plus a count, followed by that many bytes.
     match der {

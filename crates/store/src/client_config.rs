@@ -1,10 +1,5 @@
 //! The settings for connecting to a shared store: its endpoints, TLS files and user.
 //!
-//! A host keeps its records in a local file, unless it has been pointed at a store that many hosts
-//! share, as with `netpipe setup --kv https://10.0.0.1:2379,https://10.0.0.2:2379`. That store is
-//! an etcd or a cluster of netpipe's own servers, and each of its servers is a *member*.
-//! `KvClientConfig::open_store` turns the settings into a usable store.
-//!
 //! The client itself is behind the Cargo feature `etcd`. The settings exist without that feature
 //! too, and opening the store then fails with a hint.
 
@@ -24,7 +19,6 @@ pub const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for a request to one member (etcdctl's `--command-timeout`).
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Everything needed to connect to a shared store.
 #[derive(Debug, Clone)]
 pub struct KvClientConfig {
     /// The members' URLs; any member can serve a request.
@@ -71,7 +65,6 @@ impl KvClientConfig {
         Ok(self.open_watchable(prefix, marker_key)?)
     }
 
-    /// Like `open_store`, but the store can also be watched.
     #[cfg(feature = "etcd")]
     pub(crate) fn open_watchable(
         &self,
@@ -91,7 +84,6 @@ impl KvClientConfig {
         Vec::new()
     }
 
-    /// Always fails, because this build has no client for shared stores.
     #[cfg(not(feature = "etcd"))]
     pub(crate) fn open_watchable(
         &self,
@@ -123,7 +115,6 @@ impl ClientTlsFiles {
 #[derive(Clone, PartialEq, Eq)]
 pub struct UserCredentials {
     pub name: String,
-    /// The password, which `Debug` omits.
     pub password: String,
 }
 

@@ -1,10 +1,5 @@
-//! The errors of netpipe's key-value store.
-//!
-//! The store is either a local file or an etcd-compatible server, and callers should not have to
-//! care which. So both report a mistake such as an unknown lease with the same `KvError`. Its
-//! message is etcd's, here `etcdserver: requested lease not found`, which is also how an error from
-//! a server is recognised. Failures of the storage itself, such as a full disk, are
-//! `KvError::Storage`, and carry a message and hints for the user.
+//! The errors of the key-value store, which are the same for a local file and for a server. Their
+//! messages are etcd's, which is also how an error from a server is recognised.
 
 use std::fmt;
 
@@ -76,7 +71,6 @@ define_kv_errors! {
 }
 
 impl KvError {
-    /// Wraps a storage error that already has its message and hints.
     pub fn from_storage_error(error: Error) -> Self {
         Self::Storage(Box::new(error))
     }
@@ -133,13 +127,11 @@ pub fn format_free_space_commands(revision: i64) -> String {
     .to_string()
 }
 
-/// Returns the error for a corrupt store, with a hint on how to recover.
 pub fn damaged_store_error(reason: &str) -> Error {
     Error::failed(format!("the key-value store is damaged: {reason}"))
         .with_hint("restore the file from a backup, or move it away to start with an empty store")
 }
 
-/// Converts a redb error to a storage error, with a readable message and, where possible, a hint.
 fn redb_to_kv_error(error: redb::Error) -> KvError {
     let storage_error = match &error {
         redb::Error::Io(io_error) if io_error.kind() == std::io::ErrorKind::StorageFull => {

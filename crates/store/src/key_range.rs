@@ -1,15 +1,9 @@
 //! A range of keys in the key-value store, in etcd's notation.
-//!
-//! etcd describes a single key, a prefix and an open range all by one pair of `key` and `end`. The
-//! prefix `a/` is the range from `a/` up to `a0`, because `0` is the character after `/`. Two
-//! values of `end` are special, the empty one and a single zero byte, so ranges cannot simply be
-//! compared by their ends. The methods here take care of those cases.
 
 use crate::RangeRequest;
 use crate::state::KeySpan;
 use crate::types::prefix_to_range;
 
-/// The `end` of a range that has all keys from `key` on.
 const UNBOUNDED_END: &[u8] = &[0];
 
 /// The keys from `key` up to, but not including, `end`. As in etcd, an empty `end` means only `key`,
@@ -37,15 +31,12 @@ impl KeyRange {
         KeySpan::new(&self.key, &self.end).contains(key)
     }
 
-    /// Returns whether this range contains every key of the range from `key` to `end`.
     pub fn contains_range(&self, key: &[u8], end: &[u8]) -> bool {
         if !self.contains(key) {
             return false;
         }
 
         let is_single_key = end.is_empty();
-        // The first key is inside. That settles it if there are no other keys, or if this range has
-        // no end.
         if is_single_key || self.end == UNBOUNDED_END {
             return true;
         }
@@ -56,7 +47,6 @@ impl KeyRange {
         end <= self.end.as_slice()
     }
 
-    /// Returns the smallest range that covers all of `ranges`.
     pub(crate) fn smallest_covering(ranges: &[Self]) -> Self {
         let key = ranges.iter().map(|range| range.key.clone()).min();
         let ends: Vec<_> = ranges.iter().map(Self::explicit_end).collect();
@@ -77,7 +67,6 @@ impl KeyRange {
         }
     }
 
-    /// Builds a request that counts the keys in this range.
     pub(crate) fn count_request(&self) -> RangeRequest {
         RangeRequest {
             count_only: true,

@@ -1,11 +1,6 @@
 //! The key-value store: etcd v3's data model behind one trait. This crate stores only bytes; it
 //! must not depend on what netpipe keeps in them, such as networks.
 //!
-//! netpipe remembers what it has set up, such as which container has `10.1.0.5`. A single host
-//! keeps that in a file. Hosts that share addresses need a common store, which is an etcd or a
-//! cluster of `netpipe kv serve`. Both behave alike, so the rest of netpipe is written once: to
-//! reserve an address, it sends a transaction that puts a key only if that key is missing.
-//!
 //! Start reading at [`Kv`], the trait that the rest of netpipe calls. [`LocalKv`] is the embedded
 //! store (one file, no server), and [`KvClientConfig`] opens a store that many hosts share. `state`
 //! implements the data model on redb transactions, without files or locks, so that the server can
@@ -68,20 +63,13 @@ pub type KvResult<T, E = KvError> = std::result::Result<T, E>;
 /// `wrapped_store`; the default methods then pass compaction and leases on to that store.
 pub trait Kv: Send + Sync {
     /// Returns the keys and values of a range, as of one revision (etcd: `KV.Range`).
-    ///
-    /// # Errors
-    /// [`KvError::EmptyKey`], [`KvError::Compacted`], [`KvError::FutureRevision`], or a storage
-    /// failure.
     fn range(&self, request: &RangeRequest) -> KvResult<RangeResponse>;
 
     /// Evaluates the compares and runs one of the two lists of operations, atomically and in one
     /// revision (etcd: `KV.Txn`).
     ///
-    /// # Errors
-    /// Fails with `KvError::EmptyKey`, `KvError::DuplicateKey`, `KvError::TooManyOps`,
-    /// `KvError::RequestTooLarge`, `KvError::LeaseNotFound`, any error of `Kv::range`, or a storage
-    /// failure. A transaction that the store rejects changes nothing. But if a remote store's
-    /// response is lost, the call fails although the transaction may have been applied.
+    /// A transaction that the store rejects changes nothing. But if a remote store's response is
+    /// lost, the call fails although the transaction may have been applied.
     fn txn(&self, txn: &Txn) -> KvResult<TxnResponse>;
 
     /// Like [`Kv::txn`], but may return before the change is on disk, where that is faster. The
@@ -90,7 +78,6 @@ pub trait Kv: Send + Sync {
         self.txn(txn)
     }
 
-    /// Returns the inner store if this store is a wrapper, and otherwise fails.
     fn wrapped_store(&self) -> KvResult<&dyn Kv> {
         let error = netpipe_base::Error::failed("this store has neither leases nor compaction");
         Err(KvError::from_storage_error(error))

@@ -1,9 +1,8 @@
 //! Lets netpipe's commands find the store's server, if one runs on this host.
 //!
-//! `netpipe kv serve` is one *member* of a cluster, and listens on a Unix socket in the host's
-//! state directory. Commands use that socket, but should keep working while the local member is
-//! being restarted. So the member writes a *members file* next to the socket, such as `kv.members`
-//! for `kv.sock`. It lists the other members, and the TLS files for connecting to them:
+//! Commands use the member's Unix socket, but should keep working while it is being restarted. So
+//! the member writes a *members file* next to the socket, such as `kv.members` for `kv.sock`. It
+//! lists the other members, and the TLS files for connecting to them:
 //!
 //! ```text
 //! member https://b:2379
@@ -21,8 +20,7 @@ use crate::client_config::ClientTlsFiles;
 use crate::{KvClientConfig, MemberEndpointUrl};
 use netpipe_base::file::{AtomicFile, Durability, FileMode};
 
-/// Returns the socket path of a member that has imported the embedded store of `state_dir`, the
-/// file in which netpipe on this host otherwise keeps its data.
+/// Returns the socket path of a member that has imported the embedded store of `state_dir`.
 pub fn host_store_socket_path(state_dir: &Path) -> PathBuf {
     state_dir.join("kv.sock")
 }
@@ -37,8 +35,6 @@ pub fn members_file_path(socket: &Path) -> PathBuf {
     socket.with_extension("members")
 }
 
-/// Writes the other members' URLs, and the TLS files for connecting to them, to the members file
-/// next to `socket`.
 pub fn save_member_urls_and_tls_paths(
     socket: &Path,
     member_urls: &[String],

@@ -1,13 +1,8 @@
 //! Where a host's key-value store is, and a handle that follows the store when it moves.
 //!
-//! By default the store is *embedded*: a file in the host's state directory. When the user starts
-//! `netpipe kv serve` on that host without `--data-dir`, the new server (a *member* of a cluster)
-//! *takes over* the data, and clients must from then on talk to it through its socket.
-//! `netpipe kv take-back` reverses that.
-//!
-//! A long-running process, such as netpipe's agent, may have the store open during such a move.
-//! `LazyStoreHandle` therefore checks at each use whether the store has been taken over, and opens
-//! it again if the answer has changed.
+//! `netpipe kv serve` without `--data-dir` *takes over* the embedded store, and clients must from
+//! then on talk to its socket. `netpipe kv take-back` reverses that. A long-running process may
+//! have the store open during such a move, so `LazyStoreHandle` checks at each use.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -63,8 +58,6 @@ impl LazyStoreHandle {
         let takeover_endpoints = takeover_config
             .as_ref()
             .map(|config| config.endpoints.clone());
-        // The open store is still right if nobody has taken it over or given it back, and the
-        // member's endpoints are the same.
         if let Some(cached) = &*lock_ignoring_poison(&self.cached)
             && cached.takeover_endpoints == takeover_endpoints
         {
@@ -83,8 +76,6 @@ impl LazyStoreHandle {
         Ok(store)
     }
 
-    /// Returns the client configuration for the member that has taken over the embedded store, or
-    /// `None` if there is no such member.
     fn takeover_member_config(&self) -> Option<KvClientConfig> {
         let StoreLocation::Host { state_dir, .. } = &self.location else {
             return None;

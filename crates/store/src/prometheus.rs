@@ -1,10 +1,8 @@
 //! Writes metrics in the text format of Prometheus
 //! (<https://prometheus.io/docs/instrumenting/exposition_formats/>).
 //!
-//! Both a host's own metrics and those of the store's server, `netpipe kv serve`, are built with
-//! this. A metric is a header with its help text and type, followed by *samples* such as
-//! `up{name="web"} 1`. A label's value can be a name that somebody else has chosen, so it is
-//! escaped, and cannot end its line and forge another sample.
+//! A label's value can be a name that somebody else has chosen, so it is escaped, and cannot end
+//! its line and forge another sample.
 
 use std::fmt::{Display, Write as _};
 
@@ -82,7 +80,6 @@ impl MetricsTextBuilder {
         let _ = writeln!(self.0, " {value}");
     }
 
-    /// Writes a gauge with one sample and no labels.
     pub fn write_gauge(&mut self, name: &str, help: &str, value: impl Display) {
         self.write_labelled_gauge(name, help, &MetricLabels::default(), value);
     }

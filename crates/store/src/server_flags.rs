@@ -1,15 +1,10 @@
-//! The table of the flags of `netpipe kv serve`, which runs one server (*member*) of a cluster.
+//! The table of the flags of `netpipe kv serve`.
 //!
 //! The server should start with a command line or configuration that was written for etcd. So the
 //! table has all of etcd's flags (`server/etcdmain/help.go`, 3.4 to 3.7), and a few that only
-//! netpipe has. The most common also get a shorter alias, such as `--listen-client` for
-//! `--listen-client-urls`.
-//!
-//! There are three sorts of flag. Listed flags appear in the help. Hidden flags work, but are
-//! rarely needed. Ignored flags, such as `--enable-pprof`, concern features that netpipe lacks, and
-//! are accepted so that the server still starts.
+//! netpipe has. Hidden flags work, but are rarely needed. Ignored flags concern features that
+//! netpipe lacks.
 
-/// Whether a flag takes a value or is a switch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FlagValueKind {
     /// The flag takes a value. The string is the value's placeholder in the help.
@@ -18,7 +13,6 @@ pub enum FlagValueKind {
     Switch,
 }
 
-/// The effect of an etcd flag on netpipe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EtcdFlagSupport {
     /// The flag has an effect, and for etcd's own flags the same as in etcd.
@@ -44,13 +38,11 @@ pub struct ServerFlagDefinition {
 }
 
 impl ServerFlagDefinition {
-    /// Gives the flag a shorter netpipe name.
     const fn with_alias(mut self, alias: &'static str) -> Self {
         self.alias = Some(alias);
         self
     }
 
-    /// Returns the name that netpipe's help shows: the alias, or else etcd's name.
     pub fn display_name(&self) -> &'static str {
         self.alias.unwrap_or(self.name)
     }
@@ -70,11 +62,9 @@ pub fn find_flag_definition(name: &str) -> Option<&'static ServerFlagDefinition>
             .iter()
             .find(|flag| flag.name == candidate || flag.alias == Some(candidate))
     };
-    // Try the name as written first, and then without the prefix.
     find(name).or_else(|| find(unprefixed))
 }
 
-/// Defines a flag that takes a value, which the help shows as `--name PLACEHOLDER`.
 const fn define_value_flag(
     name: &'static str,
     placeholder: &'static str,
@@ -120,7 +110,6 @@ const fn define_hidden_bool_flag(
     define_bool_flag(name, default, "")
 }
 
-/// Defines a flag that is accepted only for compatibility with etcd.
 const fn define_ignored_flag(name: &'static str, default: &'static str) -> ServerFlagDefinition {
     ServerFlagDefinition {
         support: EtcdFlagSupport::Ignored,

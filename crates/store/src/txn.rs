@@ -1,14 +1,4 @@
 //! The transactions of the key-value store: compares, operations and what they return.
-//!
-//! As in etcd, a transaction is a single atomic if-then-else, which is how processes and hosts
-//! avoid overwriting each other. `Txn::when([Compare::key_missing(key)]).then([Op::put(key,
-//! value)])` creates a key unless somebody else has, and `TxnResponse::succeeded` tells which
-//! happened.
-//!
-//! Every transaction that changes keys gives the store a new *revision*, and a key remembers the
-//! revisions at which it was created and last modified. To update a key safely, a caller reads it,
-//! and then writes on the condition `Compare::mod_revision_equals`. That fails if the key was
-//! changed in between.
 
 use serde::{Deserialize, Serialize};
 
@@ -86,7 +76,6 @@ impl Compare {
         Self::new(key, CompareOp::Equal, CompareTarget::Lease(lease))
     }
 
-    /// Extends the condition to every key of `[key, range_end)`.
     #[must_use]
     pub fn with_range_end(mut self, range_end: impl Into<Vec<u8>>) -> Self {
         self.range_end = range_end.into();
@@ -128,7 +117,6 @@ pub enum Op {
 }
 
 impl Op {
-    /// Returns an operation that stores a key without a lease.
     pub fn put(key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Self {
         Self::put_leased(key, value, 0)
     }
@@ -148,7 +136,6 @@ impl Op {
         Self::delete_range(key, Vec::new())
     }
 
-    /// Returns an operation that deletes the keys in `[key, range_end)`.
     pub fn delete_range(key: impl Into<Vec<u8>>, range_end: impl Into<Vec<u8>>) -> Self {
         let key = key.into();
         let range_end = range_end.into();

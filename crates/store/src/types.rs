@@ -1,11 +1,5 @@
 //! The types for keys, reads and leases in netpipe's key-value store, which has etcd v3's data
 //! model.
-//!
-//! The store is a sorted map of byte strings with a history. Each transaction that changes keys
-//! creates a new *revision*. If `greeting` is put at revision 5 and again at revision 9, it has the
-//! `create_revision` 5, the `mod_revision` 9 and the `version` 2, and a read at revision 7 still
-//! returns the first value. A key can also be attached to a *lease*, a timer that deletes the key
-//! unless it is renewed.
 
 use serde::{Deserialize, Serialize};
 
@@ -58,7 +52,6 @@ pub enum SortTarget {
 /// [`RangeRequest::for_key`], [`RangeRequest::for_range`] or [`RangeRequest::for_prefix`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RangeRequest {
-    /// The first key of the range.
     pub key: Vec<u8>,
     /// The exclusive end of the range. Empty means only `key`, and `\0` means every key from `key`
     /// on.
@@ -91,7 +84,6 @@ impl RangeRequest {
         }
     }
 
-    /// Returns a read of `[key, range_end)`; see [`RangeRequest::range_end`].
     pub fn for_range(key: impl Into<Vec<u8>>, range_end: impl Into<Vec<u8>>) -> Self {
         Self {
             key: key.into(),
@@ -106,7 +98,6 @@ impl RangeRequest {
         Self::for_range(key, range_end)
     }
 
-    /// Makes the request read the keys as they were at `revision`.
     #[must_use]
     pub fn at_revision(mut self, revision: Revision) -> Self {
         self.revision = revision;

@@ -1,10 +1,4 @@
-//! Parses and formats the address at which a client reaches a server (*member*) of a shared store.
-//!
-//! Users write these in options such as `--kv` and `--endpoints`, and the syntax is that of
-//! etcdctl. `https://db.example:2379` says everything. A bare `10.0.0.1` gets the port 2379, but
-//! whether it uses TLS depends on the other options, so that question stays open until `format_url`
-//! is called. An address can also be a Unix socket, or `srv:example.com`, which stands for the
-//! members that DNS lists for the domain.
+//! Parses and formats the address at which a client reaches a member of a shared store.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
@@ -36,16 +30,13 @@ pub struct MemberEndpointUrl {
     port: u16,
 }
 
-/// The scheme of a Unix socket's URL.
 const UNIX_SCHEME_PREFIX: &str = "unix://";
 
-/// The prefix of an endpoint whose members are looked up in DNS SRV records.
 const SRV_SCHEME_PREFIX: &str = "srv:";
 
 const URL_SYNTAX_HINT: &str =
     "write http://HOST:PORT or https://HOST:PORT, such as http://127.0.0.1:2379";
 
-/// What a `MemberEndpointUrl` names.
 enum EndpointKind {
     Tcp,
     UnixSocket,
@@ -218,7 +209,6 @@ fn invalid_url_error(text: &str, reason: &str) -> Error {
     Error::usage(format!("`{text}` is not a store's URL: {reason}")).with_hint(URL_SYNTAX_HINT)
 }
 
-/// Returns whether `text` is a host name, an IPv4 address, or an IPv6 address in brackets.
 fn is_valid_host(text: &str) -> bool {
     if let Some(rest) = text.strip_prefix('[') {
         let address = rest.strip_suffix(']');

@@ -1,12 +1,8 @@
 //! Watches, which deliver the changes to a key range in order, from a local store or any etcd.
 //!
-//! netpipe's agent keeps records in memory, and uses a watch to learn when a command or another
-//! host changes them. The interface is blocking: a thread calls `next_batch` in a loop, and may
-//! sleep there for hours.
-//!
-//! Other threads sometimes need to interrupt that sleep, for example to learn which revision the
-//! watch has reached. A `WatchWaker` is a pair of sockets for that purpose, so that a watch can
-//! wait for it and for the store at the same time.
+//! A thread calls `next_batch` in a loop, and may sleep there for hours. A `WatchWaker` interrupts
+//! that. It is a pair of sockets, so that a watch can wait for it and for the store at the same
+//! time.
 
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd};
@@ -20,7 +16,6 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use crate::state::KvEvent;
 use crate::{KeyRange, Kv, KvResult, Revision};
 
-/// A store whose changes can be watched.
 pub trait WatchableKv: Kv {
     /// Watches a range from the revision `from`, or from the next change if `from` is 0. Fails
     /// immediately if the store cannot serve a watch now.
@@ -73,7 +68,6 @@ impl WatchWaker {
         let _ = self.sender.send(&[0]);
     }
 
-    /// Sleeps for `duration`, or until woken.
     pub(crate) fn sleep_unless_woken(&self, duration: Duration) {
         let _ = wait_until_readable(&[self.receiver.as_fd()], Some(duration));
         drain_waker_socket(&self.receiver);

@@ -1,10 +1,6 @@
 //! Verifies the SHA-256 that a server appends to a snapshot's database.
 //!
-//! The backup that `netpipe kv snapshot save` writes is a database in etcd's format, bbolt,
-//! followed by 32 bytes of checksum. A user may also have a plain copy of etcd's database file,
-//! which has none. No marker tells the two apart, but the size does, because a database is a
-//! multiple of 512 bytes long. The checksum can be verified while a snapshot is downloaded, or
-//! later in the file.
+//! A plain copy of etcd's database file has none. No marker tells the two apart, but the size does.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -52,7 +48,6 @@ impl SnapshotChecksumVerifier {
     }
 }
 
-/// Returns whether a snapshot of this size ends with a checksum.
 fn has_checksum_trailer(size: u64) -> bool {
     size % SECTOR_BYTES == SHA256_OUTPUT_LEN as u64
 }

@@ -16,9 +16,7 @@ pub use write::BoltWriter;
 
 const MAGIC: u32 = 0xED0C_DAED;
 const FORMAT_VERSION: u32 = 2;
-/// The size of the header that precedes a page's elements.
 const PAGE_HEADER_BYTES: usize = 16;
-/// The size of an element in a branch or leaf page.
 const PAGE_ELEMENT_BYTES: usize = 16;
 /// The size of a bucket's header, which precedes an inline leaf.
 const BUCKET_HEADER_BYTES: usize = 16;
@@ -28,7 +26,6 @@ const BRANCH_PAGE_FLAG: u16 = 1;
 const LEAF_PAGE_FLAG: u16 = 2;
 const META_PAGE_FLAG: u16 = 4;
 const FREELIST_PAGE_FLAG: u16 = 16;
-/// The flag that marks a leaf element as a bucket.
 const BUCKET_LEAF_FLAG: u32 = 1;
 
 /// Computes the 64-bit FNV-1a hash (draft-eastlake-fnv), which is the checksum of a meta page.

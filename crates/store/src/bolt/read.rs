@@ -1,8 +1,7 @@
 //! Reads a bbolt database, the format of etcd's snapshots, as for `netpipe kv snapshot restore`.
 //!
-//! The file is an array of pages. It starts with two *meta pages*, of which the newer valid one
-//! points to the root of a B+ tree. That tree lists the *buckets*, named tables such as `key` and
-//! `lease`, each of which is a tree again. The reader just walks these trees in order.
+//! A *bucket* is a named table such as `key` or `lease`. The root tree lists the buckets, each of
+//! which is a tree again.
 //!
 //! The file is untrusted, so every offset is checked, and a walk reads no more pages than the file
 //! has. A page that points back to its parent thus causes an error rather than an endless loop.
@@ -13,9 +12,6 @@
 //! leaf element    flags (4), key position (4), key length (4), value length (4)
 //! bucket          root page (8), sequence (8), and its only leaf page if the root page is 0
 //! ```
-//!
-//! The elements in the leaves of the root tree are the buckets. Those in the leaves of a bucket's
-//! tree are its pairs of key and value.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -81,14 +77,12 @@ pub enum BucketNameOrKeyValue<'a> {
 pub type KeyValueVisitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<()>;
 
 impl BoltReader {
-    /// Opens a database, using the newer of its valid meta pages.
     pub fn open(path: &Path) -> Result<Self> {
         let path_text = path.display();
         let read_error = || format!("cannot read `{path_text}`");
         let file = File::open(path).or_fail_with(read_error)?;
         let file_size = file.metadata().or_fail_with(read_error)?.len();
 
-        // The meta page with the higher transaction ID describes the latest state.
         let newest = read_valid_meta_pages(&file)
             .into_iter()
             .max_by_key(|meta| meta.txn_id);
@@ -98,7 +92,6 @@ impl BoltReader {
         })?;
 
         let page_size = meta.page_size as usize;
-        // The file must be large enough for all the pages that the meta page counts.
         match meta.page_count.checked_mul(page_size as u64) {
             Some(min_size) if min_size <= file_size => Ok(Self {
                 file,
@@ -141,7 +134,6 @@ impl BoltReader {
         })
     }
 
-    /// Fills `buffer` from the start of the page `id`.
     fn read_at_page(&self, id: u64, buffer: &mut [u8]) -> Result<()> {
         self.file
             .read_exact_at(buffer, id * self.page_size as u64)
@@ -149,7 +141,6 @@ impl BoltReader {
     }
 }
 
-/// One pass over the database's trees.
 struct TreeWalk<'r> {
     reader: &'r BoltReader,
     /// How many more pages may be read. The limit ends a walk through pages that form a cycle.
@@ -173,7 +164,6 @@ impl<'r> TreeWalk<'r> {
         }
     }
 
-    /// Visits each bucket's name and its encoded value.
     fn for_each_bucket(&self, visit: KeyValueVisitor<'_>) -> Result<()> {
         self.walk_tree(self.reader.root_page, &mut |element| {
             if !element.is_bucket {
@@ -204,14 +194,11 @@ impl<'r> TreeWalk<'r> {
         }
     }
 
-    /// Visits the leaf elements of the tree whose root is the page `root`.
     fn walk_tree(&self, root: u64, visit: LeafElementVisitor<'_>) -> Result<()> {
         let depth = 0;
         self.walk_subtree(root, depth, visit)
     }
 
-    /// Visits the leaf elements below the page `id`, from left to right. `depth` is the page's
-    /// distance from the root.
     fn walk_subtree(&self, id: u64, depth: usize, visit: LeafElementVisitor<'_>) -> Result<()> {
         if depth > MAX_TREE_DEPTH {
             return Err(damaged_snapshot_error("its tree is too deep"));
@@ -244,8 +231,6 @@ impl<'r> TreeWalk<'r> {
         // Data that does not fit into one page continues in the following pages, its overflow
         // pages.
         let pages_to_read = u64::from(u32_at(&header, PAGE_OVERFLOW_OFFSET)?) + 1;
-        // Refuse a page that claims another ID, that runs past the last page, or that would make
-        // the walk read more pages than the file has.
         let has_wrong_id = u64_at(&header, PAGE_ID_OFFSET)? != id;
         let ends_beyond_file = id + pages_to_read > reader.page_count;
         let exceeds_budget = pages_to_read > self.page_budget.get();
@@ -262,7 +247,6 @@ impl<'r> TreeWalk<'r> {
     }
 }
 
-/// Visits the elements of one leaf, which is a page of a tree or the inline page of a small bucket.
 fn visit_leaf_page(page: &[u8], visit: LeafElementVisitor<'_>) -> Result<()> {
     if u16_at(page, PAGE_FLAGS_OFFSET)? != LEAF_PAGE_FLAG {
         return Err(damaged_snapshot_error("a bucket is not a leaf"));
@@ -273,7 +257,6 @@ fn visit_leaf_page(page: &[u8], visit: LeafElementVisitor<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Returns the offset of each element in a branch or leaf page.
 fn element_offsets(page: &[u8]) -> Result<impl Iterator<Item = usize>> {
     let count = usize::from(u16_at(page, PAGE_ELEMENT_COUNT_OFFSET)?);
     Ok((0..count).map(|index| PAGE_HEADER_BYTES + index * PAGE_ELEMENT_BYTES))
@@ -299,7 +282,6 @@ fn parse_leaf_element(page: &[u8], offset: usize) -> Result<LeafElement<'_>> {
     })
 }
 
-/// The fields of a meta page that the reader needs.
 struct MetaPage {
     page_size: u32,
     root_page: u64,

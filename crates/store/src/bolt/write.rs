@@ -1,13 +1,8 @@
 //! Writes a bbolt database, the format of etcd's snapshots, for `netpipe kv snapshot save`.
 //!
-//! A database consists of *buckets*, which are named tables, and each bucket is a B+ tree of pages.
-//! The caller supplies the pairs in sorted order, so a tree can be built from the bottom up,
-//! without ever changing a page. Pairs are collected until a *leaf* page is full. That page is
-//! written, and its first key goes into a *branch* page one level up, which is written in turn when
-//! it is full. So only one page per tree level is in memory, however large the database is.
-//!
-//! The two *meta pages* at the start of the file point to the root, and are written last. The
-//! module `read` describes the layout.
+//! The caller supplies the pairs in sorted order, so each tree is built from the bottom up, without
+//! ever changing a page. Only one page per tree level is in memory, however large the database is.
+//! The two meta pages are written last. The module `read` describes the layout.
 
 use std::fs::File;
 use std::io;
@@ -75,14 +70,11 @@ impl<'f> BoltWriter<'f> {
         bucket_tree.append_element(pair, &mut self.pages)
     }
 
-    /// Finishes the current bucket, if any, and adds it to the root tree.
     fn end_bucket(&mut self) -> io::Result<()> {
         let Some((name, bucket_tree)) = self.current_bucket.take() else {
             return Ok(());
         };
 
-        // A small bucket that has not written a page yet is stored inside its entry in the root
-        // tree.
         let fits_inline = bucket_tree.parent.is_none()
             && PAGE_HEADER_BYTES + bucket_tree.size <= MAX_INLINE_BUCKET_BYTES;
         let value = if fits_inline {
@@ -111,7 +103,6 @@ impl<'f> BoltWriter<'f> {
         ))?;
 
         let page_count = self.pages.next_id;
-        // Write both meta pages. They point to the same root and freelist.
         for id in 0..FIRST_DATA_PAGE_ID {
             let page = encode_meta_page(id, root, freelist_page, page_count);
             self.pages
@@ -133,7 +124,6 @@ impl PageWriter<'_> {
     /// Writes a page with its overflow pages, and returns its id.
     fn write(&mut self, mut page: Vec<u8>) -> io::Result<u64> {
         let id = self.next_id;
-        // Pad with zeros to a whole number of pages.
         page.resize(page.len().next_multiple_of(PAGE_BYTES), 0);
         self.file.write_all_at(&page, id * PAGE_BYTES as u64)?;
         self.next_id += (page.len() / PAGE_BYTES) as u64;
@@ -143,8 +133,6 @@ impl PageWriter<'_> {
     /// Writes a branch or leaf page, and returns the branch element that points to it.
     fn write_elements(&mut self, elements: &[PageElement]) -> io::Result<PageElement> {
         let size = PAGE_HEADER_BYTES + elements.iter().map(PageElement::encoded_len).sum::<usize>();
-        // Elements that exceed one page, as a large value does, continue in the following pages,
-        // which are called overflow pages.
         let overflow_pages = size.div_ceil(PAGE_BYTES) - 1;
         let page = encode_branch_or_leaf_page(self.next_id, overflow_pages, elements)?;
         let first = elements.first().ok_or(io::ErrorKind::InvalidInput)?;
@@ -155,7 +143,6 @@ impl PageWriter<'_> {
     }
 }
 
-/// One entry of a branch or leaf page: a key, with either a child page or a value.
 #[derive(Debug)]
 struct PageElement {
     key: Vec<u8>,
@@ -222,8 +209,6 @@ impl TreeLevel {
         }
     }
 
-    /// Writes the first `element_count` elements as a page, and links that page into the parent
-    /// level.
     fn write_page(&mut self, element_count: usize, pages: &mut PageWriter<'_>) -> io::Result<()> {
         let page_elements: Vec<_> = self.elements.drain(..element_count).collect();
         self.size = self.elements.iter().map(PageElement::encoded_len).sum();
@@ -319,7 +304,6 @@ fn encode_branch_or_leaf_page(
     let count = u16::try_from(elements.len()).map_err(too_large)?;
     let mut out = encode_page_header(id, kind, count, to_u32(overflow)?);
 
-    // First write the fixed-size elements. The keys and values will start after the last of them.
     let mut key_start = PAGE_HEADER_BYTES + elements.len() * PAGE_ELEMENT_BYTES;
     for element in elements {
         // Each element stores the distance from itself to its key.
@@ -339,7 +323,6 @@ fn encode_branch_or_leaf_page(
         key_start += element.key.len() + element.value().len();
     }
 
-    // Then append each key with its value, in the order that the positions above assume.
     for element in elements {
         out.extend(&element.key);
         out.extend(element.value());

@@ -1,15 +1,9 @@
-//! Waits until an in-memory cache has caught up with its store.
+//! Waits until a cache has caught up with its store's revision.
 //!
-//! The cache holds some key ranges. Its own thread follows the store with a watch, and passes the
-//! changes to the cache's subscribers. A caller that is about to make a decision wants to be sure
-//! that nothing is missing, so it reads the store's *revision* (its counter of changes), say 900,
-//! and waits for the cache to get there.
-//!
-//! The catch is that the cache may be at 850 and yet complete, because the last 50 changes
-//! concerned keys that it does not watch. No event will then come. So the watch is woken to ask the
-//! store how far it has got. Older etcd releases cannot answer that reliably. If no answer comes in
-//! time, `advance_if_unchanged` asks the store directly whether any cached key was written or
-//! deleted after 850.
+//! A cache with a lower revision may yet be complete, because the later changes concern keys that
+//! it does not watch. No event will then come, so the watch is woken to ask the store how far it
+//! has got. Older etcd releases cannot answer that reliably, so `advance_if_unchanged` is the
+//! fallback.
 
 use std::sync::PoisonError;
 use std::thread;
@@ -37,7 +31,6 @@ struct CacheSummary {
 }
 
 impl CacheInner {
-    /// Waits until the cache has every change that `store` has now.
     pub(super) fn wait_until_current(&self, store: &dyn Kv) -> KvResult<()> {
         let cache_revision_before = lock_ignoring_poison(&self.progress).revision;
         let store_revision = self.read_store_revision(store)?;
@@ -95,7 +88,6 @@ impl CacheInner {
         ))))
     }
 
-    /// Waits until the cache has reached `revision` or `timeout` has passed, and returns its progress.
     fn wait_for_progress(&self, revision: Revision, timeout: Duration) -> SyncProgress {
         let result = self.progress_changed.wait_timeout_while(
             lock_ignoring_poison(&self.progress),
@@ -157,7 +149,6 @@ impl CacheInner {
     }
 }
 
-/// Returns whether `responses` are range responses with exactly the counts `expected`.
 fn has_key_counts(responses: &[OpResponse], expected: &[i64]) -> bool {
     let counts = responses.iter().map(|response| match response {
         OpResponse::Range(range) => Some(range.count),
@@ -171,7 +162,6 @@ impl SyncProgress {
         self.is_watching() && self.revision >= revision
     }
 
-    /// Returns whether the cache is connected, and need not load all keys again.
     pub(super) fn is_watching(&self) -> bool {
         self.state == ConnectionState::Current && !self.must_list
     }

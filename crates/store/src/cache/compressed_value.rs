@@ -1,10 +1,8 @@
 //! Saves memory in the store's cache, by keeping a value as its difference from a similar value.
 //!
-//! The cache may hold thousands of records. One record is too short to compress well by itself. But
-//! neighbouring keys usually hold records of one kind, which share most of their text, and differ
-//! in little more than a name and an address. So one value is kept whole, as the *base*, and its
-//! neighbours are compressed with LZ4, using that base as the dictionary. A value of 900 bytes that
-//! is nearly equal to its base then takes fewer than 50.
+//! One record is too short to compress well by itself, but neighbouring keys usually hold records
+//! that share most of their text. So one value is kept whole, as the LZ4 dictionary of its
+//! neighbours.
 
 use std::borrow::Cow;
 use std::sync::Arc;

@@ -1,12 +1,4 @@
 //! The keys and values in the in-memory cache of netpipe's store, and reads from them.
-//!
-//! The contents are a sorted map as of one *revision*, the store's counter of changes. The cache's
-//! thread fills the map, and applies each later put or deletion. Values are kept compressed, which
-//! is why reads return a `Cow`.
-//!
-//! A simple read, such as of all keys under a prefix, is answered exactly as the store would answer
-//! it. The cache has no history and does no sorting, so `supports_request` tells the caller when a
-//! read has to go to the store instead.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -174,7 +166,6 @@ impl CacheContents {
         }
     }
 
-    /// Returns the most recently modified key and its value.
     pub(super) fn last_modified_key(&self) -> Option<KeyValue> {
         let (key, entry) = self
             .entries

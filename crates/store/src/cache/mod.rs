@@ -1,14 +1,8 @@
-//! An in-memory copy of some key ranges of netpipe's store, which keeps itself current.
+//! An in-memory copy of some key ranges of the store, which keeps itself current, so that the agent
+//! need not ask a remote store each time, and can answer while that is down.
 //!
-//! netpipe's daemon, the agent, answers things such as DNS queries from the records in the store.
-//! It cannot ask a remote store each time, and has to keep answering while that store is down. So a
-//! background thread first *lists* the ranges, which means reading all their keys, and then follows
-//! a watch for changes. *Subscribers* are called with each change.
-//!
-//! The copy lags slightly behind the store. Its progress is measured in *revisions*, the store's
-//! counter of changes. Suppose that a write through the cache returns revision 812 while the copy
-//! is at 810. The next read waits until the watch has delivered 812, so that a caller sees its own
-//! writes. To see everybody else's as well, it calls `KvCache::wait_until_current` first.
+//! A background thread first *lists* the ranges, which means reading all their keys, and then
+//! follows a watch. *Subscribers* are called with each change.
 
 mod catch_up;
 mod compressed_value;
@@ -29,7 +23,6 @@ use crate::{
 pub use contents::CacheContents;
 use netpipe_base::{Error, ResultExt as _, lock_ignoring_poison};
 
-/// An event that a [`KvCache`] sends to its subscribers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KvCacheEvent<'a> {
     /// A key was written or deleted. `before` and `after` are its values, or `None` if it did not
@@ -74,7 +67,6 @@ struct CacheInner {
     contents: RwLock<CacheContents>,
     progress: Mutex<SyncProgress>,
     progress_changed: Condvar,
-    /// The error of the last failed attempt to watch the store.
     last_error: Mutex<String>,
     waker: WatchWaker,
     /// The id of the cache's thread, which must never wait for itself.
@@ -191,7 +183,6 @@ impl KvCache {
         register(listener);
     }
 
-    /// Sends `Listed` if the keys are loaded, and `Lost` if the store is unreachable.
     fn replay_state_to(&self, mut subscriber: impl FnMut(KvCacheEvent<'_>, &CacheContents)) {
         let contents = self.inner.contents();
         if contents.revision > 0 {
@@ -213,13 +204,10 @@ impl KvCache {
         lock_ignoring_poison(&self.inner.progress).state == ConnectionState::Current
     }
 
-    /// Returns whether the store has stopped responding, or the first attempt to reach it failed.
     pub fn is_disconnected(&self) -> bool {
         lock_ignoring_poison(&self.inner.progress).state == ConnectionState::Lost
     }
 
-    /// Returns the last error if the cache [is disconnected](KvCache::is_disconnected), and
-    /// otherwise `None`.
     pub fn disconnect_reason(&self) -> Option<String> {
         self.is_disconnected()
             .then(|| lock_ignoring_poison(&self.inner.last_error).clone())

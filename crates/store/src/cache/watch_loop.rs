@@ -1,13 +1,8 @@
-//! The background thread that keeps an in-memory cache in step with netpipe's store.
+//! The background thread that keeps a cache in step with the store.
 //!
-//! The thread opens a watch, *lists* the keys (loads them all from the store), and then applies the
-//! changes that the watch delivers. If the connection breaks, the cache keeps its contents, and the
-//! thread tries again with a growing delay.
-//!
-//! Suppose that the cache was at revision 850 when that happened. Normally the new watch just
-//! continues from 851. But the store may have discarded (*compacted*) that part of its history
-//! meanwhile. Or it may have been restored from a backup and have reached 850 again by other
-//! changes, which `history_matches` detects. In both cases the keys are listed anew.
+//! After a broken connection, a new watch continues from the cache's revision. The keys are listed
+//! anew if the store has compacted that part of its history, or has been restored from a backup and
+//! reached that revision again by other changes, which `history_matches` detects.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -34,7 +29,6 @@ const FROM_NOW: Revision = 0;
 /// such as a store that was restored from a backup.
 const MUST_LIST_AGAIN: KvError = KvError::Compacted;
 
-/// An open watch, from which the cache continues.
 struct Connection {
     watch: Box<dyn KvWatch>,
     /// Keeps the store open while the watch runs.
@@ -64,8 +58,6 @@ pub(super) fn keep_cache_synced_until_stopped(cache: &CacheInner) {
             error => cache.mark_disconnected(&error),
         }
 
-        // A connection that has worked for a while is retried after the shortest delay. One that
-        // keeps breaking is retried less and less often.
         let was_stable = was_connected && start.elapsed() > MAX_RECONNECT_DELAY;
         delay = if was_stable {
             MIN_RECONNECT_DELAY
@@ -157,8 +149,6 @@ impl CacheInner {
         }
     }
 
-    /// Replaces the cache's contents with the store's keys, and sends `KvCacheEvent::Listed` to the
-    /// subscribers.
     fn list_all_keys(&self, store: &dyn Kv) -> KvResult<()> {
         let min_read_revision_before = lock_ignoring_poison(&self.progress).min_read_revision;
         let mut new_contents = CacheContents::default();
@@ -193,7 +183,6 @@ impl CacheInner {
         let newest = contents.last_modified_key();
         drop(contents);
 
-        // Compare the most recently modified key, and the number of keys in each range.
         let mut is_equal = true;
         if let Some(newest) = newest {
             let request = RangeRequest::for_key(newest.key.clone());
@@ -206,7 +195,6 @@ impl CacheInner {
         Ok(is_equal)
     }
 
-    /// Sends `Resumed` to the subscribers if they were told that the store was lost.
     fn mark_resumed(&self) {
         let mut subscribers = lock_ignoring_poison(&self.subscribers);
         if lock_ignoring_poison(&self.progress).state == ConnectionState::Lost {
@@ -215,8 +203,6 @@ impl CacheInner {
         }
     }
 
-    /// Applies a batch's new events for cached keys to the contents, and then notifies the
-    /// subscribers.
     fn apply_batch(&self, mut batch: WatchBatch) {
         let mut subscribers = lock_ignoring_poison(&self.subscribers);
         let mut contents = self.contents_mut();
@@ -253,7 +239,6 @@ impl CacheInner {
         self.update_progress(|progress| progress.revision = progress.revision.max(batch.revision));
     }
 
-    /// Records `error`, and sends `Lost` to the subscribers unless the store was lost already.
     fn mark_disconnected(&self, error: &KvError) {
         *lock_ignoring_poison(&self.last_error) = error.to_string();
         let mut subscribers = lock_ignoring_poison(&self.subscribers);

@@ -1,13 +1,8 @@
-//! The redb database within the file of the embedded store, netpipe's store for a single host.
+//! The redb database within the embedded store's file, after the journal.
 //!
-//! A commit in redb takes two syncs, and opening and closing the database for writing take a few
-//! more. That is too slow to do for each change. So changes are first appended to a *journal* near
-//! the start of the file, and the database follows at a fixed offset. `RedbFileRegion` presents
-//! that part of the file to redb as if it were a whole file.
-//!
-//! The database is normally opened read-only. It is opened for writing only for a *checkpoint*,
-//! which moves a full journal into it, or to recover from a crash. redb's quick repair keeps the
-//! allocator's state in the file, so that recovery time does not grow with the data.
+//! The database is opened for writing only for a *checkpoint*, which moves a full journal into it,
+//! or to recover from a crash. redb's quick repair keeps the allocator's state in the file, so that
+//! recovery time does not grow with the data.
 
 use std::io;
 use std::sync::Arc;
@@ -97,7 +92,6 @@ pub(super) fn checkpoint_tables_into_redb<D: StorageFile>(
     outcome.result
 }
 
-/// How a use of the writable database ended.
 struct WriteOutcome {
     result: KvResult<()>,
     /// Whether any write failed on a full disk. `result` is not enough for that: redb reports a full
@@ -105,7 +99,6 @@ struct WriteOutcome {
     was_disk_full: bool,
 }
 
-/// Opens the database for writing, runs `work`, and closes the database.
 fn with_writable_db<D: StorageFile>(
     disk: &Arc<D>,
     work: impl FnOnce(&Database) -> KvResult<()>,
@@ -136,7 +129,6 @@ fn redb_builder() -> Builder {
 #[derive(Debug)]
 struct RedbFileRegion<D> {
     disk: Arc<D>,
-    /// Whether any operation failed because the disk was full.
     disk_full: Arc<AtomicBool>,
 }
 

@@ -1,9 +1,5 @@
-//! The file operations that netpipe's key-value store needs, as a trait.
-//!
-//! The store promises that an acknowledged change survives a power cut or a full disk, which is
-//! hard to test on a real file. It therefore does its I/O through `StorageFile`, so that tests can
-//! substitute a file that fails, loses or tears writes. The implementation for real files is plain,
-//! except that a growing file is filled with zeroes, so that its blocks are really allocated.
+//! The file operations that the store needs, as a trait, so that tests can substitute a file that
+//! fails, loses or tears writes.
 
 use std::fmt::Debug;
 use std::fs::File;
@@ -20,7 +16,6 @@ pub trait StorageFile: Debug + Send + Sync + 'static {
     /// Fills `out` from `offset`. Fails if the file ends first.
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
 
-    /// Writes all of `data` at `offset`.
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()>;
 
     /// Truncates the file, or extends it with zeroes.
@@ -35,7 +30,6 @@ pub trait StorageFile: Debug + Send + Sync + 'static {
 /// ext4 they take 107–166 µs with it, and 236–490 µs without.
 const MAX_ZERO_FILL_BYTES: u64 = 16 << 20;
 
-/// The zeroes that one write puts into a growing file, to allocate its blocks.
 static ZERO_FILL_BUFFER: &[u8] = &[0; 64 << 10];
 
 impl StorageFile for Arc<File> {
@@ -68,7 +62,6 @@ impl StorageFile for Arc<File> {
     }
 }
 
-/// Writes zeroes over the part by which `file` grew, up to `MAX_ZERO_FILL_BYTES` of them.
 fn allocate_with_zeroes(file: &File, old_len: u64, new_len: u64) -> io::Result<()> {
     let fill_end = new_len.min(old_len.saturating_add(MAX_ZERO_FILL_BYTES));
     for offset in (old_len..fill_end).step_by(ZERO_FILL_BUFFER.len()) {

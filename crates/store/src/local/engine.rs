@@ -1,5 +1,4 @@
-//! Opens, recovers, reads and writes the embedded store, the file in which a single host keeps its
-//! records. The caller has locked the file.
+//! Opens, recovers, reads and writes the embedded store. The caller has locked the file.
 //!
 //! Committing to the database, redb, takes several syncs, which would be most of the time of a
 //! `netpipe attach`. So a change is just an entry in a *journal* within the same file, synced
@@ -43,7 +42,6 @@ const RETAINED_REVISIONS: Revision = 1000;
 /// The generation that the first checkpoint writes.
 const FIRST_GENERATION: u64 = 1;
 
-/// Whether a write waits for the disk.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum WriteMode {
     Synced,
@@ -81,13 +79,10 @@ impl<D: StorageFile> StorageEngine<D> {
             return Ok(engine);
         }
 
-        // The file is empty, or its creation was interrupted. Initialise it, and load it again.
         init_empty_store(&*disk)?;
         Self::load_or_repair(&disk)
     }
 
-    /// Returns whether nothing has been written yet: the store has neither a checkpoint nor a
-    /// journal entry.
     pub fn is_empty_store(&self) -> bool {
         self.redb_header.is_none() && self.journal.is_empty()
     }
@@ -98,7 +93,6 @@ impl<D: StorageFile> StorageEngine<D> {
         Self::load(&Arc::new(disk))
     }
 
-    /// Loads the store, and first runs redb's crash recovery if needed.
     fn load_or_repair(disk: &Arc<D>) -> KvResult<Self> {
         if let Some(engine) = Self::load(disk)? {
             return Ok(engine);
@@ -130,8 +124,7 @@ impl<D: StorageFile> StorageEngine<D> {
             read_txn = Some(Arc::new(txn));
         }
 
-        // Put the journal's changes on top. The checkpoint's generation tells which journal entries
-        // are valid.
+        // The checkpoint's generation tells which journal entries are valid.
         let mut tables = MvccTables::new(read_txn.as_ref());
         let generation = tables.checkpoint_generation()?;
         let mut journal = JournalCursor::for_generation(generation);
@@ -157,8 +150,6 @@ impl<D: StorageFile> StorageEngine<D> {
             return Ok(false);
         }
 
-        // Give up if another process has made a checkpoint, or if the journal no longer has the
-        // entry that this engine read last.
         if !self.has_latest_checkpoint()? || !self.journal.matches_disk(&*self.disk)? {
             return Ok(false);
         }
@@ -174,8 +165,6 @@ impl<D: StorageFile> StorageEngine<D> {
             return Ok(checkpoint_db::read_redb_header_bytes(&*self.disk)? == redb_header);
         }
 
-        // This engine knows of no database, so check that the file's header still says that there
-        // is none.
         let has_database = false;
         let expected_header = StoreFileHeaderKind::Store(FORMAT_VERSION, has_database);
         Ok(self.is_initialized && file_header::read(&*self.disk)? == expected_header)
@@ -266,7 +255,6 @@ impl<D: StorageFile> StorageEngine<D> {
         if has_changes {
             self.persist_changes(mode)?;
         } else {
-            // There is nothing to persist, so just end the uncommitted write.
             self.tables.roll_back();
         }
         Ok(output)
@@ -285,8 +273,6 @@ impl<D: StorageFile> StorageEngine<D> {
 
         let sync = mode == WriteMode::Synced;
         let was_appended = self.journal.append(&*self.disk, &self.tables, sync)?;
-        // The journal has no room for this change, so the checkpoint writes it together with all
-        // earlier ones.
         if !was_appended {
             return self.checkpoint_and_reload();
         }
@@ -361,7 +347,6 @@ fn init_empty_store(disk: &impl StorageFile) -> KvResult<()> {
     Ok(disk.sync()?)
 }
 
-/// What a store's file holds, according to its header.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FileContents {
     /// The file was never initialised.
@@ -371,7 +356,6 @@ enum FileContents {
     JournalAndDatabase,
 }
 
-/// Checks the file's header, and returns what the file holds.
 fn validate_file_header(disk: &impl StorageFile) -> KvResult<FileContents> {
     let file_len = disk.len()?;
     if file_len == 0 {
@@ -390,7 +374,6 @@ fn validate_file_header(disk: &impl StorageFile) -> KvResult<FileContents> {
         StoreFileHeaderKind::Store(..) if file_len < CHECKPOINT_DB_OFFSET => {
             Err(damaged_store_error("the file was cut off"))
         }
-        // The header's flag says whether the file has a database.
         StoreFileHeaderKind::Store(_, true) => Ok(FileContents::JournalAndDatabase),
         StoreFileHeaderKind::Store(_, false) => Ok(FileContents::JournalOnly),
     }

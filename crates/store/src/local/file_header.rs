@@ -1,9 +1,5 @@
-//! The layout and the header of `kv.redb`, the file in which a single host keeps its records (the
-//! *embedded store*).
-//!
-//! The file has three parts at fixed offsets. Changes are appended to the *journal*, which is
-//! quick. When that is full, a *checkpoint* moves them into a database of the redb library. A young
-//! store has no database yet, which the header records:
+//! The layout and the header of `kv.redb`, the embedded store's file. A young store has no database
+//! yet, which the header records:
 //!
 //! ```text
 //!      0  magic (8), format version (4), whether there is a redb database (4)
@@ -20,20 +16,17 @@ use super::disk::StorageFile;
 /// The version of the file format. A file with another version is rejected.
 pub(super) const FORMAT_VERSION: u32 = 4;
 
-/// The offset of the journal in the file.
 pub(super) const JOURNAL_OFFSET: u64 = 4096;
 
 /// The size of the journal. Opening the file replays it, at about 0.5 µs per change, and a full
 /// journal takes about 3 ms to checkpoint. This size minimises the sum of both costs.
 pub(super) const JOURNAL_BYTES: u64 = 128 << 10;
 
-/// The offset of the redb database in the file.
 pub(super) const CHECKPOINT_DB_OFFSET: u64 = JOURNAL_OFFSET + JOURNAL_BYTES;
 
 const MAGIC: &[u8; 8] = b"netpipe\n";
 const HEADER_BYTES: usize = 16;
 
-/// The kind of a file, according to its header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StoreFileHeaderKind {
     /// All zeroes: the file's creation never finished, so it holds no acknowledged data.
@@ -44,7 +37,6 @@ pub(super) enum StoreFileHeaderKind {
     Store(u32, bool),
 }
 
-/// Reads the header, and returns what kind of file it belongs to.
 pub(super) fn read(disk: &impl StorageFile) -> io::Result<StoreFileHeaderKind> {
     let mut bytes = [0; HEADER_BYTES];
     disk.read(0, &mut bytes)?;
@@ -60,7 +52,6 @@ pub(super) fn read(disk: &impl StorageFile) -> io::Result<StoreFileHeaderKind> {
     Ok(StoreFileHeaderKind::Store(version, has_checkpoint_db))
 }
 
-/// Removes a number from the front of `fields`, and returns it.
 fn take_u32(fields: &mut &[u8]) -> io::Result<u32> {
     let mut number = [0; size_of::<u32>()];
     io::Read::read_exact(fields, &mut number)?;

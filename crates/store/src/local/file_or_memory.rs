@@ -1,10 +1,5 @@
-//! What the embedded store, netpipe's store for a single host, reads from: its file, or a copy in
-//! memory.
-//!
-//! After a crash, the store's database has to be repaired before it can be read, and a repair
-//! writes. On a full or read-only disk that fails, and the user could not even look at the records.
-//! A reader then copies the file into memory and repairs the copy. `FileOrMemory` lets the same
-//! code work on either.
+//! What the embedded store reads from: its file, or a copy in memory. After a crash, the database
+//! has to be repaired before it can be read. On a full or read-only disk, a reader repairs a copy.
 
 use std::fs::File;
 use std::io;

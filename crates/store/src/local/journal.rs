@@ -1,10 +1,6 @@
-//! The journal of the embedded store, the file in which a single host keeps its records.
-//!
-//! A commit to the store's database, redb, takes several syncs. So a command such as
-//! `netpipe attach` appends each transaction to the journal instead, as one entry. The journal
-//! lives in preallocated space, so that is typically one write of a kilobyte or two and one sync.
-//! When it is full, a *checkpoint* moves its contents into redb, and it is overwritten from the
-//! start. An entry lists the changed rows:
+//! The journal of the embedded store. It lives in preallocated space, so a transaction is one write
+//! and one sync. After a checkpoint, it is overwritten from the start. An entry lists the changed
+//! rows:
 //!
 //! ```text
 //! checksum (8), body length (4), salt (4), then for each changed row:
@@ -98,7 +94,6 @@ impl JournalCursor {
         }
     }
 
-    /// Applies the valid entries at the start of `bytes`, and returns the bytes after them.
     fn replay_valid_entries<'b>(
         &mut self,
         mut bytes: &'b [u8],
@@ -134,7 +129,6 @@ impl JournalCursor {
         Some(())
     }
 
-    /// Moves the cursor past `entry`, which is the entry at the cursor.
     fn advance_past(&mut self, entry: &[u8]) {
         let checksum = entry.first_chunk().copied().unwrap_or_default();
         self.last_checksum = u64::from_be_bytes(checksum);

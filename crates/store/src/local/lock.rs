@@ -1,11 +1,7 @@
-//! The lock that lets several netpipe processes share the file of a host's embedded store.
+//! The lock that lets several netpipe processes share the embedded store's file.
 //!
-//! It is an `flock` on the file itself, for one writer or many readers, so the kernel releases it
-//! if a process dies. Two things need extra care. `flock` has no timeout, but a command should not
-//! hang forever behind a stopped process, so the wait happens on a helper thread, and the error
-//! names the holder. And the file may be replaced while a process waits, as when the user restores
-//! a backup. The lock would then be on a file that nobody else uses, so the inode is compared with
-//! the path afterwards.
+//! It is an `flock` on the file itself, so the kernel releases it if a process dies. `flock` has no
+//! timeout, but a command should not hang forever behind a stopped process.
 
 use std::fs::{File, Metadata, TryLockError};
 use std::io::{self, ErrorKind};
@@ -19,7 +15,6 @@ use crate::{KvError, KvResult};
 use netpipe_base::lock_holder::find_lock_holder_pid;
 use netpipe_base::{Error, command, path_word, private_open_options};
 
-/// Whether a lock excludes all other processes, or only writers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FlockMode {
     Exclusive,
@@ -33,7 +28,6 @@ pub(super) struct StoreFileLock {
     inode: DeviceAndInode,
 }
 
-/// A file's identity: its device and inode numbers.
 pub(super) type DeviceAndInode = (u64, u64);
 
 impl StoreFileLock {
@@ -166,7 +160,6 @@ fn flock_blocking(file: &File, mode: FlockMode) -> io::Result<()> {
     }
 }
 
-/// Tries to lock the file without waiting, and returns whether that succeeded.
 fn try_flock(file: &File, mode: FlockMode) -> io::Result<bool> {
     let result = match mode {
         FlockMode::Exclusive => file.try_lock(),

@@ -1,15 +1,7 @@
 //! The embedded store: one file and no server, shared by any number of netpipe processes.
 //!
-//! This is where a host keeps its records, unless it uses a shared store. A `netpipe attach`, a
-//! second command and the long-running agent may all use `kv.redb` at the same time. So each call
-//! locks the file with `flock`, shared for a read and exclusive for a write, and releases it before
-//! returning.
-//!
-//! The file holds a *journal* of recent changes, and a redb database into which a *checkpoint*
-//! moves them. The *engine* has the logic for that, and this file adds the locking. An engine is
-//! kept in memory between calls. At the next call it reads just the journal entries that other
-//! processes have added, and it is loaded afresh if they have made a checkpoint or replaced the
-//! file.
+//! Each call locks the file with `flock`, shared for a read and exclusive for a write, and releases
+//! it before returning. `engine` has the logic, and this file adds the locking.
 
 mod checkpoint_db;
 pub mod disk;
@@ -43,13 +35,11 @@ use lock::{DeviceAndInode, FlockMode, StoreFileLock};
 
 pub const STORE_FILE_NAME: &str = "kv.redb";
 
-/// The version of the store's file format. A file with another version is rejected.
 pub const FILE_FORMAT_VERSION: u32 = file_header::FORMAT_VERSION;
 
 /// How long a call waits for other processes' locks by default; see [`LocalKv::with_lock_timeout`].
 pub const DEFAULT_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Creates the state directory with mode 0700 if it is missing.
 pub fn ensure_state_dir(state_dir: &Path) -> netpipe_base::Result<()> {
     create_private_dir(state_dir).map_err(|cause| {
         Error::failed(format!(
@@ -113,7 +103,6 @@ impl LocalKv {
         }
     }
 
-    /// Sets how long a call waits for other processes before it fails.
     #[must_use]
     pub fn with_lock_timeout(mut self, timeout: Duration) -> Self {
         self.lock_timeout = timeout;
@@ -153,7 +142,6 @@ impl LocalKv {
         Ok(store_file.commit(Durability::Synced)?)
     }
 
-    /// Runs `work` as one synced write under the exclusive lock.
     fn with_writer<T>(&self, work: impl FnOnce(&mut MvccWriter<'_>) -> KvResult<T>) -> KvResult<T> {
         self.with_exclusive_engine(|engine| engine.write(unix_millis_now(), work))
     }
@@ -187,7 +175,6 @@ impl LocalKv {
         let Some((_lock, loaded)) =
             self.lock_and_load_engine(cache_slot.take(), FlockMode::Shared)?
         else {
-            // There is no file, so read from empty tables.
             return work(&MvccReader::begin(
                 &MvccTables::new(None),
                 unix_millis_now(),
@@ -219,7 +206,6 @@ impl LocalKv {
         };
         let add_path = |error| self.add_path_to_error(error);
 
-        // Reuse the cached engine if it belongs to this file and can catch up.
         if let Some(mut cached) = cached.filter(|cached| cached.inode == lock.inode()) {
             let is_current = cached.engine.catch_up_with_disk().map_err(add_path)?;
             if is_current {
@@ -251,7 +237,6 @@ impl LocalKv {
     /// Runs crash recovery under the exclusive lock, or failing that, on a copy in memory. If both
     /// fail, returns the first error.
     fn recover_for_reading(&self) -> KvResult<Option<LockedEngine>> {
-        // Start over as a writer would, without a cached engine.
         let cached = None;
         match self.lock_and_load_engine(cached, FlockMode::Exclusive) {
             Ok(recovered) => Ok(recovered),

@@ -1,5 +1,4 @@
-//! Detects that a `netpipe kv serve` server (a cluster *member*) has imported the host's embedded
-//! store, the file in which a single host keeps its records.
+//! Detects that a member has imported the host's embedded store.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +9,6 @@ use super::STORE_FILE_NAME;
 pub const PLACEHOLDER_FILE_TEXT: &str =
     "The store of this host is a member of a cluster: see `netpipe kv serve`.\n";
 
-/// Returns whether a member has imported the embedded store in `state_dir`.
 pub fn is_taken_over_by_member(state_dir: &Path) -> bool {
     let path = state_dir.join(STORE_FILE_NAME);
     let has_placeholder_len = fs::metadata(&path)

@@ -1,10 +1,5 @@
-//! Watches the embedded store, the file in which a single host keeps its records, for changes by
-//! other processes.
-//!
-//! When the user runs `netpipe attach`, the command writes to the file directly, and no server
-//! exists that could tell netpipe's long-running agent. So the agent has inotify report each write,
-//! and then reads the new events from the store's history. It first waits until the writes pause,
-//! so as not to compete with the command for the file's lock.
+//! Watches the embedded store for changes by other processes. inotify reports each write, and the
+//! new events are then read from the store's history.
 //!
 //! The file, and even its directory, may not exist yet. The nearest existing directory is therefore
 //! watched too. On the file, the watch listens for `IN_MODIFY`, because readers also open the file
@@ -124,7 +119,6 @@ impl LocalWatch {
         while self.inotify.read_events().is_ok() {}
     }
 
-    /// Watches the nearest existing ancestor directory of the store's file.
     fn watch_nearest_directory(&self) -> KvResult<Option<WatchDescriptor>> {
         let events = AddWatchFlags::IN_CREATE
             | AddWatchFlags::IN_DELETE
@@ -138,7 +132,6 @@ impl LocalWatch {
         Ok(None)
     }
 
-    /// Watches `path` for `events`. Returns `None` if the path does not exist.
     fn add_inotify_watch(
         &self,
         path: &Path,

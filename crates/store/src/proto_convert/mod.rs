@@ -1,9 +1,7 @@
 //! Converts between etcd's protobuf messages and the types of netpipe's own store.
 //!
-//! The store has its own types, such as `Txn`, so that it works without gRPC, and so that a sort
-//! order is an enum rather than any integer. netpipe's client for a shared store converts its
-//! requests to protobuf and the responses back, and the server, `netpipe kv serve`, does the
-//! reverse. Many types have identical fields on both sides, and are handled by the macros here.
+//! The store has its own types, so that it works without gRPC, and so that a sort order is an enum
+//! rather than any integer.
 //!
 //! Invalid values in a message, such as an unknown sort order, fail with etcd's error. A header
 //! created here has only the revision; a server adds its ids.
@@ -67,7 +65,6 @@ impl_enum_conversions! {
     CompareOp, pb::compare::CompareResult { Equal, NotEqual, Less, Greater }
 }
 
-/// Returns a response header that has only the revision.
 pub fn revision_to_header(revision: i64) -> pb::ResponseHeader {
     pb::ResponseHeader {
         revision,
@@ -75,7 +72,6 @@ pub fn revision_to_header(revision: i64) -> pb::ResponseHeader {
     }
 }
 
-/// Returns the revision in a header, or 0 if there is no header.
 pub fn header_to_revision(header: Option<&pb::ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }

@@ -1,8 +1,7 @@
 //! Converts between etcd's protobuf requests and the request types of netpipe's store.
 //!
-//! A client converts to protobuf, which cannot fail. The server, `netpipe kv serve`, converts from
-//! protobuf, and that can fail, because a message allows more than the store's types do: an unknown
-//! number for an enum, an operation that is empty, or transactions that are nested very deeply.
+//! Converting from protobuf can fail, because a message allows more than the store's types do: an
+//! unknown number for an enum, an empty operation, or very deeply nested transactions.
 
 use pb::compare::{CompareResult, CompareTarget as Target, TargetUnion};
 use pb::range_request as range;

@@ -1,9 +1,6 @@
 //! Converts between etcd's protobuf responses and the response types of netpipe's store.
 //!
-//! The server, `netpipe kv serve`, converts to protobuf, and netpipe's client for a shared store
-//! converts back. The main difference is the header. In protobuf, each response has one, with the
-//! store's revision and the ids of the server and its cluster. The store's own types keep just the
-//! revision.
+//! In protobuf, each response has a header. The store's own types keep just its revision.
 
 use pb::response_op::Response;
 

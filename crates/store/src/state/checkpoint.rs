@@ -1,14 +1,9 @@
 //! Writes the store's changes to its redb database, and deletes the rows that a compaction has made
 //! obsolete.
 //!
-//! Changes to the tables collect in memory. From time to time a *checkpoint* sets them aside
-//! (*freezes* them) and writes them to redb in one commit.
-//!
-//! A *compaction* at revision 500 discards the history before 500, which may be millions of rows.
-//! To be quick, it can just record the number 500, which readers respect. Later checkpoints then
-//! call `purge_compacted_rows`, which deletes a limited batch each time. That history is in two
-//! tables: `changes` has a row for each put or delete, and `history` points from each old version
-//! of a key to the change that replaced it. The `tables` module describes the rows.
+//! A compaction may discard millions of rows. To be quick, it can just record its revision, which
+//! readers respect. Later checkpoints then call `purge_compacted_rows`, which deletes a limited
+//! batch each time. The `tables` module describes the rows.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -89,7 +84,6 @@ fn read_compacted_revision(txn: &WriteTransaction) -> KvResult<Option<Revision>>
     Ok(Some(revisions.compacted))
 }
 
-/// Reads a row of the metadata table.
 pub fn read_meta_row(txn: &ReadTransaction, key: &[u8]) -> KvResult<Option<Vec<u8>>> {
     match txn.open_table(redb_table_definition(META_TABLE)) {
         Ok(table) => Ok(table.get(key)?.map(|row| row.value().to_vec())),

@@ -4,22 +4,19 @@
 //! The database underneath sorts keys as plain bytes, so the encodings are chosen to make that
 //! order useful. Numbers are big-endian, so that byte order matches numeric order.
 //!
-//! A *version* is a key's value as written at one revision, with its metadata. The `history` table
-//! is keyed by a user's key followed by a revision. Simply joining the two could sort a version of
-//! `a` among the versions of a longer key that starts with `a`, because keys may contain any byte.
-//! So the key is escaped and terminated first: `a` at revision 5 becomes `61 00 01`, followed by
-//! the 5 in eight bytes.
+//! The `history` table is keyed by a user's key followed by a revision. Simply joining the two
+//! could sort a version of `a` among those of a longer key, because keys may contain any byte. So
+//! the key is escaped and terminated first: `a` at revision 5 becomes `61 00 01`, followed by the 5
+//! in eight bytes.
 
 use crate::{KeyValue, KvError, KvResult, LeaseId, Revision};
 
 use super::UnixMillis;
 
-/// Returns the error for a malformed row.
 pub(super) fn damaged_store_error(reason: &str) -> KvError {
     KvError::from_storage_error(crate::damaged_store_error(reason))
 }
 
-/// Splits `bytes` into the number at their start and the rest. Fails if they are too short.
 pub(super) fn split_leading_i64(bytes: &[u8]) -> KvResult<(i64, &[u8])> {
     let (head, rest) = bytes
         .split_first_chunk()
@@ -97,8 +94,6 @@ pub(super) fn encode_history_key(key: &[u8], revision: Revision) -> Vec<u8> {
     out
 }
 
-/// Decodes a `history` table key, as written by [`encode_history_key`], into the key and its mod
-/// revision.
 pub(super) fn decode_history_key(history_key: &[u8]) -> KvResult<(Vec<u8>, Revision)> {
     let mut key = Vec::with_capacity(history_key.len());
     let mut rest = history_key;
@@ -136,7 +131,6 @@ const LEASE_ROW_PREFIX: &[u8] = b"l";
 const ATTACHED_KEY_ROW_PREFIX: &[u8] = b"k";
 const DEADLINE_ROW_PREFIX: &[u8] = b"d";
 
-/// Encodes the key of a lease's own row in the `leases` table.
 pub(super) fn encode_lease_key(id: LeaseId) -> Vec<u8> {
     [LEASE_ROW_PREFIX, &id.to_be_bytes()].concat()
 }

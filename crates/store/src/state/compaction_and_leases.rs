@@ -1,14 +1,5 @@
 //! The store's writes other than transactions: compactions, and the grants, renewals and
 //! revocations of leases.
-//!
-//! The store keeps old versions of its keys, and a *compaction* discards those from before some
-//! revision. After `netpipe kv compact 500`, revision 500 can still be read, but 499 cannot. That
-//! history is in two tables: `changes` has a row for each put or delete, with the version of the
-//! key that it replaced, and `history` points from that version to the row. `compact` deletes those
-//! rows at once, whereas `mark_compacted` leaves that for later.
-//!
-//! A *lease* is a timer with a time to live (TTL), to which keys can be attached. Revoking it
-//! deletes them all in one revision.
 
 use std::ops::Bound;
 

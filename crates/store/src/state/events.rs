@@ -1,12 +1,6 @@
 //! The events that a watch reports, and how past events are read from the store's tables.
 //!
-//! A client that watches from revision 200 must first be told of every put and deletion since then.
-//! `MvccReader::read_events` finds those. A *version* is a key's value as written at one revision,
-//! and three tables are involved:
-//!
-//! - `current` has each key's latest version.
-//! - `changes` has each put and deletion in revision order, with the version that it replaced.
-//! - `history` points from each older version to the change that replaced it.
+//! The module `tables` describes the tables that are involved.
 
 use std::ops::Bound;
 
@@ -40,7 +34,6 @@ pub struct KvEvent {
 }
 
 impl KvEvent {
-    /// Creates the event for a put of `kv`, which replaces `prev_kv`.
     pub fn new_put(kv: KeyValue, prev_kv: Option<KeyValue>) -> Self {
         Self {
             kind: KvEventKind::Put,
@@ -49,7 +42,6 @@ impl KvEvent {
         }
     }
 
-    /// Creates the event for the deletion of `key` at `revision`.
     pub fn new_delete(key: Vec<u8>, revision: Revision, prev_kv: Option<KeyValue>) -> Self {
         let kv = KeyValue {
             key,
@@ -63,7 +55,6 @@ impl KvEvent {
         }
     }
 
-    /// Returns whether the event's key is in the range given by etcd's `key` and `range_end`.
     pub fn is_in_range(&self, key: &[u8], range_end: &[u8]) -> bool {
         KeySpan::new(key, range_end).contains(&self.kv.key)
     }
@@ -116,13 +107,11 @@ impl<'a> ChangeLogRow<'a> {
     }
 }
 
-/// A request for the past events of a key range.
 #[derive(Debug, Clone)]
 pub struct EventHistoryRequest {
     pub key: Vec<u8>,
     pub range_end: Vec<u8>,
     pub start_revision: Revision,
-    /// Whether to fill in [`KvEvent::prev_kv`].
     pub prev_kv: bool,
     /// The approximate maximum number of changes to scan, matching or not, which bounds the call's
     /// duration. A change counts once more for each KiB of its row, which includes the value that
@@ -130,7 +119,6 @@ pub struct EventHistoryRequest {
     pub limit: usize,
 }
 
-/// The response to an [`EventHistoryRequest`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EventHistoryResponse {
     /// The events, in the order in which they happened.
@@ -141,7 +129,6 @@ pub struct EventHistoryResponse {
     pub revision: Revision,
 }
 
-/// Decodes a version of `key`, including its value.
 pub(super) fn decode_full_version(key: &[u8], row: &[u8]) -> KvResult<KeyValue> {
     let with_value = true;
     decode_mvcc_version(key, row, with_value)
@@ -155,7 +142,6 @@ pub(super) fn decode_version_metadata(row: &[u8]) -> KvResult<KeyValue> {
     decode_mvcc_version(&no_key, row, with_value)
 }
 
-/// Returns what scanning a row of `changes` counts against `EventHistoryRequest::limit`.
 fn scan_cost(row: &[u8]) -> usize {
     1 + row.len() / ROW_LOOKUP_COST_BYTES
 }
@@ -206,8 +192,6 @@ impl MvccReader<'_> {
         })
     }
 
-    /// Converts the change at `revision` to an event, with the previous version if `with_prev_kv`
-    /// is set.
     pub(super) fn change_to_event(
         &self,
         change: &ChangeLogRow<'_>,

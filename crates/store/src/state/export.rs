@@ -1,14 +1,10 @@
 //! Lists the store's history in revision order, which is how etcd's database stores it.
 //!
-//! `netpipe kv snapshot save` writes etcd's format, where the data is simply a sequence of puts and
-//! deletions. Each is identified by its revision and by `sub`, its index within that revision.
+//! Each put or deletion is identified by its revision and by `sub`, its index within that revision.
 //! Start at `MvccReader::for_each_change`.
 //!
-//! Suppose that the history before revision 500 has been discarded (*compacted*). From 500 on, the
-//! table `changes` has everything in the right order. But a key that was last written at revision
-//! 20 still exists, and has to be exported first, as a put at 20. Such *versions* (a key's value as
-//! written at one revision) are stored by key, so they are collected and sorted here, in several
-//! passes if they do not fit into memory. The module `events` describes the tables.
+//! From the compacted revision on, the table `changes` has everything in the right order. Older
+//! versions that still exist are stored by key, so they are collected and sorted here.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -28,7 +24,6 @@ const MAX_SORT_MEMORY_BYTES: usize = 64 << 20;
 /// The approximate memory of one sort entry in bytes, besides its key.
 const SORT_ENTRY_OVERHEAD_BYTES: usize = 64;
 
-/// Identifies a version of a key: its mod revision, and the key.
 type RevisionAndKey = (Revision, Vec<u8>);
 
 impl MvccReader<'_> {

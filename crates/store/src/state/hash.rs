@@ -1,14 +1,8 @@
-//! The hash by which the servers (*members*) of a cluster check that they have the same data (etcd:
-//! `mvcc/hash.go`).
+//! The hash by which the members of a cluster check that they have the same data (etcd:
+//! `mvcc/hash.go`). Start at `MvccReader::hash_kv`.
 //!
-//! The members are rarely at exactly the same point, so the leader asks each for its hash up to
-//! some revision, say 900. One member may be at 900, and another at 905, where a key has since been
-//! overwritten. The hash must come out the same.
-//!
-//! A *version* is a key's value as written at one revision. The `current` table has each key's
-//! latest version, and the `changes` table has a row for each put or delete, with the version that
-//! it replaced. So each version up to 900 is hashed alike in whichever table it is, and the hashes
-//! are added up, which makes their order irrelevant. Start at `MvccReader::hash_kv`.
+//! The members are rarely at the same revision, and a version that is in `current` on one may have
+//! moved to `changes` on another. So each version is hashed alike in whichever table it is.
 
 use std::ops::Bound;
 
@@ -23,7 +17,6 @@ use super::read::{self, MvccReader};
 use super::tables::{CHANGES_TABLE, CURRENT_TABLE, LEASES_TABLE, SYSTEM_TABLE, TABLE_NAMES};
 use super::write::CHANGE_KIND_DELETE;
 
-/// A hash of the store's data up to `revision`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoreHash {
     pub hash: u32,
@@ -50,7 +43,6 @@ struct HashAccumulator {
 }
 
 impl HashAccumulator {
-    /// Starts a hash of the uncompacted history up to `revision`.
     fn new(revision: Revision, compacted: Revision) -> Self {
         Self {
             sum: 0,
@@ -109,7 +101,6 @@ impl HashAccumulator {
 
     fn finish(&self) -> StoreHash {
         StoreHash {
-            // Fold the 64-bit sum into 32 bits.
             hash: ((self.sum >> 32) ^ (self.sum & u64::from(u32::MAX))) as u32,
             revision: self.revision,
             compacted: self.compacted,

@@ -1,11 +1,7 @@
 //! Builds the store's database from another store's history, for `netpipe kv snapshot restore`.
 //!
-//! An etcd snapshot is a sequence of puts and deletions, each with its revision. Running them as
-//! ordinary transactions would number them anew, but clients rely on the revisions. So
-//! `HistoryImporter` writes the tables of the redb database directly. For each change, it updates
-//! the key's row in `current`, and records the replaced version in `changes` and `history`. Changes
-//! from before the source's last *compaction*, which discarded the older history, are not recorded
-//! in those two tables. The `tables` module describes the rows.
+//! Running a snapshot's puts and deletions as ordinary transactions would number them anew, but
+//! clients rely on the revisions. So `HistoryImporter` writes the tables directly.
 
 use redb::{ReadableTable as _, Table, WriteTransaction};
 
@@ -67,7 +63,6 @@ impl<'t> HistoryImporter<'t> {
         }
         self.last_change = (revision, sub);
 
-        // Replace the key's current version.
         let old_row = self.current.get(key)?.map(|row| row.value().to_vec());
         let (kind, new_row) = match event.kind {
             KvEventKind::Put => (CHANGE_KIND_PUT, Some(encode_mvcc_version(kv, &kv.value))),
@@ -98,8 +93,6 @@ impl<'t> HistoryImporter<'t> {
         )
     }
 
-    /// Moves `key` from the lease `from` to the lease `to` in the `leases` table. The id 0 means no
-    /// lease.
     fn move_key_to_lease(&mut self, key: &[u8], from: LeaseId, to: LeaseId) -> KvResult<()> {
         if from != 0 {
             let index_key = encode_lease_index_key(from, key);

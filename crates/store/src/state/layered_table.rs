@@ -1,14 +1,8 @@
-//! One table of the key-value store: the rows in the redb database, overlaid with recent changes in
-//! memory.
+//! One table of the store: the rows in redb, the *base*, overlaid with recent changes in memory.
 //!
-//! Committing to redb is slow, so changes collect in a *top layer* until a *checkpoint* writes them
-//! all. A read looks at that layer first, and then at redb, the *base*. If redb has the rows `a`
-//! and `b`, and the layer says that `b` was deleted and `c` was added, the table has `a` and `c`. A
-//! deletion is thus an entry too, called a *tombstone*.
-//!
-//! A server keeps taking writes during a checkpoint. The layer being written is then *frozen*, and
-//! a new top layer goes over it, so there are three levels for a while. A table can also keep an
-//! undo log, with which the changes of a failed write are taken back.
+//! Committing to redb is slow, so changes collect in a *top layer* until a checkpoint writes them
+//! all. A server keeps taking writes meanwhile. The layer being written is then *frozen*, and a new
+//! top layer goes over it.
 
 use std::cell::OnceCell;
 use std::cmp::Ordering;
@@ -32,7 +26,6 @@ type ReadOnlyBaseTable = ReadOnlyTable<RedbByteSlice, RedbByteSlice>;
 /// A changed row's new value, or `None` if the row was deleted.
 pub(super) type ValueOrTombstone = Option<Vec<u8>>;
 
-/// A layer of changed rows, by key.
 pub(super) type ChangeLayer = BTreeMap<Vec<u8>, ValueOrTombstone>;
 
 /// The approximate memory of a changed row besides its bytes: its map entry, and the overhead of
@@ -57,7 +50,6 @@ pub(super) struct LayeredTable {
     undo_log: Option<BTreeMap<Vec<u8>, Option<ValueOrTombstone>>>,
 }
 
-/// Returns the approximate memory of a change, in bytes.
 fn estimate_change_memory_bytes(key_len: usize, change: &ValueOrTombstone) -> usize {
     ROW_OVERHEAD_BYTES + key_len + change.as_ref().map_or(0, Vec::len)
 }
@@ -157,7 +149,6 @@ impl LayeredTable {
         }
     }
 
-    /// Records a change in the top layer, and returns the entry that it replaces there.
     fn set_in_top_layer(
         &mut self,
         key: Vec<u8>,
@@ -172,7 +163,6 @@ impl LayeredTable {
         previous
     }
 
-    /// Forgets the top layer's change to a row, so that the layers below show through.
     fn remove_from_top_layer(&mut self, key: &[u8]) {
         if let Some(change) = self.top_layer.remove(key) {
             self.top_layer_bytes -= estimate_change_memory_bytes(key.len(), &change);
@@ -212,7 +202,6 @@ impl LayeredTable {
         }
     }
 
-    /// Writes the top layer's changes to redb.
     pub(super) fn write_checkpoint(&self, txn: &WriteTransaction) -> KvResult<()> {
         write_layer_to_redb(self.name, &self.top_layer, txn).map(drop)
     }
@@ -289,7 +278,6 @@ pub(super) fn redb_table_definition(
     TableDefinition::new(name)
 }
 
-/// A row's bytes, borrowed from redb or from a layer of changes.
 pub(super) enum RowBytes<'a> {
     Base(AccessGuard<'a, RedbByteSlice>),
     Layer(&'a [u8]),
@@ -339,7 +327,6 @@ pub(super) struct MergedRowIter<'a> {
     layers: Peekable<MergedLayerIter<'a>>,
 }
 
-/// Where the smallest remaining key of a `MergedRowIter` is.
 enum NextKeyIn {
     Base,
     Layers,
@@ -381,8 +368,6 @@ impl<'a> Iterator for MergedRowIter<'a> {
                 NextKeyIn::Layers => {}
             }
 
-            // Return the row from the in-memory changes. If it was deleted there, continue with the
-            // next key.
             if let (key, Some(row)) = self.layers.next()? {
                 return Some(Ok((RowBytes::Layer(key), RowBytes::Layer(row))));
             }
@@ -390,7 +375,6 @@ impl<'a> Iterator for MergedRowIter<'a> {
     }
 }
 
-/// Returns the bounds of all keys from `key` on.
 pub(super) fn open_ended_bounds_from(key: &[u8]) -> KeyBounds<'_> {
     (Bound::Included(key), Bound::Unbounded)
 }

@@ -1,10 +1,8 @@
 //! The store's `leases` table: each lease's time to live (TTL) and deadline, and the keys attached
 //! to it.
 //!
-//! A lease is a timer whose keys are deleted when it runs out. The store has to answer three
-//! questions quickly: what a lease's deadline is, which leases have expired, and which keys a lease
-//! has. One sorted table serves all three, because the first byte of a table key tells the kind of
-//! row:
+//! One sorted table tells a lease's deadline, which leases have expired, and which keys a lease
+//! has. The first byte of a table key is the kind of row:
 //!
 //! - `l`, lease ID: the lease itself, as a `LeaseRow`.
 //! - `d`, deadline, lease ID: an empty row that orders the leases by deadline.
@@ -30,7 +28,6 @@ pub(super) struct LeaseRow {
 }
 
 impl LeaseRow {
-    /// Returns the row for a lease that is granted or renewed at `now`.
     pub(super) fn starting_at(ttl: i64, now: UnixMillis) -> Self {
         let millis = u64::try_from(ttl).unwrap_or(0).saturating_mul(1000);
         Self {
@@ -130,8 +127,6 @@ pub(super) fn list_unexpired(leases: &LayeredTable, now: UnixMillis) -> KvResult
     Ok(ids)
 }
 
-/// Strips the first byte from a key of the `leases` table. That byte is a letter that identifies
-/// the kind of row.
 fn strip_row_kind(key: &[u8]) -> &[u8] {
     key.get(1..).unwrap_or_default()
 }

@@ -2,15 +2,11 @@
 //! between them.
 //!
 //! `netpipe kv serve` must not block writes while a client lists a million keys. So a `RangeScan`
-//! reads until a budget is used up, and remembers where to resume. Start at
-//! `RangeScan::read_next_chunk`.
+//! reads until a budget is used up, and remembers where to resume.
 //!
-//! The table `current` has each key's latest version, and `history` points to its older versions.
-//! Suppose that a read begins at revision 100. While the store stays at 100, `current` is all that
-//! is needed. If a key is overwritten at 101, its row in `current` is too new, and the right
-//! version has to be found through `history`. From then on the scan merges both tables, and keeps a
-//! position in each. A write between two chunks moves a version from `current` to `history`, so the
-//! two positions must agree:
+//! While the store stays at the revision being read, `current` is all that is needed. After a
+//! write, the scan merges `current` and `history`, and keeps a position in each. A write between
+//! two chunks moves a version from `current` to `history`, so the two positions must agree:
 //!
 //! - If `b` is not read yet, the `history` position must not be past `b`, or `b` would be missed.
 //! - If `a` has been read, the `history` position must be past `a`, or `a` would be read twice.
@@ -32,10 +28,8 @@ use super::tables::{MvccTables, StoreRevisions};
 /// The cost of finding one row, as the number of bytes that could be copied in about that time.
 pub(super) const ROW_LOOKUP_COST_BYTES: usize = 1024;
 
-/// A range read in progress.
 pub struct RangeScan<'a> {
     span: KeySpan<'a>,
-    /// The revision at which the range is read.
     read_revision: Revision,
     /// The store's revision when the read began, which the response reports.
     header_revision: Revision,
@@ -48,7 +42,6 @@ pub struct RangeScan<'a> {
 }
 
 impl MvccReader<'_> {
-    /// Validates a range request, and starts its scan.
     pub fn begin_range_scan<'a>(&self, request: &'a RangeRequest) -> KvResult<RangeScan<'a>> {
         validate_range_request(request, self.revisions())?;
         Ok(RangeScan::new(request, self.revisions()))
@@ -135,7 +128,6 @@ impl<'a> RangeScan<'a> {
                 && expired_leases.contains(&decode_version_metadata(row)?.lease))
         };
 
-        // A single key takes one lookup, and is finished at once.
         if let KeySpan::Point(key) = self.span {
             if let Some(row) = tables.current.get(key)?
                 && !is_hidden(row.value())?
@@ -148,7 +140,6 @@ impl<'a> RangeScan<'a> {
         let Some((_, end)) = self.span.bounds() else {
             return Ok(true);
         };
-        // Without a resume key, `current` has been read to its end.
         let Some(from) = self.resume_key.take() else {
             return Ok(true);
         };
@@ -194,12 +185,10 @@ impl<'a> RangeScan<'a> {
             }
         }
 
-        // `current` is finished, so read the rest of `history`.
         let until = None;
         self.scan_history_until(tables, &mut history_rows, until, budget)
     }
 
-    /// Returns the rows of `history` that are in the span and not read yet.
     fn resume_history<'t>(&mut self, tables: &'t MvccTables) -> KvResult<MergedRowIter<'t>> {
         let (span_start, span_end) = history_key_range(self.span);
         // `history_resume_key` starts out empty, which sorts before the requested range.
@@ -306,14 +295,12 @@ impl<'a> RangeScan<'a> {
         Ok((written_at <= self.read_revision).then_some(key))
     }
 
-    /// Adds one version of a key to the response, and charges its cost to `budget`.
     fn add_row_to_response(&mut self, key: &[u8], row: &[u8], budget: &mut usize) -> KvResult<()> {
         let copied = self.builder.add_row(key, row)?;
         *budget = budget.saturating_sub(ROW_LOOKUP_COST_BYTES + copied);
         Ok(())
     }
 
-    /// Makes the next chunk start at `key` in the `current` table.
     fn set_resume_key(&mut self, key: &[u8]) {
         self.resume_key = Some(Cow::Owned(key.to_vec()));
     }

@@ -1,8 +1,7 @@
 //! Reads keys and leases from the store's tables, as for `netpipe kv get`.
 //!
-//! A read can ask for a past *revision*, and can filter, sort and limit its result. `RangeScan`
-//! finds the rows in key order, and `RangeResponseBuilder` applies those options exactly as etcd
-//! does, including its quirks.
+//! `RangeResponseBuilder` filters, sorts and limits the rows exactly as etcd does, including its
+//! quirks.
 //!
 //! A reader changes nothing, so it cannot revoke a lease that has run out. In a host's own store,
 //! that is left to the next write, which may be hours away. Until then, the reader hides such a
@@ -30,7 +29,6 @@ pub struct MvccReader<'t> {
 }
 
 impl<'t> MvccReader<'t> {
-    /// Creates a reader by loading the store's current revisions.
     pub fn begin(tables: &'t MvccTables, now: UnixMillis) -> KvResult<Self> {
         let meta = StoreRevisions::load(&tables.meta)?;
         Ok(Self { tables, meta, now })
@@ -60,7 +58,6 @@ impl<'t> MvccReader<'t> {
         read_range(self.tables, self.meta, request, &self.expired_lease_ids()?)
     }
 
-    /// Returns a lease's remaining time; see [`crate::Kv::lease_time_to_live`].
     pub fn lease_time_to_live(&self, id: LeaseId, with_keys: bool) -> KvResult<LeaseTtl> {
         let unknown = LeaseTtl {
             id,
@@ -103,7 +100,6 @@ impl<'t> MvccReader<'t> {
     }
 }
 
-/// Fails if a range request has an empty key, or a revision that is in the future or compacted.
 pub(super) fn validate_range_request(request: &RangeRequest, meta: StoreRevisions) -> KvResult<()> {
     if request.key.is_empty() {
         Err(KvError::EmptyKey)
@@ -225,7 +221,6 @@ impl<'a> RangeResponseBuilder<'a> {
     }
 }
 
-/// Returns the maximum number of rows that `request` wants, or `None` if it sets no limit.
 fn row_limit(request: &RangeRequest) -> Option<usize> {
     usize::try_from(request.limit)
         .ok()

@@ -1,13 +1,8 @@
 //! Copies the whole key-value store, by exporting all its rows and importing them into a new
 //! database.
 //!
-//! That is needed when the leader of a cluster sends a *snapshot* to a server (*member*) that lags
-//! far behind, when a database is defragmented, and when a host's own store moves into a cluster or
-//! back. The rows are copied as they are, table by table, so keys keep their revisions and history.
-//! A `SnapshotCursor` lets an export proceed in chunks, because a store may not fit into memory.
-//!
-//! A *row* is one entry of one of the tables that the module `tables` describes. Where a key and a
-//! `row` appear together, `row` is the entry's value.
+//! The rows are copied as they are, table by table, so keys keep their revisions and history. A
+//! `SnapshotCursor` lets an export proceed in chunks, because a store may not fit into memory.
 
 use std::ops::Bound;
 
@@ -30,7 +25,6 @@ use super::tables::{
 /// configured to accept.
 const MAX_KEY_OR_ROW_BYTES: usize = 32 << 20;
 
-/// One entry of a table, as it appears in a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotRow {
     /// The table's index in `TABLE_NAMES`.
@@ -40,14 +34,12 @@ pub struct SnapshotRow {
     pub row: Vec<u8>,
 }
 
-/// The progress of a snapshot export: the current table, and the last key exported from it.
 #[derive(Debug, Clone, Default)]
 pub struct SnapshotCursor {
     /// The index in `TABLE_NAMES` of the table being exported.
     table: usize,
     /// The last key exported from the current table; `None` to start at its first key.
     after: Option<Vec<u8>>,
-    /// The number of rows exported so far.
     pub rows: u64,
 }
 
@@ -119,7 +111,6 @@ impl SnapshotRow {
         let (key_len, rest) = rest.split_first_chunk().ok_or_else(damaged_error)?;
         let (row_len, rest) = rest.split_first_chunk().ok_or_else(damaged_error)?;
         let [key_len, row_len] = [key_len, row_len].map(|len| u32::from_be_bytes(*len) as usize);
-        // A row that names an unknown table, or claims an impossible length, is damaged.
         if usize::from(table) >= TABLE_NAMES.len()
             || key_len > MAX_KEY_OR_ROW_BYTES
             || row_len > MAX_KEY_OR_ROW_BYTES
@@ -212,11 +203,8 @@ pub fn iter_rows_of_all_tables(
 struct RowIter<'t> {
     txn: &'t ReadTransaction,
     cursor: SnapshotCursor,
-    /// The current chunk.
     encoded: Vec<u8>,
-    /// Where the next row starts in `encoded`.
     offset: usize,
-    /// Whether another chunk may follow.
     has_more: bool,
 }
 
@@ -242,7 +230,6 @@ impl Iterator for RowIter<'_> {
     type Item = KvResult<SnapshotRow>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        // When the current chunk is used up, read the next. The last one may be empty.
         while self.offset >= self.encoded.len() {
             if !self.has_more {
                 return None;
@@ -309,16 +296,13 @@ impl MvccTables {
     }
 }
 
-/// Passes a row of the `leases` table to `export`, with the lease restarted at `now`.
 fn export_lease_row(
     key: &[u8],
     row: &[u8],
     now: UnixMillis,
     export: &mut impl FnMut(&[u8], &[u8]),
 ) -> KvResult<()> {
-    // The first byte of a key in the `leases` table says which kind of row it is.
     match key {
-        // A lease's own row, with its TTL and deadline.
         [b'l', id @ ..] => {
             let (ttl, _) = split_leading_i64(row)?;
             let (id, _) = split_leading_i64(id)?;

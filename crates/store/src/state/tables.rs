@@ -1,13 +1,8 @@
 //! The tables in which the key-value store keeps its keys, their history and the leases.
 //!
-//! Each transaction that changes keys gives the store a new *revision*, and earlier revisions stay
-//! readable until a *compaction* discards them. Suppose that `greeting` is put at revision 5 and
-//! again at 9. `current` then has the value from 9. The row of `changes` for revision 9 has the
-//! value from 5, which it replaced. And `history` has a row for `greeting` and 5 that points there,
-//! by which a read at revision 7 finds the old value.
-//!
-//! The tables live in a redb database. Changes collect in memory on top of it, until a *checkpoint*
-//! writes them.
+//! If `greeting` is put at revision 5 and again at 9, `current` has the value from 9. The row of
+//! `changes` for revision 9 has the value from 5. And `history` has a row for `greeting` and 5 that
+//! points there, by which a read at revision 7 finds the old value.
 //!
 //! | table     | key                       | row                                              |
 //! |-----------|---------------------------|--------------------------------------------------|
@@ -157,7 +152,6 @@ impl MvccTables {
         true
     }
 
-    /// Writes a row of the `system` table, or removes it if `row` is `None`.
     pub fn set_system_row(&mut self, key: &[u8], row: Option<&[u8]>) {
         match row {
             Some(row) => self.system.insert(key, row.to_vec()),
@@ -195,7 +189,6 @@ impl MvccTables {
         }
     }
 
-    /// Rolls back the changes since the last [`MvccTables::commit_in_memory`].
     pub fn roll_back(&mut self) {
         for table in self.all_tables_mut() {
             table.roll_back();
@@ -259,7 +252,6 @@ impl std::fmt::Debug for MvccTables {
     }
 }
 
-/// The store's current and compacted revisions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct StoreRevisions {
     /// The revision of the last change; 1 in an empty store.
@@ -269,7 +261,6 @@ pub(super) struct StoreRevisions {
 }
 
 impl StoreRevisions {
-    /// The revisions of an empty store.
     pub(super) const EMPTY: Self = Self {
         revision: 1,
         compacted: 0,
@@ -307,7 +298,6 @@ impl StoreRevisions {
     }
 }
 
-/// Builds the error for a store that a newer netpipe wrote.
 fn newer_format_error(format: i64) -> KvError {
     KvError::from_storage_error(
         Error::failed(format!(

@@ -1,11 +1,8 @@
-//! Evaluates the conditions (*compares*) of a transaction in the key-value store, to decide which
-//! branches it takes.
+//! Evaluates the compares of a transaction, to decide which branches it takes.
 //!
-//! A transaction runs its `success` operations if all its compares hold, and otherwise its
-//! `failure` operations. An operation may itself be a transaction. All these decisions are made
-//! first, before anything is written, as in etcd's `compareToPath`. So if a transaction puts `a`,
-//! and a nested one then asks whether `a` exists, the answer reflects the state before the put. It
-//! also means that the chosen operations can all be validated before the first of them runs.
+//! All these decisions are made before anything is written, as in etcd's `compareToPath`. So a
+//! nested transaction sees the state from before its parent's puts, and the chosen operations can
+//! all be validated before the first of them runs.
 
 use std::cmp::Ordering;
 use std::collections::HashSet;
@@ -20,13 +17,11 @@ use super::tables::{MvccTables, StoreRevisions};
 /// The branch that a transaction takes, and the branches of its nested transactions.
 #[derive(Debug)]
 pub(super) struct ChosenBranches {
-    /// Whether all compares of the transaction hold.
     pub(super) succeeded: bool,
     /// The choices of the nested transactions in the chosen branch, in order.
     pub(super) nested: Vec<ChosenBranches>,
 }
 
-/// Evaluates the compares of a transaction and of its nested transactions.
 pub(super) fn choose_branches(
     tables: &MvccTables,
     meta: StoreRevisions,

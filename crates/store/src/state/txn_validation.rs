@@ -1,10 +1,8 @@
 //! The checks of a transaction that need no lookup in the key-value store.
 //!
 //! They follow etcd's `server/etcdserver/api/v3rpc/key.go`, so that a transaction that works on a
-//! host's own store also works on an etcd. Besides the limits on size, and the rule that a key must
-//! not be empty, a transaction must not change one key twice. All its changes share one revision,
-//! at which a key can have just one value. Putting `a/x` and deleting the prefix `a/` in the same
-//! branch is therefore refused, whichever comes first.
+//! host's own store also works on an etcd. A transaction must not change one key twice, because all
+//! its changes share one revision.
 
 use std::collections::HashSet;
 
@@ -29,10 +27,6 @@ pub fn check_txn_size_limits(txn: &Txn) -> KvResult<()> {
 
 /// Checks that a transaction's requests are valid, and that no key is changed twice, by etcd's
 /// rules.
-///
-/// # Errors
-/// [`KvError::EmptyKey`], [`KvError::ValueProvided`], [`KvError::LeaseProvided`] or
-/// [`KvError::DuplicateKey`].
 pub fn check_txn_is_well_formed(txn: &Txn) -> KvResult<()> {
     let no_op_limit = usize::MAX;
     check_requests(txn, no_op_limit)?;
@@ -92,7 +86,6 @@ fn check_put_key_and_ignore_flags(put: &PutRequest) -> KvResult<()> {
     Ok(())
 }
 
-/// The keys that a list of operations puts, and the key spans that it deletes.
 #[derive(Default)]
 struct WriteSet<'a> {
     puts: HashSet<&'a [u8]>,
@@ -148,7 +141,6 @@ impl<'a> WriteSet<'a> {
         Ok(())
     }
 
-    /// Adds a put. Fails if the set already deletes or puts `key`.
     fn add_put(&mut self, key: &'a [u8]) -> KvResult<()> {
         if self.deletes.iter().any(|span| span.contains(key)) {
             return Err(KvError::DuplicateKey);

@@ -4,11 +4,6 @@
 //! as an unknown lease, and only then changes the tables. A refused transaction thus leaves no
 //! trace, which matters because a cluster's server cannot roll back. All changes of a transaction
 //! share one new *revision*.
-//!
-//! A *version* is a key's value as written at one revision. When `greeting` is overwritten at
-//! revision 9, the new version goes into the table `current`. The old one moves into the row of
-//! `changes` that records this put, and a row of `history` points there, so that earlier revisions
-//! stay readable. The module `tables` describes the tables.
 
 use std::collections::HashSet;
 
@@ -73,7 +68,6 @@ impl<'t> MvccWriter<'t> {
     /// Writes the meta row if the revisions have changed, and returns whether there are any changes
     /// to commit.
     pub fn finish(self) -> bool {
-        // With unchanged revisions, there is something to commit only if a lease has changed.
         if self.meta == self.initial_meta {
             return self.touched;
         }
@@ -84,7 +78,6 @@ impl<'t> MvccWriter<'t> {
         true
     }
 
-    /// Starts collecting the events of subsequent changes for [`MvccWriter::take_events`].
     pub fn start_collecting_events(&mut self) {
         self.events = Some(Vec::new());
     }
@@ -195,8 +188,6 @@ impl<'t> MvccWriter<'t> {
             events.push(KvEvent::new_put(kv, prepared.prev_kv.clone()));
         }
 
-        // Store the new version, update the lease's list of keys, and keep the old version in the
-        // change log.
         self.tables.current.insert(&put.key, prepared.new_row);
         self.tables
             .move_key_to_lease(&put.key, prepared.old_lease, prepared.new_lease);
@@ -207,14 +198,12 @@ impl<'t> MvccWriter<'t> {
         })
     }
 
-    /// Looks up the key's old version, and encodes the rows that `put` writes at `revision`.
     fn prepare_put(&self, put: &PutRequest, revision: Revision) -> KvResult<PreparedPut> {
         let stored = self.tables.current.get(&put.key)?;
         let old_row = stored.as_ref().map(RowBytes::value);
         let old_metadata = old_row.map(decode_version_metadata).transpose()?;
         let new_metadata = metadata_after_put(put, old_metadata.as_ref(), revision);
 
-        // A put with `ignore_value` keeps the key's value.
         let value = match old_row {
             Some(old_row) if put.ignore_value => value_of_encoded_mvcc_version(old_row),
             _ => put.value.as_slice(),
@@ -303,7 +292,6 @@ impl<'t> MvccWriter<'t> {
         }
     }
 
-    /// Ends the current revision. The revision is raised only if something changed.
     pub(super) fn end_revision(&mut self) {
         self.meta.revision = self.visible_revision();
         self.change_count = 0;

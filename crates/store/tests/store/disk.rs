@@ -23,14 +23,12 @@ struct DiskState {
     op_limit: Option<usize>,
     /// The number of writes, truncations and syncs since creation or the last `fail_after_ops`.
     op_count: usize,
-    /// The number of syncs so far.
     syncs: usize,
     /// The disk's capacity in bytes. `None` means unlimited.
     capacity: Option<usize>,
 }
 
 impl FaultDisk {
-    /// Creates a disk with these durable contents.
     pub fn with_contents(bytes: Vec<u8>) -> Self {
         let state = DiskState {
             durable: bytes.clone(),
@@ -60,13 +58,10 @@ impl FaultDisk {
         state.op_count = 0;
     }
 
-    /// Limits the disk's size in bytes. `None` removes the limit.
     pub fn set_capacity(&self, capacity: Option<usize>) {
         self.0.lock().unwrap().capacity = capacity;
     }
 
-    /// Returns the number of writes, truncations and syncs since [`Self::fail_after_ops`], or since
-    /// the disk was created.
     pub fn op_count(&self) -> usize {
         self.0.lock().unwrap().op_count
     }

@@ -6,7 +6,6 @@ use netpipe_store::{KvError, Op, RangeRequest, Txn};
 
 use crate::disk::FaultDisk;
 
-/// Puts and deletes a record `times` times.
 fn put_and_delete_repeatedly(engine: &mut StorageEngine<FaultDisk>, times: u32) {
     for number in 0..times {
         let key = format!("record/{}", number % 7);

@@ -74,7 +74,6 @@ fn read_number(store: &LocalKv, key: &[u8]) -> usize {
     })
 }
 
-/// Increments the counter by compare-and-swap, retrying until it succeeds.
 fn increment_counter(store: &LocalKv) {
     loop {
         let current = store.get(b"counter").unwrap();

@@ -32,12 +32,10 @@ pub fn run_all_cases<S: Kv>(new_store: impl Fn() -> S) {
     );
 }
 
-/// Runs operations in a transaction without compares.
 fn run_ops(kv: &dyn Kv, ops: impl IntoIterator<Item = Op>) -> KvResult<netpipe_store::TxnResponse> {
     kv.txn(&Txn::unconditional(ops))
 }
 
-/// Runs a range request, and returns the keys of the response as text.
 fn read_keys(kv: &dyn Kv, request: &RangeRequest) -> Vec<String> {
     let response = kv.range(request).unwrap();
     response
@@ -54,7 +52,6 @@ fn assert_fails_with<T: std::fmt::Debug>(result: KvResult<T>, expected: &KvError
     assert_eq!(error.to_string(), expected.to_string());
 }
 
-/// Returns the store's current revision.
 fn current_revision(kv: &dyn Kv) -> i64 {
     kv.range(&RangeRequest::for_key("any")).unwrap().revision
 }
