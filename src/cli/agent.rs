@@ -1,16 +1,4 @@
 //! The `netpipe agent`, `netpipe dns-server` and `netpipe events` commands.
-//!
-//! Networks break after they have been set up: a container restarts and loses its interface, or
-//! someone deletes a bridge. The agent is the background service that notices and repairs such
-//! damage. It starts the DNS server as a separate process, and `netpipe events` follows what the
-//! agent reports.
-//!
-//! Repairs get in the way of a user who wants to change something by hand.
-//! `netpipe agent pause br0 --for 30m` therefore suspends the repairs of `br0`, or of the whole
-//! host if no object is named. Pauses are written to a file in the state directory, so they survive
-//! a restart of the agent.
-//!
-//! The agent's own logic is in the crate `netpipe_agent`. Start reading at `AgentCommand::run`.
 
 use std::path::PathBuf;
 
@@ -31,7 +19,6 @@ use netpipe_spec::{escape_and_truncate, find_similar_name};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{clock, fd_store};
 
-/// The longest pause that `agent pause --for` accepts: one week.
 const MAX_PAUSE_SECS: u32 = 7 * 24 * 60 * 60;
 
 /// Run the background service that keeps this host's networks working
@@ -136,8 +123,6 @@ impl AgentCommand {
         let state_dir = settings.state_dir.clone();
         let is_json = out.is_json();
         let plugin_socket = self.docker_plugin.as_deref();
-        // The agent's log lines get no prefix, whereas `netpipe events` starts each line with the
-        // time.
         let no_prefix = "";
         let log_event =
             move |event: &AgentEvent| print_event(event, no_prefix, &ConsolePrinter::new(is_json));
@@ -168,7 +153,6 @@ impl AgentCommand {
         Ok(())
     }
 
-    /// Returns whether the agent runs the DNS server, and how that server's log is printed.
     fn dns_server_mode(&self, out: &ConsolePrinter) -> DnsServerMode {
         if self.no_dns {
             return DnsServerMode::Off;
@@ -208,7 +192,6 @@ impl AgentCommand {
     }
 }
 
-/// Runs `netpipe agent status`, which asks the running agent for its state and prints the answer.
 fn print_status(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
     let status = netpipe_context::agent::query_status(
         &global.with_settings_file_defaults()?.state_dir_or_default(),
@@ -225,7 +208,6 @@ fn print_status(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         out.print_field("store", &status.store);
     }
 
-    // List each container engine that the agent watches, and whether the agent has reached it yet.
     for engine in &status.engines {
         let state = if status.connected.contains(engine) {
             "connected"
@@ -267,7 +249,6 @@ fn format_repair_pause(pause: &AgentPause) -> String {
 /// Resolves the argument of `agent pause` or `agent resume` to the object's name in the records. A
 /// container may be specified by its ID.
 fn pause_arg_to_recorded_object_name(ctx: &Context, object_arg: &str) -> Result<String> {
-    // Collect every name by which a user could refer to a recorded object.
     let mut known_names = Vec::new();
     for kind in ObjectKind::ALL {
         let objects = kind.list_objects(ctx)?;
@@ -328,7 +309,6 @@ fn pause_repairs(
     pause::update_pause_file(
         &global.with_settings_file_defaults()?.state_dir_or_default(),
         |pauses| {
-            // A new pause replaces an earlier pause of the same object.
             pauses.retain(|other| other.name != pause.name);
             pauses.push(pause.clone());
         },
@@ -366,7 +346,6 @@ fn resume_repairs(
     };
 
     let (resumed, still_paused) = pause::update_pause_file(&state_dir, |pauses| {
-        // Without a name, take out all pauses. Return the ended pauses, and those that remain.
         let resumed = pauses.extract_if(.., |pause| name.is_none() || pause.name == name);
         (resumed.collect::<Vec<_>>(), pauses.clone())
     })?;
@@ -405,9 +384,7 @@ fn format_duration(seconds: u64) -> String {
     }
 }
 
-/// Prints an agent event as JSON, or as a line of text that starts with `prefix`.
 fn print_event(event: &AgentEvent, prefix: &str, out: &ConsolePrinter) {
-    // The text consists of whichever of these fields the event has.
     let parts = [
         &event.host,
         &event.engine,
@@ -433,8 +410,6 @@ fn init_logging_and_tune_malloc(
     global: &GlobalOptions,
 ) -> ConsolePrinter {
     netpipe_sys::heap::tune_malloc_for_low_memory();
-    // Without `--log-format`, the log is JSON unless stdout is a terminal. `--json` makes it JSON
-    // in any case.
     let logs_json = format.map_or_else(
         || !ConsolePrinter::is_terminal(),
         |format| format == LogFormat::Json,

@@ -1,12 +1,7 @@
 //! The `netpipe apply -f topology.yaml` command, which makes the host match a file.
 //!
-//! The file, called a topology, describes networks, bridges, tunnels and the containers that are
-//! attached to them. `netpipe_topology::apply` works out the changes and makes them. This file
-//! loads the topology, shows a progress bar, and prints the report.
-//!
-//! A run can succeed in part. If the attachment of `web` fails and that of `db` works, `db` stays
-//! attached. The report therefore has one result for each change, and is printed in full before
-//! `require_all_applied` decides whether the command has failed.
+//! A run can succeed in part. The report therefore has one result for each change, and is printed
+//! in full before `require_all_applied` decides whether the command has failed.
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -107,7 +102,6 @@ impl RunCommand for ApplyTopologyCommand {
     }
 }
 
-/// Returns the networks that `apply` has successfully added, changed or removed.
 fn list_changed_networks(report: &ApplyReport) -> Vec<NetworkName> {
     let mut names = Vec::new();
     for (change, result) in &report.changes {
@@ -181,7 +175,6 @@ fn print_apply_report(report: &ApplyReport, out: &ConsolePrinter) {
     ));
 }
 
-/// Returns the object's kind, its name, and a short description if the change has one.
 fn describe_changed_object(change: &ResourceChange) -> String {
     // A section of the file is named by the plural of the kind, such as `bridges`.
     let kind = change.kind.section_name().trim_end_matches('s');
@@ -202,7 +195,6 @@ fn change_to_json((change, result): &(ResourceChange, ChangeResult)) -> Value {
     view
 }
 
-/// Fails if a signal interrupted `apply`, or if any change was not applied.
 fn require_all_applied(report: &ApplyReport) -> Result<()> {
     let total = report.changes.len();
     let applied = report.count_matching(is_applied);

@@ -24,7 +24,6 @@ use netpipe_spec::{
 };
 use netpipe_topology::hooks::AttachOrShapeOutcome;
 
-/// How many seconds `--wait` waits if it is given without a value.
 const DEFAULT_WAIT_SECS: &str = "60";
 
 /// Connect a container to a network, a bridge, a network interface or another container
@@ -259,7 +258,6 @@ impl AttachCommand {
         Ok(())
     }
 
-    /// Resolves the TARGET and LINK arguments, and builds the attach request.
     pub fn into_request(self, ctx: &Context) -> Result<AttachRequest> {
         self.reject_replace_option()?;
 
@@ -386,7 +384,6 @@ pub fn print_outcome_and_differences(outcome: &AttachOutcome, out: &ConsolePrint
     exact_output::print_corrected_differences(&outcome.differences, out);
 }
 
-/// Prints the warnings of an attach, and one line that says what happened to the attachment.
 pub fn print_outcome(outcome: &AttachOutcome, out: &ConsolePrinter) {
     for warning in &outcome.warnings {
         out.print_warning(warning);
@@ -399,7 +396,6 @@ pub fn print_outcome(outcome: &AttachOutcome, out: &ConsolePrinter) {
     let link = record.link_label();
     let addresses = comma_list_or_dash(record.static_and_leased_addresses());
 
-    // Each of these suffixes is an empty string if the attachment has nothing to report for it.
     let peer_text = format_veth_peer_suffix(record);
     let freed_text = format_freed_addresses_suffix(outcome);
     let services_text = format_services_suffix(record);
@@ -408,7 +404,6 @@ pub fn print_outcome(outcome: &AttachOutcome, out: &ConsolePrinter) {
     out.print_line(&format!("{verb}: {target} {ifname} in {link} with {addresses}{peer_text}{freed_text}{services_text}{access_list_text}"));
 }
 
-/// Returns the first word of the outcome's line. `AttachChangeKind` explains each of the words.
 fn verb_for_change(change: AttachChangeKind) -> &'static str {
     match change {
         AttachChangeKind::Attached => "attached",
@@ -421,7 +416,6 @@ fn verb_for_change(change: AttachChangeKind) -> &'static str {
     }
 }
 
-/// Formats the addresses of the other end, if the attachment is a veth pair to another target.
 fn format_veth_peer_suffix(record: &AttachmentRecord) -> String {
     let Some(peer) = &record.peer else {
         return String::new();

@@ -1,10 +1,8 @@
 //! Finds the positional arguments of an attach command line without parsing their values.
 //!
-//! Suppose the user types `netpipe attach --mtu 1400 br0 web`, with the container and the bridge in
-//! the wrong order. The error's hint should show the same line with those two words swapped. That
-//! requires the words as they were typed and the positions of `br0` and `web`, which the parsed
-//! arguments no longer have. So this file scans the line again, and asks clap's definitions which
-//! options take a value, in order to skip words such as `1400`.
+//! A hint shows the user's line with some words replaced, for which it needs them as they were
+//! typed. So this file scans the line again, and asks clap's definitions which options take a
+//! value.
 
 use std::ffi::OsString;
 
@@ -42,7 +40,6 @@ pub fn scan_positional_args(argv: &[OsString]) -> Option<OriginalAttachArgv> {
         } else if arg == "--" {
             after_double_dash = true;
         } else if let Some(option) = arg.strip_prefix('-') {
-            // Skip the option's value.
             if option_takes_next_arg(&options, option) {
                 remaining.next();
             }

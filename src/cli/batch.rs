@@ -1,9 +1,7 @@
 //! The `netpipe batch` command, which runs a file of attach commands.
 //!
-//! Each line, such as `attach web br0 10.0.0.5/24`, is split as a shell would split it and parsed
-//! like netpipe's own command line. All lines are parsed before anything is attached, so a syntax
-//! error in the last line changes nothing. After that, a failed attachment does not stop the
-//! others, and the failures are reported together at the end, with their line numbers.
+//! All lines are parsed before anything is attached, so a syntax error in the last line changes
+//! nothing. After that, a failed attachment does not stop the others.
 
 use std::path::PathBuf;
 
@@ -17,7 +15,6 @@ use netpipe_base::{Error, Result, ResultExt as _, non_comment_lines};
 use netpipe_console::output::ConsolePrinter;
 use netpipe_context::Context;
 
-/// The maximum size of a batch file.
 const MAX_BATCH_FILE_BYTES: u64 = 8 << 20;
 
 /// A parsed command takes a hundred times the bytes of its line, so the file's size is no bound.
@@ -93,7 +90,6 @@ impl BatchAttachCommand {
     }
 }
 
-/// Returns the file's commands, each with its line number.
 fn parse_batch_file(text: &str) -> Result<Vec<(usize, AttachCommand)>> {
     if non_comment_lines(text).nth(MAX_COMMANDS).is_some() {
         let message = format!("the file has more than {MAX_COMMANDS} commands");

@@ -1,13 +1,5 @@
-//! The `netpipe bridge` commands, which manage Linux and Open vSwitch (OVS) bridges.
-//!
-//! `netpipe bridge add br0 --address 10.0.0.1/24` creates a bridge or adds settings to an existing
-//! one. The library makes the changes, so most of this file is about output. `bridge list` and
-//! `bridge show` also cover bridges that other tools have created, and call a bridge owned if
-//! netpipe created it.
-//!
-//! The two kinds of bridge are described by different types, but are printed in one table. Both are
-//! therefore converted to a `BridgeView`, whose fields are also the `--json` output. Start reading
-//! at `BridgeCommand::run`.
+//! The `netpipe bridge` commands, which manage Linux and Open vSwitch (OVS) bridges. Both kinds are
+//! converted to a `BridgeView`, whose fields are also the `--json` output.
 
 use clap::{Args, Subcommand};
 use ipnetwork::IpNetwork;
@@ -192,7 +184,6 @@ impl BridgeAddArgs {
         Ok(())
     }
 
-    /// Runs `bridge add --exact`, which changes an existing bridge to match `item`.
     fn run_exact(
         &self,
         ctx: &Context,
@@ -235,7 +226,6 @@ impl BridgeAddArgs {
     }
 }
 
-/// Prints whether `bridge add` created the bridge, or the changes that it made.
 fn print_add_outcome(
     name: &IfName,
     outcome: &BridgeAddOutcome,
@@ -243,8 +233,6 @@ fn print_add_outcome(
     out: &ConsolePrinter,
 ) {
     let BridgeAddOutcome { created, changes } = outcome;
-    // A repeated `bridge add` can change an existing bridge. If there are no such changes to list,
-    // one line says whether the bridge was created.
     if changes.is_empty() && differences.is_empty() {
         // `"made"` is the JSON key of the `created` flag. The text output says "created" or "there
         // already".
@@ -288,7 +276,6 @@ fn format_table_row(view: &BridgeView<'_>) -> Vec<String> {
     ]
 }
 
-/// Returns the bridge's VLAN protocol, or a dash if the bridge does not filter by VLAN.
 fn format_vlan_protocol(view: &BridgeView<'_>) -> String {
     comma_list_or_dash(view.vlan_filtering.then_some(view.vlan_protocol))
 }
@@ -297,8 +284,6 @@ fn not_found_error(name: &IfName) -> Error {
     Error::not_found(format!("no such bridge: {name}")).with_hint("see `netpipe bridge list`")
 }
 
-/// Runs `bridge show` for a Linux bridge. Prints either the JSON view or the lines of text,
-/// depending on `--json`.
 fn print_linux_bridge(ctx: &Context, name: &IfName, out: &ConsolePrinter) -> Result<()> {
     let linux_bridge = bridge::find(ctx, name)?.ok_or_else(|| not_found_error(name))?;
     let view = BridgeView::from(&linux_bridge);
@@ -426,7 +411,6 @@ fn build_ovs_port_views(state: &ovs_bridge::OvsBridgeState) -> Vec<OvsPortView<'
     views
 }
 
-/// Runs `bridge show` for an Open vSwitch bridge.
 fn print_ovs_bridge(ctx: &Context, name: &IfName, out: &ConsolePrinter) -> Result<()> {
     let ovs_state = ovs_bridge::find(ctx, name)?.ok_or_else(|| not_found_error(name))?;
     let view = BridgeView::from(&ovs_state);
@@ -454,8 +438,6 @@ fn print_ovs_bridge(ctx: &Context, name: &IfName, out: &ConsolePrinter) -> Resul
     Ok(())
 }
 
-/// Formats a port for `bridge show`: its name, followed in parentheses by any details such as its
-/// VLAN and its owner.
 fn format_ovs_port(port: &OvsPortView<'_>) -> String {
     let mut parts = Vec::new();
     if !port.kind.is_empty() {

@@ -1,19 +1,8 @@
 //! The `netpipe check` command, which compares the host with netpipe's records and can repair the
 //! differences.
 //!
-//! Suppose `web` was attached with 10.0.0.5/24, and someone has since deleted that address by hand.
-//! Such a difference from the record is called drift. `netpipe check` prints it and fails, and
-//! `netpipe check --repair` puts the address back. Not all drift can be repaired: if `web` has
-//! stopped, the remedy is `docker start`, which the error suggests in a hint.
-//!
-//! The crate `netpipe_reconcile` compares and repairs, and returns one outcome for each object. In
-//! an outcome, `diff.lines` describes the drift. `diff.remedy` is set if anything needs doing,
-//! which for the record of an unfinished command is the case even without lines. `repair` is the
-//! result of the repair, if one was attempted.
-//!
-//! This file selects and prints the outcomes, and decides the exit status. It also warns of
-//! problems that are not drift, such as another host that is down. Start reading at
-//! `CheckDriftCommand::run`.
+//! In an outcome, `diff.lines` describes the drift. `diff.remedy` is set if anything needs doing,
+//! which for the record of an unfinished command is the case even without lines.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -140,7 +129,6 @@ impl RunCommand for CheckDriftCommand {
     }
 }
 
-/// The longest time for which `check` retries while Docker is starting or stopping a container.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 const SETTLE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -240,8 +228,6 @@ impl CheckDriftCommand {
             }
         }
 
-        // Warn of faulty exits. An exit is the address or link through which a tenant's outbound
-        // traffic must leave.
         if target.is_none() {
             // `None` selects all tenants. Errors are ignored, because these are only warnings.
             let reports = diagnose::diagnose_exits_on_this_host(ctx, None).unwrap_or_default();
@@ -254,7 +240,6 @@ impl CheckDriftCommand {
     /// Returns one object's row of the `--json` output. Its `repaired` field is null if no repair
     /// was attempted.
     fn object_drift_to_json(&self, ctx: &Context, outcome: &ObjectReconcileOutcome) -> Value {
-        // A row starts with the host and the fields that identify the object.
         let fields = match outcome.object.attachment_record() {
             Some(record) => json!(AttachmentView::from(record)),
             None => outcome.object.json_id_fields(),
@@ -276,7 +261,6 @@ impl CheckDriftCommand {
         row
     }
 
-    /// Fails if any object has drift that was not repaired. The error's hints name the remedies.
     fn require_no_drift(&self, outcomes: &[ObjectReconcileOutcome]) -> Result<()> {
         let drifted: Vec<_> = outcomes
             .iter()
@@ -306,7 +290,6 @@ impl CheckDriftCommand {
         Err(error)
     }
 
-    /// Returns the hint for the `drifted` objects whose remedy is a repair.
     fn repair_hint(&self, drifted: &[&ObjectReconcileOutcome]) -> &'static str {
         if !self.repair && self.inside {
             return "the same command with --repair restores them";
@@ -398,7 +381,6 @@ fn should_show(outcome: &ObjectReconcileOutcome, scope: ReconcileScope<'_>) -> b
     is_requested || outcome.diff.remedy.is_some()
 }
 
-/// Returns the sort key of the output: attachments come first, ports and routes last.
 fn display_rank(kind: ObjectKind) -> u8 {
     match kind {
         ObjectKind::Attachment => 0,
@@ -430,7 +412,6 @@ fn is_record_unreadable(outcome: &ObjectReconcileOutcome) -> bool {
     outcome.diff.remedy == Some(DriftRemedy::Unreadable)
 }
 
-/// Returns the word that follows an object's label in the output, with the word's colour.
 fn status_colour_and_word(outcome: &ObjectReconcileOutcome) -> (StatusColour, &'static str) {
     if is_record_unreadable(outcome) && outcome.kind == ObjectKind::Attachment {
         return (StatusColour::Bad, "unreadable");
@@ -452,7 +433,6 @@ fn print_object_drift(outcome: &ObjectReconcileOutcome, out: &ConsolePrinter) {
     for line in &outcome.diff.lines {
         out.print_line(&format!("  {line}"));
     }
-    // A failed repair's error is printed unless the same text was just printed as drift.
     if let Some(Err(error)) = &outcome.repair
         && !outcome.diff.lines.contains(&error.to_string())
     {
@@ -473,7 +453,6 @@ fn format_checked_object_kinds(outcomes: &[ObjectReconcileOutcome]) -> String {
     if has_any(&[ObjectKind::Tunnel, ObjectKind::SwitchTunnel]) {
         labels.push("tunnels");
     }
-    // Ports and routes are always named together.
     if has_any(&[ObjectKind::Port, ObjectKind::Route]) {
         labels.extend(["ports", "routes"]);
     }

@@ -1,13 +1,8 @@
 //! The `netpipe completions` command, and the completion candidates that its shell scripts request.
 //!
-//! A user who types `netpipe attach web net:` and presses Tab wants to see the networks that exist
-//! right now, which a fixed script cannot know. So the script that `generate_script` returns
-//! contains no names. On each Tab, it runs netpipe again with an environment variable set, and
-//! `print_candidates_if_shell_asks` answers.
-//!
-//! clap completes subcommands and options by itself. For names, this file walks clap's command tree
-//! and gives each suitable argument a function that lists containers, bridges or networks. If
-//! netpipe's records cannot be opened, the user sees no names and no error.
+//! A script contains no names. On each Tab, it runs netpipe again with an environment variable set,
+//! and `print_candidates_if_shell_asks` answers. If the records cannot be opened, the user sees no
+//! names and no error.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -52,7 +47,6 @@ impl CompletionsCommand {
     }
 }
 
-/// Returns the completion script for the shell called `name`.
 pub(super) fn generate_script(name: &str) -> Result<String> {
     let shells = Shells::builtins();
     let shell = shells
@@ -182,7 +176,6 @@ fn build_completion_command() -> clap::Command {
     root.subcommands([help, clap::Command::new("version")])
 }
 
-/// A function that lists the names of one kind of object on this host.
 type ListNamesFn = fn(&Context) -> Vec<String>;
 
 /// Adds completion of object names to the arguments of `command` and of its subcommands. `parent`
@@ -193,7 +186,6 @@ fn add_completers_to_command_tree(command: clap::Command, parent: &str) -> clap:
     command.mut_subcommands(|subcommand| add_completers_to_command_tree(subcommand, &name))
 }
 
-/// Adds completion to `arg` if the argument names an existing object.
 fn add_completer_to_arg(arg: clap::Arg, command_name: &str, parent: &str) -> clap::Arg {
     // `attach -i` names a new interface, so do not offer the existing names.
     if command_name == "attach" && arg.get_id() == "ifname" {
@@ -257,8 +249,6 @@ fn name_lister_for_arg(parent: &str, argument: &str) -> Option<ListNamesFn> {
     })
 }
 
-/// Returns the DNS names of all tenants, sorted and without duplicates. The list is empty if the
-/// names cannot be read.
 fn list_dns_names(ctx: &Context) -> Vec<String> {
     let tables = NameTablesByTenant::read(ctx);
     let names = tables
@@ -298,8 +288,6 @@ fn list_candidates(list_names: ListNamesFn) -> Vec<CompletionCandidate> {
         .collect()
 }
 
-/// Opens the store read-only and calls `list_names`. Returns no names if the store cannot be
-/// opened.
 fn read_names_from_store(list_names: ListNamesFn) -> Vec<String> {
     // Parse a dummy command line, so that the global options get their defaults from the
     // environment.

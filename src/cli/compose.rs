@@ -124,7 +124,6 @@ pub fn strip_empty_provider_options(mut args: Vec<OsString>) -> (Vec<OsString>, 
     (args, called_by_compose)
 }
 
-/// Returns whether the command is `compose` with `up`, `down` or `stop`.
 fn is_call_from_compose(args: &[OsString]) -> bool {
     let is_verb = |arg: &OsString| ["up", "down", "stop"].iter().any(|verb| arg == verb);
     args.get(1).is_some_and(|arg| arg == "compose") && args.iter().any(is_verb)
@@ -276,7 +275,6 @@ fn require_project_name(project: Option<ComposeName>) -> Result<ComposeName> {
     })
 }
 
-/// Runs `compose list`, for one project or, if `project` is `None`, for all of them.
 fn print_provider_service_table(
     ctx: &Context,
     project: Option<&ComposeName>,

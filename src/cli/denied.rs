@@ -1,14 +1,8 @@
 //! The `netpipe denied` command, which shows the traffic that access lists have denied.
 //!
-//! An access list is a container's or a network's firewall rules. Suppose `db` was attached with
-//! `--in '5432 from api'`, and the container `worker` now fails to connect to it. The command shows
-//! a row for that traffic, with the list that blocked it and the entry that would allow it. With
-//! `--suggest`, it prints Compose labels with such entries instead, as YAML that can be saved as an
-//! override file.
-//!
-//! Each host logs the packets that it denies, so the logs are first collected from all hosts. A
-//! host may fail to respond, and such a missing part of the logs is called a gap. The output
-//! mentions gaps, so that an incomplete result is not mistaken for proof that nothing was denied.
+//! Each host logs the packets that it denies. A host that fails to respond leaves a *gap*, which
+//! the output mentions, so that an incomplete result is not mistaken for proof that nothing was
+//! denied.
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -99,7 +93,6 @@ impl RunCommand for DeniedTrafficCommand {
     }
 }
 
-/// Prints the output of `--suggest`: Compose labels that would allow the observed traffic.
 fn print_suggestions(deny_logs: &CollectedDenyLogs, target: Option<&Target>, out: &ConsolePrinter) {
     let suggestions = deny_logs.suggest_access_lists(target);
     // A suggestion with `is_repeated` only restates a service's current access lists, so leave it
@@ -119,8 +112,6 @@ fn print_suggestions(deny_logs: &CollectedDenyLogs, target: Option<&Target>, out
     }
 }
 
-/// Returns the message for an empty result, which depends on whether the logs have gaps and whether
-/// any access list exists.
 fn format_nothing_denied(deny_logs: &CollectedDenyLogs, target: Option<&Target>) -> String {
     let target_text = target.map_or_default(|target| format!(" from or to {target}"));
     let hours = DENY_LOG_TIMEOUT.as_secs() / 3600;
@@ -142,7 +133,6 @@ fn format_nothing_denied(deny_logs: &CollectedDenyLogs, target: Option<&Target>)
 }
 
 fn print_table(rows: &[DeniedTrafficRow], show_hosts: bool, out: &ConsolePrinter) {
-    // The `TENANT` column is useful only if the rows belong to different tenants.
     let show_tenants = rows.iter().any(|row| row.tenant != rows[0].tenant);
     let mut header = vec!["FROM", "TO", "PORT", "PACKETS", "STATE"];
     if show_tenants {

@@ -1,14 +1,6 @@
 //! The `netpipe detach` command, which disconnects a container from a network.
 //!
-//! The library does the removal, so this file is mostly about working out what the user means.
-//! Suppose the container `web` has the interface `np0` on `br0`, with 10.0.0.5. Then
-//! `netpipe detach web np0`, `netpipe detach web br0` and `netpipe detach 10.0.0.5` all remove
-//! that interface, or attachment. The code calls the container the target, and a word such as `br0`
-//! or `10.0.0.5` a search term.
-//!
-//! `select_attachments` turns the arguments into a `DetachScope`. Finding nothing to detach is
-//! normally not an error, so that the command can be repeated. Start reading at
-//! `DetachCommand::run`.
+//! Finding nothing to detach is normally not an error, so that the command can be repeated.
 
 use clap::Args;
 
@@ -54,9 +46,7 @@ pub struct DetachCommand {
     dry_run: bool,
 }
 
-/// The attachments that the arguments of `detach` select, or the reason why they select none.
 enum DetachScope {
-    /// Detach the selected interfaces of this target.
     Interfaces(Target, InterfaceSelector),
     /// Nothing is selected, because no interface of this target matches the IFNAME argument.
     NoInterface(Target),
@@ -136,7 +126,6 @@ impl DetachCommand {
         Ok(())
     }
 
-    /// Selects the attachments that `target_arg` and the other arguments refer to.
     fn select_attachments(
         &self,
         ctx: &Context,

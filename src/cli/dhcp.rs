@@ -1,12 +1,7 @@
 //! The `netpipe dhcp` commands, which list, renew and release leases.
 //!
-//! After `netpipe attach web br0 dhcp`, the new interface of `web` (an attachment) has a leased
-//! address, which the kernel removes when the lease expires. Something therefore has to keep
-//! renewing the lease. netpipe's daemon, the agent, does so if it is running. Otherwise
-//! `netpipe dhcp hold web` runs a process for that purpose.
-//!
-//! The code calls that process the renewer, while the output, after the command's name, calls it
-//! the holder. `netpipe attach --hold` starts it through this file too.
+//! Without the agent, `netpipe dhcp hold` runs a process that renews the leases. The code calls it
+//! the *renewer*, and the output the *holder*.
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde::Serialize;
@@ -191,7 +186,6 @@ fn format_time_left(seconds: u32, out: &ConsolePrinter) -> String {
     }
 }
 
-/// Runs `dhcp list`.
 fn print_leases(ctx: &Context, out: &ConsolePrinter, target: Option<&Target>) -> Result<()> {
     let records = dhcp::list_leased_attachments(ctx, target)?;
     let now = unix_now_secs();
@@ -243,7 +237,6 @@ fn format_lease_rows(
     rows
 }
 
-/// Returns the JSON views of the leases that an attachment has actually obtained.
 fn build_lease_views(
     record: &AttachmentRecord,
     renewer_pid: Option<u32>,

@@ -1,11 +1,6 @@
 //! The `netpipe direct-route` commands, which route to the container subnets of other hosts without
 //! a tunnel.
 //!
-//! Suppose two hosts share a LAN, and the one at 192.168.7.2 has its containers in 10.2.0.0/24. On
-//! the other host, `netpipe direct-route add 10.2.0.0/24 via 192.168.7.2` adds the route and turns
-//! on forwarding. This file rejects arguments that cannot work, such as a multicast subnet, calls
-//! the library, and prints the result.
-//!
 //! These routes and netpipe's NAT use the same forwarding sysctls, so each change of a route is
 //! followed by `sync_nat_with_host_routing`.
 
@@ -83,7 +78,6 @@ pub struct DirectRouteAddArgs {
     dry_run: bool,
 }
 
-/// Parses the container subnet of another host, in the syntax of a route's destination.
 fn parse_container_subnet(text: &str) -> std::result::Result<IpNetwork, String> {
     let reject = |reason: &str| {
         let text = escape_and_truncate(text);
@@ -108,8 +102,6 @@ fn parse_container_subnet(text: &str) -> std::result::Result<IpNetwork, String> 
     }
 }
 
-/// Parses the other host's address on the LAN, and rejects addresses that cannot identify another
-/// host.
 fn parse_next_hop(text: &str) -> std::result::Result<IpAddr, String> {
     let escaped = escape_and_truncate(text);
     let reject = |reason: &str| {

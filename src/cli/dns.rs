@@ -1,13 +1,7 @@
 //! The `netpipe dns` command, which shows the DNS records of containers and services.
 //!
-//! A user who wonders why `web` does not resolve has two questions: whether the name exists, and
-//! whether a server answers. `netpipe dns web` answers the first from netpipe's records, without
-//! sending a query. `netpipe dns` alone lists all names, and then also says at which addresses DNS
-//! is served, or why it is not.
-//!
-//! A tenant is an isolated group of networks. Each tenant has its own table of names, which is
-//! served at the gateways of its networks. The names without a tenant are served at the addresses
-//! of the host's bridges.
+//! It answers from netpipe's records, without sending a query. A tenant's names are served at the
+//! gateways of its networks, and those without a tenant at the addresses of the host's bridges.
 
 use clap::Args;
 
@@ -113,7 +107,6 @@ fn print_records(records: Vec<&NameRecord>, out: &ConsolePrinter) {
 }
 
 impl ListDnsRecordsCommand {
-    /// Prints the addresses at which the DNS server answers queries for `selected_tables`.
     fn print_server_addresses(
         &self,
         ctx: &Context,

@@ -1,9 +1,7 @@
 //! The `netpipe doctor` command, which checks that this host can run netpipe.
 //!
-//! The library runs the checks and returns a finding for each, which this file prints as a table
-//! with a verdict. Many checks concern features that a given host does not use. Their findings have
-//! `matters` set to `false`: they are shown only with `--all` or `--json`, and they do not affect
-//! the verdict or the exit status.
+//! A finding without `matters` concerns a feature that this host does not use. It is shown only
+//! with `--all` or `--json`, and affects neither the verdict nor the exit status.
 
 use std::path::PathBuf;
 
@@ -72,7 +70,6 @@ impl DoctorCommand {
     }
 }
 
-/// Returns the names of the checks that ended with `status` and are relevant to this host.
 fn list_relevant_checks(findings: &[Finding], status: FindingStatus) -> Vec<&str> {
     findings
         .iter()

@@ -1,17 +1,8 @@
 //! The `netpipe host drain` command, which takes a host out of load balancing before maintenance.
 //!
-//! Suppose the service `api`, a load-balanced address, has backend containers on `node2` and
-//! `node3`. Switching off `node3` would cut the connections that are open there.
-//! `netpipe host drain node3` first records the host as drained, so that new connections go to
-//! `node2`, and then waits until the open connections have ended. If some remain at the timeout,
-//! the command fails, or with `--close` closes them. The host stays drained until `--undo`.
-//!
-//! Before recording the drain, the command reads its impact: the affected backends, the services
-//! that are left without one, and in `awaited` the containers whose connections it waits for.
-//!
-//! systemd runs the command with `--shutdown` when a host goes down. That drain applies to a host
-//! in a fabric, a group of hosts that share their services, and it ends with the next boot. Start
-//! reading at `DrainArgs::run`.
+//! It records the host as drained, so that new connections go elsewhere, and then waits until the
+//! open ones have ended. The host stays drained until `--undo`. systemd runs the command with
+//! `--shutdown` when a fabric's host goes down, and that drain ends with the next boot.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -34,7 +25,6 @@ use netpipe_tenants::drain::{
 };
 use netpipe_tenants::{drain, mesh};
 
-/// The longest `--timeout`: one year.
 const MAX_TIMEOUT_SECS: u32 = 365 * 24 * 60 * 60;
 
 #[derive(Debug, Args)]
@@ -97,7 +87,6 @@ impl DrainArgs {
         self.wait_and_report(ctx, host, record_changed, &impact, out)
     }
 
-    /// Returns how long to wait for the connections to end, and how to print the progress.
     fn wait_options(&self) -> DrainWaitOptions<'static> {
         let mut timeout = self
             .timeout
@@ -159,7 +148,6 @@ impl DrainArgs {
         Ok(())
     }
 
-    /// Returns the error for a host whose connections are still open, or could not be counted.
     fn unfinished_drain_error(
         &self,
         ctx: &Context,
@@ -188,7 +176,6 @@ impl DrainArgs {
     }
 }
 
-/// Returns whether the connections were counted, and none is left.
 fn is_confirmed_empty(remaining: &ConnectionsLeftOnDrainedHost) -> bool {
     remaining.count() == Some(0)
 }
@@ -213,7 +200,6 @@ fn still_drained_hint(host: &str) -> String {
     )
 }
 
-/// Runs `host drain --undo`, after which the host's backends receive new connections again.
 fn undo_drain(ctx: &Context, host: &str, out: &ConsolePrinter) -> Result<()> {
     let changed = drain::end_host_drain_if(ctx, host, |_any_drain| true)?;
 
@@ -230,8 +216,6 @@ fn undo_drain(ctx: &Context, host: &str, out: &ConsolePrinter) -> Result<()> {
     Ok(())
 }
 
-/// Builds the `--json` output of a drain. Its field `closed` is 0, and `wait_and_report` overwrites
-/// it.
 fn drain_result_to_json(
     host: &str,
     changed: bool,
@@ -310,9 +294,6 @@ fn drain_for_shutdown(
         return print_unchanged("this host is not shutting down");
     }
 
-    // Another host can take over only if this host is in a fabric, a group of hosts that share
-    // their services. Otherwise use the default impact, which has no backends, so that nothing is
-    // drained.
     let is_in_fabric = ctx.membership.is_some();
     let impact = if is_in_fabric && host_may_have_backends(ctx) {
         HostDrainImpactOnServices::read(ctx, &ctx.host)?

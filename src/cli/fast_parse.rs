@@ -1,11 +1,8 @@
 //! A fast path for parsing the command line.
 //!
-//! clap normally builds the definitions of all subcommands before it parses anything, which takes
-//! longer than the parsing itself. For `netpipe attach web br0 auto`, this file looks at the first
-//! word, builds the definition of `attach` alone, and parses with that.
-//!
-//! The fast path prints no help and no errors. Whenever it does not succeed, it returns `None`, and
-//! the caller parses the same line again with the full definition.
+//! clap builds the definitions of all subcommands before it parses anything, which takes longer
+//! than the parsing itself. This file builds only that of the first word. It prints no help and no
+//! errors: after any failure, the caller parses the line again with the full definition.
 
 use std::ffi::OsString;
 
@@ -73,12 +70,10 @@ pub(crate) fn try_parse_args(args: &[OsString]) -> Option<Cli> {
     }
 }
 
-/// Parses a command whose arguments are a clap `Args` struct.
 fn parse_args_struct<A: Args>(args: &[OsString], to_command: fn(A) -> Command) -> Option<Cli> {
     parse_with_definition(args, A::augment_args, to_command)
 }
 
-/// Parses a command whose arguments are a clap `Subcommand` enum, such as `bridge add`.
 fn parse_subcommand_enum<S: Subcommand>(
     args: &[OsString],
     to_command: fn(S) -> Command,

@@ -1,10 +1,6 @@
 //! The `netpipe gc` command, which cleans up after crashed commands and removed containers.
 //!
-//! A container that is removed with `docker rm` does not tell netpipe, so its address can stay
-//! allocated. A netpipe command that is killed can leave half of its changes behind. The crate
-//! `netpipe_reconcile` finds and removes such leftovers. This file then also undoes what netpipe
-//! has set up for Compose projects that no longer exist, and prints what was done. Errors of single
-//! items are collected and reported at the end.
+//! Errors of single items are collected and reported at the end.
 
 use clap::Args;
 use serde_json::json;
@@ -76,7 +72,6 @@ impl RunCommand for GcCommand {
 }
 
 impl GcCommand {
-    /// Removes the leftovers, and adds each action and each item's error to `report`.
     fn collect_garbage(
         &self,
         ctx: &Context,

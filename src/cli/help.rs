@@ -1,10 +1,5 @@
 //! Lays out the command line for help texts, usage lines and manual pages.
 //!
-//! `netpipe attach` has dozens of options, and clap's default help would list them in one block
-//! with the examples at the very end. This file moves the examples to the top, groups the options
-//! under headings such as "VLAN", and hides most options of the shared store, which every
-//! subcommand inherits.
-//!
 //! Applying the layout builds every subcommand's definition, which is slow. Parsing therefore uses
 //! the unmodified clap definition, and if that ends in a help request, the line is parsed again
 //! with the layout.
@@ -45,8 +40,6 @@ compose-up: Network: network parent subnet gateway range exclude network-mtu dns
 compose-up: Tunnel: tunnel kind local remote group key vni dev
 compose-up: Tunnel: ttl tos port mtu learning tunnel-address route";
 
-/// Returns the heading under which `option` of `subcommand` is shown, or `None` if
-/// `OPTION_GROUP_HEADINGS` does not list the option.
 fn find_option_heading(subcommand: &str, option: &str) -> Option<&'static str> {
     OPTION_GROUP_HEADINGS.lines().find_map(|line| {
         let (name, group) = line.split_once(": ")?;
@@ -63,7 +56,6 @@ pub fn with_help_layout(mut root: Command) -> Command {
     move_examples_before_options(root).mut_subcommands(with_subcommand_layout)
 }
 
-/// Applies the help layout to a subcommand, and to all subcommands below it.
 fn with_subcommand_layout(command: Command) -> Command {
     // clap's display name of `netpipe bridge add` is `netpipe-bridge-add`.
     let name = command.get_display_name().unwrap_or_default();
@@ -78,7 +70,6 @@ fn with_subcommand_layout(command: Command) -> Command {
     move_examples_before_options(command).mut_subcommands(with_subcommand_layout)
 }
 
-/// Shortens the help of `--kv`, and hides the other options of the shared store.
 fn abbreviate_store_option(arg: clap::Arg) -> clap::Arg {
     match arg.get_id().as_str() {
         "kv" => arg
@@ -113,7 +104,6 @@ fn move_examples_before_options(command: Command) -> Command {
     }
 }
 
-/// Renders a help request or usage error again, with netpipe's help layout.
 pub fn rerender_help_or_usage_error(args: &[OsString], error: clap::Error) -> clap::Error {
     let command = match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
@@ -163,7 +153,6 @@ mod tests {
         }
     }
 
-    /// Returns the sections of examples of `command`, and of all subcommands below it.
     fn list_example_sections(command: &clap::Command) -> Vec<String> {
         let own = command.get_before_long_help().map(ToString::to_string);
         own.into_iter()

@@ -1,9 +1,7 @@
 //! The overview of commands that `netpipe --help` prints, and the topics of `netpipe help`.
 //!
-//! clap's own top-level help lists every command, option, file and environment variable, which is
-//! too long for a first look. `netpipe --help` therefore prints the one-screen `TOP_LEVEL_HELP`.
-//! The rest stays reachable by topic: `netpipe help files` renders clap's full help and cuts out
-//! the section "Files". `netpipe help commands` also sorts its section into groups.
+//! clap's own top-level help is too long for a first look. The rest stays reachable by topic:
+//! `netpipe help files` renders the full help and cuts out the section "Files".
 
 use std::ffi::OsString;
 
@@ -101,7 +99,6 @@ pub(super) fn format_version_or_help_topic(args: &[OsString]) -> Option<String> 
     }
 }
 
-/// Returns clap's list of commands, arranged under the headings of `COMMAND_GROUPS`.
 fn format_command_groups(root: Command) -> Option<String> {
     let section = extract_help_section(root, "Commands")?;
 

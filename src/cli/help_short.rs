@@ -6,7 +6,6 @@
 use clap::{Arg, Command};
 use netpipe_base::command;
 
-/// The number of examples that the short help shows.
 const SHORT_HELP_EXAMPLE_COUNT: usize = 2;
 
 /// The options that the short help shows for a command and its subcommands. A command that is not
@@ -93,7 +92,6 @@ mod tests {
     use crate::cli::help::{rerender_help_or_usage_error, with_help_layout};
     use crate::cli::help_overview::TOP_LEVEL_HELP;
 
-    /// Returns the command and all subcommands below it.
     fn list_command_tree(command: &Command) -> Vec<&Command> {
         let subcommands = command
             .get_subcommands()

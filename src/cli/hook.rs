@@ -1,9 +1,7 @@
 //! The `netpipe hook` command, the OCI hook that connects a container while it starts.
 //!
-//! `netpipe attach` works on a running container, whose program may need the network before the
-//! command has finished. With `docker run --device netpipe/net=lan IMAGE`, the container runtime
-//! instead calls `netpipe hook` after it has created the container's namespaces, and before the
-//! program starts. The `oci_hook` module does the work, and this file prints the outcomes.
+//! The runtime calls it after it has created the container's namespaces, and before the program
+//! starts.
 
 use std::ffi::OsString;
 use std::fmt::Display;

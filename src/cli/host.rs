@@ -1,18 +1,8 @@
 //! The `netpipe host` commands, which list, drain and remove hosts.
 //!
-//! Hosts can keep their records in one shared store. If `node3` dies for good, its records stay
-//! there, and the addresses of its containers stay allocated. `netpipe host del node3`, run on
-//! another host, deletes those records. It normally refuses while the agent, netpipe's daemon, is
-//! still running on `node3`.
-//!
-//! There is more to do in a fabric, where netpipe has also joined the hosts with tunnels;
-//! `ctx.membership` is set there. The removed host still has credentials, so it is revoked: its key
-//! is recorded as removed. If it was a manager, a host that keeps a copy of the store and admits
-//! other hosts, its disk also has the key of the fabric's certificate authority (CA). `--force`
-//! then replaces the CA.
-//!
-//! A removal first reads and checks everything in `HostRemoval::prepare`, which is all that a dry
-//! run needs. Draining is in the module `drain`. Start reading at `HostCommand::run`.
+//! A host that is removed from a fabric still has credentials, so it is *revoked*: its key is
+//! recorded as removed. A manager's disk also has the key of the fabric's CA, which `--force` then
+//! replaces.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -133,7 +123,6 @@ impl RunCommand for HostCommand {
     }
 }
 
-/// The arguments of `host del`.
 #[derive(Clone, Copy)]
 struct HostDelRequest<'a> {
     host: &'a str,
@@ -141,8 +130,6 @@ struct HostDelRequest<'a> {
     force: bool,
 }
 
-/// Runs `host del`: deletes another host's records and frees its addresses. In a fabric, also
-/// revokes the host.
 fn remove_host(ctx: &Context, out: &ConsolePrinter, request: HostDelRequest<'_>) -> Result<()> {
     let registry = ctx.registry()?;
     let removal = HostRemoval::prepare(ctx, &registry, request)?;
@@ -154,7 +141,6 @@ fn remove_host(ctx: &Context, out: &ConsolePrinter, request: HostDelRequest<'_>)
         return removal.remove_from_fabric(ctx, out);
     }
 
-    // This point is reached outside a fabric, in a dry run, or if the host does not exist.
     if removal.host_exists && !request.dry_run {
         registry.announce_departure(request.host)?;
         registry.delete_host_records(request.host, &removal.records)?;
@@ -175,8 +161,6 @@ struct HostStatusInFabric {
 }
 
 impl HostStatusInFabric {
-    /// Reads what the fabric knows about `host`. Returns the default if this host is not in a
-    /// fabric.
     fn read(ctx: &Context, host: &str) -> Result<Self> {
         if ctx.membership.is_none() {
             return Ok(Self::default());
@@ -199,7 +183,6 @@ impl HostStatusInFabric {
     }
 }
 
-/// A checked `host del` request, with everything that it removes.
 struct HostRemoval<'a> {
     request: HostDelRequest<'a>,
     records: HostRecordsToRemove,
@@ -287,7 +270,6 @@ impl<'a> HostRemoval<'a> {
         ca_result.map(drop)
     }
 
-    /// Prints the records and addresses that the removal deletes, and what remains to be done.
     fn print_text_report(&self, out: &ConsolePrinter) {
         let HostDelRequest { host, dry_run, .. } = self.request;
         let removed_label = if dry_run {
@@ -314,7 +296,6 @@ impl<'a> HostRemoval<'a> {
         out.print_line(&format!("{verb}: host {}", escape_and_truncate(host)));
     }
 
-    /// Returns the `--json` form of the text report.
     fn json_report(&self) -> Value {
         let mut records = Vec::new();
         for (kind, name) in &self.records.records {
@@ -334,7 +315,6 @@ impl<'a> HostRemoval<'a> {
     }
 }
 
-/// If the fabric's store is an external etcd, tells the user to change the credentials of that etcd.
 #[cfg(feature = "cluster")]
 fn warn_if_fabric_uses_external_etcd(ctx: &Context, out: &ConsolePrinter) {
     if let Some(store_config) = ctx.records.shared_store_config()
@@ -379,7 +359,6 @@ fn rotate_exposed_ca_if_forced(
         .into())
 }
 
-/// Runs `host list`.
 fn print_hosts(ctx: &Context, out: &ConsolePrinter) -> Result<()> {
     let listing = HostListing {
         agents_by_host: host_list::list_with_agents(ctx)?,
@@ -393,7 +372,6 @@ fn print_hosts(ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         .agents_by_host
         .iter()
         .any(|(host, agent)| *host != ctx.host && agent.is_none());
-    // A host without an agent may be lost for good, so the user is told how to remove it.
     if other_host_lacks_agent && !out.is_json() {
         ConsolePrinter::print_notice(
             "hint: if a host is permanently lost, remove it and free its addresses: netpipe host \
@@ -403,7 +381,6 @@ fn print_hosts(ctx: &Context, out: &ConsolePrinter) -> Result<()> {
     Ok(())
 }
 
-/// What `host list` shows.
 struct HostListing {
     /// Every host, with its agent if that is running.
     agents_by_host: BTreeMap<String, Option<AgentRecord>>,
@@ -429,7 +406,6 @@ impl HostListing {
         views
     }
 
-    /// Prints the table. The STATE column appears only if some host is drained or unreachable.
     fn print_table(&self, out: &ConsolePrinter) {
         let has_states = !self.drained.is_empty() || !self.unreachable.is_empty();
         let mut header = split_column_names("HOST AGENT SINCE VERSION");
@@ -469,7 +445,6 @@ impl HostListing {
 /// The `since` of an agent whose record cannot be read.
 const UNKNOWN_START_TIME: u64 = 0;
 
-/// Formats the AGENT, SINCE and VERSION cells of a host.
 fn format_agent_cells(agent: Option<&AgentRecord>, out: &ConsolePrinter) -> [String; 3] {
     let Some(agent) = agent else {
         return [

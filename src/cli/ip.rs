@@ -1,11 +1,6 @@
 //! The `netpipe ip` commands, which reserve, release and list addresses.
 //!
-//! netpipe records every address that it hands out, so that no two containers get the same one.
-//! `netpipe ip reserve lamp 10.50.0.9` sets an address of the network `lamp` aside, for a later
-//! `netpipe attach --reserved`.
-//!
-//! Most of this file serves `netpipe ip list`, which has to say who has each address. A record can
-//! say so in three ways, checked in this order:
+//! A record names the owner of an address in one of three ways, checked in this order:
 //!
 //! - `host_link` (`holder` in the output) names a link of the host itself, such as a bridge.
 //! - `owner` names an attachment, which is a container's interface. The address may be reserved
@@ -13,8 +8,6 @@
 //! - Otherwise the address is a reservation, and its note may tell more. A note is usually the
 //!   user's free text, but netpipe also stores the addresses of Docker containers and of services
 //!   as reservations, with notes that `ReservationNote` parses.
-//!
-//! Start reading at `IpReservationCommand::run`.
 
 use std::net::IpAddr;
 
@@ -80,7 +73,6 @@ fn parse_reservation_note(text: &str) -> std::result::Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// An allocated address of a network, with its record.
 pub(super) struct AllocatedAddress {
     network: NetworkName,
     ip: IpAddr,
@@ -177,7 +169,6 @@ pub(super) fn read_allocated_ips_with_owners(
     Ok(allocations)
 }
 
-/// Returns the allocated addresses of `network`, or of all networks, as the store records them.
 fn read_allocations(ctx: &Context, network: Option<&NetworkName>) -> Result<Vec<AllocatedAddress>> {
     let mut allocations = Vec::new();
     for (network, ip, record) in network::list_allocated_addresses(ctx, network)? {
@@ -217,7 +208,6 @@ pub(super) fn find_address_owner(
         return Ok(Some((allocation.network.clone(), owner)));
     }
 
-    // No record has the address, but it may be a network's gateway.
     let gateway_network = ctx
         .registry()?
         .readable_networks()?
@@ -266,7 +256,6 @@ fn format_address_owner(view: &RegisteredAddressView<'_>) -> String {
         };
     }
 
-    // No link or attachment has the address, so go by the reservation's note.
     match view.note.map(ReservationNote::from) {
         Some(ReservationNote::Docker(host, container)) => {
             let name = if container.name.is_empty() {

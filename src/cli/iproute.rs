@@ -1,9 +1,7 @@
 //! The `netpipe route`, `netpipe rule` and `netpipe tc` commands, which run iproute2 in a
 //! container's network namespace.
 //!
-//! Many container images have no `ip` program. `netpipe route web show` therefore runs the host's
-//! `ip route show` inside the network namespace of the container `web`, the target. The three
-//! commands differ only in the program and their help text, so one macro defines them.
+//! Many container images have no `ip` program, so the host's is run.
 
 use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt as _;
@@ -50,8 +48,6 @@ pub(super) fn run_iproute_command(
     }
 }
 
-/// Defines a subcommand that runs `$command_prefix`, followed by the user's arguments, in a
-/// target's network namespace.
 macro_rules! define_passthrough_command {
     ($name:ident, $command_prefix:literal, $about:literal, $examples:literal) => {
         #[doc = $about]

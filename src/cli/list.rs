@@ -1,16 +1,5 @@
-//! The `netpipe list` command, which prints a table of attachments: the network interfaces that
-//! netpipe has given to containers.
-//!
-//! A row combines netpipe's record with what the kernel says now. If someone has deleted `eth1` of
-//! `web` by hand, the row still has the recorded addresses, and `missing` in the `KERNEL` column.
-//! The kernels of other hosts cannot be asked, so with `--all-hosts` their rows show a dash there.
-//!
-//! In `netpipe list db`, the word `db` is normally a container. If there is no such container, it
-//! may be an alias, an additional DNS name that several attachments can share.
-//!
-//! The full table is wide. Some columns, such as the load-balanced services that an attachment
-//! serves, therefore appear only if they have a value, and `hideable_columns` picks those that a
-//! narrow terminal can do without. Start reading at `ListAttachmentsCommand::run`.
+//! The `netpipe list` command, which prints a table of attachments. A row combines the record with
+//! what the kernel says now. The kernels of other hosts cannot be asked, so their rows show a dash.
 
 use std::collections::BTreeSet;
 
@@ -77,8 +66,6 @@ impl RunCommand for ListAttachmentsCommand {
 }
 
 impl ListAttachmentsCommand {
-    /// Returns whether `record` passes the `--tenant` filter. Without that option, every record
-    /// does.
     fn matches_tenant(&self, record: &AttachmentRecord) -> bool {
         self.tenant.is_none() || record.tenant == self.tenant
     }
@@ -138,7 +125,6 @@ impl ListAttachmentsCommand {
             return self.list_alias_matches(ctx, alias_matches);
         }
 
-        // Collect the attachments of the other hosts, if requested, and those of this host.
         let mut attachments = if self.all_hosts {
             list::remote_attachments(ctx, target, |record| self.matches_tenant(record))?
         } else {
@@ -160,8 +146,6 @@ impl ListAttachmentsCommand {
     }
 
     fn print_table(&self, ctx: &Context, attachments: &[ListedAttachment], out: &ConsolePrinter) {
-        // The fixed columns come first, followed by the optional ones that have a value in some
-        // row.
         let mut extra_columns = Vec::from(OPTIONAL_COLUMNS);
         extra_columns.retain(|column| column.has_value_for_any(attachments));
 
@@ -187,8 +171,6 @@ impl ListAttachmentsCommand {
     }
 }
 
-/// Returns an attachment's `--json` form, with the kernel's state of its link and, for a veth pair,
-/// of the other end.
 fn attachment_to_json(
     attachment: &ListedAttachment,
     lookup: &NetworkAclAndServiceStatusLookup,
@@ -206,7 +188,6 @@ const TABLE_HEADER: &str = "TARGET IFNAME LINK ADDRESSES NETWORK STATE KERNEL";
 /// The text that `comma_list_or_dash` puts in a cell without a value.
 const EMPTY_CELL: &str = "-";
 
-/// The position of the HOST column, which `--all-hosts` inserts after TARGET.
 const HOST_COLUMN_INDEX: usize = 1;
 
 /// A column that appears only if some attachment has a value for it.
@@ -244,13 +225,11 @@ impl OptionalColumn {
     }
 }
 
-/// A row of the table: an attachment, or one end of a veth pair, with its link's state.
 struct AttachmentRow<'a> {
     record: &'a AttachmentRecord,
     kernel: KernelLinkState,
 }
 
-/// Returns a row for each attachment, and a second row for the other end of a veth pair.
 fn build_rows(attachments: &[ListedAttachment]) -> Vec<AttachmentRow<'_>> {
     let mut rows = Vec::new();
     for attachment in attachments {
@@ -296,7 +275,6 @@ fn hideable_columns(rows: &[AttachmentRow<'_>], local_host: &str) -> Vec<&'stati
     columns
 }
 
-/// Returns whether the attachment's `LINK` cell says no more than its `NETWORK` cell.
 fn link_repeats_network(record: &AttachmentRecord) -> bool {
     // The link of a routed attachment is shown as `net:NETWORK`.
     record.kind == LinkKind::Routed || record.link_label() == comma_list_or_dash(&record.network)

@@ -1,16 +1,8 @@
 //! The `netpipe man` command, which renders manual pages from the clap definition.
 //!
-//! The pages are generated from the same texts as `--help`, so the two cannot disagree.
-//! `netpipe man attach` shows one page, and `netpipe setup` installs them all. Each command has one
-//! page that also covers its subcommands, so the installed `netpipe-bridge-add.1` merely redirects
-//! to `netpipe-bridge.1`.
-//!
-//! The crate `clap_mangen` renders some sections, such as the options, and this file writes the
-//! rest in roff. In roff, a line that starts with `.` is an instruction. `.TH` sets the title,
-//! `.SH` starts a section and `.SS` a subsection, `.PP` starts a paragraph, `.B` and `.BR` set text
-//! in bold, and the lines between `.nf` and `.fi` keep their layout.
-//!
-//! Start reading at `ManCommand::run`, then `render_page`.
+//! Each command has one page that also covers its subcommands, so `netpipe-bridge-add.1` merely
+//! redirects to `netpipe-bridge.1`. `clap_mangen` renders some sections, and this file writes the
+//! rest in roff, with the macros of man(7).
 
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -26,7 +18,6 @@ use netpipe_console::output::ConsolePrinter;
 use netpipe_host::setup::man_pages::MAN_PAGE_TITLE;
 use netpipe_spec::escape_and_truncate;
 
-/// The pages that the top-level manual page lists under SEE ALSO.
 const SEE_ALSO_PAGES: [&str; 4] = ["docker (1)", "bridge (8)", "ip-link (8)", "ip-netns (8)"];
 
 /// Show a manual page, or write all manual pages to a directory
@@ -89,7 +80,6 @@ fn write_all_pages(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Shows a page with man(1). Returns false if man is missing or fails.
 fn try_display_with_man(page: &str) -> bool {
     let mut man = process::Command::new("man");
     // `man -l -` formats a page that it reads from stdin.
@@ -104,7 +94,6 @@ fn try_display_with_man(page: &str) -> bool {
     man_process.wait().is_ok_and(|status| status.success())
 }
 
-/// Returns the name of a command's page, such as `netpipe-bridge`.
 fn page_name(command: &Command) -> &str {
     command.get_display_name().unwrap_or(command.get_name())
 }
@@ -148,7 +137,6 @@ fn render_redirect_to(top_level_command: &Command) -> String {
     )
 }
 
-/// Returns a file name with the text `redirect` for each subcommand of `command`, at any depth.
 fn render_subcommand_redirect_pages(command: &Command, redirect: &str) -> Vec<(String, String)> {
     let mut pages = Vec::new();
     for subcommand in command.get_subcommands() {
@@ -189,7 +177,6 @@ fn render_page_header(command: &Command) -> String {
     )
 }
 
-/// Appends references to the pages of `parents`, or to related tools on the top-level page.
 fn append_see_also_section(page: &mut String, parents: &[&str]) {
     // Only `netpipe` and its commands have pages. Those of deeper subcommands are redirects.
     const LEVELS_WITH_PAGES: usize = 2;
@@ -204,7 +191,6 @@ fn append_see_also_section(page: &mut String, parents: &[&str]) {
             .collect()
     };
 
-    // Each reference is a `.BR` line, and all but the last end with a comma.
     append_section_heading(page, "SEE ALSO");
     let _ = writeln!(page, ".BR {}", references.join(" ,\n.BR "));
 }
@@ -239,7 +225,6 @@ fn append_subcommand_sections(command: &Command, page: &mut String) -> Result<()
     Ok(())
 }
 
-/// Replaces each `.SH` at the start of a line with `.SS`.
 fn demote_sections_to_subsections(body: &str) -> String {
     // A temporary leading newline lets the pattern match the first line too.
     let mut demoted = format!("\n{body}").replace("\n.SH ", "\n.SS ");
@@ -266,7 +251,6 @@ fn render_clap_section(command: &Command, render_section: RenderSectionFn) -> Re
     Ok(strip_roff_preamble(&String::from_utf8_lossy(&text)))
 }
 
-/// Renders the usage, description, options and examples of a command.
 fn render_page_body(command: &Command) -> Result<String> {
     let usage = command.clone().render_usage().to_string();
     let mut page = String::new();
@@ -300,7 +284,6 @@ fn append_section_heading(page: &mut String, title: &str) {
     let _ = writeln!(page, ".SH \"{}\"", title.to_uppercase());
 }
 
-/// Renders a command's description: the paragraphs below its summary, or else the summary.
 fn render_description(command: &Command) -> String {
     let long = command.get_long_about().map(ToString::to_string);
     let short = command.get_about().map(ToString::to_string);
@@ -345,7 +328,6 @@ fn escape_roff(text: &str) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Sets text between backquotes in bold, line by line.
 fn backquotes_to_bold(text: &str) -> String {
     let lines: Vec<_> = text.lines().map(line_backquotes_to_bold).collect();
     lines.join("\n") + "\n"

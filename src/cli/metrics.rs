@@ -1,9 +1,7 @@
 //! The `netpipe metrics` command, and the agent's options for serving metrics.
 //!
-//! Prometheus can get netpipe's metrics in two ways. A timer can run
-//! `netpipe metrics --output FILE` for node_exporter to pick up. Or netpipe's daemon, the agent,
-//! serves them over HTTP when it is started with `--metrics 127.0.0.1:9273`. That server has no
-//! authentication, so an address other than loopback also requires `--insecure`.
+//! The HTTP server has no authentication, so an address other than loopback also requires
+//! `--insecure`.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -85,7 +83,6 @@ pub struct MetricsServerArgs {
 }
 
 impl MetricsServerArgs {
-    /// Starts the metrics server if `--metrics` was given.
     pub fn start_server_if_requested(&self, settings: &ResolvedHostOptions) -> Result<()> {
         let Some(address) = self.metrics else {
             return Ok(());

@@ -8,15 +8,11 @@
 //! - A user types a command such as `netpipe attach web br0 10.0.0.5/24`, which goes to
 //!   `Command::dispatch`. Under the name `pipework`, the program runs its `pipework` subcommand.
 //!
-//! Most subcommands have one file with their arguments, help text and implementation. Most also
-//! need netpipe's records of what it has set up, which are kept in a key-value database, the store.
-//! These subcommands implement `RunCommand`, and receive a `Context` that gives access to the
-//! store. Hosts can share a replicated store, whose servers are called members.
+//! Most subcommands have one file with their arguments, help text and implementation. Those that
+//! need the store implement `RunCommand`, and receive a `Context`.
 //!
-//! A Docker Compose project can contain a netpipe container, the sidecar, in which Compose runs
-//! netpipe commands. Such a command is a Compose hook: netpipe records the bridges or tunnels that
-//! it requests, so that they can be removed later. The module `hook` is unrelated. It has the OCI
-//! hook, which a container runtime calls when a container starts.
+//! A command that Compose runs in a project's netpipe container, the *sidecar*, is a *Compose
+//! hook*. The module `hook` is unrelated: it has the OCI hook.
 
 mod agent;
 mod apply;
@@ -154,8 +150,6 @@ pub struct Cli {
 /// Under this name, netpipe adds its hook to each new container, and then executes runc.
 const RUNC_WRAPPER_NAME: &str = "netpipe-runc";
 
-/// Runs netpipe in the role that the caller selects: shell completer, runc wrapper, CNI or netavark
-/// plugin, or ordinary command.
 pub fn main() -> ExitCode {
     // A static build could crash in the host's name lookup (NSS) modules, so do not load them.
     nss::restrict_to_builtin_sources();
@@ -242,8 +236,6 @@ pub fn kv_server_main() -> ExitCode {
     )
 }
 
-/// Parses `args`, sets up logging and output, and calls `run_command`. Prints any error, and
-/// returns the process's exit code.
 fn parse_args_and_run(
     args: Vec<OsString>,
     run_command: impl FnOnce(Cli, &ConsolePrinter) -> Result<()>,
@@ -295,7 +287,6 @@ fn parse_args_and_run(
     let out = ConsolePrinter::new(cli.global.json);
 
     let outcome = run_command(cli, &out);
-    // A command that succeeded still fails if its output could not be written.
     match outcome.and_then(|()| out.take_write_error()) {
         Ok(()) => {
             // `list` and `rm` succeed for a container that does not exist.
@@ -311,16 +302,12 @@ fn parse_args_and_run(
             };
             out.print_error(&error);
             let status = u8::try_from(error.exit_code()).unwrap_or(1);
-            // The OCI hook can be told to ignore errors. It then logs the error and succeeds.
             hook::log_if_ignorable_and_get_exit_code(&args, &error, status)
         }
     }
 }
 
-/// Prints clap's usage error, help or version text, and returns the exit code.
 fn report_parse_error(args: &[OsString], error: clap::Error, called_by_compose: bool) -> ExitCode {
-    // Improve on clap's error: netpipe's help layout, harmless quotes of the user's input, and a
-    // corrected command if one can be guessed.
     let error = help::rerender_help_or_usage_error(args, error);
     let error = escape_user_input_in_clap_error(error);
     let error = suggest::add_corrected_command_hint(args, error);
@@ -344,7 +331,6 @@ trait RunCommand: Sized {
     /// outage of the store is an error.
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Claim;
 
-    /// Returns the mode in which the store is opened for this command.
     fn store_access(&self) -> StoreAccessMode {
         Self::STORE_ACCESS
     }
@@ -487,7 +473,6 @@ impl Command {
         }
     }
 
-    /// Runs the subcommand. Those that need no `Context`, or build their own, are run directly.
     fn dispatch(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         match self {
             // `netpipe wait` is also the main process of a sidecar container, where it has a
@@ -519,7 +504,6 @@ impl Command {
         }
     }
 
-    /// Runs a subcommand that implements `RunCommand`, as a Compose hook or with a new `Context`.
     fn run_with_context(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         let interrupt = self.set_up_signal_handling()?;
         if sidecar::is_compose_hook() {

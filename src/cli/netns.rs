@@ -1,8 +1,4 @@
-//! The `netpipe netns` commands, which manage named network namespaces.
-//!
-//! A namespace can stand in for a container. After `netpipe netns add lab`, the command
-//! `netpipe attach netns:lab br0 10.0.0.5/24` gives it an interface, which netpipe calls an
-//! attachment. These are the same namespaces that `ip netns` manages.
+//! The `netpipe netns` commands, which manage the same named network namespaces as `ip netns`.
 
 use clap::{Args, Subcommand};
 

@@ -178,7 +178,6 @@ fn print_unregistered_networks(ctx: &Context, out: &ConsolePrinter) {
     }
 }
 
-/// Runs `network del`.
 fn delete_network(ctx: &Context, name: &NetworkName, out: &ConsolePrinter) -> Result<()> {
     refuse_if_made_by_docker(ctx, RemovedObject::Network(name))?;
 
@@ -199,7 +198,6 @@ fn delete_network(ctx: &Context, name: &NetworkName, out: &ConsolePrinter) -> Re
 }
 
 impl NetworkAddArgs {
-    /// Runs `network add`: applies the command, updates Docker's network, and prints the outcome.
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let mut request = self.to_request(ctx)?;
         let auto_vlan = request.auto_vlan;
@@ -261,7 +259,6 @@ impl NetworkAddArgs {
             claim_for_topology_or_command(ctx, &[network_name])?;
         }
 
-        // Update the Docker network that mirrors this network.
         let is_managed = stored_spec.as_ref().is_some_and(NetworkSpec::is_managed);
         let has_link = stored_spec.as_ref().is_some_and(NetworkSpec::has_link);
         if outcome.action == Some(ChangeAction::Change) || has_link {
@@ -356,7 +353,6 @@ impl NetworkAddArgs {
         }
     }
 
-    /// Adds the network, unless it exists already. Returns whether it is new.
     fn create_network(
         &self,
         ctx: &Context,
@@ -391,7 +387,6 @@ impl NetworkAddArgs {
         Ok(true)
     }
 
-    /// Prints what happened to the network, with the settings in `shown_spec` if there are any.
     fn print_outcome(
         &self,
         outcome: &ExactApplyOutcome,
@@ -410,7 +405,6 @@ impl NetworkAddArgs {
             view = json!(NetworkView::from(&(self.name.clone(), spec)));
         }
 
-        // In the JSON output, `made` says whether the network is new.
         view["made"] = (outcome.action == Some(ChangeAction::Add)).into();
         if outcome.action == Some(ChangeAction::Change) {
             view["updated"] = true.into();
@@ -434,7 +428,6 @@ fn is_named_after_link(name: &str) -> bool {
         || std::path::Path::new("/sys/class/net").join(name).exists()
 }
 
-/// Returns the text that follows the network's name in the output of `network add`.
 fn describe_settings(spec: &NetworkSpec) -> String {
     let mut parts = Vec::new();
     if let Some(tenant) = &spec.tenant {
@@ -471,7 +464,6 @@ fn describe_carrier(carrier: CarriedBy) -> &'static str {
 /// The exit status of `network show` for a network that is in use but not registered: not found.
 const NOT_REGISTERED_EXIT_STATUS: u8 = 4;
 
-/// Runs `network show`: prints the network, its security settings and its addresses.
 fn print_network_details(ctx: &Context, name: NetworkName, out: &ConsolePrinter) -> Result<()> {
     let spec = match network::find(ctx, &name)? {
         Some(spec) => spec,
@@ -504,7 +496,6 @@ fn print_network_details(ctx: &Context, name: NetworkName, out: &ConsolePrinter)
     let view = NetworkView::from(&network);
     let mut details = json!(view);
     details["addresses"] = json!(addresses);
-    // Pass both JSON and text to the printer, which shows only the form for its output mode.
     out.print_json(&details);
 
     let columns = OptionalColumns::for_networks([view.spec]);
@@ -513,7 +504,6 @@ fn print_network_details(ctx: &Context, name: NetworkName, out: &ConsolePrinter)
         [format_table_row(&view, columns)],
     );
 
-    // An empty line sets the security settings apart from the table, if there are any.
     if view.spec.has_access_lists() || view.spec.port_security {
         out.print_line("");
     }

@@ -1,14 +1,7 @@
 //! How records are shown in tables and as JSON.
 //!
-//! Scripts depend on the output of commands such as `netpipe list --json`, so that output cannot
-//! simply follow netpipe's internal records. Each kind of value instead has a view: a struct whose
-//! field names are the stable JSON keys, filled in from the record. `define_json_view!` declares
-//! such a struct together with its conversion.
-//!
-//! The largest view is that of an attachment, a network interface that netpipe has given to a
-//! container. Two facts about an attachment are not in its record: the firewall rules (access
-//! lists) that it inherits from its network, and its health as a backend of a load-balanced
-//! service. `NetworkAclAndServiceStatusLookup` reads those once for a whole listing.
+//! Scripts depend on the JSON output, so it cannot simply follow netpipe's internal records. Each
+//! kind of value instead has a *view*: a struct whose field names are the stable JSON keys.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -166,7 +159,6 @@ impl NetworkAclAndServiceStatusLookup {
         Ok(Self { networks, services })
     }
 
-    /// Returns the default access lists of an attachment's network.
     pub fn network_access_lists(&self, record: &AttachmentRecord) -> netpipe_spec::AccessLists {
         let network = record
             .network
@@ -193,8 +185,6 @@ impl NetworkAclAndServiceStatusLookup {
         inherited
     }
 
-    /// Converts an attachment to JSON, adding inherited access lists as `network_in` and
-    /// `network_out`, and a backend's state as `backend`.
     pub fn attachment_to_json(&self, record: &AttachmentRecord) -> Value {
         let mut view = json!(AttachmentView::from(record));
         for (key, text) in self.inherited_access_lists(record) {
@@ -214,8 +204,6 @@ fn attachment_link_mode(record: &AttachmentRecord) -> Option<LinkMode> {
     record.nic_mode().map(LinkMode::Nic).or(ipoib_mode)
 }
 
-/// Returns the name of the interface that `--host-shim` has added on the host, or `None` if the
-/// attachment has none.
 pub fn host_shim_name(record: &AttachmentRecord) -> Option<String> {
     let shim = record.host_shim().ok().flatten();
     shim.map(|shim| shim.name.to_string())

@@ -1,12 +1,7 @@
 //! The `netpipe pipework` command, which accepts the command line of the shell script pipework.
 //!
-//! Users of that script have commands such as `pipework br1 web 192.168.1.1/24`, which connects the
-//! container `web`, the guest, to the bridge `br1`. Those commands keep working if `pipework` is a
-//! link to netpipe. The library translates the script's arguments into an ordinary attach request,
-//! so the new interface is recorded like any other.
-//!
-//! This file runs the request and keeps the script's habits: it prints nothing on success, and
-//! exits with status 1 on failure.
+//! The script's arguments become an ordinary attach request. This file keeps the script's habits:
+//! it prints nothing on success, and exits with status 1 on failure.
 
 use std::ffi::OsString;
 
@@ -146,7 +141,6 @@ fn with_pipework_option_hint(error: Error) -> Error {
     ))
 }
 
-/// Runs `pipework route`, `rule` or `tc`.
 fn run_in_guest_netns(
     ctx: &Context,
     out: &ConsolePrinter,

@@ -1,10 +1,7 @@
 //! The `netpipe plan` command, which shows the changes that `netpipe apply` would make.
 //!
-//! `netpipe plan -f topology.yaml` compares a file that describes the host's networks, a topology,
-//! with what exists. Each difference is printed as in a diff, such as `+ br0` under the heading
-//! `bridges`, followed by the commands that would carry it out. A change that cannot be made is
-//! printed with its error, and makes the command fail after the whole plan has been shown.
-//! `netpipe apply --dry-run` prints through `print_plan` too.
+//! A change that cannot be made is printed with its error, and makes the command fail after the
+//! whole plan has been shown.
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -16,7 +13,6 @@ use netpipe_console::output::{ConsolePrinter, StatusColour};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_topology::apply::{self, ChangeAction, ResourceChange};
 
-/// The exit status of `plan --exit-code` if there are changes.
 pub const EXIT_CODE_HAS_CHANGES: u8 = 5;
 
 /// Show the changes that `apply` would make
@@ -52,7 +48,6 @@ impl RunCommand for PlanTopologyCommand {
     }
 }
 
-/// Prints one change with its reasons, and then its commands or the error that makes it impossible.
 fn print_planned_change(
     change: &ResourceChange,
     commands: &Result<Vec<String>>,
@@ -98,7 +93,6 @@ pub fn print_plan(plan: &apply::ApplyPlan, out: &ConsolePrinter) -> Result<bool>
         "unchanged": plan.unchanged, "changes": views, "kept": plan.prunable,
     }));
 
-    // Print a heading whenever the kind of object changes. Removals get their own headings.
     let mut section = None;
     for (change, commands) in &plan.changes {
         let change_section = (change.kind, change.action == ChangeAction::Remove);

@@ -1,10 +1,7 @@
 //! The `netpipe bridge port` commands, which add host interfaces to a bridge and remove them.
 //!
-//! Containers on `br0` reach the LAN once a NIC such as `eth0` is a port of that bridge. But a
-//! NIC's own addresses stop working when it becomes a port, which can cut the host off.
-//! `netpipe bridge port add br0 eth0 --take-address` therefore moves the addresses and routes to
-//! the bridge; the output calls them taken. `bridge port del` moves them back. The library does the
-//! work, and this file prints the results.
+//! A NIC's own addresses stop working when it becomes a port, so `--take-address` moves the
+//! addresses and routes to the bridge. The output calls them *taken*.
 
 use clap::{Args, Subcommand};
 use ipnetwork::IpNetwork;

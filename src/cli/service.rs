@@ -1,13 +1,7 @@
 //! Prints the tenants' services for `netpipe service list` and `show`.
 //!
-//! After `netpipe attach api-1 net:shop --service api`, the container `api-1` is a backend of the
-//! service `api`: a name and an address whose connections are balanced over the backends. The
-//! service belongs to a tenant, an isolated group of networks. The table has one row for each
-//! backend, with its host, its health and its open connections.
-//!
 //! The subcommands are defined in the crate `kv-cli`, because they also handle addresses announced
-//! in the store, netpipe's database. That crate calls back into this file through
-//! `TenantServiceLister`.
+//! in the store. That crate calls back into this file through `TenantServiceLister`.
 
 use super::output_view::colourize_backend_state;
 use netpipe_base::Result;
@@ -115,7 +109,6 @@ fn fetch_connection_counts_and_ports(
 
 const TABLE_HEADER: &str = "SERVICE ADDRESS TENANT BACKEND HOST STATE CONNECTIONS PORTS";
 
-/// Returns a table row for each backend, and a placeholder row for each service without backends.
 fn format_table_rows(services: &[ServiceView], out: &ConsolePrinter) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
     for service in services {
@@ -135,7 +128,6 @@ fn format_table_rows(services: &[ServiceView], out: &ConsolePrinter) -> Vec<Vec<
     rows
 }
 
-/// Returns the cells of the columns BACKEND, HOST, STATE, CONNECTIONS and PORTS.
 fn format_backend_cells(backend: &BackendView, out: &ConsolePrinter) -> [String; 5] {
     let connections = backend.connections.map(|count| count.to_string());
     [
@@ -168,7 +160,6 @@ fn print_backends_and_port_conflicts(services: &[ServiceView], out: &ConsolePrin
     }
 }
 
-/// Describes each port of the service that something else already uses on one of the hosts.
 fn format_port_conflicts(service: &ServiceView) -> impl Iterator<Item = String> {
     service.conflicts.iter().map(|conflict| {
         let port = conflict.port;

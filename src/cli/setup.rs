@@ -1,22 +1,9 @@
 //! The `netpipe setup` command, which installs or removes the host's settings, engine hooks and
 //! systemd units.
 //!
-//! Having the binary is not enough for `docker run --network shop` to work: the container engine
-//! must know about netpipe, and netpipe's daemon, the agent, must be running. `netpipe setup`
-//! writes the necessary files and starts the units. It can be repeated, for example with `--kv` to
-//! move the host's records to another database, or store. With `--member`, the host also runs one
-//! server of such a shared store.
-//!
-//! The command has three modes, each with a method of its own:
-//!
-//! - `install`, without `--undo`, writes the files and starts the units.
-//! - `undo_setup`, for `--undo`, stops the units and removes the files, but keeps the settings.
-//! - `uninstall`, for `--undo --all`, also removes all networks and records, after asking.
-//!
 //! Installing and undoing first build a `SetupPlan`, with one step for each file, so a dry run can
 //! print the steps without running them. The manual pages and shell completions, "man files" below,
-//! are handled here instead, because they are rendered from the clap definition. Start reading at
-//! `SetupCommand::run`.
+//! are handled here instead, because they are rendered from the clap definition.
 
 use std::path::PathBuf;
 
@@ -132,7 +119,6 @@ impl SetupCommand {
         }
     }
 
-    /// Runs `setup` without `--undo`: writes the files and starts the units.
     fn install(
         &self,
         global: &GlobalOptions,
@@ -155,7 +141,6 @@ impl SetupCommand {
         Ok(())
     }
 
-    /// Runs `setup --undo` without `--all`: stops the units and removes the files.
     fn undo_setup(
         &self,
         global: &GlobalOptions,
@@ -242,7 +227,6 @@ impl SetupCommand {
         )
     }
 
-    /// Prints what the user should know or do after the setup.
     fn print_advice_after_install(
         &self,
         plan: &SetupPlan,
@@ -250,7 +234,6 @@ impl SetupCommand {
         out: &ConsolePrinter,
     ) {
         let should_start_units = self.manages_units(paths);
-        // The units should run, but the host has no systemd, so the user has to start the programs.
         if should_start_units && !systemd::is_init_system() {
             let member = if plan.has_member {
                 "`netpipe kv serve` and "
@@ -320,13 +303,11 @@ impl SetupCommand {
     /// Runs `setup --undo --all`, which removes everything except netpipe's programs.
     fn uninstall(&self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         let paths = SetupPaths::under_root(&self.root);
-        // The uninstaller reports its warnings through this callback.
         let warn = |text: &str| {
             out.print_warning(text);
         };
         let uninstaller = Uninstaller::new(global, paths.clone())?;
 
-        // List what will be removed.
         let mut removals = uninstaller.describe_removals(&warn)?;
         // A dry run of the removal shows whether any man files are installed.
         let list_only = true;
@@ -346,7 +327,6 @@ impl SetupCommand {
             confirm_uninstall(out)?;
         }
 
-        // Remove everything, and print the steps that are left for the user.
         let steps = uninstaller.run(&Interrupt::install_handlers()?, &warn)?;
         remove_man_files(&paths, self.dry_run, out);
         let report = json!({ "done": removals, "would": [] });
@@ -368,7 +348,6 @@ impl SetupCommand {
         Ok(())
     }
 
-    /// Prints one line for each file of the plan and each man file, or the whole list as JSON.
     fn print_file_changes(
         &self,
         plan_steps: &[SetupFileStep],
@@ -403,7 +382,6 @@ impl SetupCommand {
     }
 }
 
-/// Returns whether the step leaves a systemd unit's file alone because the user has edited it.
 fn is_edited_unit_file(step: &SetupFileStep) -> bool {
     // `Kept` means that the file was left as it is. A symlink in place of a unit's file does not
     // count as an edit.
@@ -411,7 +389,6 @@ fn is_edited_unit_file(step: &SetupFileStep) -> bool {
     step.change == SetupFileChangeKind::Kept && is_unit && !step.path.is_symlink()
 }
 
-/// Prints the units that are now in `state`, if there are any.
 /// Updates NAT, whose rules have the store's endpoints. These can change while the records stay.
 fn close_store_to_containers(ctx: &Context, out: &ConsolePrinter) {
     if !netpipe_host::nat_undo::state_file_exists(ctx) {
@@ -436,7 +413,6 @@ fn print_units(state: &str, units: &[&str], out: &ConsolePrinter) {
     }
 }
 
-/// Asks the user to confirm the uninstall. Fails if the user declines or there is no terminal.
 fn confirm_uninstall(out: &ConsolePrinter) -> Result<()> {
     if !out.is_interactive() {
         let message = "nothing was removed, because there is no terminal to ask for confirmation";
@@ -496,7 +472,6 @@ pub(super) fn sync_man_and_completion_files(
     })
 }
 
-/// Removes the installed man files, and returns a step for each of them.
 fn remove_man_files(paths: &SetupPaths, dry_run: bool, out: &ConsolePrinter) -> Vec<SetupFileStep> {
     // Installing an empty set makes every installed file obsolete.
     let no_files = ManPagesAndCompletions::default();
@@ -512,7 +487,6 @@ fn parse_kv_serve_settings(args: &[String]) -> Result<KvServeSettings> {
     netpipe_kv_cli::member::reject_flags_that_refuse_peers(&flags)?;
     flags
         .into_iter()
-        // Make the value absolute only for an option that takes a path.
         .map(|(key, value)| match std::path::absolute(&value) {
             Ok(path) if is_path_option(key) => {
                 parse_kv_serve_option(key, &path.to_string_lossy().into())
@@ -561,9 +535,7 @@ fn print_engine_cdi_support(ctx: &Context, out: &ConsolePrinter) {
     });
 }
 
-/// Prints what the user must still do after these file changes.
 fn print_next_steps(out: &ConsolePrinter, steps: &[SetupFileStep]) {
-    // Find out what has happened to the file whose path ends with `suffix`.
     let change_of = |suffix: &str| {
         let step = steps.iter().find(|step| step.path.ends_with(suffix));
         step.map(|step| step.change)

@@ -1,12 +1,6 @@
 //! The `netpipe shape` command, which limits bandwidth or adds delay and loss on an interface.
 //!
-//! `netpipe shape web --rate 10mbit` limits what the container `web`, the target, can send. Unlike
-//! a plain `tc` command, it also records the settings, so that they can be restored after the
-//! container restarts. The same command without any setting shows the current shaping, so `run`
-//! first decides which of the two the user means.
-//!
-//! A Compose file can run this command for one of its containers, as a Compose hook. The command is
-//! then recorded through `build_hook_request` and not run directly.
+//! Without any setting, the command shows the current shaping instead.
 
 use clap::Args;
 
@@ -102,7 +96,6 @@ impl RunCommand for ShapeCommand {
 }
 
 impl ShapeCommand {
-    /// Returns whether the command changes the shaping rather than showing it.
     fn is_change(&self) -> bool {
         self.clear || !self.shape.is_empty()
     }
@@ -131,7 +124,6 @@ impl ShapeCommand {
         })))
     }
 
-    /// Sets or clears the shaping of one interface, or prints the commands for `--dry-run`.
     fn change_shaping(
         &self,
         ctx: &Context,
@@ -158,7 +150,6 @@ impl ShapeCommand {
         Ok(())
     }
 
-    /// Prints the shaping of one interface, of one target, or of the whole host.
     fn show_shaping(
         &self,
         ctx: &Context,
@@ -204,8 +195,6 @@ pub fn print_compose_hook_outcomes(hook_outcomes: &[AttachOrShapeOutcome], out: 
     }
 }
 
-/// Prints one interface's recorded shaping, and any difference (drift) between that record and the
-/// kernel.
 fn print_interface_shaping(
     ctx: &Context,
     out: &ConsolePrinter,

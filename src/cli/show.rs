@@ -1,20 +1,5 @@
-//! The `netpipe show` command, which prints the details of attachments: the interfaces that netpipe
-//! has given to containers.
-//!
-//! `netpipe show web` prints each recorded setting of the container `web`, the target. It then
-//! lists any drift, a difference between the record and the kernel, such as an address that someone
-//! has deleted by hand. Attachments on other hosts are shown without that comparison.
-//!
-//! The user may also pass any other name that `netpipe ls` prints, such as the network `shop` or
-//! the address `10.0.0.5`. The code calls these *search terms*. A bare word is ambiguous, so
-//! `find_by_target` tries it in this order:
-//!
-//! - As an alias, which is an additional DNS name such as `www`. A local container of that name
-//!   normally wins over the alias.
-//! - As a search term, such as `shop`, if no target has that name.
-//! - As a target, such as the container `web`.
-//!
-//! Start reading at `ShowAttachmentsCommand::run`.
+//! The `netpipe show` command, which prints the details of attachments, and the drift of this
+//! host's. A bare word is tried as an alias, then as a search term, and then as a target.
 
 use clap::Args;
 
@@ -64,8 +49,6 @@ impl RunCommand for ShowAttachmentsCommand {
             }
         };
 
-        // Read what the records alone do not tell: the networks' default access lists, and the
-        // state of service backends.
         let lookup = NetworkAclAndServiceStatusLookup::read(
             ctx,
             attachments.iter().map(|attachment| &attachment.record),
@@ -91,8 +74,6 @@ impl ShowAttachmentsCommand {
             return self.check_selected_for_drift(ctx, target, alias_matches);
         }
 
-        // Any bare word parses as a target. If the word names neither a container nor a target with
-        // attachments, try it as a search term.
         if let Some(term) = ctx.unknown_target_as_listed_name(target)? {
             let matches = find_attachments_by_name(ctx, &term)?;
             if !matches.is_empty() {
@@ -103,7 +84,6 @@ impl ShowAttachmentsCommand {
         self.find_own_interfaces(ctx, target)
     }
 
-    /// Returns the target's own attachments that the `IFNAME` argument selects, with their drift.
     fn find_own_interfaces(&self, ctx: &Context, target: &Target) -> Result<Vec<AttachmentDrift>> {
         let Some(term) = &self.ifname else {
             let any_ifname = None;
@@ -190,8 +170,6 @@ fn read_record_of_other_end(
 fn find_alias_matches(ctx: &Context, target: &Target) -> Result<Vec<AttachmentRecord>> {
     let mut matches = ctx.find_attachments_by_alias(target)?;
     let no_wait = None;
-    // If the name is also a local container's, drop the alias matches, except for this host's links
-    // that the engine has yet to move into their container.
     if !matches.is_empty() && ctx.resolve_target(target, no_wait).is_ok() {
         matches.retain(|record| record.owner.host == ctx.host && record.awaits_engine_move());
     }
@@ -241,14 +219,12 @@ fn print_attachment(
 ) {
     let record = &attachment.record;
     out.print_line(&format!("{} {}", record.owner.target, record.owner.ifname));
-    // A field without a value is left out.
     let print_field = |name: &str, value: String| {
         if value != EMPTY_FIELD {
             out.print_field(name, value);
         }
     };
 
-    // Print the state and the link.
     if record.owner.host != host {
         print_field("host", escape_and_truncate(&record.owner.host));
     }
@@ -259,7 +235,6 @@ fn print_attachment(
     );
     print_host_link_fields(record, &print_field);
 
-    // Print the interface's addresses, routes and names.
     print_field("mac", record.mac.to_string());
     print_field("mtu", record.mtu.to_string());
     print_field("network", comma_list_or_dash(&record.network));
@@ -274,7 +249,6 @@ fn print_attachment(
         comma_list_or_dash(record.aliases.iter().chain(&record.service)),
     );
 
-    // Print the services that the attachment is a backend of.
     for service in record.services() {
         let addresses = comma_list_or_dash(&service.addresses);
         print_field("service", format!("{} {}", service.name, addresses));
@@ -338,8 +312,6 @@ fn print_lease_fields(record: &AttachmentRecord, print_field: &dyn Fn(&str, Stri
     }
 }
 
-/// Prints the fields that describe an attachment's link on the host, which depend on the kind of
-/// link.
 fn print_host_link_fields(record: &AttachmentRecord, print_field: &dyn Fn(&str, String)) {
     if let Some(peer) = &record.peer {
         let addresses = comma_list_or_dash(&peer.addresses);
@@ -385,7 +357,6 @@ fn print_host_link_fields(record: &AttachmentRecord, print_field: &dyn Fn(&str, 
     print_field("router port", comma_list_or_dash(&record.router_port));
 }
 
-/// Prints the attachment's own access lists, and the defaults that it inherits from its network.
 fn print_access_list_fields(
     record: &AttachmentRecord,
     lookup: &NetworkAclAndServiceStatusLookup,

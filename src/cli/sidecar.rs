@@ -98,7 +98,6 @@ pub fn enter_host_mount_namespace(options: &mut HostGlobalOptions) -> Result<()>
         return Ok(());
     };
 
-    // Point the options at the host's paths.
     for path in option_paths {
         if let Some(host_path) = host_paths.get(path) {
             path.clone_from(host_path);
@@ -199,7 +198,6 @@ fn context_with_compose_services(
     Ok(ctx.with_compose_services(services))
 }
 
-/// Returns whether `word` is one of this process's arguments.
 fn command_line_contains(word: &str) -> bool {
     args_with_pipework_verb_from_argv0().any(|arg| arg == word)
 }
@@ -225,8 +223,6 @@ pub fn run_compose_hook(
 
     // Look the hook up through a second context, which tolerates an outage of the shared store.
     let outage_tolerant_ctx = global.build_context(outage_tolerant_access(&command), interrupt)?;
-    // Add the project's services to that context, and work out what the hook asks for and whether
-    // it is recorded already.
     let restore_ctx =
         context_with_compose_services(&sidecar, &outage_tolerant_ctx, &outage_tolerant_ctx)?;
     let objects = command.requested_objects(&restore_ctx);
@@ -342,7 +338,6 @@ fn command_to_recordable_hook(
         if ctx.compose_service_containers(&target).is_some() {
             return Ok(HookTarget::Service(target.to_string().parse()?));
         }
-        // Any other target is recorded as that one target.
         let target = ctx.resolve_target_arg(arg)?;
         sidecar.reject_container_id_prefix(ctx, &target)?;
         Ok(HookTarget::Single(target))
@@ -416,7 +411,6 @@ fn parse_declared_attach_hooks(
     commands.filter_map(parse).collect()
 }
 
-/// Returns the clap definition and the parsed arguments of the innermost subcommand.
 fn parse_innermost_subcommand(
     args: impl Iterator<Item = OsString>,
 ) -> Result<(clap::Command, ArgMatches)> {
@@ -425,8 +419,6 @@ fn parse_innermost_subcommand(
         .try_get_matches_from_mut(args)
         .map_err(|error| Error::usage(error.to_string()))?;
 
-    // Descend through the subcommands, as from `netpipe` to `tunnel` to `add`, keeping the
-    // definition and the matches in step.
     while let Some((name, inner)) = matches.remove_subcommand() {
         definition = definition
             .find_subcommand(name)

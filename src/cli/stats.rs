@@ -1,9 +1,4 @@
 //! The `netpipe stats` command, which shows containers' resource usage and traffic.
-//!
-//! The output resembles that of `docker stats`, but it also has a row for each interface, with the
-//! link, VLAN and network that the interface belongs to. `StatsSampler` takes the measurements.
-//! This file prints a sample as up to four tables (the host's interfaces, the images, the
-//! containers and their interfaces), once or, with `--watch`, repeatedly.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -154,7 +149,6 @@ fn print_resource_usage(stats: &stats::StatsReport, has_targets: bool, out: &Con
     );
 }
 
-/// The columns of the interface table that a narrow terminal may hide.
 const HIDEABLE_COLUMNS: &str = "ERRORS LINK VLAN DROPPED";
 
 /// Prints a blank line and a table, or nothing if there are no rows. `header` and `hideable` are
@@ -209,8 +203,6 @@ fn print_host_cpu_memory_disk_and_links(host: &HostStats, out: &ConsolePrinter) 
     );
 }
 
-/// Returns the header of the interface table, with a TENANT column if any interface belongs to a
-/// tenant.
 fn format_interface_header<'a>(mut interfaces: impl Iterator<Item = &'a InterfaceStats>) -> String {
     let tenant = if interfaces.any(|interface| interface.tenant.is_some()) {
         " TENANT"
@@ -249,7 +241,6 @@ fn format_container_row(container: &ContainerStats, out: &ConsolePrinter) -> Vec
     ]
 }
 
-/// The maximum number of characters of a container's command that the table shows.
 const MAX_COMMAND_CHARS: usize = 30;
 
 fn truncate_command(command: &str) -> String {
@@ -259,7 +250,6 @@ fn truncate_command(command: &str) -> String {
     }
 }
 
-/// Returns a row of the containers' interface table, which starts with the CONTAINER column.
 fn format_interface_row(
     target: &str,
     interface: &InterfaceStats,
@@ -270,7 +260,6 @@ fn format_interface_row(
     cells
 }
 
-/// Returns the cells for the columns of `format_interface_header`.
 fn format_interface_cells(interface: &InterfaceStats, out: &ConsolePrinter) -> Vec<String> {
     let format_rate = |traffic: &OneWayTrafficStats| {
         format!("{}/s", format_bytes(traffic.bytes_per_second as u64))

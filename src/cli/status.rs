@@ -1,12 +1,8 @@
 //! The `netpipe status` command, which summarises the health of all hosts.
 //!
-//! The command answers "is all well?" for a person or for a cron job. It collects findings, each of
-//! which is either a problem, such as an unreachable host, or a warning, such as a missing backup.
-//! Only problems make the command fail.
-//!
-//! Some problems are normal for a moment during a deployment, so they are checked again before they
-//! count. The output is then a table of hosts, a few lines about the store (netpipe's database),
-//! the networks and the services, and each finding with its fix.
+//! A finding is either a problem or a warning, and only problems make the command fail. Some
+//! problems are normal for a moment during a deployment, so they are checked again before they
+//! count.
 
 use std::io::IsTerminal as _;
 
@@ -25,7 +21,6 @@ use netpipe_spec::{comma_list_or_dash, escape_and_truncate, join_with_commas};
 use netpipe_sys::capability;
 use netpipe_sys::signal::Interrupt;
 
-/// The maximum number of networks, and of services, that the summary lists by name.
 const MAX_LISTED_ITEMS: usize = 8;
 
 /// Show whether all is well on all hosts, and how to fix each problem
@@ -74,7 +69,6 @@ impl StatusCommand {
     }
 }
 
-/// Prints the table of hosts, the lines about the store and the networks, and the findings.
 fn print_summary(summary: &StatusSummary, out: &ConsolePrinter) {
     out.print_json(summary);
     let rows = summary
@@ -98,7 +92,6 @@ fn print_summary(summary: &StatusSummary, out: &ConsolePrinter) {
     print_findings(&summary.warnings, &warning_label, out);
 }
 
-/// Prints the final `ok` line, or fails if there are problems.
 fn print_verdict(summary: &StatusSummary, out: &ConsolePrinter) -> Result<()> {
     match summary.problems.len() {
         0 => {}
@@ -157,7 +150,6 @@ fn format_host_row(
     ]
 }
 
-/// Returns the label and text of each summary line: store, backup, networks and services.
 fn format_store_and_network_summary(summary: &StatusSummary) -> Vec<(&'static str, String)> {
     let store = &summary.store;
     if !store.answers {

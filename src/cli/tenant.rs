@@ -1,14 +1,6 @@
 //! The `netpipe tenant` commands, which list, show, change and remove tenants.
 //!
-//! A tenant is an isolated group of networks with its own router, which is a network namespace.
-//! There is no `tenant add`: `netpipe network add shop --tenant acme` creates the tenant `acme`
-//! along with its first network. `netpipe tenant set acme --exit wg0` then chooses its exit, the
-//! address or link through which its outbound traffic leaves.
-//!
-//! Hosts that netpipe has joined into a fabric share their tenants, so the containers of `acme` can
-//! be spread over several hosts. The library returns an overview of a tenant's state on this host,
-//! and `TenantAcrossHosts` adds the containers' interfaces (attachments) on the other hosts. Start
-//! reading at `TenantCommand::run`.
+//! There is no `tenant add`, because a tenant is created along with its first network.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -156,7 +148,6 @@ fn delete_tenant(ctx: &Context, tenant: &TenantName, out: &ConsolePrinter) -> Re
     recover::remove_abandoned_members(ctx, is_being_removed)?;
 
     let networks: Vec<NetworkName> = tenant::delete_with_all_networks(ctx, tenant)?;
-    // Remove the Docker networks that mirror the removed networks.
     mirrored_network::sync_changed_networks(ctx, &networks);
 
     // A tenant exists through its networks, so if no network was removed, there was no such tenant.
@@ -223,8 +214,6 @@ impl TenantAcrossHosts {
             );
         }
 
-        // Fetch the other hosts' attachments once for all of the tenants, and then hand each tenant
-        // its share of every host.
         let is_in_listed_tenant = |record: &AttachmentRecord| {
             record
                 .tenant
@@ -244,7 +233,6 @@ impl TenantAcrossHosts {
         Ok(by_name.into_values().collect())
     }
 
-    /// Returns the tenant's attachments on all hosts, starting with this host's.
     fn attachments(&self) -> impl Iterator<Item = &AttachmentRecord> {
         let remote = self.remote_hosts.iter().flat_map(|host| &host.attachments);
         self.local.attachments.iter().chain(remote)
@@ -339,8 +327,6 @@ fn format_table_row(tenant: &TenantAcrossHosts) -> Vec<String> {
     ]
 }
 
-/// Prints a table with a row for each tenant. RATE and EXIT appear only if a tenant has one,
-/// and the HOSTS column only if a tenant has an attachment on another host.
 fn print_tenant_table(tenants: &[TenantAcrossHosts], out: &ConsolePrinter) {
     let mut header = split_column_names("TENANT NETWORKS ATTACHMENTS PORTS UPLINK ROUTER STATE");
     let has_remote_hosts = tenants.iter().any(|tenant| !tenant.remote_hosts.is_empty());
@@ -373,12 +359,9 @@ fn print_tenant_table(tenants: &[TenantAcrossHosts], out: &ConsolePrinter) {
         }
         row
     });
-    // `ROUTER` and `UPLINK` are the columns that may be hidden if the table is too wide.
     out.print_table_to_fit(&header, &["ROUTER", "UPLINK"], rows);
 }
 
-/// Prints the output of `tenant show`: the tenant's own row, and then tables of its networks,
-/// attachments and access lists.
 fn print_tenant_details(tenant: &TenantAcrossHosts, out: &ConsolePrinter) {
     out.print_json(&TenantView::from(tenant));
     print_tenant_table(std::slice::from_ref(tenant), out);
@@ -440,7 +423,6 @@ fn print_access_lists(tenant: &TenantAcrossHosts, out: &ConsolePrinter) {
     }
 }
 
-/// Returns a row for each of the inbound and outbound `lists` that is set.
 fn access_list_rows(target: &str, network: &str, lists: &AccessLists) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
     for (direction, entries) in lists.text_by_direction() {
@@ -477,8 +459,6 @@ fn print_tenant_attachment_table(tenant: &TenantAcrossHosts, out: &ConsolePrinte
     if has_remote_hosts {
         header.push("HOST");
     }
-    // If the table is too wide, `IFNAME` may be hidden. So may `NETWORK`, if the tenant has just
-    // one.
     let mut hideable = vec!["IFNAME"];
     if tenant.local.networks.len() == 1 {
         hideable.push("NETWORK");

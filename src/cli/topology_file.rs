@@ -1,9 +1,7 @@
 //! Reads the topology file for `netpipe apply` and `netpipe plan`.
 //!
-//! The file, given as `-f topology.yaml` or `-f -`, describes networks, bridges, tunnels and the
-//! containers attached to them. It is checked in two rounds before anything changes: first for its
-//! syntax, and then against this host. Each round reports all of its problems at once, so that the
-//! user does not have to fix them one run at a time.
+//! The file is checked in two rounds before anything changes: first for its syntax, and then
+//! against this host. Each round reports all of its problems at once.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -20,10 +18,8 @@ use netpipe_spec::{Topology, TopologyName, escape_and_truncate};
 use netpipe_sys::host_mount_namespace::path_into_own_container_root;
 use netpipe_topology::apply::{self, ApplyOptions, PruneMode, ResolvedTopology};
 
-/// The maximum size of a topology file.
 const MAX_TOPOLOGY_FILE_BYTES: u64 = 8 << 20;
 
-/// How many seconds `--wait` waits if it is given without a value.
 const DEFAULT_WAIT_SECS: &str = "60";
 
 /// The objects that --prune removes.
@@ -71,8 +67,6 @@ impl TopologyApplyArgs {
         }
     }
 
-    /// Reads the topology file and resolves it for this host. Reports all parse errors at once. If
-    /// the file parses, reports all validation errors instead.
     pub fn load_topology(&self, ctx: &Context, out: &ConsolePrinter) -> Result<ResolvedTopology> {
         let parsed = Topology::parse(&self.read_file_text()?);
         let mut topology = parsed.map_err(|problems| self.report_problems(problems, out))?;

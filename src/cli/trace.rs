@@ -1,16 +1,8 @@
 //! The `netpipe trace` command, which finds where packets stop on a path.
 //!
-//! When the container `web` cannot reach its database, `netpipe trace web db:5432` follows the path
-//! hop by hop, sends a few packets, and says where and why they stop. The library does the tracing.
-//! This file parses the destination and prints the result.
-//!
-//! The destination needs care, because a colon does not always introduce a port: `pid:80` is the
-//! process 80, and `fd00::5:80` is an address. `DestinationArg` keeps both readings of an ambiguous
-//! argument until it is known which endpoints exist.
-//!
-//! A destination can also have several addresses: those of a DNS name, or the backends of a
-//! load-balanced service. A `TraceResult` is for one address, and its `others` are for the rest.
-//! Start reading at `TracePathCommand::run`.
+//! A colon in the destination does not always introduce a port: `pid:80` is the process 80, and
+//! `fd00::5:80` is an address. A destination can also have several addresses. A `TraceResult` is
+//! for one, and its `others` are for the rest.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -69,8 +61,6 @@ impl RunCommand for TracePathCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-        // An argument that can be read both ways is taken whole if a target of that whole name
-        // exists. With `None`, the lookup does not wait for the target to appear.
         let exists = |endpoint: &TraceEndpointArg| match endpoint {
             TraceEndpointArg::Target(target) => ctx.resolve_target(target, None).is_ok(),
             _ => false,
@@ -134,7 +124,6 @@ impl FromStr for DestinationArg {
     }
 }
 
-/// Parses `ENDPOINT:PORT` or `[ENDPOINT]:PORT`.
 fn split_endpoint_and_port(text: &str) -> Option<(TraceEndpointArg, u16)> {
     let (prefix, port) = text.rsplit_once(':')?;
     let port = port.parse::<u16>().ok().filter(|port| *port > 0)?;
@@ -163,7 +152,6 @@ impl DestinationArg {
     }
 }
 
-/// Prints the hops, the result for each tested address, and the notes.
 fn print_report(trace_result: &trace::TraceResult, port: Option<u16>, out: &ConsolePrinter) {
     out.print_json(trace_result);
     print_hop_table(trace_result, out);
@@ -173,7 +161,6 @@ fn print_report(trace_result: &trace::TraceResult, port: Option<u16>, out: &Cons
     print_verdicts(&results, port, out);
     print_untested_backends(trace_result, out);
 
-    // Several results may have the same note, which is printed once.
     let notes = BTreeSet::from_iter(results.iter().flat_map(|result| &result.notes));
     for note in notes {
         out.print_line(&format!(
@@ -218,14 +205,12 @@ fn print_untested_backends(result: &trace::TraceResult, out: &ConsolePrinter) {
     }
 }
 
-/// Prints for each tested address whether it was reached, or where and why the packets stopped.
 fn print_verdicts(results: &[&trace::TraceResult], port: Option<u16>, out: &ConsolePrinter) {
     let port_text = port.map_or_default(|port| format!(" port {port}"));
     let hosts = BTreeSet::from_iter(results.iter().filter_map(|result| result.host.as_ref()));
     let is_one_of_several = results.len() > 1;
 
     for result in results {
-        // Name the host only if the results are from several hosts.
         let host = match &result.host {
             Some(host) if hosts.len() > 1 => format!(" on {}", escape_and_truncate(host)),
             _ => String::new(),
@@ -238,7 +223,6 @@ fn print_verdicts(results: &[&trace::TraceResult], port: Option<u16>, out: &Cons
     }
 }
 
-/// Prints the verdict for one address. `endpoints` describes the source and the destination.
 fn print_verdict_for_address(
     result: &trace::TraceResult,
     endpoints: &str,
@@ -253,8 +237,6 @@ fn print_verdict_for_address(
         ));
     };
 
-    // Among several addresses, a failure gets a line that says which one it is, with the details
-    // indented below.
     if is_one_of_several {
         out.print_line(&format!(
             "{}: {endpoints}",

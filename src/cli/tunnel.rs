@@ -1,13 +1,8 @@
 //! The `netpipe tunnel` commands, which manage GRE, VXLAN and Geneve tunnels and their peers.
 //!
-//! `netpipe tunnel add vxlan vx10 --remote 192.0.2.2 --vni 10 --bridge
-//! br0` extends the bridge `br0` to the host 192.0.2.2. Further remote hosts, or peers, can be
-//! added with `tunnel peer add`. The library makes the changes and keeps a record of each tunnel.
-//!
-//! `tunnel list` and `tunnel show` draw on three sources: netpipe's record, the kernel's link, and
-//! the port in Open vSwitch (OVS). Any of them can be absent. A foreign tunnel, which another tool
-//! has created, has no record, and a recorded tunnel may have been deleted by hand. `TunnelView`
-//! takes each field from the sources that exist. Start reading at `TunnelCommand::run`.
+//! `TunnelView` draws on three sources: netpipe's record, the kernel's link, and the port in Open
+//! vSwitch (OVS). Any of them can be absent: a foreign tunnel has no record, and a recorded tunnel
+//! may have been deleted by hand.
 
 use std::net::IpAddr;
 
@@ -251,7 +246,6 @@ impl TunnelAddArgs {
         Ok(())
     }
 
-    /// Creates the tunnel, or changes it to match `spec`.
     fn run_exact(&self, ctx: &Context, spec: TunnelSpec, out: &ConsolePrinter) -> Result<()> {
         let name = spec.name.clone();
         let exact_request = ExactObjectRequest::for_tunnel(ctx, spec)?;
@@ -355,7 +349,6 @@ impl TunnelPeerCommand {
     }
 }
 
-/// Runs `tunnel peer list`.
 fn print_peers(ctx: &Context, name: &IfName, out: &ConsolePrinter) -> Result<()> {
     let peers = tunnel::list_peers(ctx, name)?;
 
@@ -473,8 +466,6 @@ fn state_label(entry: &TunnelListEntry) -> &'static str {
     }
 }
 
-/// Returns a listed tunnel's encapsulation settings: from its Open vSwitch port, else from its
-/// record, else from its kernel link.
 fn encap_params_of_list_entry(entry: &TunnelListEntry) -> &TunnelEncapParams {
     if let Some(ovs_port) = &entry.ovs_port {
         &ovs_port.encap

@@ -1,10 +1,7 @@
 //! The `netpipe vlan` commands, which manage the VLANs of bridge ports.
 //!
-//! A container gets its VLAN from `netpipe attach --vlan 10`. For that VLAN to reach other hosts,
-//! the bridge's port to the LAN must carry it too, which is what `netpipe vlan add br0 eth0 10`
-//! arranges. Unlike iproute2's `bridge vlan add`, the command is recorded, so the VLANs can be
-//! restored after a reboot. `vlan list` also shows the containers' ports, each with its container
-//! (the target) and interface name.
+//! Unlike iproute2's `bridge vlan add`, a change is recorded, so that it can be restored after a
+//! reboot.
 
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -148,7 +145,6 @@ impl RunCommand for VlanCommand {
     }
 }
 
-/// Runs `vlan add` or `vlan del`, as `op` selects, and prints whether the port has changed.
 fn change_port_vlans(
     ctx: &Context,
     out: &ConsolePrinter,

@@ -13,7 +13,6 @@ use netpipe_fabric::{UnderlayOptions, not_in_fabric_error};
 use netpipe_spec::join_with_commas;
 use netpipe_sys::signal::Interrupt;
 
-/// Runs `fabric backup`.
 pub(super) fn save_backup(global: &GlobalOptions, out: &ConsolePrinter, file: &Path) -> Result<()> {
     if file == Path::new("-") {
         return Err(
@@ -36,8 +35,6 @@ pub(super) fn save_backup(global: &GlobalOptions, out: &ConsolePrinter, file: &P
     Ok(())
 }
 
-/// Runs `fabric restore`, which makes this host the manager of the fabric in the backup `file`.
-/// Warns of the hosts that have not reconnected yet.
 pub(super) fn restore_from_backup(
     global: &GlobalOptions,
     out: &ConsolePrinter,

@@ -1,12 +1,6 @@
 //! The `netpipe fabric token` and `netpipe fabric rotate-ca` commands.
 //!
-//! A fabric is a cluster of hosts, which identify each other by certificates from the fabric's own
-//! certificate authority (CA). A new host has no certificate yet, so it joins with a secret token,
-//! such as one from `netpipe fabric token`. Tokens are listed and revoked by an
-//! ID, so that the secret is not shown again.
-//!
-//! If the CA's key may have leaked, `rotate-ca` replaces the CA. Both commands run on a manager,
-//! one of the hosts that admit others.
+//! Tokens are listed and revoked by an ID, so that the secret is not shown again.
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};

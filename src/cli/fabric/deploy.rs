@@ -1,13 +1,8 @@
 //! The `netpipe fabric add` and `netpipe fabric upgrade` commands, which install netpipe on other
 //! hosts through SSH.
 //!
-//! A fabric is a cluster of hosts that share their networks. `netpipe fabric add root@h2 root@h3`
-//! copies netpipe to both hosts and joins them, and first creates the fabric if this host is in
-//! none. `netpipe fabric upgrade` later brings all hosts to this program's version, one at a time.
-//!
-//! The library's `deploy` module does the work. Either command can fail halfway through the hosts,
-//! so it fills in a report as it goes, and this file prints the finished hosts before it returns
-//! the error.
+//! Either command can fail halfway through the hosts, so it fills in a report as it goes, and this
+//! file prints the finished hosts before it returns the error.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -72,8 +67,6 @@ impl FabricAddArgs {
             transport: self.transport,
             interrupt: &Interrupt::install_handlers()?,
         };
-        // `run` fills the report as it goes, so that the hosts added before a failure are still
-        // printed.
         let mut report = FabricAddReport::default();
         let result = add.run(&mut report);
         if report.hosts.is_empty() {

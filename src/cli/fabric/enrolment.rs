@@ -27,15 +27,12 @@ use netpipe_sys::signal::Interrupt;
 const INIT_TOKEN_LIFETIME_SECS: u64 = 60 * 60;
 const INIT_TOKEN_USES: u32 = 1;
 
-/// The maximum number of other hosts that a newly joined host probes.
 const JOIN_PROBE_COUNT: usize = 16;
 /// How long a newly joined host waits for the probed hosts to learn of the join.
 const JOIN_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The maximum number of bytes that are read from standard input as a join token.
 const MAX_TOKEN_BYTES: u64 = 4096;
 
-/// Runs `fabric init`, and prints the outcome, normally with the command by which other hosts join.
 pub(super) fn init_fabric(
     global: &GlobalOptions,
     out: &ConsolePrinter,
@@ -85,7 +82,6 @@ fn create_token_if_manager(ctx: &Context) -> Result<Option<JoinToken>> {
     Ok(Some(token))
 }
 
-/// Runs `fabric join`.
 pub(super) fn join_fabric(
     global: &GlobalOptions,
     out: &ConsolePrinter,
@@ -189,7 +185,6 @@ fn read_join_token_from_arg_or_stdin(arg: &str) -> Result<JoinToken> {
     text.parse()
 }
 
-/// What `fabric init` or `fabric join` did.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum EnrolmentChange {
     Created,
@@ -213,8 +208,6 @@ impl EnrolmentChange {
     }
 }
 
-/// Probes other hosts after `init` or `join`, and prints the outcome and the next steps. With a
-/// `token`, also prints the join command.
 fn probe_and_print_enrolment(
     out: &ConsolePrinter,
     enrolment: &EnrolmentOutcome,
@@ -287,7 +280,6 @@ fn print_enrolment_summary(
         membership.name, membership.address
     ));
 
-    // `fixed` has the settings that are pinned for this host, such as a port of its own.
     if let Some(port) = membership.fixed.port {
         out.print_line(&format!(
             "port: this host has UDP port {port} for WireGuard"
@@ -300,14 +292,12 @@ fn print_enrolment_summary(
     }
 }
 
-/// Tells the user to run the agent, unless systemd does so or the agent is already running.
 pub(super) fn print_agent_reminder_if_needed(enrolment: &EnrolmentOutcome, out: &ConsolePrinter) {
     if !enrolment.has_units && agent::running_pid(&enrolment.ctx.state_dir).is_none() {
         out.print_line("next: keep `netpipe agent` running on this host");
     }
 }
 
-/// Prints the command with which other hosts join.
 fn print_join_command(change: EnrolmentChange, token: &JoinToken, out: &ConsolePrinter) {
     let instruction = if change == EnrolmentChange::Recovered {
         "next: the other hosts reconnect automatically; remove a lost host with `netpipe \

@@ -37,7 +37,6 @@ pub(super) fn leave_fabric(
     Ok(())
 }
 
-/// Asks for confirmation if containers on this host would lose their connection to other hosts.
 pub(super) fn prompt_before_leaving_fabric(global: &GlobalOptions) -> Result<()> {
     // Ignore errors here: the leave operation itself will report them.
     let count = netpipe_fabric::count_connected_containers(global).unwrap_or(0);

@@ -1,16 +1,5 @@
-//! The `netpipe fabric` commands, which create and manage a fabric: a cluster of hosts that share
-//! their networks.
-//!
-//! The hosts of a fabric keep their records in one replicated database, the store, and are joined
-//! by tunnels over the existing network between them, the underlay. `netpipe fabric init` on `h1`
-//! creates a fabric and prints a secret token, with which `h2` runs `netpipe fabric join`. `h1` is
-//! then a manager: a host that keeps a copy of the store and admits other hosts.
-//!
-//! `init`, `join` and `restore` all make this host part of a fabric, which the code calls
-//! enrolment. The crate `netpipe_fabric` does the enrolment itself. This file defines the commands'
-//! arguments, and hands each command to the module that runs it.
-//!
-//! Start reading at `FabricCommand::run`.
+//! The `netpipe fabric` commands. `init`, `join` and `restore` all make this host part of a fabric,
+//! which the code calls *enrolment*.
 
 mod backup;
 pub(super) mod credentials;
@@ -34,7 +23,6 @@ use netpipe_fabric::{FabricInitOptions, UnderlayOptions};
 use netpipe_spec::FabricTransport;
 use netpipe_sys::signal::Interrupt;
 
-/// The longest wait for a drain that can be requested: one year.
 const MAX_DRAIN_SECS: u32 = 365 * 24 * 60 * 60;
 
 /// Manage a fabric: a cluster of hosts that share all tenant networks
@@ -300,7 +288,6 @@ impl FabricCommand {
 /// to its fabric.
 fn run_controller(global: &GlobalOptions) -> Result<()> {
     netpipe_sys::heap::tune_malloc_for_low_memory();
-    // The controller logs JSON, unless text is explicitly requested.
     match std::env::var("NETPIPE_LOG_FORMAT").as_deref() {
         Ok("text") => logging::init_server_log("warn", ConsolePrinter::print_json_log_line),
         _ => logging::init_json_log("warn", ConsolePrinter::print_json_log_line),

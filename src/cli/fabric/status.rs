@@ -1,13 +1,8 @@
 //! The `netpipe fabric status` command, which probes the fabric's hosts and prints the result.
 //!
-//! A fabric is a cluster of hosts that are joined by tunnels and share a database, the store. A
-//! tunnel can pass small packets and still lose large ones, so each host is probed three times:
-//! with a small ping, a full-size ping and a TCP segment. These are the columns `SMALL`, `FULL` and
-//! `TCP`. A problem of the fabric itself is a fault, which makes the command fail. Other problems
-//! of the hosts are shown as warnings.
-//!
-//! To a host that has been removed with `netpipe host del`, the fabric looks merely unreachable.
-//! The command checks for that case, and then reports the removal.
+//! A tunnel can pass small packets and still lose large ones, so each host is probed with a small
+//! ping, a full-size ping and a TCP segment. A problem of the fabric itself is a *fault*, which
+//! makes the command fail. Other problems of the hosts are shown as warnings.
 
 use netpipe_base::{Error, Result};
 use netpipe_console::GlobalOptions;
@@ -26,7 +21,6 @@ pub fn probe_and_print_fabric_status(global: &GlobalOptions, out: &ConsolePrinte
 
     let result = HealthReport::collect_when_settled(global, &mut ctx, &SetupPaths::for_this_host())
         .and_then(|health| fabric_status_from_report(health, &membership.name));
-    // If the failure is due to this host's removal from the fabric, report the removal instead.
     let status = result.map_err(|error| {
         netpipe_fabric::query_removal_via_cert_renewal(&ctx.state_dir, membership).unwrap_or(error)
     })?;

@@ -1,7 +1,4 @@
 //! Assigns each network a colour for `netpipe graph`, which is the same in every output format.
-//!
-//! The colour lets a reader follow one network across bridges, tunnels and hosts. The first ten
-//! networks get colours from a fixed palette, and any further colours are computed.
 
 /// Colours that most people can tell apart, partly taken from Okabe and Ito's palette.
 const BASE_PALETTE: [&str; 10] = [
@@ -14,7 +11,6 @@ pub const OK_GREEN: &str = "#1a7f37";
 pub const ERROR_RED: &str = "#cf222e";
 pub const WARNING_AMBER: &str = "#bf8700";
 
-/// Assigns colours to networks by their position in a list.
 #[derive(Debug, Clone)]
 pub struct NetworkPalette<'a> {
     networks: Vec<&'a str>,
@@ -39,7 +35,6 @@ impl<'a> NetworkPalette<'a> {
         }
     }
 
-    /// Returns the grey for things that belong to no network.
     pub fn neutral_colour(&self) -> String {
         self.colour_for(None)
     }

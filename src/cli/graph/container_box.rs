@@ -1,13 +1,8 @@
 //! The text and the size of a container's box in the image that `netpipe graph` draws.
 //!
-//! The box of the container `web` has that name at the top, and then a few rows for each interface.
-//! The first row has the interface's name and first address, such as `eth1` and 10.0.0.5/24, and
-//! further rows have more addresses, published ports and notes. In the graph, an interface is an
-//! edge, so each box remembers at which row an edge starts, and the edge's line can be drawn from
-//! there.
-//!
-//! A veth pair between two containers is a single edge that appears in two boxes. The container at
-//! the edge's `to` end is the peer end, and shows the edge's `peer_` fields.
+//! Each interface is an edge of the graph and has a few rows, so a box remembers at which row an
+//! edge starts. A veth pair between two containers is a single edge that appears in two boxes. The
+//! container at the edge's `to` end is the *peer end*, and shows the edge's `peer_` fields.
 
 use std::collections::HashMap;
 
@@ -22,7 +17,6 @@ const MIN_BOX_WIDTH_PX: i32 = 150;
 const MAX_BOX_WIDTH_PX: i32 = 330;
 /// The distance between the box's left edge and its text.
 const TEXT_INDENT_PX: i32 = 10;
-/// The gap between the interface names and the addresses.
 const IFNAME_GAP_PX: i32 = 8;
 /// The height of a box without rows.
 const EMPTY_HEIGHT_PX: i32 = 28;
@@ -75,7 +69,6 @@ pub(super) struct ContainerBox<'g> {
     pub(super) parent_id: Option<&'g str>,
 }
 
-/// Returns a box for each container on `host`, sorted by name.
 pub(super) fn build_container_boxes<'g>(
     graph: &'g NetworkGraph,
     host: &'g str,
@@ -191,8 +184,6 @@ fn build_interface_rows(edge: &GraphEdge, is_peer_end: bool) -> Vec<InterfaceTex
     rows
 }
 
-/// Appends a row for each of the first `MAX_ADDRESSES_OR_PORTS_SHOWN` items. If there are more
-/// items, also appends the row "and N more".
 fn push_truncated_list(
     rows: &mut Vec<InterfaceTextRow>,
     items: &[String],
@@ -237,7 +228,6 @@ pub(super) fn build_container_box_text_labels(
     labels
 }
 
-/// Returns the interface name and the addresses at one end of an edge.
 pub(super) fn edge_ifname_and_addresses(
     edge: &GraphEdge,
     is_peer_end: bool,

@@ -1,8 +1,4 @@
 //! Renders the network graph in the Graphviz language (dot(1)), for `netpipe graph --format dot`.
-//!
-//! Graphviz does the layout, so this file only lists the nodes and edges, with a cluster for each
-//! host. A node's shape shows its kind, and its colour shows its network, unless the node is
-//! missing or down.
 
 use std::fmt::Write as _;
 
@@ -21,7 +17,6 @@ pub fn render(graph: &NetworkGraph) -> String {
          fontname=\"sans-serif\", fontsize=11];\n  edge [fontname=\"sans-serif\", fontsize=9];\n",
     );
 
-    // Put each host's nodes into a cluster, and the nodes without a host outside all clusters.
     for (index, host) in nodes_of_kind(graph, NodeKind::Host).enumerate() {
         let name = quote_string(&host.name);
         let _ = writeln!(out, "  subgraph cluster_{index} {{\n    label={name};");
@@ -35,7 +30,6 @@ pub fn render(graph: &NetworkGraph) -> String {
         let _ = writeln!(out, "  {}", format_node(node, &palette));
     }
 
-    // Connect each child node, such as a VLAN, to its parent device.
     for node in &graph.nodes {
         if let Some(parent) = &node.parent {
             let id = quote_string(&node.id);

@@ -1,24 +1,10 @@
-//! Lays out one host in the image that `netpipe graph` draws, in three columns: containers, parent
-//! devices, and ports.
+//! Lays out one host in the image that `netpipe graph` draws. Start reading at `draw_host`.
 //!
-//! Suppose the container `web` is in VLAN 10 of the bridge `br0`, and the tunnel `vx10` leads from
-//! that bridge to another host:
-//!
-//! - `web` is drawn on the left, with a row for each of its interfaces.
-//! - `br0` is in the middle, as a *parent* device. NICs and tenants' routers can be parents too.
-//! - VLAN 10 is a smaller box inside the bridge's, a *segment*. A router's networks and a device's
-//!   untagged traffic are segments too.
-//! - `vx10` is on the right, as a *port*, together with any uplinks, services, and NICs without
-//!   segments.
-//!
-//! The input is a graph, whose nodes become the boxes, and whose edges become the lines.
-//!
-//! Each segment is made as tall as the containers beside it, so that their lines stay short. The
-//! boxes are placed first, and their positions are remembered for the lines that are drawn between
-//! them.
-//!
-//! The ports are at the inner edge, which faces the other hosts. That edge is on the right; hosts
-//! in the right-hand column of the image are mirrored afterwards. Start reading at `draw_host`.
+//! The containers are on the left. In the middle are the *parents*: bridges, NICs and routers. Each
+//! has *segments* inside it, for VLANs, networks or untagged traffic, which are as tall as the
+//! containers beside them, so that the lines stay short. On the right are the *ports*: tunnels,
+//! uplinks, services and NICs without segments. They face the other hosts, so a host in the image's
+//! right-hand column is mirrored afterwards.
 
 use std::collections::HashMap;
 
@@ -72,7 +58,6 @@ const ARC_STEP_PX: i32 = 10;
 /// The least distance between a line and the corner of a box, or the host's left edge.
 const LINE_CLEARANCE_PX: i32 = 8;
 
-/// The x and y coordinates of a point.
 type Point = (i32, i32);
 
 /// How far a line curves to the right at its start and at its end. Negative is to the left.
@@ -82,7 +67,6 @@ const ATTACHMENT_CURVE: Curve = (30, -30);
 const PORT_CURVE: Curve = (18, -18);
 const ROUTER_VLAN_CURVE: Curve = (28, 28);
 
-/// The horizontal extent of a column of boxes.
 #[derive(Clone, Copy)]
 struct Column {
     x: i32,
@@ -95,7 +79,6 @@ impl Column {
     }
 }
 
-/// The right and bottom coordinates of the port column.
 struct PortColumnExtent {
     right: i32,
     bottom: i32,
@@ -139,14 +122,12 @@ pub fn draw_host<'g>(
     let parents = collect_parent_devices(graph, host_name);
     let (container_column, parent_column) = lay_out_columns(graph, &containers, &parents);
 
-    // Place the boxes column by column, and then draw the lines that need their positions.
     let bottom =
         builder.draw_parents_and_containers(&containers, &parents, container_column, parent_column);
     let port_extent = builder.draw_port_column(host_name, parent_column.right());
     builder.draw_interface_lines(&containers, container_column.x);
     builder.draw_router_vlan_links();
 
-    // The host's frame encloses all boxes and lines, and is at least wide enough for its title.
     let title_width = FontStyle::Name.text_width(host_name) + 2 * PADDING_PX + CAPTION_ROOM_PX;
     let width = (port_extent.right + PADDING_PX)
         .max(title_width)
@@ -166,7 +147,6 @@ pub fn draw_host<'g>(
     }
 }
 
-/// Returns the column of the containers and the column of their parent devices.
 fn lay_out_columns(
     graph: &NetworkGraph,
     containers: &[ContainerBox<'_>],
@@ -298,7 +278,6 @@ impl<'g> HostDrawingBuilder<'g> {
             y = bottom + PARENT_GAP_PX;
         }
 
-        // Draw the containers that are attached to none of the drawn segments.
         let segments = || parents.iter().flat_map(|parent| &parent.segments);
         let is_drawn = |id: &str| segments().any(|segment| segment.id == id);
         let unattached = containers
@@ -369,8 +348,6 @@ impl<'g> HostDrawingBuilder<'g> {
             self.draw_container_box(container, area);
             y = area.bottom() + BOX_GAP_PX;
         }
-        // The gap after the last box does not count. Without any box, the column ends where it
-        // starts.
         if y > top { y - BOX_GAP_PX } else { top }
     }
 
@@ -382,8 +359,6 @@ impl<'g> HostDrawingBuilder<'g> {
         let rows = containers.iter().flat_map(|container| &container.edge_rows);
         for row in rows.filter(|row| !row.is_peer_end) {
             let edge = row.edge;
-            // An ordinary interface leads to a segment on the right. A veth pair joins two
-            // containers, with an arc on their left.
             if edge.kind != EdgeKind::VethPair {
                 if let Some([from, to]) = self.find_attachment_line_ends(edge) {
                     self.draw_edge_line(edge, from, to, ATTACHMENT_CURVE);
@@ -407,7 +382,6 @@ impl<'g> HostDrawingBuilder<'g> {
         ])
     }
 
-    /// Returns the anchors of both interfaces of a veth pair, or `None` if either is not drawn.
     fn find_veth_arc_ends(&self, edge: &'g GraphEdge) -> Option<[Point; 2]> {
         let from = self.find_interface_anchor(&edge.from, edge.ifname.as_deref())?;
         let to = self.find_interface_anchor(edge.to.as_deref()?, edge.peer_ifname.as_deref())?;
@@ -452,8 +426,6 @@ impl<'g> HostDrawingBuilder<'g> {
         Some((area.right(), area.center_y()))
     }
 
-    /// Draws the box around the whole host, with its name and a caption, and sets the size of the
-    /// drawing.
     fn draw_host_frame(&mut self, host_name: &str, width: i32, height: i32) {
         const BASELINE_PX: i32 = 23;
         const CAPTION_GAP_PX: i32 = 8;
@@ -645,7 +617,6 @@ impl<'g> HostDrawingBuilder<'g> {
         Some((area.right(), y))
     }
 
-    /// Draws a port's box, and the lines from the boxes that the port connects to.
     fn draw_port_box(&mut self, node: &'g GraphNode, area: Rect) {
         let colour = self.palette.colour_for(node.network.as_deref());
         for edge in edges_of_kind(self.graph, EdgeKind::Port).filter(|edge| edge.from == node.id) {
@@ -765,7 +736,6 @@ fn port_box_width(node: &GraphNode) -> i32 {
     title_width.max(subtitle_width) + 2 * SIDE_PADDING_PX
 }
 
-/// Returns the subtitle of a port's box.
 fn format_port_address_and_kind(node: &GraphNode) -> String {
     let about = node_kind_label(node);
     if let Some(first) = node.addresses.first() {
@@ -779,8 +749,6 @@ fn format_port_address_and_kind(node: &GraphNode) -> String {
     about[..end.unwrap_or(about.len())].to_owned()
 }
 
-/// Describes an interface for a tooltip. With `is_peer_end`, describes the other end of a veth
-/// pair.
 fn format_edge_tooltip(edge: &GraphEdge, is_peer_end: bool) -> String {
     let (name, addresses) = edge_ifname_and_addresses(edge, is_peer_end);
     let mut parts = vec![name.unwrap_or_default().to_owned()];

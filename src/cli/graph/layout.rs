@@ -1,14 +1,9 @@
 //! Lays out the whole image that `netpipe graph` draws.
 //!
-//! Each host is drawn on its own by `host_layout`, with its tunnels at one edge. This file arranges
-//! the hosts in two columns that face each other, below a title and a legend. With the hosts `h1`,
-//! `h2` and `h3`, the first row has `h1` and a mirrored `h2`, and the second row has `h3`. All
-//! tunnels then start at the empty lane between the columns, and their lines can run there without
-//! crossing a host.
-//!
-//! The point at which a tunnel's line meets a host is called an *anchor*. A tunnel may also lead to
-//! an address such as `192.0.2.9` that belongs to none of the drawn hosts. That endpoint, a *peer*,
-//! gets a small box in the lane. Start reading at `lay_out_hosts_and_tunnels`.
+//! The hosts stand in two columns that face each other, so that the tunnels' lines can run in the
+//! *lane* between them without crossing a host. A tunnel's endpoint that belongs to none of the
+//! drawn hosts, a *peer*, gets a small box in the lane. Start reading at
+//! `lay_out_hosts_and_tunnels`.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -35,13 +30,11 @@ const HOST_CURVE_PX: i32 = 60;
 const PEER_CURVE_PX: i32 = 30;
 
 const PEER_HEIGHT_PX: i32 = 38;
-/// The vertical gap between the boxes of two peers.
 const PEER_GAP_PX: i32 = 10;
 /// The room for lines between a peer's box and a column of hosts.
 const PEER_CLEARANCE_PX: i32 = 60;
 const PEER_TEXT_INDENT_PX: i32 = 12;
 
-/// Lays out the diagram of `graph`, which is just large enough for its contents.
 pub fn lay_out_hosts_and_tunnels(graph: &NetworkGraph, palette: &NetworkPalette<'_>) -> Diagram {
     let hosts = draw_hosts(graph, palette);
     let peers: Vec<&GraphNode> = nodes_of_kind(graph, NodeKind::Peer).collect();
@@ -55,13 +48,11 @@ pub fn lay_out_hosts_and_tunnels(graph: &NetworkGraph, palette: &NetworkPalette<
     };
     let width = (lane.right() + right_width + MARGIN_PX).max(MIN_DIAGRAM_WIDTH_PX);
 
-    // From the top down: the legend, and below it the hosts and, between them, the peers.
     let mut diagram = draw_title_and_legend(graph, palette, width);
     let legend_bottom = diagram.height;
     let placed_hosts = place_hosts(&mut diagram, hosts, lane, legend_bottom);
     let placed_peers = place_peers(graph, &peers, &placed_hosts.anchors, lane, legend_bottom);
 
-    // Now that all ends have their positions, add the tunnels' lines and the peers' boxes.
     for edge in edges_of_kind(graph, EdgeKind::Tunnel) {
         let line = build_tunnel_line(
             graph,
@@ -86,7 +77,6 @@ pub fn lay_out_hosts_and_tunnels(graph: &NetworkGraph, palette: &NetworkPalette<
     diagram
 }
 
-/// Draws all hosts, sorted by name.
 fn draw_hosts(graph: &NetworkGraph, palette: &NetworkPalette<'_>) -> Vec<HostDrawing> {
     let mut names: Vec<&str> = nodes_of_kind(graph, NodeKind::Host)
         .map(|node| node.name.as_str())
@@ -102,7 +92,6 @@ fn max_width<'h>(hosts: impl Iterator<Item = &'h HostDrawing>) -> i32 {
     hosts.map(|host| host.diagram.width).max().unwrap_or(0)
 }
 
-/// The horizontal extent of the lane between the two columns of hosts.
 #[derive(Clone, Copy)]
 struct TunnelLane {
     x: i32,
@@ -137,7 +126,6 @@ fn tunnel_lane_width(graph: &NetworkGraph, host_count: usize, peers: &[&GraphNod
     }
 }
 
-/// The side of the lane that a host is on.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Side {
     Left,
@@ -162,7 +150,6 @@ impl TunnelAnchor {
     }
 }
 
-/// The anchor of each tunnel, by node ID.
 type TunnelAnchorPoints = HashMap<String, TunnelAnchor>;
 
 struct PlacedHosts {
@@ -197,7 +184,6 @@ fn place_hosts(
             }
         };
 
-        // The host was drawn at the origin. Move it and its anchors to their place in the image.
         host.diagram.shift_by(host_left, row_top);
         for (node_id, (anchor_x, anchor_y)) in host.tunnel_anchors {
             placed.anchors.insert(
@@ -213,7 +199,6 @@ fn place_hosts(
         diagram.boxes.extend(host.diagram.boxes);
         diagram.lines.extend(host.diagram.lines);
 
-        // The right host completes a row. The next row starts below the taller of the two.
         if side == Side::Right {
             row_top = placed.bottom + HOST_ROW_GAP_PX;
         }
@@ -237,7 +222,6 @@ fn place_peers<'g>(
     lane: TunnelLane,
     top: i32,
 ) -> PlacedPeers<'g> {
-    // Sort the peers by the height at which their tunnels start.
     let mut sorted_peers = Vec::new();
     for &peer in peers {
         sorted_peers.push((mean_tunnel_anchor_y(graph, peer, anchors), peer));
@@ -332,7 +316,6 @@ fn build_tunnel_line(
 ) -> Option<ConnectorLine> {
     let start_anchor = anchors.get(&edge.from)?;
     let remote_id = edge.to.as_deref()?;
-    // The other end is either a tunnel of another drawn host, or a peer.
     let (end_point, end_curve) = if let Some(remote_anchor) = anchors.get(remote_id) {
         ((remote_anchor.x, remote_anchor.y), remote_anchor.curve())
     } else {
@@ -360,7 +343,6 @@ fn build_tunnel_line(
     })
 }
 
-/// Returns the text beside the title, such as "2 hosts · 5 containers · 1 network".
 fn format_object_counts(graph: &NetworkGraph, network_count: usize) -> String {
     if graph.nodes.is_empty() {
         return "nothing is recorded".to_owned();

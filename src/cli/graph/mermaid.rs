@@ -1,8 +1,4 @@
 //! Renders the network graph as a Mermaid flowchart, for `netpipe graph --format mermaid`.
-//!
-//! GitHub and similar sites display such a chart inside Markdown, and do the layout themselves. The
-//! output lists the nodes, with a subgraph for each host, then the links, such as `n1 --- n2`, and
-//! last the colours of both.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -76,7 +72,6 @@ fn format_edge(index: usize, edge: &GraphEdge, ids: &HashMap<&str, String>) -> O
     })
 }
 
-/// Formats all nodes, grouping each host's nodes in a subgraph.
 fn format_all_nodes(graph: &NetworkGraph, ids: &HashMap<&str, String>) -> String {
     let mut out = String::new();
     for host in nodes_of_kind(graph, NodeKind::Host) {

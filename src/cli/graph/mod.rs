@@ -1,13 +1,7 @@
 //! The `netpipe graph` command, which draws the network as SVG, Graphviz or Mermaid.
 //!
-//! For `netpipe graph > network.svg`, the library builds a `NetworkGraph`. Its nodes are things
-//! such as hosts, bridges and containers, and its edges are the links between them. `dot` and
-//! `mermaid` merely translate the graph into another tool's language. An SVG image needs
-//! coordinates, which `layout` computes and `svg` writes out. The helpers at the end of this file
-//! are shared by these modules.
-//!
-//! With `--access`, the command draws a different picture, in the module `access`: who may connect
-//! to whom in each tenant (an isolated group of networks), and which connections were denied.
+//! `dot` and `mermaid` merely translate a `NetworkGraph`. An SVG image needs coordinates, which
+//! `layout` computes and `svg` writes out. `access` draws the picture of `--access`.
 
 mod access;
 mod colour;
@@ -170,7 +164,6 @@ fn edges_of_kind(graph: &NetworkGraph, kind: EdgeKind) -> impl Iterator<Item = &
     graph.edges.iter().filter(move |edge| edge.kind == kind)
 }
 
-/// Returns the nodes on a host, excluding the host's own node.
 fn nodes_on_host<'g>(
     graph: &'g NetworkGraph,
     host: &'g GraphNode,
@@ -181,8 +174,6 @@ fn nodes_on_host<'g>(
         .filter(|node| node.host == host.host && node.id != host.id)
 }
 
-/// Returns a node's title: its name, prefixed with the kind for a VLAN or a service, or "outside"
-/// for an uplink that belongs to no single network.
 fn format_node_title(node: &GraphNode) -> String {
     match node.kind {
         NodeKind::Vlan => format!("VLAN {}", node.name),
@@ -193,7 +184,6 @@ fn format_node_title(node: &GraphNode) -> String {
     }
 }
 
-/// Returns a node's label for Graphviz or Mermaid.
 fn format_node_label(node: &GraphNode) -> String {
     let mut lines = vec![format_node_title(node)];
     if let Some(about) = &node.about {
@@ -208,7 +198,6 @@ fn format_node_label(node: &GraphNode) -> String {
     lines.join("\n")
 }
 
-/// Returns an edge's label for Graphviz or Mermaid.
 fn format_edge_label(edge: &GraphEdge) -> String {
     let mut lines: Vec<&str> = edge.ifname.as_deref().into_iter().collect();
     lines.extend(edge.addresses.iter().map(String::as_str));
@@ -225,16 +214,12 @@ fn format_edge_label(edge: &GraphEdge) -> String {
     lines.join("\n")
 }
 
-/// Returns the network that determines an edge's colour: the edge's own network, or else the
-/// network of its source node.
 fn edge_network_name<'g>(graph: &'g NetworkGraph, edge: &'g GraphEdge) -> Option<&'g str> {
     edge.network
         .as_deref()
         .or_else(|| graph.find_node(&edge.from)?.network.as_deref())
 }
 
-/// Orders pairs of a preferred y coordinate and a node by the coordinate, and then by the node's
-/// name.
 fn compare_by_y_then_name(
     (a_y, a_node): &(i32, &GraphNode),
     (b_y, b_node): &(i32, &GraphNode),

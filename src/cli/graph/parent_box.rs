@@ -1,9 +1,4 @@
 //! The contents and the width of a parent device's box in the image that `netpipe graph` draws.
-//!
-//! A parent device is something that containers are attached to: a bridge, a NIC, or the router of
-//! a tenant (an isolated group of networks). Its box is divided into segments. If `br0` has one
-//! container in VLAN 10 and one without a VLAN, its box contains the segments "untagged" and "VLAN
-//! 10". A router has a segment for each of its networks instead.
 
 use super::edges_of_kind;
 use super::text_metrics::{FontStyle, compare_natural_order};
@@ -16,7 +11,6 @@ const HEADER_MARGINS_PX: i32 = 24;
 /// How much wider the box is than the text of a segment.
 const SEGMENT_MARGINS_PX: i32 = 34;
 
-/// The box of a bridge, NIC or router, with the segments drawn inside it.
 pub(super) struct ParentDeviceBox<'g> {
     pub(super) node: &'g GraphNode,
     /// The boxes inside the device's box. For a router, these are its networks. For a bridge or
@@ -25,7 +19,6 @@ pub(super) struct ParentDeviceBox<'g> {
 }
 
 impl ParentDeviceBox<'_> {
-    /// Returns the width that fits the box's text, within the limits for a box.
     pub(super) fn width(&self) -> i32 {
         let name_width = FontStyle::Name.text_width(&self.node.name);
         let kind_width = FontStyle::Small.text_width(&format_kind_and_first_address(self.node));
@@ -117,7 +110,6 @@ pub(super) fn format_segment_labels(
     (label, network.unwrap_or_default())
 }
 
-/// Returns the subtitle of a parent device's box.
 pub(super) fn format_kind_and_first_address(node: &GraphNode) -> String {
     match node.addresses.first() {
         Some(first) => format!("{} {first}", node_kind_label(node)),
@@ -125,7 +117,6 @@ pub(super) fn format_kind_and_first_address(node: &GraphNode) -> String {
     }
 }
 
-/// Returns the node's own description, or else the name of its kind.
 pub(super) fn node_kind_label(node: &GraphNode) -> &str {
     node.about.as_deref().unwrap_or_else(|| node.kind.label())
 }

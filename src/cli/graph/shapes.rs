@@ -62,13 +62,11 @@ pub struct TextLabel {
 }
 
 impl TextLabel {
-    /// Returns a label in the normal text colour.
     pub fn normal(x: i32, y: i32, font: FontStyle, text: String) -> Self {
         let faint = false;
         new_text_label(x, y, font, text, faint)
     }
 
-    /// Returns a label in grey.
     pub fn faint(x: i32, y: i32, font: FontStyle, text: String) -> Self {
         let faint = true;
         new_text_label(x, y, font, text, faint)

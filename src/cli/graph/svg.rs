@@ -1,8 +1,6 @@
 //! Renders the diagram of `netpipe graph` as SVG 1.1.
 //!
-//! The layout has already placed every box and line, so this file only chooses their order and
-//! style. The image has real text, and tooltips on the boxes and lines. It references no external
-//! file, font or script.
+//! The image has real text and tooltips, and references no external file, font or script.
 
 use std::fmt::Write as _;
 
@@ -26,7 +24,6 @@ pub fn render(graph: &NetworkGraph) -> String {
     diagram_to_svg(&diagram)
 }
 
-/// Wraps SVG elements in a document of the given size with a white background.
 pub(super) fn wrap_in_svg_document((w, h): (i32, i32), body: &str) -> String {
     format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{w}\" height=\"{h}\" viewBox=\"0 0 \

@@ -181,7 +181,6 @@ fn hostile_names_stay_text() {
     }
 }
 
-/// Adds a copy of the sample's host `osaka` under another name.
 fn add_copy_of_sample_host(graph: &mut NetworkGraph, sample: &NetworkGraph, host: &str) {
     let rename = |text: &str| text.replace("osaka", host);
     let is_on_osaka = |node: &&GraphNode| node.host.as_deref() == Some("osaka");
@@ -207,7 +206,6 @@ fn add_copy_of_sample_host(graph: &mut NetworkGraph, sample: &NetworkGraph, host
     }
 }
 
-/// Adds `count` tunnels to a host, each to a remote endpoint with a long address.
 fn add_tunnels_to_peers(graph: &mut NetworkGraph, host: &str, count: usize) {
     let up = GraphElementState::Up;
     for number in 0..count {
@@ -249,8 +247,6 @@ fn is_mermaid_id(text: &str) -> bool {
     text.starts_with('n') && text.chars().all(|c| c.is_ascii_alphanumeric())
 }
 
-/// Returns whether `text` is in double quotes and contains no further quote, `|`, square bracket or
-/// backquote.
 fn is_safely_quoted(text: &str) -> bool {
     let inner = text.strip_circumfix('"', '"');
     inner.is_some_and(|inner| !inner.contains(['"', '|', '[', ']', '`']))

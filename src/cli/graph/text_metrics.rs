@@ -39,7 +39,6 @@ impl FontStyle {
         }
     }
 
-    /// Returns a generous estimate of a text's width, in pixels.
     pub fn text_width(self, text: &str) -> i32 {
         let hundredths: i32 = text
             .chars()

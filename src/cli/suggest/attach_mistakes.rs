@@ -1,8 +1,5 @@
 //! Recognises common mistakes in the positional arguments of `attach`.
 //!
-//! A user who types `netpipe attach web 10.0.0.5/24 br0` has swapped the link and the address, but
-//! clap can only say that some value is invalid.
-//!
 //! The positional arguments are numbered: 0 is the container (the target), 1 the link, and the
 //! addresses follow.
 
@@ -30,14 +27,11 @@ fn looks_like_link_name(word: &str) -> bool {
     word.parse::<IfName>().is_ok() && parse_error.is_some_and(|error| !is_misspelt(&error))
 }
 
-/// A mistake in the arguments of `attach`, and its correction.
 pub(super) struct Diagnosis {
     pub problem: String,
     pub hint: String,
 }
 
-/// Diagnoses a common mistake in the arguments of `attach`. Returns `None` if no known mistake
-/// matches.
 pub(super) fn diagnose_attach_args(argv: &OriginalAttachArgv) -> Option<Diagnosis> {
     diagnose_missing_equals(argv)
         .or_else(|| diagnose_address_before_link(argv))

@@ -57,7 +57,6 @@ impl Guess {
     }
 }
 
-/// Finds the guess for the unknown `word` after the existing `command`.
 pub(super) fn find_guess(command: &str, word: &str) -> Option<&'static Guess> {
     all_guesses().find(|guess| guess.commands.contains(&command) && guess.has_word(word))
 }

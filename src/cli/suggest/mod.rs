@@ -36,7 +36,6 @@ use word_order::{swap_verb_and_group, tip_for_early_option, tips_for_omitted_gro
 /// A longer list of options would be harder to read than the help.
 const MAX_LISTED_OPTIONS: usize = 20;
 
-/// Replaces the tips of a usage error by a corrected command line, or else by an example.
 pub fn add_corrected_command_hint(args: &[OsString], mut error: clap::Error) -> clap::Error {
     // clap also returns help texts as errors.
     if !error.use_stderr() {

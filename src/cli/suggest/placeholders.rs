@@ -19,7 +19,6 @@ const COMMAND_WORDS: [&str; 10] = [
 const BRIDGE_PREFIXES: [&str; 3] = ["br", "ovs", "ovsbr"];
 const NIC_PREFIXES: [&str; 4] = ["eth", "eno", "enp", "ens"];
 
-/// The form of a word on the command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WordForm {
     Address,

@@ -7,7 +7,6 @@ use clap::{Arg, Command};
 use crate::cli::secrets::may_reveal_secret;
 use netpipe_spec::escape_and_truncate;
 
-/// A command line as the user typed it.
 pub(super) struct TypedLine<'a> {
     /// All arguments after the program name.
     pub words: Vec<&'a str>,

@@ -1,12 +1,7 @@
 //! Draws the screen of `netpipe top`: a summary of the host, a table of containers, and a line with
 //! the keys.
 //!
-//! The table adapts to the terminal. Each column in `TABLE_COLUMNS` has a minimum terminal width,
-//! so 80 characters show the addresses and the traffic, and the image appears from 140.
-//!
-//! Some containers are backends of a service, a load-balanced address. The header counts each
-//! service's healthy backends, from `screen.services`. The `SERVICE` column comes from
-//! `screen.backends`, which has the service names by container. Start reading at `draw_screen`.
+//! The table adapts to the terminal: each column in `TABLE_COLUMNS` has a minimum terminal width.
 
 use indicatif::HumanBytes;
 use ratatui::Frame;
@@ -28,7 +23,6 @@ const MIN_TABLE_LINES: u16 = 3;
 /// The number of bars in a CPU sparkline.
 const SPARKLINE_BARS: u16 = 12;
 
-/// What a column of the table shows.
 #[derive(Clone, Copy)]
 enum Field {
     Name,
@@ -191,8 +185,6 @@ impl ServiceHealth {
     }
 }
 
-/// Formats the bottom line: the filter while the user is typing one, and otherwise the sort order,
-/// any filter, and the keys.
 fn format_shortcut_footer(screen: &ScreenState) -> String {
     if screen.is_editing_filter {
         return format!("show names with: {}_", screen.filter);
@@ -234,7 +226,6 @@ fn draw_container_table(screen: &ScreenState, frame: &mut Frame<'_>, area: Rect)
     draw_group_headings(screen, &table_rows, frame, area);
 }
 
-/// Returns the columns that fit the terminal, without those that would be empty.
 fn visible_columns(screen: &ScreenState, terminal_width: u16) -> Vec<TableColumn> {
     let has_tenants = screen
         .containers()
@@ -262,7 +253,6 @@ fn draw_group_headings(
     frame: &mut Frame<'_>,
     area: Rect,
 ) {
-    // Pair each table row with its line on the screen, skipping the line of the column headers.
     for (table_row, row_area) in table_rows.iter().zip(area.rows().skip(1)) {
         if let NetworkHeadingOrContainerRow::Group(name, count) = table_row {
             let bold = colour_style_if_enabled(screen, Color::Cyan).add_modifier(Modifier::BOLD);
@@ -282,7 +272,6 @@ fn colour_style_if_enabled(screen: &ScreenState, colour: Color) -> Style {
     }
 }
 
-/// Builds a container's row, which is dimmed unless the container is running.
 fn build_container_row(
     screen: &ScreenState,
     container: &ContainerStats,
@@ -301,7 +290,6 @@ fn build_container_row(
 fn format_cell(field: Field, screen: &ScreenState, container: &ContainerStats) -> String {
     let usage = container.usage.as_ref();
     match field {
-        // Under a group heading, a container's name is indented.
         Field::Name if screen.grouped => format!("  {}", container.target),
         Field::Name => container.target.clone(),
         Field::Address => format_primary_address(container),
@@ -341,7 +329,6 @@ fn format_disk_rate(usage: &ContainerResourceUsage) -> String {
     }
 }
 
-/// Returns a container's first IPv4 address, or else its first IPv6 address.
 fn format_primary_address(container: &ContainerStats) -> String {
     container
         .interfaces
@@ -386,7 +373,6 @@ fn format_cpu_sparkline(history: impl Iterator<Item = f64>) -> String {
     samples.rchunks(SAMPLES_PER_BAR).rev().map(to_bar).collect()
 }
 
-/// Draws the result of a trace in a bordered box on top of the table.
 fn draw_popup(lines: &[String], frame: &mut Frame<'_>, area: Rect) {
     /// Two lines for the border, and two for text that wraps.
     const EXTRA_LINES: usize = 4;

@@ -1,10 +1,5 @@
 //! The `netpipe top` command, a live terminal view of containers.
 //!
-//! The main loop takes a sample of the containers' resource usage and traffic, and then redraws the
-//! screen and handles keys until the next sample is due. `screen_state` holds what is shown and
-//! reacts to the keys, and `draw` renders it. A background thread supplies one more line, with the
-//! health of all hosts.
-//!
 //! While the view is open, it owns the terminal, so warnings cannot be printed as usual. One is
 //! shown on the screen at a time, and all are printed after the user quits.
 
@@ -183,7 +178,6 @@ fn handle_keys_until(
             return Ok(ControlFlow::Continue(()));
         }
 
-        // For any event other than a key, such as a resize, only redraw.
         let Event::Key(key) = event::read().or_fail_with(draw_failed_message)? else {
             continue;
         };

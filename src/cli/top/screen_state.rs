@@ -1,12 +1,7 @@
 //! The state of the `netpipe top` screen, and how keys change it. Drawing is in `draw`.
 //!
-//! The state holds the latest sample of the containers, and the user's choices of order, filter and
-//! grouping. The table's rows are not stored, but computed from these whenever they are needed. A
-//! container is identified by its `target`, which is its name.
-//!
-//! Rows move all the time, because the table is sorted by CPU usage at first. If the user has
-//! selected `db` and `web` then overtakes it, the selection has to follow `db`.
-//! `update_keeping_selection` takes care of that.
+//! The table's rows are not stored, but computed from the latest sample whenever they are needed.
+//! They move all the time, so `update_keeping_selection` makes the selection follow its container.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
@@ -42,7 +37,6 @@ pub(super) enum ContainerSortKey {
 /// The minimum number of screen lines above and below the container rows.
 const HEADER_AND_FOOTER_LINES: usize = 4;
 
-/// What the event loop must do after a key press.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum KeyPressAction {
     Nothing,
@@ -53,7 +47,6 @@ pub(super) enum KeyPressAction {
 
 #[derive(Default)]
 pub(super) struct ScreenState {
-    /// Whether the screen may use colours.
     pub colours: bool,
     pub stats: Option<StatsReport>,
     /// The summary line of the latest health check, or `None` until the first check has finished.
@@ -64,10 +57,8 @@ pub(super) struct ScreenState {
     /// parentheses.
     pub backends: HashMap<String, Vec<String>>,
     pub sort: ContainerSortKey,
-    /// Whether the containers are grouped by network.
     pub grouped: bool,
     pub filter: String,
-    /// Whether the user is typing the filter text.
     pub is_editing_filter: bool,
     /// The index of the selected row, counting only container rows.
     pub selected: usize,
@@ -88,7 +79,6 @@ pub(super) enum NetworkHeadingOrContainerRow {
     Container(usize),
 }
 
-/// Returns a container's received plus sent bytes per second.
 pub(super) fn total_traffic_rate(container: &ContainerStats) -> f64 {
     container
         .interfaces
@@ -105,8 +95,6 @@ impl ScreenState {
         }
     }
 
-    /// Stores a new sample, extends each container's CPU history, and forgets the history of
-    /// containers that no longer exist.
     pub fn update_stats(&mut self, stats: StatsReport) {
         let current_targets: HashSet<&String> = stats
             .containers
@@ -133,7 +121,6 @@ impl ScreenState {
         self.update_keeping_selection(|screen| screen.stats = Some(stats));
     }
 
-    /// Stores the services, and rebuilds `backends` from their backends on `host`.
     pub fn set_services(&mut self, services: Vec<ServiceView>, host: &str) {
         self.backends.clear();
         for service in &services {
@@ -183,7 +170,6 @@ impl ScreenState {
         self.stats.as_ref().map_or(&[], |stats| &stats.containers)
     }
 
-    /// Returns whether the filter matches the name of a container, or of its tenants or services.
     fn matches_filter(&self, container: &ContainerStats) -> bool {
         let tenants = container
             .interfaces
@@ -210,7 +196,6 @@ impl ScreenState {
         }
     }
 
-    /// Returns the table's rows, filtered, sorted and, if requested, grouped by network.
     pub fn table_rows(&self) -> Vec<NetworkHeadingOrContainerRow> {
         use NetworkHeadingOrContainerRow::{Container, Group};
 
@@ -283,7 +268,6 @@ impl ScreenState {
         Some(names)
     }
 
-    /// Returns the indices of the listed containers, in table order.
     fn listed_container_indices(&self) -> impl Iterator<Item = usize> {
         self.table_rows().into_iter().filter_map(|line| match line {
             NetworkHeadingOrContainerRow::Container(index) => Some(index),
@@ -304,7 +288,6 @@ impl ScreenState {
         if key.modifiers.contains(KeyModifiers::CONTROL) && key.code == KeyCode::Char('c') {
             return KeyPressAction::Quit;
         }
-        // While the popup is open, any key but Ctrl-C closes it and has no other effect.
         if self.popup.is_some() {
             self.popup = None;
             return KeyPressAction::Nothing;

@@ -1,17 +1,10 @@
 //! Places boxes in columns, so that arrows lead from left to right (Sugiyama, Tagawa and Toda,
-//! 1981).
+//! 1981). Start reading at `compute_layout`.
 //!
-//! `netpipe graph --access` uses this layout for its image of who may connect to whom. Suppose
-//! there are arrows from `web` to `api`, from `api` to `db`, and from `web` to `db`. The three
-//! boxes go into the columns 0, 2 and 4, and the odd columns stay free for the arrows' labels.
-//!
-//! The arrow from `web` to `db` must get past `api`. So each arrow reserves a slot, a piece of
-//! vertical space, in every column between its two boxes, and the last of these slots holds its
-//! label. Boxes occupy slots too, and thus no arrow crosses a box or a label.
-//!
-//! What remains is to order the slots of each column so that few arrows cross each other, and to
-//! move the slots up or down so that the arrows are nearly straight. Start reading at
-//! `compute_layout`, which returns a box for each node and an arrow for each edge.
+//! Each arrow reserves a *slot*, a piece of vertical space, in every column between its two boxes,
+//! and the last of these slots holds its label. Boxes occupy slots too, and thus no arrow crosses a
+//! box or a label. The slots are then ordered so that few arrows cross each other, and moved up or
+//! down so that the arrows are nearly straight.
 
 use super::super::shapes::Rect;
 
@@ -20,7 +13,6 @@ pub const LABEL_HEIGHT_PX: i32 = 18;
 /// The vertical distance between adjacent arrow ends on one side of a box.
 const ARROW_END_SPACING_PX: i32 = 11;
 
-/// The free space above and below a box.
 const BOX_MARGIN_PX: i32 = 9;
 /// The free space above and below an arrow where it passes through a column.
 const ARROW_MARGIN_PX: i32 = 4;
@@ -35,7 +27,6 @@ const MAX_COLUMN_GAP_PX: i32 = 110;
 /// a column.
 const PROVISIONAL_Y_SCALE: i32 = 10_000;
 
-/// The number of passes that refine the order and the y positions of the boxes and arrows.
 const REFINEMENT_PASSES: usize = 24;
 
 /// An index into `ColumnGrid::slots`. A node's slot has the same index as the node.
@@ -79,7 +70,6 @@ pub struct LayeredLayout {
 /// Lays out the nodes and the arrows between them. The boxes and arrows of the result are in the
 /// order of the input.
 pub fn compute_layout(nodes: &[LayoutNode], edges: &[LayoutEdge]) -> LayeredLayout {
-    // Choose each node's column, and give each edge a chain of slots between its nodes.
     let oriented_edges = orient_edges_acyclic(nodes.len(), edges);
     let ranks = compute_node_ranks(nodes, &oriented_edges);
     let mut grid = ColumnGrid::with_node_slots(nodes, &ranks);
@@ -88,14 +78,10 @@ pub fn compute_layout(nodes: &[LayoutNode], edges: &[LayoutEdge]) -> LayeredLayo
         chains.push(grid.add_arrow_slots(*ends, edge.label_width));
     }
 
-    // Order the slots within each column: first by sorting whole columns, then by swapping single
-    // pairs.
     grid.assign_slots_to_columns();
     grid.sort_to_reduce_crossings();
     grid.swap_to_reduce_crossings(nodes.len());
 
-    // Assign coordinates: each slot near the height of its neighbours, then each arrow as straight
-    // as there is room for, and last the columns' x positions.
     grid.assign_y_positions();
     for chain in &chains {
         let slots_between_nodes = &chain[1..chain.len() - 1];
@@ -133,7 +119,6 @@ struct EdgeEnds {
     right: usize,
 }
 
-/// The x coordinates of a column's edges.
 #[derive(Clone, Copy)]
 struct ColumnSpan {
     left: i32,
@@ -151,9 +136,7 @@ struct ColumnSlot {
     /// The y coordinate of the centre. Until `assign_y_positions`, it is a provisional value that
     /// only expresses the slot's position in the order of its column.
     center_y: i32,
-    /// The connected slots in the column to the left.
     left_neighbours: Vec<SlotId>,
-    /// The connected slots in the column to the right.
     right_neighbours: Vec<SlotId>,
 }
 
@@ -173,7 +156,6 @@ impl ColumnSlot {
         self.center_y + self.h / 2
     }
 
-    /// Returns half of the height that the slot occupies in its column, including the margin.
     fn half_height_with_margin(&self) -> i32 {
         self.h / 2 + self.margin
     }
@@ -188,13 +170,12 @@ struct ColumnGrid {
     columns: Vec<Vec<SlotId>>,
 }
 
-/// Returns the left and right node of each edge. An edge that would close a cycle is reversed.
+/// An edge that would close a cycle is reversed.
 fn orient_edges_acyclic(node_count: usize, edges: &[LayoutEdge]) -> Vec<EdgeEnds> {
     let mut successors = vec![Vec::new(); node_count];
     let mut oriented = Vec::new();
 
     for &LayoutEdge { from, to, .. } in edges {
-        // An edge closes a cycle if the earlier edges already lead from its end back to its start.
         let closes_cycle = has_path(&successors, to, from);
         let (left, right) = if closes_cycle { (to, from) } else { (from, to) };
         successors[left].push(right);
@@ -203,8 +184,6 @@ fn orient_edges_acyclic(node_count: usize, edges: &[LayoutEdge]) -> Vec<EdgeEnds
     oriented
 }
 
-/// Returns whether `goal` can be reached from `start`. `successors` lists for each node the nodes
-/// to which its edges lead.
 fn has_path(successors: &[Vec<usize>], start: usize, goal: usize) -> bool {
     let mut reached = vec![false; successors.len()];
     let mut stack = vec![start];
@@ -305,7 +284,6 @@ impl SlotGroup {
     }
 }
 
-/// A range of y coordinates that includes both ends.
 #[derive(Clone, Copy)]
 struct YRange {
     min: i32,
@@ -373,7 +351,6 @@ impl ColumnGrid {
         }
         chain.push(ends.right);
 
-        // Make each two consecutive slots of the chain each other's neighbours.
         for pair in chain.windows(2) {
             let (left, right) = (pair[0], pair[1]);
             self.slots[left].right_neighbours.push(right);
@@ -470,14 +447,10 @@ impl ColumnGrid {
             for position in 1..self.columns[column].len() {
                 let pair = &self.columns[column][position - 1..=position];
                 let has_box = pair.iter().any(|slot_id| *slot_id < node_count);
-                // A swap is worth trying only while crossings remain, and if one of the two slots
-                // is a box.
                 if fewest_crossings == 0 || !has_box {
                     continue;
                 }
 
-                // Try the swap, and sort the labels to match it. Undo the swap unless it reduces
-                // the crossings.
                 let previous_order = self.columns.clone();
                 self.columns[column].swap(position - 1, position);
                 self.sort_label_columns();
@@ -558,7 +531,6 @@ impl ColumnGrid {
             slot.center_y = 0;
         }
 
-        // Sweep from the left and from the right in turn.
         for _ in 0..REFINEMENT_PASSES {
             for column in 0..self.columns.len() {
                 self.assign_y_in_column(column);
@@ -569,7 +541,6 @@ impl ColumnGrid {
         }
     }
 
-    /// Moves all slots so that the highest one starts at y = 0.
     fn move_top_to_zero(&mut self) {
         let top = self.slots.iter().map(ColumnSlot::top).min().unwrap_or(0);
         for slot in &mut self.slots {
@@ -579,8 +550,6 @@ impl ColumnGrid {
 
     /// Aligns an arrow's slots at the same y, across as many consecutive columns as have room.
     fn straighten_arrow(&mut self, mut slot_ids: &[SlotId]) {
-        // Work from the right: align the longest possible run of slots, and repeat with the slots
-        // to its left.
         while let Some(&last) = slot_ids.last() {
             let (run_start, common_range) = self.find_alignable_tail(slot_ids);
             let center_y = common_range.nearest_to(self.slots[last].center_y);
@@ -616,8 +585,6 @@ impl ColumnGrid {
             max: i32::MAX,
         };
 
-        // The slots above this slot limit `range.min`, and the slots below it limit `range.max`.
-        // The slot itself matches neither test.
         for &other_id in &self.columns[slot.column] {
             let other = &self.slots[other_id];
             let distance = slot.half_height_with_margin() + other.half_height_with_margin();
@@ -727,7 +694,6 @@ impl ColumnGrid {
         let label_slot = chain[last - 1];
         let span_of = |slot: SlotId| spans[self.slots[slot].column];
 
-        // Leave the left box, pass straight through each slot, and enter the right box.
         let start_y = self.arrow_end_y(left_node, Side::Right, chain[1]);
         let end_y = self.arrow_end_y(right_node, Side::Left, label_slot);
         let mut points = vec![(span_of(left_node).right, start_y)];
@@ -738,7 +704,6 @@ impl ColumnGrid {
         }
         points.push((span_of(right_node).left, end_y));
 
-        // Centre the label in its slot.
         let ColumnSpan { left, right } = span_of(label_slot);
         let label_x = (left + right - edge.label_width) / 2;
         let label_y = self.slots[label_slot].center_y - LABEL_HEIGHT_PX / 2;

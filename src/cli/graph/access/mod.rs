@@ -1,13 +1,5 @@
-//! Renders `netpipe graph --access`, which shows who may connect to whom.
-//!
-//! Each tenant, an isolated group of networks, gets its own graph, with a box for each service. If
-//! `db` has the access list `5432 from api`, a green arrow labelled with that port leads from `api`
-//! to `db`. A connection that a list has blocked is a red, dashed arrow. The third verdict is
-//! "watched", for a connection that was recorded but not blocked, because the list has the entry
-//! `watch`.
-//!
-//! This file has the labels and colours, and the output for Graphviz and Mermaid, which do their
-//! own layout. The SVG image is in `svg`.
+//! Renders `netpipe graph --access`, which shows who may connect to whom in each tenant. This file
+//! has the labels and colours, and the output for Graphviz and Mermaid. The SVG image is in `svg`.
 
 mod layered_layout;
 mod svg;
@@ -25,10 +17,8 @@ use netpipe_observe::access::access_graph::{
     AccessGraph, AccessNode, AccessNodeKind, AllowedOrDeniedEdge,
 };
 
-/// The maximum number of ports in an arrow's label.
 const MAX_PORTS_PER_LABEL: usize = 4;
 
-/// The maximum number of hosts that a service's box lists by name.
 const MAX_HOSTS_PER_LABEL: usize = 3;
 
 fn edge_colour_for_verdict(state: AccessVerdict) -> &'static str {

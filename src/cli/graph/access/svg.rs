@@ -1,13 +1,7 @@
 //! Renders `netpipe graph --access` as SVG: a legend, and below it a frame for each tenant.
 //!
-//! A tenant is an isolated group of networks. Its graph has a box for each service, and an arrow
-//! for each connection that its firewall rules (access lists) allow, or that was observed. The
-//! arrow's colour and dashes show the verdict: allowed, denied, or merely watched.
-//!
-//! This file measures the text of the boxes and labels, lets `layered_layout` place them, and
-//! writes the SVG elements. That layout cannot draw an arrow from a box to itself, so traffic
-//! between the replicas of one service becomes a line of text in its box. Start reading at
-//! `render_svg`.
+//! `layered_layout` cannot draw an arrow from a box to itself, so traffic between the replicas of
+//! one service becomes a line of text in its box.
 
 use std::fmt::Write as _;
 
@@ -27,14 +21,12 @@ use netpipe_observe::access::access_graph::{
 
 const MARGIN_PX: i32 = 20;
 
-/// The maximum width of a line of text in a box.
 const MAX_TEXT_WIDTH_PX: i32 = 220;
 
 const ARROWHEAD_LENGTH_PX: i32 = 8;
 
 /// The height of a box that has only a name.
 const NAME_HEIGHT_PX: i32 = 28;
-/// The height of each line below the name.
 const DETAIL_LINE_HEIGHT_PX: i32 = 13;
 
 /// The horizontal distance between a box's text and its edge.
@@ -52,7 +44,6 @@ const FAINT_PLAIN_CLASS: &str = "p f";
 const FAINT_SMALL_CLASS: &str = "s f";
 const CODE_CLASS: &str = "c";
 
-/// Returns the SVG document for the graphs of all tenants.
 pub fn render_svg(graphs: &[AccessGraph]) -> String {
     const FIRST_FRAME_TOP_PX: i32 = 74;
 
@@ -60,8 +51,6 @@ pub fn render_svg(graphs: &[AccessGraph]) -> String {
     let title_right = draw_title(&mut body, graphs);
     let legend_right = draw_legend(&mut body, graphs);
 
-    // Stack the tenants' frames. The image is as wide as its widest part, and ends below the last
-    // frame.
     let mut width = legend_right.max(title_right);
     let mut top = FIRST_FRAME_TOP_PX;
     for graph in graphs {
@@ -112,8 +101,6 @@ fn draw_legend_entry(out: &mut String, left: i32, verdict: AccessVerdict, meanin
     const TEXT_GAP_PX: i32 = 8;
     const ENTRY_GAP_PX: i32 = 16;
 
-    // In SVG's path syntax, `M` moves to a point, and `h` draws a horizontal line of the given
-    // length.
     draw_line(
         out,
         &format!("M{left} {MIDDLE_PX}h{LINE_LENGTH_PX}"),
@@ -180,7 +167,6 @@ fn sorted_edges_without_self_loops(graph: &AccessGraph) -> Vec<&AllowedOrDeniedE
 
 /// Returns the lines below a node's name, including the traffic between a service's replicas.
 fn format_detail_lines(graph: &AccessGraph, node_index: usize) -> Vec<String> {
-    // An edge from a node to itself is traffic between replicas.
     let replica_lines = graph
         .edges
         .iter()
@@ -219,7 +205,6 @@ fn measure_node(graph: &AccessGraph, node_index: usize) -> LayoutNode {
     }
 }
 
-/// Measures a graph's boxes and labels, and computes where the boxes and arrows go.
 pub(super) fn lay_out_tenant_access_graph(graph: &AccessGraph) -> LayeredLayout {
     let nodes: Vec<_> = (0..graph.nodes.len())
         .map(|index| measure_node(graph, index))
@@ -280,8 +265,6 @@ fn format_node_tooltip(node: &AccessNode) -> String {
     tooltip
 }
 
-/// Draws a node's box with its text. A service is white, and a client or destination is blue with
-/// rounder corners.
 fn draw_node(out: &mut String, node: &AccessNode, area: Rect, detail_lines: &[String]) {
     const SERVICE_RADIUS_PX: i32 = 6;
     const CLIENT_OR_DESTINATION_RADIUS_PX: i32 = 14;
@@ -348,7 +331,6 @@ fn format_arrow_path(points: &[(i32, i32)]) -> String {
     path
 }
 
-/// Draws the edge's label in a box with round ends.
 fn draw_arrow_label(out: &mut String, edge: &AllowedOrDeniedEdge, area: Rect) {
     let colour = edge_colour_for_verdict(edge.state);
     let attributes = format!("fill=\"#ffffff\" stroke=\"{colour}\"");
