@@ -1,4 +1,4 @@
-# Alert rules for Prometheus. docs/status.md explains the codes.
+# Alert rules for Prometheus. docs/reference-failures.md lists the codes.
 groups:
   - name: netpipe
     rules:

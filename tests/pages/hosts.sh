@@ -36,7 +36,7 @@ retry shows '^ *h4 ' on h1 netpipe fabric status
 
 on h1 mount -t tmpfs mnt /mnt
 on h1 mkdir /mnt/safe
-retry block docs/hosts.md 'h1# netpipe fabric backup'
+retry block docs/backups.md 'h1# netpipe fabric backup'
 shows '^600 [1-9]' on h1 stat -c '%a %s' /mnt/safe/fabric.backup
 
 # The first command, and then the last one. The lines between them are output.

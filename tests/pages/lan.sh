@@ -43,7 +43,7 @@ for name in web db; do docker run -d --name $name --network none nginx; done
 block docs/lan.md 'netpipe attach web eth0'
 retry docker exec db ping -c 1 -W 1 192.0.2.77
 netpipe detach web
-block docs/dhcp.md 'docker run -d --network none'
+block docs/lan.md 'docker run -d --network none'
 for name in web "$(docker ps -lq)"; do retry docker exec "$name" ping -c 1 -W 1 192.0.2.1; done
 netpipe detach web
 netpipe detach db

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A member of `setup --member` gets another address, as docs/cluster.md says.
+# A member of `setup --member` gets another address, as docs/reference-store.md says.
 # shellcheck source=tests/pages/lib.bash
 . "$(dirname "$0")/lib.bash"
 ip address flush dev eth0

@@ -15,12 +15,12 @@ retry etcdctl --endpoints $urls --cacert $tls/ca.crt put greeting hello
 
 NETPIPE_KV_CACERT=$tls/ca.crt block docs/cluster.md 'netpipe setup --kv'
 retry shows hello netpipe kv get greeting
-on h2 block docs/settings.md 'netpipe setup --kv'
+on h2 block docs/reference.md 'netpipe setup --kv'
 retry shows hello on h2 netpipe kv get greeting
 
 cp $tls/{ca.crt,client.crt,client.key} .
-start proxy.log block docs/cluster.md 'netpipe kv proxy' '1!d'
-retry shows hello block docs/cluster.md 'netpipe kv proxy' 1d
+start proxy.log block docs/reference-store.md 'netpipe kv proxy' '1!d'
+retry shows hello block docs/reference-store.md 'netpipe kv proxy' 1d
 
 # The units and the path of the Debian package.
 cp "$ROOT"/crates/host/src/setup/netpipe-backup.* /etc/systemd/system

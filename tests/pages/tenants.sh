@@ -25,13 +25,13 @@ podman rm -af
 
 block docs/engines.md 'docker network create -d netpipe -o tenant=acme'
 shows ' 10\.5\.0\.' docker run --rm --network vault busybox ip -4 address
-block docs/tenants.md 'netpipe tenant set acme --rate' '1!d'
+block docs/shape.md 'netpipe tenant set acme --rate' '1!d'
 shows 100mbit netpipe tenant show acme
-block docs/tenants.md 'netpipe tenant set acme --rate' 1d
+block docs/shape.md 'netpipe tenant set acme --rate' 1d
 omits 100mbit netpipe tenant show acme
-block docs/tenants.md 'netpipe tenant set acme --max-connections' '1!d'
+block docs/shape.md 'netpipe tenant set acme --max-connections' '1!d'
 shows 50000 netpipe tenant show acme --json
-block docs/tenants.md 'netpipe tenant set acme --max-connections' 1d
+block docs/shape.md 'netpipe tenant set acme --max-connections' 1d
 omits 50000 netpipe tenant show acme --json
 
 ## Looking at the host
@@ -76,7 +76,7 @@ block docs/firewall.md "nft 'add table ip mine"
 leaves_by eth0 192.0.2.11
 nft delete table ip mine
 
-block docs/firewall.md 'rm /var/lib/netpipe/uplinks'
+block docs/reference-tenants.md 'rm /var/lib/netpipe/uplinks'
 shows /18 readlink /var/lib/netpipe/uplinks
 serves localhost:8080
 remove_containers shop2 vault

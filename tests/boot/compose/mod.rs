@@ -1,7 +1,8 @@
-//! A Compose project works on a tenant as it does on Docker's bridge, and docs/compose.md is true.
+//! A Compose project works on a tenant as it does on Docker's bridge, and the manual is true.
 //!
 //! `observe.sh` runs one project in three placements and prints what its applications see. [`judge`] compares
-//! that with the page's table of differences, and [`page`] runs the page's commands. They share three machines.
+//! that with the table of differences in docs/reference-compose.md, and [`page`] runs the commands of
+//! docs/compose-networks.md. They share three machines.
 //!
 //! Each row of the table needs a `differs` and a `workaround` probe, so an undocumented difference or an outdated row
 //! fails. Add a probe to `project/inside.sh` if it runs in a container, and otherwise to `observe.sh`. A probe retries
@@ -20,8 +21,9 @@ use crate::checkout::repo_root;
 
 #[test]
 fn a_project_differs_from_dockers_bridge_only_as_the_page_says() {
-    let text = fs::read_to_string(repo_root().join("docs/compose.md")).unwrap();
-    let table = DifferencesTable::parse(&text);
+    let text = fs::read_to_string(repo_root().join("docs/compose-networks.md")).unwrap();
+    let reference = fs::read_to_string(repo_root().join("docs/reference-compose.md")).unwrap();
+    let table = DifferencesTable::parse(&reference);
     let scene = ComposeFixture::start();
     let [h1, h2, h3] = &scene.hosts;
     let observe = |placement, hosts: &[_]| (placement, scene.run_probes(placement, &table, hosts));

@@ -1,4 +1,4 @@
-//! Follows the walkthrough of docs/compose.md as a reader does.
+//! Follows the walkthrough of docs/compose-networks.md as a reader does.
 
 use std::time::Duration;
 
@@ -10,8 +10,7 @@ const LONGEST_WAIT: Duration = Duration::from_secs(120);
 
 /// The part of the walkthrough that needs only the first host, and the rest.
 pub fn split_walkthrough(page: &str) -> (&str, &str) {
-    let (steps, _) = page.split_once("\n## Differences").unwrap();
-    steps.split_once("\n### On three hosts").unwrap()
+    page.split_once("\n## On three hosts").unwrap()
 }
 
 /// The commands of docs/hosts.md that join three hosts, to which the walkthrough refers.

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use super::repo_root;
 
-/// The size of docs/ that a reader can still be expected to get through.
-const MAX_MANUAL_WORDS: usize = 54_000;
+/// The sizes that a reader can still be expected to get through.
+const MAX_WORDS: [(&str, usize); 2] = [("docs", 27_300), ("docs/design", 23_000)];
 
 /// The Markdown files below a directory.
 fn below(directory: &Path) -> Vec<PathBuf> {
@@ -126,13 +126,17 @@ fn a_link_that_leads_nowhere_is_found() {
 
 #[test]
 fn the_manual_stays_within_its_word_limit() {
-    let pages = below(&repo_root().join("docs"));
-    let texts = pages.iter().map(|page| fs::read_to_string(page).unwrap());
-    let words: usize = texts.map(|text| text.split_whitespace().count()).sum();
+    for (name, limit) in MAX_WORDS {
+        let directory = repo_root().join(name);
+        let mut pages = below(&directory);
+        pages.retain(|page| page.parent() == Some(&directory));
+        let texts = pages.iter().map(|page| fs::read_to_string(page).unwrap());
+        let words: usize = texts.map(|text| text.split_whitespace().count()).sum();
 
-    assert!(pages.len() > 30, "only {} pages found", pages.len());
-    assert!(
-        words <= MAX_MANUAL_WORDS,
-        "docs/ has {words} words, and may have {MAX_MANUAL_WORDS}: delete what is outdated or said twice"
-    );
+        assert!(pages.len() > 10, "only {} pages in {name}", pages.len());
+        assert!(
+            words <= limit,
+            "{name}/*.md have {words} words, and may have {limit}: delete what is outdated or said twice"
+        );
+    }
 }

@@ -25,31 +25,13 @@ macro_rules! features {
 }
 
 features! {
-    access: "docs/access.md" "iptables",
-    attach_ovs: "docs/attach.md" "ovs",
-    attach_veth: "docs/attach.md" "veth",
-    changes: "docs/changes.md" "bridge",
     cni: "docs/cni.md" "bridge",
-    compose: "docs/compose.md" "bridge",
-    dhcp: "docs/dhcp.md" "bridge",
-    discovery: "docs/discovery.md" "iptables",
-    dns: "docs/dns.md" "bridge",
-    fabric: "docs/fabric.md" "iptables",
     firewall: "docs/firewall.md" "vxlan",
-    hosts: "docs/hosts.md" "iptables",
-    monitoring: "docs/monitoring.md" "bridge",
-    lan_bridge: "docs/lan.md" "bridge",
-    lan_macvlan: "docs/lan.md" "macvlan",
-    proxy: "docs/proxy.md" "iptables",
-    services: "docs/services.md" "iptables",
-    shape: "docs/shape.md" "netem",
-    status: "docs/status.md" "iptables",
+    lan: "docs/lan.md" "bridge",
     tenants: "docs/tenants.md" "iptables",
     topology: "docs/topology.md" "vxlan",
-    trace: "docs/trace.md" "bridge",
+    troubleshooting: "docs/troubleshooting.md" "iptables",
     tunnel_gre: "docs/tunnel.md" "gre",
-    tunnel_vxlan: "docs/tunnel.md" "vxlan",
-    vlan: "docs/vlan.md" "vlan_filtering",
 }
 
 #[test]

@@ -240,16 +240,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn status_md_lists_each_code_with_its_severity_and_min_duration() {
-        let page = include_str!("../../../../docs/status.md");
+    fn the_reference_lists_each_code_with_its_severity_and_min_duration() {
+        let page = include_str!("../../../../docs/reference-failures.md");
         for (code, definition) in FINDING_CODE_DEFINITIONS {
             let kind = match (definition.severity, definition.min_duration.as_secs()) {
                 (Severity::Warning, 0) => "warning".into(),
                 (_, 0) => "problem".into(),
                 (_, seconds) => format!("problem after {seconds} s"),
             };
-            let row = format!("| `{}` | {kind} |", json!(code).as_str().unwrap());
-            assert!(page.contains(&row), "{row}");
+            let start = format!("| {kind} |");
+            let name = format!("`{}`", json!(code).as_str().unwrap());
+            let is_its_row = |row: &str| row.starts_with(&start) && row.contains(&name);
+            assert!(page.lines().any(is_its_row), "{start} {name}");
         }
     }
 

@@ -1,4 +1,4 @@
-# The recipe of docs/compose.md: a tenant for each network.
+# The recipe of docs/compose-networks.md: a tenant for each network.
 networks:
   default:
     driver: netpipe

@@ -101,11 +101,13 @@ fn every_project_is_whole() {
     assert_eq!(count, 2);
 }
 
-/// So are those that docs/compose.md shows.
+/// So are those that the manual shows.
 #[test]
 fn the_projects_of_the_page_are_ones_that_compose_takes() {
-    let page = fs::read_to_string(repo_root().join("docs/compose.md")).unwrap();
-    let blocks = page.split("```yaml\n").skip(1);
+    let read = |name| fs::read_to_string(repo_root().join("docs").join(name)).unwrap();
+    let pages = ["compose.md", "compose-networks.md", "reference-compose.md"];
+    let text = pages.map(read).concat();
+    let blocks = text.split("```yaml\n").skip(1);
     let whole: Vec<_> = blocks.filter(|it| it.starts_with("services:")).collect();
     assert_eq!(whole.len(), 4);
     let host = Host::new();
