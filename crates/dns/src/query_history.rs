@@ -11,7 +11,8 @@ use crate::bounded_map::BoundedMap;
 use crate::outbound_policy::strip_srv_prefix;
 use netpipe_spec::{DnsAlias, OutboundList};
 
-/// The maximum number of refused names that are kept per attachment, as docs/access.md states.
+/// The maximum number of refused names that are kept per attachment, as
+/// docs/reference-tenants.md states.
 const MAX_REFUSED_NAMES: usize = 256;
 const MAX_RESOLVED_ADDRESSES: usize = 1024;
 

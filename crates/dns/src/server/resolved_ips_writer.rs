@@ -22,7 +22,7 @@ use netpipe_tenants::access::desired::{AllowedDnsAnswer, RESOLVED_IP_TIMEOUT};
 use netpipe_tenants::access::{filter_dns_answers_in_nft_set, update_resolved_ips};
 
 /// The maximum number of unused addresses that are kept for one domain of an outbound list and one
-/// container address. docs/access.md states this number.
+/// container address. docs/reference-tenants.md states this number.
 const MAX_ADDRESSES_PER_DOMAIN: usize = 1024;
 
 /// The time of the last answer for one client and domain, and the addresses resolved so far.

@@ -1,5 +1,5 @@
-//! The table of all problems and warnings that netpipe's health checks can report. docs/status.md
-//! has the same list for users.
+//! The table of all problems and warnings that netpipe's health checks can report.
+//! docs/reference-failures.md has the same list for users.
 
 use std::time::Duration;
 
