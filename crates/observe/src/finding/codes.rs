@@ -115,7 +115,7 @@ define_finding_codes! {
     AgentHangs: Problem after 8 s, check "agent", explained by [HostUnreachable];
     /// The agent and this command use different stores.
     AgentOtherStore: Problem after 0 s, check "agent";
-    /// A host runs a release before 0.4.0.
+    /// A host runs a release that is no longer supported.
     AgentOutdated: Problem after 0 s, check "agent";
     /// Repairs are paused.
     AgentPaused: Warning after 0 s, check "agent";
