@@ -17,6 +17,7 @@ mod ipam;
 mod isolation;
 mod kept;
 mod kinds;
+mod leave;
 mod lifecycle;
 mod locks;
 mod macvlan;

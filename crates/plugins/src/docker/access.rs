@@ -107,6 +107,11 @@ pub(super) fn apply_acls_and_dns_names_at_join(
         return Ok(None);
     };
 
+    if let Some(pid) = starting.container.pid {
+        let endpoint = records::endpoint_id_of_attachment(record);
+        lock_ignoring_poison(&driver.container_pids).insert(endpoint.to_owned(), pid);
+    }
+
     let parsed_labels = starting.container.labels.parse();
     let lists = parsed_labels.lists?;
 

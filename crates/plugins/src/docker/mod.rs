@@ -154,6 +154,8 @@ pub struct DockerDriver {
     /// For each engine socket, the endpoints and addresses last found without a container, and the
     /// time of that check.
     unclaimed: Mutex<BTreeMap<PathBuf, sync::UnclaimedCheck>>,
+    /// For each endpoint, its container's first process, if `Join` has found it.
+    container_pids: Mutex<BTreeMap<String, u32>>,
     /// For each endpoint, the services that its `Join` created. They are deleted if the container's
     /// start fails.
     new_services: Mutex<BTreeMap<String, CreatedServiceIds>>,
@@ -285,8 +287,9 @@ impl DockerDriver {
             "EndpointOperInfo" => self.report_endpoint_info(body)?,
             "ProgramExternalConnectivity" => self.publish_ports(body)?,
             "RevokeExternalConnectivity" => self.unpublish_ports(body)?,
-            // `Leave` and the discovery notifications need no action, but must succeed.
-            "Leave" | "DiscoverNew" | "DiscoverDelete" => json!({}),
+            "Leave" => self.leave_endpoint(body)?,
+            // The discovery notifications need no action, but must succeed.
+            "DiscoverNew" | "DiscoverDelete" => json!({}),
             "DeleteEndpoint" => self.delete_endpoint(body)?,
             "DeleteNetwork" => self.delete_network(parse_endpoint_request(body)?.network)?,
             _ => return Ok(None),
@@ -373,6 +376,16 @@ impl DockerDriver {
         self.run_with_store_or_copy(|ctx| {
             ports::revoke_external_connectivity(ctx, &parse_endpoint_request(body)?.endpoint)
         })?;
+        Ok(json!({}))
+    }
+
+    fn leave_endpoint(&self, body: &Value) -> Result<Value> {
+        let endpoint_id = parse_endpoint_request(body)?.endpoint;
+        if endpoint::has_container_exited(self, &endpoint_id) {
+            // `DeleteEndpoint` follows, and reports a failure that lasts.
+            let _ = self
+                .run_with_store_or_copy(|ctx| endpoint::delete_if_veth(self, ctx, &endpoint_id));
+        }
         Ok(json!({}))
     }
 

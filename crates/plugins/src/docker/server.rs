@@ -238,6 +238,7 @@ fn build_driver(
         daemon_pid: Default::default(),
         data_root: Default::default(),
         displaced_routes: Default::default(),
+        container_pids: Default::default(),
         new_services: Default::default(),
         ended_endpoints_lock: ().into(),
         recent_allocations: Default::default(),
@@ -441,7 +442,7 @@ async fn run_handler(
     body: Bytes,
     is_repeated: bool,
 ) -> (StatusCode, serde_json::Value) {
-    let is_removal = ["Delete", "Release", "Revoke"]
+    let is_removal = ["Delete", "Leave", "Release", "Revoke"]
         .into_iter()
         .any(|verb| method.contains(verb));
     // Acquiring zero permits never waits, so only removals are limited.

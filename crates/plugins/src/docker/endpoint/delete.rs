@@ -1,5 +1,7 @@
-//! Handles `DeleteEndpoint`, and deletes the endpoints of exited containers for which Docker has
-//! not made that call.
+//! Handles `Leave` and `DeleteEndpoint`, and deletes the endpoints of exited containers for which
+//! Docker has not made these calls.
+
+use std::path::Path;
 
 use crate::docker::{DockerDriver, ifname, records, service_labels};
 use netpipe_attach::detach::{self, InterfaceSelector};
@@ -11,9 +13,29 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_sys::netns::Netns;
 use netpipe_tenants::access::container_guard;
 
+/// Returns false if the container is unknown. Docker also calls `Leave` for a running one, and may
+/// then `Join` the same endpoint again (`Sandbox.Refresh` in libnetwork).
+pub fn has_container_exited(driver: &DockerDriver, endpoint: &str) -> bool {
+    let pid = lock_ignoring_poison(&driver.container_pids)
+        .get(endpoint)
+        .copied();
+    pid.is_some_and(|pid| matches!(Path::new(&format!("/proc/{pid}")).try_exists(), Ok(false)))
+}
+
+/// Spares Docker moving the link back to the host after `Leave`, for which the kernel waits for RCU.
+/// Docker ignores a missing link (`releaseOSSboxResources` in libnetwork).
+pub fn delete_if_veth(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()> {
+    let record = records::find_endpoint_attachment(ctx, endpoint)?;
+    if record.is_some_and(|record| record.host_ifname.is_some()) {
+        delete(driver, ctx, endpoint)?;
+    }
+    Ok(())
+}
+
 /// Handles `DeleteEndpoint`: deletes the link. Succeeds if the link does not exist.
 pub fn delete(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()> {
     ifname::delete_requested_name_symlink(ctx, endpoint);
+    lock_ignoring_poison(&driver.container_pids).remove(endpoint);
     let sandbox = driver.sandboxes.read_netns_path(endpoint);
     driver.sandboxes.remove(endpoint);
 
