@@ -27,9 +27,12 @@
 //! *fabric*, several hosts with one database, so a container may take its address along to another
 //! host.
 
+mod free;
+mod retained;
+mod segments;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use ipnetwork::IpNetwork;
@@ -41,16 +44,20 @@ use super::pool::DockerPool;
 use super::requesting_container::{RequestingContainer, build_holder_for_request};
 use super::tenant::pending;
 use super::{DockerCleanupTask, DockerDriver, parse_ip};
-use crate::builtin_driver_options::first_usable_ip_of_subnet;
+use free::FreeAddressChoice;
 use netpipe_base::{Error, ErrorKind, Result, lock_ignoring_poison};
 use netpipe_containers::runc_init;
 use netpipe_context::Context;
 use netpipe_registry::MAX_CAS_ATTEMPTS;
-use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_registry::reservation_note::DockerContainerReservation;
-use netpipe_registry::segment::Segment;
-use netpipe_spec::{AddressRange, IfName, LinkArg, LinkKind, NetworkName, NetworkSpec};
-use netpipe_tenants::ipam::{self, address_with_subnet_prefix, container_addresses, network};
+use netpipe_spec::NetworkSpec;
+use netpipe_tenants::ipam::{self, address_with_subnet_prefix, container_addresses};
+use retained::{
+    ReusableReservation, find_ip_retained_for_container, may_have_lost_ip_to_concurrent_start,
+    probe_retained_ip_and_free_if_taken, take_ip_of_remote_stopped_container,
+    take_ip_of_stopped_container,
+};
+use segments::find_bridge_of_network_containing_ip;
 
 /// The `RequestAddress` option that says what kind of address is requested.
 const ADDRESS_TYPE_OPTION: &str = "RequestAddressType";
@@ -61,10 +68,6 @@ const GATEWAY_ADDRESS_TYPE: &str = "com.docker.network.gateway";
 const ENDPOINT_MAC_OPTION: &str = "com.docker.network.endpoint.macaddress";
 /// The option that holds the container's name, which Docker sends from version 29 on.
 const ENDPOINT_NAME_OPTION: &str = "com.docker.network.endpoint.name";
-
-/// In a subnet with more addresses than this and no known gateway, the first usable address is kept
-/// free for a router.
-const SMALL_SUBNET_MAX_ADDRESSES: usize = 7;
 
 /// The body of `RequestAddress`, `ReleaseAddress` or `ReleasePool`.
 #[derive(Deserialize, Default)]
@@ -80,13 +83,6 @@ impl IpamAddressRequest {
     fn option(&self, name: &str) -> Option<&str> {
         self.options.as_ref()?.get(name).map(String::as_str)
     }
-}
-
-/// An existing reservation that the requesting container may take over.
-struct ReusableReservation<'a> {
-    reservation: &'a ContainerIpReservation,
-    /// The container to record in the reservation.
-    new_holder: DockerContainerReservation,
 }
 
 /// Handles `RequestAddress`, for a gateway, an auxiliary address or a container.
@@ -329,182 +325,21 @@ fn reserve_requested_ip(
     address_with_subnet_prefix(spec, &pool.network, ip)
 }
 
-/// Checks that no other machine has taken an address while its container was stopped. The address
-/// has just been transferred to `new_holder`.
-///
-/// Returns `true` if the container can have the address. If another machine answers for it, frees
-/// the reservation and returns `false`, so that the caller tries another address. That is no option
-/// for an address that the user has fixed with `--ip`. In that case, or if the probe itself fails,
-/// the previous owner is restored and the error is returned.
-fn probe_retained_ip_and_free_if_taken(
-    ctx: &Context,
-    spec: &NetworkSpec,
-    old_reservation: &ContainerIpReservation,
-    new_holder: DockerContainerReservation,
-) -> Result<bool> {
-    // In a tenant's network without a bridge, every address has a record, so there is nothing to
-    // probe for.
-    if spec.is_routed() {
-        return Ok(true);
-    }
-
-    let network = old_reservation.network.clone();
-    let ip = old_reservation.ip;
-    let note = new_holder.to_note(&ctx.host);
-    let link = find_bridge_of_network_containing_ip(ctx, &network, spec, ip)?;
-    let probe_request = container_addresses::ContainerAddressRequest::new_on_link(
-        ctx,
-        &network,
-        spec,
-        &note,
-        link.as_ref(),
-    );
-    let Err(error) =
-        probe_request.and_then(|probe_request| probe_request.reclaim_and_probe_reserved_ip(ip))
-    else {
-        return Ok(true);
-    };
-
-    let transferred_reservation = ContainerIpReservation {
-        network,
-        ip,
-        holder: new_holder,
-    };
-    // A conflict means that another machine has answered. Any other error is a failure of the
-    // probe.
-    if error.kind() != ErrorKind::Conflict || transferred_reservation.holder.fixed {
-        transferred_reservation.transfer_to_owner(ctx, &old_reservation.holder)?;
-        return Err(error);
-    }
-
-    let name = netpipe_spec::escape_and_truncate(&transferred_reservation.holder.name);
-    ctx.warn(format!("container `{name}` gets a new address: {error}"));
-    transferred_reservation.free(ctx)?;
-    Ok(false)
-}
-
-/// Finds the address that was kept reserved for the starting container while it was stopped.
-fn find_ip_retained_for_container<'a>(
-    reservations: &'a [ContainerIpReservation],
-    new_holder: &DockerContainerReservation,
-    requester: &RequestingContainer<'_>,
-) -> Option<ReusableReservation<'a>> {
-    let reservation = reservations
-        .iter()
-        .find(|reservation| is_retained_for(reservation, new_holder, requester))?;
-
-    let mut new_holder = new_holder.clone();
-    if requester.ip.is_some() && requester.name.is_none() {
-        // The fixed address identifies the container better than the guess from its process.
-        new_holder.id.clone_from(&reservation.holder.id);
-        new_holder.name.clone_from(&reservation.holder.name);
-    }
-    Some(ReusableReservation {
-        reservation,
-        new_holder,
-    })
-}
-
-/// Returns whether `reservation` belongs to the requesting container, described by `new_holder`.
-fn is_retained_for(
-    reservation: &ContainerIpReservation,
-    new_holder: &DockerContainerReservation,
-    requester: &RequestingContainer<'_>,
-) -> bool {
-    let holder = &reservation.holder;
-    if let Some(requested_ip) = requester.ip {
-        // Assume that a request for a stopped container's address comes from that container, unless
-        // Docker names another container.
-        let is_from_holder = requester.name.is_none() || holder.is_same_container(new_holder);
-        return !holder.in_use && requested_ip == reservation.ip && is_from_holder;
-    }
-
-    // A named container may repeat its request if the first response was lost.
-    let repeats_request =
-        requester.name.is_some() && !holder.id.is_empty() && holder.id == new_holder.id;
-    // Without a fixed address, the reservation must be this container's, and normally a retained
-    // one.
-    holder.is_same_container(new_holder) && (!holder.in_use || repeats_request)
-}
-
-/// Takes over an address that is retained for a stopped container on another host. Returns `None`
-/// if there is no such address.
-///
-/// The address taken is `requested_ip`, or else the address of a container with the same name.
-fn take_ip_of_remote_stopped_container(
-    ctx: &Context,
-    pool: &DockerPool,
-    requested_ip: Option<IpAddr>,
-    new_holder: &DockerContainerReservation,
-) -> Result<Option<IpAddr>> {
-    let registry = ctx.registry()?;
-    let network = &pool.network;
-    let new_note = new_holder.to_note(&ctx.host);
-
-    for (ip, old_note) in
-        registry.remote_stopped_container_ips(network, requested_ip, &new_holder.name)?
-    {
-        // Replacing the note fails if someone else has changed the reservation meanwhile.
-        if pool.subnet.contains(ip)
-            && registry.replace_reservation_note(network, ip, &old_note, &new_note)?
-        {
-            return Ok(Some(ip));
-        }
-    }
-    Ok(None)
-}
-
-/// Returns whether the requesting container may be an existing one whose address was given to
-/// another container that started at the same time.
-///
-/// This is always possible while Docker itself is starting, because it then starts only existing
-/// containers.
-fn may_have_lost_ip_to_concurrent_start(
-    driver: &DockerDriver,
-    reservations: &[ContainerIpReservation],
-) -> bool {
-    let ids = runc_init::list_starting_container_ids();
-    let is_starting = |reservation: &ContainerIpReservation| {
-        reservation.holder.in_use && ids.contains(&reservation.holder.id)
-    };
-    !driver.api_responds.load(Ordering::Relaxed) || reservations.iter().any(is_starting)
-}
-
 /// Reserves a free address of the pool. If there is none, or in some cases while the store is
 /// offline, takes the address of a stopped container.
 fn reserve_free_or_stopped_container_ip(
     driver: &DockerDriver,
     ctx: &Context,
     pool: &DockerPool,
-    mut spec: NetworkSpec,
+    spec: NetworkSpec,
     reservations: &[ContainerIpReservation],
     new_holder: &DockerContainerReservation,
 ) -> Result<IpNetwork> {
+    let choice = FreeAddressChoice::new(ctx, pool, spec)?;
+    let spec = &choice.spec;
     let note = new_holder.to_note(&ctx.host);
-    restrict_network_to_pool(&mut spec, pool);
-
-    // The user may have attached other containers with addresses of this subnet by hand, without
-    // registering a network. Their addresses must be avoided too.
-    let other_networks = if spec.tenant.is_none() {
-        list_unregistered_networks_in_subnet(ctx, pool.subnet)?
-    } else {
-        Vec::new()
-    };
-
-    let skipped_ips = Vec::from_iter(guess_router_ip(&spec, pool.subnet));
-
-    let link =
-        find_bridge_of_network_containing_ip(ctx, &pool.network, &spec, pool.subnet.network())?;
-    let request = container_addresses::ContainerAddressRequest::new_on_link(
-        ctx,
-        &pool.network,
-        &spec,
-        &note,
-        link.as_ref(),
-    )?
-    .with_vlan_segments(list_vlan_segments_of_pool(ctx, pool, &spec)?);
-
-    let error = match request.reserve_free_addresses(&skipped_ips, &other_networks) {
+    let request = choice.build_request(ctx, &note)?;
+    let error = match request.reserve_free_addresses(&choice.skipped_ips, &choice.other_networks) {
         Ok(chosen) => {
             let nothing_chosen =
                 || Error::failed(format!("no address of {} was chosen", pool.subnet));
@@ -519,141 +354,11 @@ fn reserve_free_or_stopped_container_ip(
     let may_fall_back = error.kind() == ErrorKind::Conflict
         || (ctx.records.is_offline() && may_have_lost_ip_to_concurrent_start(driver, reservations));
     if may_fall_back
-        && let Some(ip) = take_ip_of_stopped_container(ctx, &spec, reservations, new_holder)?
+        && let Some(ip) = take_ip_of_stopped_container(ctx, spec, reservations, new_holder)?
     {
-        return address_with_subnet_prefix(&spec, &pool.network, ip);
+        return address_with_subnet_prefix(spec, &pool.network, ip);
     }
     Err(error)
-}
-
-/// Makes the pool's subnet, and its range if it has one, the only ones of `spec`.
-fn restrict_network_to_pool(spec: &mut NetworkSpec, pool: &DockerPool) {
-    spec.subnets = vec![pool.subnet];
-    if let Some(range) = pool.range {
-        spec.ranges = vec![AddressRange {
-            first: range.network(),
-            last: range.broadcast(),
-        }];
-    }
-}
-
-/// Returns the subnet's first usable address, where most networks have their router. Returns `None`
-/// if the gateway is known, or the subnet is too small to spare an address.
-fn guess_router_ip(spec: &NetworkSpec, subnet: IpNetwork) -> Option<IpAddr> {
-    let has_gateway = spec.gateways.iter().any(|ip| subnet.contains(*ip));
-    let is_small = subnet.iter().nth(SMALL_SUBNET_MAX_ADDRESSES).is_none();
-    if has_gateway || is_small {
-        return None;
-    }
-    first_usable_ip_of_subnet(subnet)
-}
-
-/// Returns the unregistered networks with addresses in `subnet`.
-///
-/// An interface belongs to an unregistered network if the user has registered no network for its
-/// link.
-fn list_unregistered_networks_in_subnet(
-    ctx: &Context,
-    subnet: IpNetwork,
-) -> Result<Vec<NetworkName>> {
-    let registered = ctx.registry()?.networks()?;
-    let mut networks: Vec<NetworkName> = ctx.records.with_allocated_addresses(|allocated| {
-        allocated.networks_using_subnet(subnet).cloned().collect()
-    })?;
-    networks.retain(|network| !registered.iter().any(|(name, _)| name == network));
-    Ok(networks)
-}
-
-/// Takes a stopped container's address, unless it is fixed. That container gets another address at
-/// its next start.
-fn take_ip_of_stopped_container(
-    ctx: &Context,
-    spec: &NetworkSpec,
-    reservations: &[ContainerIpReservation],
-    new_holder: &DockerContainerReservation,
-) -> Result<Option<IpAddr>> {
-    for reservation in reservations {
-        if reservation.holder.in_use || reservation.holder.fixed {
-            continue;
-        }
-        // The transfer fails if the reservation has changed since it was listed.
-        if !reservation.transfer_to_owner(ctx, new_holder)? {
-            continue;
-        }
-        if probe_retained_ip_and_free_if_taken(ctx, spec, reservation, new_holder.clone())? {
-            return Ok(Some(reservation.ip));
-        }
-    }
-    Ok(None)
-}
-
-/// Returns the VLAN of every Docker network that has the pool's subnet, because Docker does not say
-/// which network a request is for.
-fn list_vlan_segments_of_pool(
-    ctx: &Context,
-    pool: &DockerPool,
-    spec: &NetworkSpec,
-) -> Result<Vec<Segment>> {
-    if spec.is_managed() {
-        return Ok(Vec::new());
-    }
-
-    let mut networks = ctx.registry()?.docker_networks()?;
-    networks.retain(|network| network.subnets.contains(&pool.subnet));
-    Ok(Vec::from_iter(
-        networks
-            .iter()
-            .filter_map(DockerNetworkRecord::vlan_segment),
-    ))
-}
-
-/// Returns the host bridge on which to probe whether another machine uses `ip`.
-///
-/// Docker does not say which network a request is for, so this is the bridge of the first Docker
-/// network without VLANs whose subnet contains `ip`. Returns `None` if there is no such bridge, and
-/// for a managed network, whose gateway netpipe provides.
-fn find_bridge_of_network_containing_ip(
-    ctx: &Context,
-    name: &NetworkName,
-    spec: &NetworkSpec,
-    ip: IpAddr,
-) -> Result<Option<IfName>> {
-    if spec.is_managed() {
-        // A managed network names its own bridge, and another tenant may use the same subnet.
-        return Ok(None);
-    }
-
-    let contains_ip_untagged = |network: &DockerNetworkRecord| {
-        network.subnets.iter().any(|subnet| subnet.contains(ip))
-            && network
-                .link_config()
-                .is_ok_and(|options| options.vlan.is_none() && !options.vlan_filtering)
-    };
-
-    // Networks on other links may have the same subnet, so skip those that cannot have asked.
-    let may_have_asked = |network: &DockerNetworkRecord| match network.link_arg() {
-        _ if network.is_unmanaged_mirror() => false,
-        _ if !spec.has_link() => true,
-        Ok(LinkArg::Network(other)) => other == *name,
-        _ => network.gives_addresses,
-    };
-    let mut docker_networks = ctx.registry()?.docker_networks()?;
-    docker_networks.retain(may_have_asked);
-    let Some(docker_network) = docker_networks.into_iter().find(contains_ip_untagged) else {
-        return Ok(None);
-    };
-    // The Docker network names either a netpipe network, which may have a bridge, or a link
-    // directly.
-    let bridge = match docker_network.link_arg()? {
-        LinkArg::Network(name) => network::find(ctx, &name)?
-            .filter(|spec| spec.vlan.is_none())
-            .and_then(|spec| spec.bridge),
-        LinkArg::Link(link) if matches!(link.kind, None | Some(LinkKind::Bridge)) => {
-            Some(link.name)
-        }
-        _ => None,
-    };
-    Ok(bridge)
 }
 
 /// Handles `ReleaseAddress`. A stopped container keeps its address for its next start, if netpipe
@@ -677,49 +382,4 @@ pub fn handle_release_address(driver: &DockerDriver, request: &IpamAddressReques
     });
     // Docker does not repeat a failed release, so the daemon is asked to clean up later.
     released.inspect_err(|_| (driver.queue_cleanup)(DockerCleanupTask::Addresses))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_kept_address_goes_back_only_to_its_container() {
-        let parse = |state| {
-            DockerContainerReservation::from_note("h", &format!("netpipe:h/docker{state}/7f"))
-                .unwrap()
-        };
-        let ip = IpAddr::from([10, 0, 0, 5]);
-        // Each row has the previous holder, the starting container, and whether it gets the
-        // address. A holder is written as in its note, `STATE/NAME/ID`. The state is empty for an
-        // address in use, `-stopped` for a retained one, and `-ip` for a request with `--ip`.
-        for (previous, starting, is_returned) in [
-            ("-stopped/web/4f", "//4f", true),
-            ("-stopped/web/4f", "/web/9a", true),
-            ("-stopped/web/4f", "/db/9a", false),
-            ("-stopped/web/4f", "-ip//", true),
-            ("-stopped/web/4f", "-ip/db/9a", false),
-            ("/web/4f", "/web/4f", true),
-            ("/web/4f", "/web/9a", false),
-        ] {
-            let network = "lan".parse().unwrap();
-            let holder = parse(previous);
-            let new = parse(starting);
-            let reservations = [ContainerIpReservation {
-                network,
-                ip,
-                holder,
-            }];
-            let name = Some(new.name.as_str()).filter(|name| !name.is_empty());
-            let ip = new.fixed.then_some(ip);
-            let mac = None;
-
-            let retained = find_ip_retained_for_container(
-                &reservations,
-                &new,
-                &RequestingContainer { ip, name, mac },
-            );
-            assert_eq!(retained.is_some(), is_returned, "{previous} {starting}");
-        }
-    }
 }
