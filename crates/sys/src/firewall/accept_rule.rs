@@ -1,14 +1,8 @@
-//! Types that describe netpipe's FORWARD accept rules: their location, the traffic that they match,
-//! and their owner marks. Start at `ForwardAcceptRule`.
+//! Types that describe netpipe's FORWARD accept rules, which let its traffic past Docker's DROP
+//! policy. A rule's *subject* is the traffic that it accepts, and its comment is its owner mark.
 //!
-//! Docker sets the FORWARD policy to DROP, which would stop netpipe's traffic too. So netpipe adds
-//! rules such as `iptables -A FORWARD -i br0 -o br0 -m comment --comment netpipe:br0 -j
-//! ACCEPT`. The traffic that a rule accepts, here that from `br0` to itself, is its *subject*. The
-//! comment is its *owner mark*, by which netpipe recognises its own rules later.
-//!
-//! Some of these types are saved in *records*, the entries of netpipe's database, and are read back
-//! to build an `iptables` command line. Tables and chains are enums instead of strings, so that a
-//! record cannot inject an option.
+//! Some of these types are read back from records to build an `iptables` command line. Tables and
+//! chains are enums instead of strings, so that a record cannot inject an option.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -31,7 +25,6 @@ pub struct ForwardAcceptRule {
     pub backend: FirewallBackend,
     pub table: IptablesFilterTable,
     pub chain: IptablesChainName,
-    /// The traffic that the rule accepts.
     pub subject: AcceptRuleMatch,
 }
 
@@ -97,7 +90,6 @@ impl ForwardAcceptRule {
     }
 }
 
-/// Lets a `ForwardAcceptRule` be passed to the functions that take any kind of accept rule.
 impl From<&Self> for ForwardAcceptRule {
     fn from(rule: &Self) -> Self {
         rule.clone()
@@ -132,7 +124,6 @@ impl fmt::Display for ForwardAcceptRule {
     }
 }
 
-/// The traffic that an accept rule matches.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AcceptRuleMatch {
     /// Traffic between two ports of the bridge.
@@ -174,9 +165,7 @@ impl AcceptRuleMatch {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum IpFamily {
-    /// IPv4: `table ip filter`, `iptables`.
     V4,
-    /// IPv6: `table ip6 filter`, `ip6tables`.
     V6,
 }
 
@@ -245,13 +234,10 @@ impl fmt::Display for FirewallBackend {
     }
 }
 
-/// The iptables table that contains a rule. This is an enum rather than a string because rules are
-/// read back from records, and a record must not be able to name another table or inject a
-/// command-line option.
+/// The iptables table that contains a rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum IptablesFilterTable {
-    /// `filter`, iptables' default table.
     Filter,
 }
 
@@ -263,8 +249,7 @@ impl IptablesFilterTable {
     }
 }
 
-/// The iptables chain that contains a rule. Like [`IptablesFilterTable`], it is an enum so that a
-/// record cannot inject arbitrary text.
+/// The iptables chain that contains a rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum IptablesChainName {
     /// The chain that Docker reserves for user rules, and never flushes. netpipe adds no rules to

@@ -1,17 +1,10 @@
 //! Encodes netpipe's accept rules as nf_tables expressions, and recognises them among the kernel's
 //! rules.
 //!
-//! The rules live in the `filter` table that Docker and the administrator manage with
-//! `iptables-nft`, so they are written as that program would write `-i br0 -o br0 -j ACCEPT`,
-//! `-s <SUBNET>` or `-d <SUBNET>`. In the kernel, a rule is a small program. `-i br0` becomes a
-//! `meta` expression that loads the input link's name into a register, and then a `cmp` that
-//! compares the register with `br0`. The rule's comment, such as `netpipe:br0`, is its *owner
-//! mark*.
-//!
-//! Reading is strict, because netpipe deletes the rules that it takes for its own. A rule with one
-//! further condition, or with a mark that does not fit its conditions, belongs to someone else. But
-//! the parser must also accept the slightly different form that a rule has after `iptables-save`
-//! and `iptables-restore`.
+//! The rules live in the `filter` table that others manage with `iptables-nft`, so they are written
+//! as that program would write them. Reading is strict, because netpipe deletes the rules that it
+//! takes for its own: a rule with a further condition, or with an owner mark that does not fit its
+//! conditions, is someone else's. The form after `iptables-save` and `iptables-restore` counts too.
 //!
 //! Source: linux/netfilter/nf_tables.h; iptables/nft-shared.c of iptables 1.8.9.
 
@@ -32,12 +25,6 @@ const UDATA_COMMENT: u8 = 0;
 
 /// Encodes an accept rule's expressions and comment. The caller has already written the table and
 /// chain.
-///
-/// `subject` is the traffic to accept, in one of three forms:
-///
-/// - `Bridge`: from a bridge to itself, as in `-i br0 -o br0`.
-/// - `Route`: from or to a subnet, as in `-s 10.2.0.0/24`.
-/// - `Nat`: from or to a subnet on one link, as in `-s 10.0.0.0/24 -i br0`.
 pub(super) fn encode_nft_accept_rule(body: &mut AttributeWriter, subject: &AcceptRuleMatch) {
     body.put_nested(NFTA_RULE_EXPRESSIONS, |list| {
         match subject {
@@ -53,7 +40,6 @@ pub(super) fn encode_nft_accept_rule(body: &mut AttributeWriter, subject: &Accep
                 nft_expr::emit_subnet_match(list, flow.direction.packet_side(), flow.subnet);
             }
         }
-        // After the conditions come a counter, which needs no attributes, and the verdict.
         nft_expr::emit_named_expr_element(list, "counter", |_| {});
         NftExpr::Accept.encode(list);
     });
@@ -96,9 +82,7 @@ pub(super) fn parse_own_rule(rule: AttributeReader<'_>) -> Option<(u64, AcceptRu
         }
     }
 
-    // The rule's comment, such as `netpipe:br0`, is in its user data, or failing that in a
-    // `comment` match. The rule is netpipe's if it accepts, and if the comment is the one that
-    // netpipe would write for its conditions.
+    // The comment is in the rule's user data, or failing that in a `comment` match.
     let mark = rule
         .find(NFTA_RULE_USERDATA)
         .and_then(parse_userdata_comment)
@@ -142,7 +126,6 @@ struct AcceptRuleParser<'a> {
     input: Option<String>,
     /// The output link name that the rule matches. A trailing `*` means a prefix match.
     output: Option<String>,
-    /// The subnet that the rule matches, as source or destination.
     subnet: Option<(RuleSubnet, MatchDirection)>,
     comment: Option<&'a str>,
     accepts: bool,
@@ -180,8 +163,6 @@ impl<'a> AcceptRuleParser<'a> {
         Some(AcceptRuleMatch::Nat(nat_match))
     }
 
-    /// Parses the rule's next expression. Returns `None` for an expression that netpipe's rules
-    /// never contain.
     fn consume_expression(&mut self, element: AttributeReader<'a>) -> Option<()> {
         let name = element.find_str(NFTA_EXPR_NAME)?;
         // A counter does not affect which packets the rule accepts.

@@ -1,13 +1,8 @@
 //! Lists the nf_tables tables and base chains that belong to other programs.
 //!
-//! A *base chain* is one that the kernel calls at a hook, such as `forward`, and it has a policy
-//! for packets that no rule decides. A packet must survive each base chain on its way. So a drop
-//! policy anywhere, whether in Docker's `FORWARD` chain or in the user's own `table inet host`, can
-//! stop netpipe's traffic.
-//!
-//! The first half of the file reads the policy of iptables' `FORWARD` chain, which decides whether
-//! netpipe must add accept rules. The second half lists the base chains of all other programs, so
-//! that netpipe can tell the user which of them is in the way.
+//! A packet must survive each base chain on its way, so a drop policy in any of them can stop
+//! netpipe's traffic. The policy of iptables' `FORWARD` chain decides whether netpipe adds accept
+//! rules; the other chains are listed to tell the user which one is in the way.
 //!
 //! Source: linux/netfilter/nf_tables.h; net/netfilter/nf_tables_api.c.
 
@@ -57,7 +52,6 @@ pub(super) fn is_forward_policy_drop(
     Ok(forward == ChainState::OnForwardHook(ChainPolicy::Drop))
 }
 
-/// What a lookup by name has found out about a chain of the `filter` table.
 #[derive(PartialEq)]
 enum ChainState {
     Missing,
@@ -65,7 +59,6 @@ enum ChainState {
     OnForwardHook(ChainPolicy),
 }
 
-/// Looks up a chain in the `filter` table, and reads its policy.
 fn query_chain_policy(
     nf: &mut NfnetlinkSocket,
     family: IpFamily,

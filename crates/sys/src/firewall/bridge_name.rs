@@ -1,10 +1,7 @@
 //! Validates a bridge's name for use in a firewall rule, and derives the rule's owner mark from it.
 //!
-//! To let the traffic of `br0` through the host's firewall, netpipe adds a rule with
-//! `-i br0 -o br0` and the comment `netpipe:br0`. That comment is the *owner mark*, by which
-//! netpipe recognises the rule later. Linux allows some interface names that iptables would
-//! misread: `-j` looks like an option, and `br+` like a wildcard for all bridges. Such names are
-//! refused here, also when they are deserialised from netpipe's database.
+//! Linux allows names that iptables would misread: `-j` looks like an option, and `br+` like a
+//! wildcard. They are refused here, also when they are read from a record.
 
 use std::fmt;
 
@@ -43,7 +40,6 @@ impl IptablesSafeBridgeName {
     }
 }
 
-/// Returns why `name` cannot be used in a rule, or `None` if it can.
 fn invalid_name_reason(name: &str) -> Option<&'static str> {
     if name.is_empty() || name.len() >= IFNAMSIZ {
         return Some("it must have 1 to 15 bytes");

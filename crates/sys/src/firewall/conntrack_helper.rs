@@ -1,11 +1,8 @@
 //! Conntrack helpers, which track protocols such as FTP that negotiate a second connection inside
 //! the first.
 //!
-//! When a container behind netpipe's NAT uses FTP, the address and port of the data connection
-//! travel as text in the control connection. The kernel's `ftp` helper reads that text, so that the
-//! data connection is recognised and translated too. A helper acts on the connections that a rule
-//! assigns to it. For that, an nftables table needs a `ct helper` object and a rule that refers to
-//! the object, and this file encodes both.
+//! A helper lets NAT recognise and translate the second connection too. It acts only on the
+//! connections that a rule assigns to it, through a `ct helper` object; this file encodes both.
 //!
 //! Source: net/netfilter/nft_ct.c, nft_objref.c.
 

@@ -1,9 +1,7 @@
 //! Reads the counters of drop and reject rules, to find the rule that blocks a connection.
 //!
-//! When `netpipe trace` gets no answer to its test packets, the user wants to know which rule
-//! stopped them. The caller lists the rules with `list_counted_drop_rules`, sends the packets, and
-//! lists the rules again. `rules_with_new_drops` then picks those whose counter has grown by
-//! enough. A rule without a counter cannot be found in this way.
+//! `netpipe trace` lists the rules before and after it sends its test packets, and compares the
+//! counters. A rule without a counter cannot be found in this way.
 
 use super::nfnetlink::{ALL_FAMILIES, NfnetlinkSocket, is_nftables_unsupported, no_attributes};
 use super::table::nfproto_to_nft_family_name;
@@ -11,7 +9,6 @@ use super::uapi::*;
 use crate::netlink::attribute::AttributeReader;
 use netpipe_base::{Result, ResultExt as _, command};
 
-/// An nf_tables rule that drops or rejects packets, with its packet counter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DropRule {
     /// The table's family, as an `NFPROTO_*` value from linux/netfilter.h.
@@ -105,7 +102,6 @@ pub(super) fn parse_drop_rule(family: u8, rule: AttributeReader<'_>) -> Option<D
             continue;
         };
 
-        // A malformed expression makes the whole rule unreadable.
         let data = element.find_nested(NFTA_EXPR_DATA);
         if name == "counter" {
             packets = data?.find_be64(NFTA_COUNTER_PACKETS);

@@ -1,14 +1,9 @@
-//! Decides whether other programs' (*foreign*) firewall rules may block the packets that a netpipe
-//! rule accepts, its *subject*.
+//! Decides whether other programs' firewall rules may block the packets that a netpipe rule
+//! accepts.
 //!
-//! netpipe appends `-i br0 -o br0 -j ACCEPT` to FORWARD in order to override the chain's DROP
-//! policy, and nothing else. If the administrator later appends `-i br0 -s 10.0.0.5 -j DROP`,
-//! netpipe's rule comes first and defeats that rule. netpipe must notice this, and move its own
-//! rule to the end again.
-//!
-//! The test errs on the side of moving. It looks at just the interfaces and the target of a foreign
-//! rule, and assumes that any other condition may match. The nf_tables and legacy backends both
-//! parse their rules into `ForwardChainEntry`, and `is_own_rule_after_blockers` decides from those.
+//! netpipe's rule must override only the chain's DROP policy, so it is moved behind any such rule.
+//! The test errs on the side of moving: it looks at just the interfaces and the target of a foreign
+//! rule, and assumes that any other condition may match.
 //!
 //! An interface wildcard is `+` in a foreign rule's pattern, as in iptables, and `*` in netpipe's
 //! link names, as in nftables.
@@ -48,7 +43,6 @@ const NON_TERMINATING_TARGETS: [&str; 19] = [
     "TTL",
 ];
 
-/// A rule in the DOCKER-USER or FORWARD chain, classified by its owner and effect.
 #[derive(Debug)]
 pub(super) enum ForwardChainEntry {
     /// One of netpipe's accept rules. `handle` is unique within an nf_tables table, and meaningless
@@ -91,7 +85,6 @@ impl ForwardChainEntry {
     }
 }
 
-/// Returns netpipe's own rules among `rules`, including duplicates.
 pub(super) fn select_own_rules(
     rules: Vec<ForwardChainEntry>,
     family: IpFamily,
@@ -173,8 +166,6 @@ pub(super) fn is_own_rule_after_blockers(
     rules: &[ForwardChainEntry],
     subject: &AcceptRuleMatch,
 ) -> bool {
-    // Find the first copy of netpipe's rule. It is well placed if no rule after it is a blocker
-    // that it would bypass.
     for (position, rule) in rules.iter().enumerate() {
         if let ForwardChainEntry::Own {
             chain,
@@ -223,14 +214,12 @@ pub(super) fn parse_rule_if_it_may_block(rule: AttributeReader<'_>) -> Option<Fo
         }
     }
 
-    // A rule without a verdict lets every packet go on to the next rule.
     if !parser.has_verdict {
         return None;
     }
     ForwardChainEntry::from_foreign_target(parser.iptables_target, parser.interfaces)
 }
 
-/// Collects the interfaces and the verdict of a foreign nf_tables rule.
 #[derive(Default)]
 struct ForeignRuleParser<'a> {
     interfaces: ForeignBlockingRule,

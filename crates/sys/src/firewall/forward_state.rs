@@ -1,12 +1,7 @@
 //! Reads how the firewall treats forwarded packets in this network namespace.
 //!
-//! Containers on a bridge lose contact when two things come together. The module `br_netfilter`
-//! sends their bridged frames through the FORWARD chain, and that chain's policy is DROP, as Docker
-//! sets it. Both are separate for IPv4 and IPv6. `br_netfilter` can be on for all bridges or for
-//! single ones, and the policy can be set in nf_tables or in legacy iptables.
-//!
-//! `missing_bridge_accept_rules` uses part of this state to decide whether a bridge needs an accept
-//! rule, and `netpipe doctor` reports all of it.
+//! Containers on a bridge lose contact when `br_netfilter` sends bridged frames through the FORWARD
+//! chain, and that chain's policy is DROP, as Docker sets it. Both are separate for IPv4 and IPv6.
 
 use std::fmt;
 use std::io::ErrorKind;
@@ -21,7 +16,6 @@ use crate::netlink::NetlinkSocket;
 use crate::procfile;
 use netpipe_base::{Error, Result, ResultExt};
 
-/// How this network namespace filters forwarded packets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ForwardFilterState {
     /// The state for IPv4, followed by the state for IPv6.
@@ -47,7 +41,6 @@ impl ForwardFilterState {
     }
 }
 
-/// How forwarded packets of one IP family are filtered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct IpFamilyFilterState {
     pub family: IpFamily,
@@ -63,7 +56,6 @@ pub struct IpFamilyFilterState {
     pub unread: Option<UnreadableTableWarning>,
 }
 
-/// How one backend's `filter` table treats forwarded packets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct FilterTableForwardPolicy {
     pub backend: FirewallBackend,
@@ -95,14 +87,12 @@ impl fmt::Display for ChainPolicy {
     }
 }
 
-/// Why a firewall table could not be read, and how the user can fix that.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct UnreadableTableWarning {
     pub detail: String,
     pub fix: Option<String>,
 }
 
-/// Reads one family's FORWARD policies, and which bridges pass their packets to the firewall.
 fn read_policy_and_br_netfilter(
     family: IpFamily,
     links: &[Link],

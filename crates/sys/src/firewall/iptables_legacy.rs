@@ -1,17 +1,9 @@
 //! The legacy firewall backend: manages ip_tables and ip6_tables by running `iptables-legacy`.
 //!
-//! On a host that uses legacy iptables, Docker's FORWARD policy of DROP is in these tables, and so
-//! netpipe's exceptions must go there too. One such rule is `-A FORWARD -i br0 -o br0 -m comment
-//! --comment "netpipe:br0" -j ACCEPT`. netpipe lists the table as text, finds its own rules by
-//! their exact wording, and checks that no other program's rule that may drop the same packets
-//! comes later. The file has three parts, in this order: reading and editing rules, parsing
-//! listings, and running the program.
-//!
-//! The kernel's interface to these tables (`IPT_SO_SET_REPLACE` in
-//! linux/netfilter_ipv4/ip_tables.h) replaces a whole table at a time, and has no transactions. A
-//! program that uses it must share a lock with all other such programs, and rebuild rules and
-//! counters that it does not understand. `iptables-legacy` already does that, so this is the only
-//! backend that runs a program. No shell is involved.
+//! The kernel's interface (`IPT_SO_SET_REPLACE` in linux/netfilter_ipv4/ip_tables.h) replaces a
+//! whole table at a time. Its user must share a lock with all others, and rebuild rules and
+//! counters that it does not understand. `iptables-legacy` already does that, so this backend runs
+//! it, without a shell. netpipe finds its own rules in the text listing by their exact wording.
 
 use std::env;
 use std::io::ErrorKind;
@@ -36,7 +28,6 @@ use netpipe_base::{Error, Result, ResultExt, command, path_word};
 
 /// How many seconds iptables waits for another program to release the xtables lock.
 const LOCK_WAIT_SECS: &str = "10";
-/// The environment variable that sets the path of the xtables lock file (iptables(8)).
 const LOCK_FILE_ENV_VAR: &str = "XTABLES_LOCKFILE";
 /// Directories to search for iptables when PATH lacks them, as it does in a cron job.
 const FALLBACK_PROGRAM_DIRS: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/local/sbin", "/usr/bin"];
@@ -105,7 +96,6 @@ const NAT_TABLE_ARG: &str = "--table=nat";
 /// Returns the text listing of the legacy IPv4 `nat` table, or `None` if the table is not in use or
 /// cannot be read.
 pub(super) fn dump_ipv4_nat_table() -> Option<String> {
-    // Check first that the table exists, so that listing it does not create it.
     let names = procfile::read("/proc/thread-self/net/ip_tables_names").ok()?;
     if !names.lines().any(|name| name == "nat") {
         return None;
@@ -194,7 +184,6 @@ fn delete_rule(rule: &ForwardAcceptRule) -> Result<()> {
     run_rule_command("-D", rule)
 }
 
-/// Runs iptables with the option `action` for the rule, under the host's xtables lock.
 fn run_rule_command(action: &str, rule: &ForwardAcceptRule) -> Result<()> {
     let mut args =
         Vec::from(["-w", LOCK_WAIT_SECS, action, rule.chain.as_str()].map(str::to_owned));
@@ -226,7 +215,6 @@ pub(super) fn parse_forward_policy_and_rules(
         docker_user: false,
     };
 
-    // First look for FORWARD's policy, and for the declaration of DOCKER-USER.
     for line in listing.lines() {
         match strip_chain_counters(line) {
             "-P FORWARD DROP" | ":FORWARD DROP" => filter.forward_policy = Some(ChainPolicy::Drop),
@@ -388,21 +376,18 @@ fn require_iptables_binary(family: IpFamily) -> Result<PathBuf> {
     })
 }
 
-/// The table on which an iptables program works.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TableChoice {
     Filter,
     NamedInArgs,
 }
 
-/// The xtables lock file that an iptables program uses.
 enum LockFile {
     /// The program's own default, or the one that this process's environment names.
     Default,
     At(PathBuf),
 }
 
-/// Runs an iptables program and returns its output.
 fn run_iptables(
     program: &Path,
     args: &[String],

@@ -1,13 +1,7 @@
 //! Tests the nf_tables features that tenants and NAT need, and that a kernel may be built without.
 //!
-//! `netpipe network add shop --tenant acme` puts a network behind a router of its own, which
-//! isolates the *tenant* `acme` with nftables rules. If the kernel lacks a module for one of these
-//! rules, it rejects the whole table, and its error does not say which part was missing. So each
-//! feature has a tiny test table with a single rule. Trying them one by one finds the culprit, and
-//! `module_and_kconfig` names what to install.
-//!
-//! Some features are optional, and netpipe works without them at a cost that `OPTIONAL` describes.
-//! In those messages, a *fabric* is a set of hosts that tenants span.
+//! If the kernel lacks a module for one rule, it rejects the whole table without saying which part
+//! was missing. So each feature has a test table with a single rule.
 
 use super::accept_rule::IpFamily;
 use super::nft_expr::{ConnlimitGrouping, NftExpr, PacketSide, SetKeyField};
@@ -102,7 +96,6 @@ impl NftFeature {
         ),
     ];
 
-    /// Returns the feature's kernel module and kernel configuration option.
     pub fn module_and_kconfig(self) -> (&'static str, &'static str) {
         match self {
             Self::Tables => ("nf_tables", "CONFIG_NF_TABLES_INET"),
@@ -131,8 +124,6 @@ impl NftFeature {
             ..NftChain::new_base(name, test.hook, priority, vec![rule])
         };
 
-        // Add the two sets that some test rules refer to: a map from a port to an address and port,
-        // and a set that the rule itself fills.
         let address_and_port = [NftDataType::Address(IpFamily::V4), NftDataType::Port];
         let no_mark = String::new();
         let table = NftTable {

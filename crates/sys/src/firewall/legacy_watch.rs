@@ -1,12 +1,8 @@
 //! Detects changes to the legacy iptables tables, by watching their lock file.
 //!
-//! A firewall reload, such as `ufw reload`, may remove netpipe's rules, and netpipe's daemon should
-//! then put them back. nf_tables reports its changes over netlink, but the legacy tables send no
-//! notifications. However, iptables opens and closes `/run/xtables.lock` for every change, and
-//! inotify reports that.
-//!
-//! A reload runs iptables many times in a row, and a repair in the middle of it would do harm. So a
-//! change is reported once the lock has been quiet for a moment, or after 30 seconds at the latest.
+//! A firewall reload may remove netpipe's rules. The legacy tables send no notifications, but
+//! iptables opens and closes `/run/xtables.lock` for every change, which inotify reports. A repair
+//! in the middle of a reload would do harm, so a change is reported once the lock has been quiet.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -30,7 +26,6 @@ pub struct XtablesLockWatcher {
     unreported_uses: Option<LockUses>,
 }
 
-/// The times of the first and last of a series of uses of the xtables lock.
 #[derive(Clone, Copy)]
 struct LockUses {
     first: Instant,
@@ -88,7 +83,6 @@ impl XtablesLockWatcher {
     pub fn poll_changed(&mut self) -> bool {
         let now = Instant::now();
         if self.read_lock_events() {
-            // If the lock file has just been created, it has no watch yet, so add one.
             self.add_lock_file_watch();
             let first = self.unreported_uses.map_or(now, |uses| uses.first);
             self.unreported_uses = Some(LockUses { first, last: now });

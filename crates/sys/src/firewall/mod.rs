@@ -1,11 +1,6 @@
 //! The host's firewall. This file manages netpipe's *accept rules*, which keep a FORWARD policy of
 //! DROP, as Docker sets it, from blocking netpipe's traffic.
 //!
-//! Suppose `netpipe attach` has put two containers on `br0`. If the module `br_netfilter` is
-//! loaded, even the frames between two ports of a bridge pass through iptables' FORWARD chain, and
-//! Docker's policy drops them. So netpipe adds the equivalent of
-//! `iptables -A FORWARD -i br0 -o br0 -j ACCEPT`, with the comment `netpipe:br0`.
-//!
 //! The `missing_*` functions plan such rules, and `ensure_forward_accept_rules` installs them. All
 //! functions block, and act on the calling thread's network namespace.
 //!
@@ -23,9 +18,8 @@
 //! # Their position
 //!
 //! netpipe overrides only the policy. It appends its rules, so explicit rules of the administrator
-//! or Docker still apply first. Other programs may append rules later.
-//! A rule that comes before a foreign rule
-//! that might block the same packets is *misplaced*: it counts as missing, and is moved to the end.
+//! or Docker still apply first. A rule that comes before a foreign rule that might block the same
+//! packets is *misplaced*: it counts as missing, and is moved to the end.
 //!
 //! # Special cases
 //!
@@ -98,16 +92,13 @@ pub use table::{
     PortIngressTable, SocketOwnedTable, build_skip_if_allowed_nft_rules, docker_dns,
 };
 
-/// Selects whether planning returns all accept rules that are needed, or only those that are
-/// missing or in the wrong position.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RuleSelection {
     All,
     MissingOrMisplaced,
 }
 
-/// Returns the accept rules that the bridge needs, and that are missing or misplaced (before
-/// another program's rule that may block the same traffic). Changes nothing.
+/// Returns the accept rules that the bridge needs, and that are missing or misplaced.
 ///
 /// `bridge_flags` are the bridge's own `nf_call_*` options. If br_netfilter is off for the bridge,
 /// the result is empty, and the call costs only two reads of /proc.
@@ -117,7 +108,6 @@ pub fn missing_bridge_accept_rules(
 ) -> Result<Vec<BridgeAcceptRule>> {
     let mut missing = Vec::new();
     for family in IpFamily::ALL {
-        // Without br_netfilter, this family's bridged frames do not pass FORWARD, and need no rule.
         if !is_bridge_netfilter_on(family, bridge_flags)? {
             continue;
         }
@@ -184,7 +174,6 @@ pub fn missing_route_accept_rules(subnet: RuleSubnet) -> Result<Vec<RouteAcceptR
     plan_route_accept_rules(subnet, RuleSelection::MissingOrMisplaced)
 }
 
-/// Plans the accept rules for a route's subnet, in both directions: from the subnet and to it.
 fn plan_route_accept_rules(
     subnet: RuleSubnet,
     selection: RuleSelection,
@@ -271,7 +260,6 @@ fn plan_forward_accept_rules(
     Ok(rules)
 }
 
-/// The rules of one backend whose FORWARD policy is DROP.
 struct DroppingChain {
     backend: FirewallBackend,
     entries: Vec<ForwardChainEntry>,
@@ -354,9 +342,6 @@ where
 /// All nf_tables rules are removed in one transaction, so removing a bridge's IPv4 and IPv6 rules
 /// costs no more than removing one. After a deletion, closing the nf_tables socket blocks for about
 /// 15 ms (`nft_rcv_nl_event`), as it does for `iptables -D`.
-///
-/// # Errors
-/// The kernel or `iptables-legacy` rejects the change; the rule may still exist.
 pub fn remove_forward_accept_rules<'a, R>(rules: &'a [R]) -> Result<()>
 where
     ForwardAcceptRule: From<&'a R>,
@@ -371,13 +356,11 @@ where
     }
     for rule in legacy_rules {
         let result = iptables_legacy::remove_own_accept_rule(rule);
-        // `and` keeps an earlier error, and otherwise takes this result.
         outcome = outcome.and(result);
     }
     outcome
 }
 
-/// Splits `rules` into those for nf_tables and those for legacy iptables, in that order.
 fn partition_by_backend(
     rules: &BTreeSet<ForwardAcceptRule>,
 ) -> (Vec<&ForwardAcceptRule>, Vec<&ForwardAcceptRule>) {
@@ -386,7 +369,6 @@ fn partition_by_backend(
         .partition(|rule| rule.backend == FirewallBackend::Nft)
 }
 
-/// Lists netpipe's accept rules of all kinds, from both address families and both backends.
 fn list_own_accept_rules() -> Result<BTreeSet<ForwardAcceptRule>> {
     let mut rules = BTreeSet::new();
     let mut nft = NftBackend::open()?;

@@ -1,12 +1,7 @@
 //! Describes the accept rules that let a NAT subnet's traffic through a FORWARD policy of DROP.
 //!
-//! After `netpipe network add lan --bridge br0 --subnet 10.0.0.0/24 --nat`, the host routes for
-//! that subnet. Packets from it are matched by `-s 10.0.0.0/24 -i br0`, and packets to it by
-//! `-d 10.0.0.0/24 -o br0`. Naming the link as well keeps the rule from accepting a forged source
-//! address on another link.
-//!
-//! The link can also be a pattern such as `npr*`. That stands for the *uplinks*: the veth pairs
-//! between the host and the routers of tenants, which are isolated groups of networks.
+//! A rule names the link as well as the subnet, so that it does not accept a forged source address
+//! on another link. The link can be a pattern such as `npr*`, which stands for all uplinks.
 
 use ipnetwork::IpNetwork;
 
@@ -41,7 +36,6 @@ impl LinkAndSubnetMatch {
         })
     }
 
-    /// Returns the rule's comment, by which netpipe recognises the rule as its own.
     pub(super) fn owner_comment(&self) -> String {
         format!("netpipe:nat:{}", self.subnet)
     }

@@ -1,13 +1,8 @@
 //! The netlink transport for nf_tables: queries, and batches that are applied atomically.
 //!
-//! netpipe reads and writes firewall rules without running `nft`. A query is an ordinary request.
-//! Changes go in a *batch*, between a begin and an end message, and the kernel applies either all
-//! of them or none.
-//!
-//! Docker or another netpipe process may change the rules between a query and the batch that is
-//! based on it. The kernel counts the changes to its ruleset, and calls that number the
-//! *generation*. A caller reads the generation before its query and passes it to `commit_batch`,
-//! which then fails if anything has changed meanwhile.
+//! Others may change the rules between a query and the batch that is based on it. So a caller first
+//! reads the *generation*, the kernel's count of changes to the ruleset, and passes it to
+//! `commit_batch`, which fails if anything has changed meanwhile.
 //!
 //! Source: linux/netfilter/nfnetlink.h, net/netfilter/nfnetlink.c.
 
@@ -42,7 +37,6 @@ pub(super) const ALL_FAMILIES: u8 = 0;
 /// ruleset has changed.
 pub(super) const ANY_GENERATION: u32 = 0;
 
-/// The attribute writer for a request that has no attributes.
 pub(super) fn no_attributes(_: &mut AttributeWriter) {}
 
 /// Builds a change for a batch, which the kernel will acknowledge. `body` writes its attributes.
@@ -86,7 +80,7 @@ pub(super) fn is_nftables_unsupported(error: &KernelError) -> bool {
     )
 }
 
-/// Whether a change to the ruleset makes the agent, netpipe's daemon, recheck the firewall.
+/// Whether a change to the ruleset makes the agent recheck the firewall.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AgentRecheck {
     Trigger,
@@ -95,7 +89,6 @@ pub enum AgentRecheck {
     Skip,
 }
 
-/// Whether the kernel commits a batch of nftables changes, or only validates it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum BatchMode {
     Commit,
@@ -148,7 +141,6 @@ impl NfnetlinkSocket {
         Self::open_with(AgentRecheck::Trigger)
     }
 
-    /// Opens a netfilter socket. `recheck` applies to every change made through the socket.
     pub(super) fn open_with(recheck: AgentRecheck) -> KernelResult<Self> {
         let socket = match recheck {
             AgentRecheck::Trigger => NetlinkSocket::open_protocol(NETLINK_NETFILTER)?,

@@ -1,14 +1,10 @@
 //! The nf_tables backend: manages netpipe's rules in the tables `ip filter` and `ip6 filter` over
 //! netlink.
 //!
-//! These are the tables that `iptables-nft` uses, so they also have the rules of Docker and the
-//! administrator, which are called *foreign*. When their FORWARD policy is DROP, netpipe appends
-//! rules such as `-i br0 -o br0 -j ACCEPT` for its own traffic. Such a rule must come after each
-//! foreign rule that might block the same packets, so that it overrides just the policy.
-//!
-//! Each change lists the chains, decides what to add and delete, and commits that on condition that
-//! nobody has changed the ruleset since the listing. In this file, `rules` are the rules to add or
-//! remove, and `entries` are the rules that the kernel's chains have now.
+//! `iptables-nft` uses these tables too. Each change lists the chains, decides what to add and
+//! delete, and commits that on condition that nobody has changed the ruleset since the listing.
+//! `rules` are the rules to add or remove, and `entries` are those that the kernel's chains have
+//! now.
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE};
 use nix::errno::Errno;
@@ -54,7 +50,6 @@ impl NftBackend {
         })
     }
 
-    /// Returns whether this family's FORWARD chain has policy DROP.
     pub(super) fn is_forward_policy_drop(&mut self, family: IpFamily) -> Result<bool> {
         self.query_or_default("cannot look up the nf_tables chains", |nf| {
             base_chains::is_forward_policy_drop(nf, family)
@@ -86,9 +81,6 @@ impl NftBackend {
             if is_own_rule_after_blockers(entries, &rule.subject) {
                 return Vec::new();
             }
-            // The rule is missing, or comes before another program's rule that it must not
-            // override. Any existing copy is deleted in the same transaction that appends the new
-            // one.
             let mut edits = build_own_rule_delete_requests(rule, entries, &IptablesChainName::ALL);
             edits.push(build_append_request(rule));
             edits

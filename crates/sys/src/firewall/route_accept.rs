@@ -1,13 +1,7 @@
 //! Describes the accept rules for the subnet of a route to another host's containers.
 //!
-//! Suppose the containers of another host are in `10.2.0.0/24`, and netpipe routes to them
-//! directly. The host then forwards their packets, which a FORWARD policy of DROP, as Docker sets
-//! it, would stop. So netpipe adds two rules, `-s 10.2.0.0/24 -j ACCEPT` and
-//! `-d 10.2.0.0/24 -j ACCEPT`. Both have the comment `netpipe:route:10.2.0.0/24`, by which netpipe
-//! recognises them later.
-//!
-//! A rule for a /0 would accept all forwarded traffic, so `RuleSubnet` refuses one, also when it is
-//! deserialised from netpipe's database.
+//! The host forwards these packets, which Docker's FORWARD policy of DROP would stop. A rule for a
+//! /0 would accept all forwarded traffic, so `RuleSubnet` refuses one, also in a record.
 
 use std::fmt;
 
@@ -28,7 +22,6 @@ const RULE_COMMENT_PREFIX: &str = "netpipe:route:";
 pub struct RuleSubnet(IpNetwork);
 
 impl RuleSubnet {
-    /// Validates `subnet` for use in a firewall rule.
     pub fn new(subnet: IpNetwork) -> Result<Self> {
         if subnet.prefix() == 0 || subnet.ip() != subnet.network() {
             let message = format!("`{subnet}` is not a subnet that a firewall rule can be for");

@@ -1,11 +1,5 @@
-//! Two rough scans of the firewall rules that other programs have written.
-//!
-//! `addresses_in_foreign_rules` finds the addresses that these rules mention. If the administrator
-//! has written rules for `169.254.64.0/18`, for example, netpipe takes that into account when it
-//! chooses addresses of its own.
-//!
-//! `list_dnat_ports` finds the ports that the rules forward. After `docker run -p 8080:80`, a DNAT
-//! rule matches port 8080, and a port that netpipe publishes would collide with it.
+//! Rough scans of other programs' firewall rules, for addresses and ports that netpipe should
+//! avoid.
 //!
 //! Neither scan interprets a rule fully. They pick out compared values by their position and
 //! length, in both nf_tables and legacy iptables, so the results are hints and not proof.
@@ -152,7 +146,6 @@ pub fn list_dnat_ports() -> Result<BTreeSet<ProtocolAndPorts>> {
     Ok(ranges.into_iter().collect())
 }
 
-/// Returns the ports of a listed iptables rule, if it is a DNAT rule.
 fn parse_legacy_dnat_port_range(line: &str) -> Option<ProtocolAndPorts> {
     let (matches, _) = line.split_once(" -j DNAT")?;
     let (_, after_option) = matches.split_once(" --dport ")?;
@@ -166,7 +159,6 @@ fn parse_legacy_dnat_port_range(line: &str) -> Option<ProtocolAndPorts> {
     Some((protocol as u8, first.parse().ok()?, last.parse().ok()?))
 }
 
-/// Returns the ports of an nf_tables rule, if it is a DNAT or redirect rule.
 fn parse_dnat_port_range(rule: AttributeReader<'_>) -> Option<ProtocolAndPorts> {
     let mut matched = MatchedPorts::default();
     let mut is_dnat = false;
@@ -197,7 +189,6 @@ fn parse_dnat_port_range(rule: AttributeReader<'_>) -> Option<ProtocolAndPorts> 
     ))
 }
 
-/// The protocol and the ports that a rule has compared so far.
 #[derive(Default)]
 struct MatchedPorts {
     protocol: u8,

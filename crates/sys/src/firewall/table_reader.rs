@@ -1,10 +1,7 @@
 //! Queries one nf_tables table, whichever program owns it.
 //!
-//! This is the reading half of `nft list table`, one kind of object at a time. netpipe uses it to
-//! compare its own tables with what they should contain, and to inspect the rules of Docker or the
-//! administrator. Those callers need very different details, so each method takes a function that
-//! decodes an object's raw attributes. Another program may delete an object at any moment, so a
-//! missing table, chain or set is reported as empty or `None`, not as an error.
+//! Each method takes a function that decodes an object's raw attributes. Another program may delete
+//! an object at any moment, so a missing table, chain or set is empty or `None`, not an error.
 //!
 //! Source: linux/netfilter/nf_tables.h; net/netfilter/nf_tables_api.c.
 
@@ -47,7 +44,6 @@ fn table_and_object_name_writer(
 }
 
 impl NftTableReader<'_> {
-    /// Queries the table object itself, and decodes its attributes.
     pub(super) fn get_table<T>(&mut self, decode: DecodeFn<'_, T>) -> KernelResult<Option<T>> {
         let write_request = |body: &mut AttributeWriter| body.put_str(NFTA_TABLE, self.name);
         self.nf

@@ -1,9 +1,6 @@
 //! Kernel constants for nf_tables messages, attributes and expressions.
 //!
-//! netpipe writes firewall rules over netlink instead of running `nft`, so it needs the protocol's
-//! numbers. Nearly all keep the kernel's names, which can be searched for in its source.
-//! `NFT_MSG_*` is the type of a message, `NFTA_*` mostly the type of an attribute within it, and
-//! the other `NFT_*` constants are values of attributes.
+//! Nearly all keep the kernel's names.
 //!
 //! Source: linux/netfilter/nf_tables.h, and linux/netfilter.h for `NF_*` and `NFPROTO_*`.
 

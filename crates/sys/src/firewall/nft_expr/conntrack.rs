@@ -1,10 +1,7 @@
 //! Matches and actions on a packet's tracked connection, which `nft` writes with `ct`.
 //!
-//! Suppose a rule should let `10.1.0.5` connect to port 5432 of `10.1.0.6`. A match on the packet's
-//! own header would see the ends swapped in each reply, and might see a translated address under
-//! NAT. The kernel's connection tracking knows which end is the client and which the server. The
-//! matches here ask it, so one rule covers the connection's packets in both directions. Throughout
-//! the file, `PacketSide::Source` means the client, and `Destination` the server.
+//! These matches know the client from the server, so one rule covers both directions, even under
+//! NAT. In this file, `PacketSide::Source` means the client, and `Destination` the server.
 //!
 //! Source: net/netfilter/nft_ct.c; linux/netfilter/nf_conntrack_common.h.
 
@@ -20,7 +17,6 @@ use crate::firewall::accept_rule::IpFamily;
 use crate::firewall::uapi::*;
 use crate::netlink::attribute::{AttributeWriter, ip_to_bytes};
 
-/// The index of the register that comparisons read.
 const FIRST_REGISTER: u32 = 0;
 
 const CT_STATE_UNTRACKED: u32 = 1 << 6;
@@ -30,7 +26,6 @@ const IP_CT_DIR_ORIGINAL: u8 = 0;
 /// The direction of a tracked connection's packets from server to client.
 const IP_CT_DIR_REPLY: u8 = 1;
 
-/// One match or action of an nftables rule that concerns the packet's connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConntrackExpr {
     /// Matches an ICMP error about another connection, or the first packet of a connection that a
@@ -107,7 +102,6 @@ fn side_to_ct_direction(side: PacketSide) -> u8 {
     }
 }
 
-/// Sets the connection's mark to the value in the first register.
 fn emit_ct_mark_store(attrs: &mut AttributeWriter) {
     emit_named_expr_element(attrs, "ct", |data| {
         data.put_be32(NFTA_CT_KEY, NFT_CT_MARK);
@@ -121,7 +115,6 @@ fn emit_undirected_ct_load(attrs: &mut AttributeWriter, key: u32) {
     emit_ct_load(attrs, key, direction, FIRST_REGISTER);
 }
 
-/// Loads the conntrack value `key` into the 32-bit register with index `register`.
 fn emit_ct_load(attrs: &mut AttributeWriter, key: u32, direction: Option<u8>, register: u32) {
     emit_named_expr_element(attrs, "ct", |data| {
         data.put_be32(NFTA_CT_DREG, NFT_REG32_00 + register);

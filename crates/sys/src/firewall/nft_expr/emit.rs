@@ -1,14 +1,7 @@
 //! Writes the netlink attributes for individual nf_tables loads, comparisons and statements.
 //!
-//! netpipe sends its firewall rules straight to the kernel, so it does the job of `nft`'s compiler.
-//! In the kernel, a rule is a short program for a register machine. `ip saddr 10.0.0.0/24`, for
-//! example, is three expressions: `payload` loads four bytes of the IP header into a register,
-//! `bitwise` masks the register, and `cmp` ends the rule unless the result is `10.0.0.0`. Each
-//! `emit_` function appends one or a few such expressions, and the `encode` module combines them
-//! into rules.
-//!
-//! The functions come in this order: primitives, loads, matches, sets and limits, rewrites, and
-//! verdicts.
+//! In the kernel, a rule is a short program for a register machine. Each `emit_` function appends
+//! one or a few of its expressions, and `encode` combines them into rules.
 //!
 //! Registers have 32 bits, and a longer value continues in the following ones. They are named in
 //! three ways:
@@ -62,7 +55,6 @@ const IPV4_BYTES: u32 = 4;
 const TTL_BYTES: u32 = 1;
 const REGISTER_BYTES: u32 = 4;
 
-/// Writes one expression of the type `name`, whose attributes `data` writes.
 pub(in crate::firewall) fn emit_named_expr_element(
     attrs: &mut AttributeWriter,
     name: &str,
@@ -83,7 +75,6 @@ pub(in crate::firewall) fn emit_cmp(attrs: &mut AttributeWriter, operation: u32,
     });
 }
 
-/// Loads constant `bytes`.
 pub(super) fn emit_immediate(attrs: &mut AttributeWriter, bytes: &[u8]) {
     emit_immediate_to_register(attrs, FIRST_REGISTER, bytes);
 }
@@ -114,7 +105,6 @@ fn emit_bitwise(attrs: &mut AttributeWriter, register: KernelRegister, mask: &[u
     });
 }
 
-/// Applies `mask` to the value in the first register.
 pub(super) fn emit_bitwise_and(attrs: &mut AttributeWriter, mask: &[u8]) {
     emit_bitwise(attrs, NFT_REG_1, mask, &vec![0; mask.len()]);
 }
@@ -251,7 +241,6 @@ pub(super) fn emit_set_key_load(attrs: &mut AttributeWriter, key: &[SetKeyField]
         emit_cmp(attrs, NFT_CMP_EQ, &libc::ARPHRD_ETHER.to_ne_bytes());
     }
 
-    // Load each field, and advance by as many registers as it takes.
     let mut register = FIRST_REGISTER;
     for field in key {
         match *field {
@@ -623,13 +612,11 @@ pub(super) fn emit_port_rewrite_without_checksum(
 /// Clamps the TCP MSS, like nft's `tcp option maxseg size set rt mtu`. The kernel never raises the
 /// value (`nft_exthdr_tcp_set_eval`).
 pub(super) fn emit_mss_clamp(attrs: &mut AttributeWriter) {
-    // Load the MSS that fits the packet's route.
     emit_named_expr_element(attrs, "rt", |data| {
         data.put_be32(NFTA_RT_DREG, NFT_REG_1);
         data.put_be32(NFTA_RT_KEY, NFT_RT_TCPMSS);
     });
 
-    // Convert the MSS to network byte order.
     emit_named_expr_element(attrs, "byteorder", |data| {
         data.put_be32(NFTA_BYTEORDER_SREG, NFT_REG_1);
         data.put_be32(NFTA_BYTEORDER_DREG, NFT_REG_1);
@@ -638,7 +625,6 @@ pub(super) fn emit_mss_clamp(attrs: &mut AttributeWriter) {
         data.put_be32(NFTA_BYTEORDER_SIZE, MSS_BYTES);
     });
 
-    // Write the size into the TCP option.
     emit_named_expr_element(attrs, "exthdr", |data| {
         data.put(NFTA_EXTHDR_TYPE, &[TCPOPT_MAXSEG]);
         data.put_be32(NFTA_EXTHDR_OFFSET, MSS_OFFSET);
@@ -648,7 +634,6 @@ pub(super) fn emit_mss_clamp(attrs: &mut AttributeWriter) {
     });
 }
 
-/// What a NAT statement translates.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum NatScope {
     Address,

@@ -1,11 +1,5 @@
 //! Encodes each `NftExpr` as nf_tables expressions.
 //!
-//! An `NftExpr` is one match or action of a firewall rule, roughly one phrase of `nft`'s syntax.
-//! The kernel knows just small steps, which load a field into a register, or compare it. So
-//! `tcp dport 22` becomes four steps: load the protocol, compare it with TCP, load two bytes of the
-//! transport header, and compare them with 22. The `emit_` functions write these steps, and this
-//! file chooses them.
-//!
 //! A table of the `inet` family sees both IPv4 and IPv6 packets, whose headers differ. That is why
 //! many arms test the packet's family before they read an address.
 //!
@@ -106,8 +100,6 @@ impl NftExpr {
             Self::Invalid => emit_ct_bits_match(attrs, NFT_CT_STATE, CT_STATE_INVALID),
             Self::Translated => emit_ct_bits_match(attrs, NFT_CT_STATUS, IPS_DST_NAT),
             Self::ToLocal => {
-                // Ask the routing table (`fib`) for the address's type, like nft's
-                // `fib daddr type local`.
                 let local = libc::RTN_LOCAL.into();
                 emit_fib_match(attrs, NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_DADDR, local);
             }
@@ -137,7 +129,6 @@ impl NftExpr {
             // ---- Sets and maps ----
             Self::In(ref set, ref key) => {
                 emit_family_match_for_key(attrs, key);
-                // `None`: a plain set has no value to store in a register.
                 emit_set_lookup(attrs, set, key, None);
             }
             Self::VerdictMap(ref map, ref key) => {
@@ -267,8 +258,6 @@ impl NftExpr {
                 emit_dnat_by_map(attrs, family, map, key, NatScope::Address);
             }
             Self::SnatToDestination(family) => {
-                // The original destination is the address that the client connected to, before any
-                // DNAT.
                 conntrack::emit_original_daddr_load(attrs, family);
                 emit_nat(attrs, NFT_NAT_SNAT, family, NatScope::Address);
             }

@@ -1,15 +1,12 @@
 //! The matches and actions with which a router sends replies back through the host from which a
 //! connection arrived.
 //!
-//! netpipe can publish a port on all hosts of a cluster, and each *tenant*, an isolated group of
-//! networks, has a router on each host. Suppose a client connects to host `h1`, which translates
-//! the destination and passes the connection to a container on `h2`. Only `h1` can undo that
-//! translation, so the replies must go back through `h1`, not straight to the client.
-//!
-//! The router on `h2` recognises where the first packet came from, by its route and its source MAC,
-//! and notes that in the connection's mark. For a reply, it copies that mark to the packet's mark
-//! (*fwmark*), which selects a routing table that leads to `h1`. Each sending host also gets a
-//! conntrack *zone*, so that connections with the same addresses and ports stay apart.
+//! Suppose host `h1` translates a connection to a published port, and passes it to a container on
+//! `h2`. Only `h1` can undo that translation. The router on `h2` recognises where the first packet
+//! came from, by its route and source MAC, and notes that in the connection's mark. For a reply, it
+//! copies that mark to the fwmark, which selects a routing table that leads to `h1`. Each sending
+//! host also gets a conntrack zone, so that connections with the same addresses and ports stay
+//! apart.
 //!
 //! Source: net/netfilter/nft_meta.c, nft_ct.c and nft_fib.c.
 
@@ -26,20 +23,16 @@ const NFT_FIB_RESULT_OIFNAME: u32 = 2;
 const NFT_CT_ZONE: u32 = 17;
 const IP_CT_DIR_ORIGINAL: u8 = 0;
 
-/// The offset of the source MAC in an Ethernet header.
 pub(super) const SOURCE_MAC_OFFSET: u32 = 6;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FwmarkExpr {
     /// Matches if the route to the packet's source uses this link. Meant for the `prerouting` hook.
     SourceBehind(&'static str),
-    /// Matches if the packet's fwmark equals this value.
     Is(u32),
-    /// Sets the packet's fwmark.
     Set(u32),
     /// Matches if the upper 16 bits of the connection's mark equal the upper 16 bits of this value.
     ConnectionLike(u32),
-    /// Matches if the frame's source is this MAC.
     SentFrom(Mac),
     /// Copies the connection's mark to the packet's fwmark.
     FromConnection,

@@ -1,30 +1,8 @@
 //! The matches and actions of the rules in netpipe's own nftables tables.
 //!
-//! netpipe does NAT, published ports and isolation with nftables, but does not run the `nft`
-//! program. Other crates describe a rule as a list of `NftExpr`, and `encode` translates each item
-//! into the kernel's expressions. The rule that `nft` would write as
-//! `iifname "npr*" tcp dport 22 counter drop`, for example, is a `Link` match, a `Port` match and
-//! `Drop`.
-//!
-//! As in `nft`, the items run from left to right, and a match that fails ends the rule. Many of
-//! them take a `PacketSide`, which chooses between source and destination, or between the input and
-//! the output link. The list is not a general interface to nftables; it has what netpipe's tables
+//! Other crates describe a rule as a list of `NftExpr`, and `encode` translates each item into the
+//! kernel's expressions. This is no general interface to nftables; it has what netpipe's tables
 //! use.
-//!
-//! Several variants match raw bytes. They differ in where they look:
-//!
-//! - `Frame`: the Ethernet header.
-//! - `Header` and `AnyHeaderBit`: the network header, such as IP or ARP.
-//! - `Bits`: the transport header, such as TCP or UDP.
-//! - `Datagram`: the start of the UDP payload.
-//!
-//! Five verdicts turn a packet away. They differ in what the sender gets back:
-//!
-//! - `Drop`: nothing.
-//! - `Reset`: a TCP reset.
-//! - `Refuse`: ICMP "port unreachable", as from a closed UDP port.
-//! - `Reject`: ICMP "network unreachable", as if there were no route.
-//! - `Prohibit`: ICMP "administratively prohibited".
 
 mod conntrack;
 mod emit;
@@ -72,7 +50,6 @@ pub enum NftExpr {
     // ---- Matches on the connection and the routes ----
     /// Matches if the packet's connection has had a reply, or is related to such a connection.
     Established,
-    /// Matches packets that connection tracking classifies as invalid.
     Invalid,
     /// Matches if DNAT has been applied to the packet's connection.
     Translated,
@@ -85,7 +62,6 @@ pub enum NftExpr {
     FailsReversePath,
 
     // ---- Matches on the transport protocol ----
-    /// Matches an ICMPv6 message of this type.
     Icmp6(u8),
     /// Matches a TCP or UDP packet with this source or destination port, like `tcp dport 22`.
     Port(L4Protocol, PacketSide, u16),
@@ -111,7 +87,6 @@ pub enum NftExpr {
         per_minute: u32,
         burst: u32,
     },
-    /// A match or action on the packet's tracked connection.
     Connection(ConntrackExpr),
     /// A match or action for routing replies back the way that their connection came.
     Mark(FwmarkExpr),
@@ -121,7 +96,6 @@ pub enum NftExpr {
     MarkMap(String, Vec<SetKeyField>),
 
     // ---- Matches on header fields and raw bytes ----
-    /// Matches this IP protocol number.
     Protocol(u8),
     NotProtocol(u8),
     /// `(offset, mask, expected value)`: matches masked bytes of the transport header.
@@ -144,7 +118,6 @@ pub enum NftExpr {
     /// Matches if the frame is addressed to the MAC of the receiving link, or of that link's
     /// bridge.
     ToOwnMac,
-    /// Matches if the frame's destination is this MAC.
     ToMac(Mac),
     /// `(address, prefix length)`: matches an ARP packet whose sender address is in this subnet.
     ArpSender(Ipv4Addr, u8),
@@ -163,13 +136,11 @@ pub enum NftExpr {
     },
 
     // ---- Actions on the packet ----
-    /// Sets the TTL or hop limit.
     SetHops(IpFamily, u8),
     /// Overwrites the sender's MAC inside an ARP packet.
     SetArpSender(Mac),
     /// Sets the packet's priority (`skb->priority`), which `NotPriority` can test later.
     SetPriority(u32),
-    /// Resets the packet's fwmark to 0.
     ClearMark,
     /// Sets these bits in the packet's fwmark, and keeps its other bits.
     AddMark(u32),
@@ -196,7 +167,6 @@ pub enum NftExpr {
     /// Translates the connection's source address to itself. This no-op SNAT prevents any later
     /// chain from translating the source.
     KeepSource(IpFamily),
-    /// Translates the destination of an IPv4 connection to this address and port.
     Dnat(Ipv4Addr, u16),
     /// Translates the connection's destination to the address and port that the named map has for
     /// the key, if any.
@@ -206,15 +176,11 @@ pub enum NftExpr {
     DnatAddressMap(IpFamily, String, Vec<SetKeyField>),
     /// Translates the source of the connection to the address that its client has connected to.
     SnatToDestination(IpFamily),
-    /// Translates the source of an IPv4 connection to this address.
     Snat(Ipv4Addr),
-    /// Translates the source of an IPv6 connection to this address.
     Snat6(Ipv6Addr),
     /// Translates the source of the connection to an address of the output link.
     Masquerade,
-    /// Assigns this conntrack helper to the connection.
     SetHelper(ConntrackHelper),
-    /// Exempts the packet from connection tracking.
     NoTrack,
 
     // ---- Verdicts ----
@@ -265,7 +231,6 @@ impl NftExpr {
         )
     }
 
-    /// Returns the conntrack helper that this expression needs, if any.
     pub(super) fn conntrack_helper(&self) -> Option<ConntrackHelper> {
         match self {
             Self::SetHelper(helper) => Some(*helper),
@@ -294,7 +259,6 @@ impl PacketSide {
         }
     }
 
-    /// Returns the offset of the source or destination port in a TCP or UDP header.
     fn port_offset(self) -> u32 {
         match self {
             Self::Source => 0,
@@ -348,7 +312,6 @@ pub enum SetKeyField {
     Number(u32),
     /// A random number that is less than the given bound.
     Random(u32),
-    /// The packet's fwmark.
     Mark,
 }
 
@@ -378,7 +341,6 @@ impl SetKeyField {
     }
 }
 
-/// How `NftExpr::OverConnLimit` divides connections into groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConnlimitGrouping {
     /// Connections are counted separately for each source address. Restricts the rule to packets of

@@ -1,14 +1,9 @@
 //! Named nftables sets and maps: their types, their elements, and the netlink encoding of both.
 //! Start at `NftSet`.
 //!
-//! netpipe keeps what changes often in sets and maps, so that the rules can stay as they are. A
-//! published port, for example, is an element of a map that leads from a protocol and port, such as
-//! `tcp . 8080`, to a container's address and port, such as `10.1.0.5 . 80`. Such a key or value is
-//! a *concatenation* of one or more *parts*.
-//!
-//! `NftDataType` is the type of a part, `NftValue` its value, and `SetElement` a whole entry. The
-//! kernel stores just bytes and a numeric type id. netpipe uses the same ids as the `nft` tool, so
-//! that `nft list ruleset` can show the elements.
+//! netpipe keeps what changes often in sets and maps, so that the rules can stay as they are. A key
+//! or value, such as `tcp . 8080`, is a *concatenation* of *parts*. netpipe uses the same type ids
+//! as the `nft` tool, so that `nft list ruleset` can show the elements.
 //!
 //! Source: linux/netfilter/nf_tables.h, and nft's include/datatype.h for the type ids.
 
@@ -40,7 +35,6 @@ pub struct NftSet {
     /// Whether this is a dynamic set (an nft meter), which a single rule fills and netpipe never
     /// reads.
     pub(super) is_dynamic: bool,
-    /// Whether the set's elements have timeouts.
     pub(super) expires: bool,
     /// Whether the set holds address ranges instead of single keys.
     pub(super) has_ranges: bool,
@@ -200,7 +194,6 @@ impl NftSet {
     /// the set's types.
     pub(super) fn parse_element(&self, element: AttributeReader<'_>) -> Option<SetElement> {
         let flags = element.find_be32(NFTA_SET_ELEM_FLAGS).unwrap_or(0);
-        // An element has a mapped value, or a flag that ends a range, or nothing besides its key.
         let value = match element.find_nested(NFTA_SET_ELEM_DATA) {
             Some(data) => decode_concatenated_values(&self.value, data)?,
             None if flags & NFT_SET_ELEM_INTERVAL_END != 0 => vec![NftValue::RangeEnd],
@@ -221,7 +214,6 @@ pub enum NftDataType {
     Protocol,
     Port,
     Mac,
-    /// An interface name.
     Link,
     /// A 32-bit number in host byte order; nft calls this type `mark`.
     Number,
@@ -361,7 +353,6 @@ impl NftVerdict {
     }
 }
 
-/// One part of a set key or map value.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NftValue {
     Address(IpAddr),
@@ -386,7 +377,6 @@ pub(super) fn encode_concatenated_values(values: &[NftValue], attrs: &mut Attrib
             NftValue::Protocol(number) => bytes.push(*number),
             NftValue::Port(port) => bytes.extend(port.to_be_bytes()),
             NftValue::Mac(mac) => bytes.extend(mac.0),
-            // A link name is padded with zeros to the fixed size `IFNAMSIZ`.
             NftValue::Link(name) => bytes.extend(name.bytes().chain([0; IFNAMSIZ]).take(IFNAMSIZ)),
             NftValue::Number(number) => bytes.extend(number.to_ne_bytes()),
             // The end of a range has no bytes. `SetElement::encode` writes it as a flag.
@@ -434,7 +424,6 @@ fn decode_value_at(
         NftDataType::Port => NftValue::Port(u16::from_be_bytes(bytes()?.try_into().ok()?)),
         NftDataType::Mac => NftValue::Mac(Mac(bytes()?.try_into().ok()?)),
         NftDataType::Link => {
-            // The name ends at the first zero byte of its padding.
             let name = bytes()?.split(|byte| *byte == 0).next()?;
             NftValue::Link(String::from_utf8(name.to_vec()).ok()?)
         }
@@ -445,7 +434,6 @@ fn decode_value_at(
     })
 }
 
-/// An element of an nftables set or map, together with the set's name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SetElement {
     pub set: String,

@@ -1,9 +1,8 @@
 //! Encodes a set's user data. The kernel only stores this data, but the `nft` tool needs it to list
 //! the set and to load that listing again.
 //!
-//! An administrator may save the firewall with `nft list ruleset`, which includes netpipe's sets,
-//! and restore it later. For most sets, the numeric id of the key's and the value's type is enough
-//! for that. Two cases need more:
+//! For most sets, the numeric ids of the key's and the value's type are enough. Two cases need
+//! more:
 //!
 //! - The key or value is a single link name or number. A *byte order* entry tells `nft` that it is
 //!   in the host's byte order.
@@ -46,7 +45,6 @@ const THDR_DPORT: u32 = 2;
 const IPHDR_DADDR: u32 = 12;
 const IP6HDR_DADDR: u32 = 9;
 
-/// Encodes the user data for the set's key, and then for its value.
 pub(super) fn encode_byteorder_and_typeof(set: &NftSet) -> Vec<u8> {
     [
         encode_byteorder(set, UDATA_KEY_BYTEORDER, &set.key),
@@ -90,7 +88,6 @@ fn encode_typeof_expression(parts: &[NftDataType]) -> Vec<u8> {
     encode_expr_kind_and_data(EXPR_CONCAT, &encode_tlv_list(part_expressions))
 }
 
-/// Encodes an nft expression whose result has the single type `part`.
 fn encode_part_expression(part: NftDataType) -> Vec<u8> {
     // Each sample is a kind of expression with a few numbers, such as a header and one of its
     // fields.
@@ -120,7 +117,6 @@ fn encode_part_expression(part: NftDataType) -> Vec<u8> {
     }
 }
 
-/// Encodes one TLV entry: the type byte, the length byte, and then `bytes`.
 fn encode_tlv(entry_type: u8, bytes: &[u8]) -> Vec<u8> {
     [&[entry_type, bytes.len() as u8], bytes].concat()
 }
@@ -133,7 +129,6 @@ fn encode_tlv_list(values: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8
         .collect()
 }
 
-/// Encodes an expression as a list of its `kind`, an `EXPR_*` id, and its encoded `details`.
 fn encode_expr_kind_and_data(kind: u32, details: &[u8]) -> Vec<u8> {
     encode_tlv_list([&kind.to_ne_bytes()[..], details])
 }

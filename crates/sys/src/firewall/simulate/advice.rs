@@ -1,11 +1,6 @@
 //! Tells the user which firewall rule blocks netpipe's traffic, and builds the command that allows
 //! it.
 //!
-//! The simulator has walked a sample packet, called a *flow*, through the host's firewall, and has
-//! found where it is dropped. After `netpipe tunnel add`, that might be VXLAN from `192.0.2.20` in
-//! the chain `input` of `table inet host`. The warning then ends with a command to paste: `nft
-//! 'insert rule inet host input ip saddr 192.0.2.20 udp dport 4789 accept'`.
-//!
 //! The command must be in the language of whichever program manages that chain, because ufw or
 //! firewalld would lose a raw rule at their next reload. Where the syntax allows, the new rule goes
 //! after the user's earlier denials, so that those still apply.
@@ -18,9 +13,6 @@
 //! - The *dropping* chain has the rule or policy that drops the packet.
 //! - The chain of the `InsertPosition` gets the new rule. This is the dropping chain or, if that
 //!   just drops everything, a chain that leads to it.
-//!
-//! Start at `FirewallBlockerAdvice::new`, which finds out which `Firewall` manages the dropping
-//! chain. `allow_command` has the syntax of each.
 
 use std::fmt;
 
@@ -40,7 +32,6 @@ use netpipe_spec::escape_and_truncate;
 /// editing it.
 pub const DOCKER_NFT_TABLE: &str = "docker-bridges";
 
-/// What blocks a flow, and how the user can allow it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FirewallBlockerAdvice {
     pub cause: DropCause,
@@ -61,7 +52,6 @@ impl fmt::Display for FirewallBlockerAdvice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let run = if self.is_command { " run:" } else { "" };
         match self.cause {
-            // Nothing is blocked, so there is nothing to allow: see `from_bypassed_rule`.
             DropCause::Missed => write!(f, "{}; {}", self.detail, self.fix),
             _ => write!(f, "{}; to allow it,{run} {}", self.detail, self.fix),
         }
@@ -69,8 +59,6 @@ impl fmt::Display for FirewallBlockerAdvice {
 }
 
 impl FirewallBlockerAdvice {
-    /// Builds the advice for a flow that is dropped at `drop_location`. `visited_chains` are the
-    /// chains that the packet has passed through.
     pub(super) fn new(
         flow: &SimulatedFlow,
         backend: FirewallBackend,
@@ -146,7 +134,6 @@ impl FirewallBlockerAdvice {
         }
     }
 
-    /// Builds the advice for a flow that Docker drops in `chain`, to keep its networks apart.
     fn from_docker_isolation(flow: &SimulatedFlow, chain: &str) -> Self {
         Self {
             cause: DropCause::Docker,
@@ -262,8 +249,6 @@ impl Firewall {
             Self::Firewalld => format_firewalld_allow_command(flow, visited_chains, dropping_chain),
             Self::Ufw => format_ufw_allow_command(flow, is_ufw_user_chain(dropping_chain)),
             Self::IptablesLegacy => format_iptables_allow_command(flow, "-legacy", position),
-            // The program's name needs no suffix, so the command is plain `iptables` or
-            // `ip6tables`.
             Self::IptablesNft => format_iptables_allow_command(flow, "", position),
             Self::Nft => {
                 let table = qualified_table_name(base);

@@ -1,5 +1,4 @@
-//! Formats the shell command that allows a flow. The shared helpers come first, and then one
-//! section each for ufw, iptables, nft and firewalld.
+//! Formats the shell command that allows a flow, for ufw, iptables, nft and firewalld.
 
 use std::fs;
 
@@ -12,7 +11,6 @@ use super::flow::{AllowRuleLinksAndSubnets, FilterHook, FlowProtocol, SimulatedF
 /// The files that nftables.service loads: the first on Debian and Arch, the second on Fedora.
 const NFTABLES_CONFIG_FILES: [&str; 2] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf"];
 
-/// Where a fix inserts its accept rule.
 #[derive(Clone, Copy)]
 pub(super) struct InsertPosition<'a> {
     pub(super) chain: &'a str,
@@ -152,8 +150,7 @@ pub(super) fn format_iptables_allow_command(
         destination: "-d",
     };
     let scope = build_match_arguments(&flow.scope, keywords);
-    // Each entry of `services` becomes one command. DNS takes two, because `-p` names a single
-    // protocol.
+    // DNS takes two commands, because `-p` names a single protocol.
     let services = match flow.service {
         FlowProtocol::Any if flow.is_translated => vec![command!("-m conntrack --ctstate DNAT")],
         FlowProtocol::Any => vec![ShellCommand::default()],
@@ -199,8 +196,6 @@ fn script_defines_chain(script: &str, table: &str, chain: &str) -> bool {
 
     // Track the headings of the enclosing `{ }` blocks. Skip comments and quoted strings.
     while let Some(character) = rest.next() {
-        // Collect text up to the next delimiter. If that is `{`, the text is the heading of a
-        // block.
         if !matches!(character, '{' | '}' | '#' | '"' | ';' | '\n') {
             statement.push(character);
             continue;
@@ -215,7 +210,6 @@ fn script_defines_chain(script: &str, table: &str, chain: &str) -> bool {
             '"' => skip_past(&mut rest, '"'),
             _ => {}
         }
-        // The chain is found once the open blocks are exactly the table and, inside it, the chain.
         if open_blocks == target_blocks {
             return true;
         }
@@ -224,7 +218,6 @@ fn script_defines_chain(script: &str, table: &str, chain: &str) -> bool {
     false
 }
 
-/// Consumes characters up to and including the next `end`.
 fn skip_past(characters: &mut std::str::Chars<'_>, end: char) {
     while characters.next().is_some_and(|character| character != end) {}
 }
@@ -280,7 +273,6 @@ pub(super) fn format_nft_allow_command(
     };
 
     let nft_command = command!("nft", rule);
-    // sed's `$a` appends a line to the end of the file.
     let sed_script = format!("$a {rule}");
     // Do not save a rule that has an index: a later edit could invalidate the index, and make the
     // whole file fail to load.

@@ -1,26 +1,14 @@
 //! Follows a sample packet through the chains of one firewall table, to see whether it is dropped.
 //!
-//! netpipe does this to warn the user, as in `netpipe doctor`, when the host's firewall would stop
-//! its traffic. The code for nf_tables and legacy iptables evaluates single rules, and hands the
-//! walker a `RuleVerdictWithCertainty` for each rule that the packet may match. The walker adds the
-//! control flow of jumps, returns and the chain's policy. Start at
-//! `ChainWalker::find_drop_location`.
+//! The backends evaluate single rules, and the walker adds the control flow of jumps, returns and
+//! the chain's policy.
 //!
-//! Some conditions cannot be decided. In a chain with `-m limit --limit 3/min -j ACCEPT` and then
-//! `-j DROP`, the packet's fate depends on the traffic before it. Both outcomes are then followed,
-//! and the packet counts as dropped only if no path accepts it. An unknown condition can therefore
-//! hide a warning, but does not cause a false one.
+//! A condition such as `-m limit` cannot be decided. Both outcomes are then followed, and the
+//! packet counts as dropped only if no path accepts it. So an unknown condition can hide a warning,
+//! but does not cause a false one.
 //!
-//! Along the way, the walker notes each chain's last rule that may drop any packet at all. The
-//! accept rule that netpipe suggests goes after that rule, so that it does not override the user's
-//! earlier denials. If rule 1 bans an address and rule 5 drops the sample packet, for example,
-//! `last_drop_rule` is 1 at rule 5, and the suggested rule becomes rule 2.
-//!
-//! The walker answers two questions:
-//!
-//! - `find_drop_location`: is the packet dropped on every path, and where?
-//! - `find_chains_that_may_drop`: which chains have a drop rule that the packet might hit on some
-//!   path?
+//! The walker also notes each chain's last rule that may drop any packet at all. The suggested
+//! accept rule goes after that rule, so that it does not override the user's earlier denials.
 
 use std::collections::BTreeMap;
 
@@ -52,7 +40,6 @@ type RuleNumber = usize;
 /// The `RuleNumber` of the position before a chain's first rule.
 const NO_RULE: RuleNumber = 0;
 
-/// The verdict of a rule that the simulated packet may match, and whether the match is certain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RuleVerdictWithCertainty {
     pub(super) verdict: NftVerdict,
@@ -91,7 +78,6 @@ impl RuleVerdictWithCertainty {
     ) -> Vec<Self> {
         let mut matching_rules = Vec::new();
         let mut last_drop_rule = NO_RULE;
-        // Reaching the end of a chain acts like a `return`, which drops nothing (`false`).
         let final_return = (Some(Self::new_unconditional(NftVerdict::Return)), false);
 
         for ((matched, may_drop), number) in rules.chain([final_return]).zip(1..) {
@@ -101,8 +87,6 @@ impl RuleVerdictWithCertainty {
                     ..matched
                 });
             }
-            // Update `last_drop_rule` after the push, so that each rule records an earlier rule,
-            // and not itself.
             if may_drop {
                 last_drop_rule = number;
             }
@@ -139,7 +123,6 @@ pub enum DropCause {
     Missed,
 }
 
-/// The chain in which a packet is dropped, and why.
 #[derive(Clone)]
 pub(super) struct DropLocation {
     pub(super) chain: String,
@@ -170,7 +153,6 @@ impl DropLocation {
 /// An undecided condition splits the packet's path in two, so several outcomes can hold at once.
 #[derive(Clone, Default)]
 struct ChainOutcome {
-    /// Whether some path through the chain ends in an accept.
     may_pass: bool,
     /// The first point at which the packet may return to the calling chain.
     first_return: Option<ReturnPoint>,
@@ -182,7 +164,6 @@ struct ChainOutcome {
 /// chain's end.
 #[derive(Clone, Copy)]
 struct ReturnPoint {
-    /// The last drop rule before the return.
     last_drop_rule: RuleNumber,
 }
 
@@ -329,8 +310,6 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
         depth: usize,
         outcome: &mut ChainOutcome,
     ) -> Result<Continuation> {
-        // Accept, drop and return are settled at once. A jump or `goto` depends on its target
-        // chain.
         let (target, after_return) = match &rule.verdict {
             NftVerdict::Accept => {
                 outcome.may_pass = true;
@@ -351,7 +330,6 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
             NftVerdict::Goto(target) => (target, Continuation::CallingChain),
         };
 
-        // Whatever may happen to the packet in the target chain may also happen in the current one.
         let target_outcome = self.evaluate_chain(target, depth + 1)?;
         outcome.may_pass |= target_outcome.may_pass;
         if let Some(mut drop_location) = target_outcome.drop_location {
@@ -363,7 +341,6 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
             outcome.drop_location = Some(drop_location);
         }
 
-        // If no path returns from the target chain, the packet has been accepted or dropped there.
         Ok(match target_outcome.first_return {
             Some(_) => after_return,
             None => Continuation::Nowhere,

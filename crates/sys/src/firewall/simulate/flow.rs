@@ -1,14 +1,7 @@
-//! Describes traffic that netpipe needs, as a sample packet for the firewall simulator.
+//! Describes traffic that netpipe needs as a *flow*: a sample packet for the firewall simulator.
 //!
-//! To find out whether the host's firewall would stop the DNS queries of the containers on `br0`,
-//! netpipe makes up one such query: UDP from `10.0.0.5` to port 53 of `10.0.0.1`, arriving on
-//! `br0`. That is a *flow* (`SimulatedFlow`). If the simulator finds that the flow is dropped,
-//! netpipe suggests a rule, which should help all the containers and not just the sample. So a flow
-//! also has a *scope*, the link and address conditions for that rule: here anything from `br0` to
-//! `10.0.0.1`.
-//!
-//! The methods at the end fill in the details that a rule may ask about, such as the source port or
-//! the conntrack state.
+//! A suggested rule should help all containers and not just the sample, so a flow also has a
+//! *scope*: the link and address conditions for that rule.
 
 use std::net::IpAddr;
 
@@ -19,7 +12,6 @@ use crate::firewall::IpFamily;
 /// A sample packet for the firewall simulator: the first packet of a connection, or its reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SimulatedFlow {
-    /// The description of the flow in messages to the user.
     pub description: String,
     pub hook: FilterHook,
     /// The input interface's name, or empty if the hook has no input interface.
@@ -91,7 +83,6 @@ const ICMP_ECHO_REQUEST: u8 = 8;
 const ICMPV6_ECHO_REQUEST: u8 = 128;
 const ICMPV6_ECHO_REPLY: u8 = 129;
 
-/// The interface name for a hook that has no such interface.
 const NO_INTERFACE: &str = "";
 
 /// A value in two forms: the kernel's number, which nf_tables compares, and iptables' name.
@@ -188,7 +179,6 @@ impl SimulatedFlow {
         }
     }
 
-    /// Returns the sample packet's conntrack state.
     pub(super) fn conntrack_state(&self) -> NumberAndName<u16> {
         if self.is_untracked {
             (CT_STATE_UNTRACKED, "UNTRACKED")
@@ -203,7 +193,6 @@ impl SimulatedFlow {
         IpFamily::from_ip(self.source)
     }
 
-    /// Returns the number and name of the sample packet's IP protocol.
     pub(super) fn protocol(&self) -> NumberAndName<u8> {
         match self.service {
             FlowProtocol::Any | FlowProtocol::Tcp(_) => (6, "tcp"),
@@ -233,7 +222,6 @@ impl SimulatedFlow {
         }
     }
 
-    /// Returns the ICMP type of the sample echo request or reply.
     pub(super) fn icmp_echo_type(&self) -> u8 {
         match (self.service, self.family()) {
             (FlowProtocol::Pong, IpFamily::V4) => ICMP_ECHO_REPLY,

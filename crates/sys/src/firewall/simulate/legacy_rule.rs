@@ -1,10 +1,7 @@
 //! Evaluates a legacy iptables rule, as `iptables-save` prints it, against a sample packet.
 //!
-//! netpipe walks a made-up packet, called a *flow*, through the host's firewall, in order to warn
-//! about rules that would drop its traffic. This file judges one line, such as
-//! `-i br+ -p udp -m udp --dport 53 -j ACCEPT`. There are three possible answers. The rule does not
-//! match if any option is false for the packet, and it certainly matches if all are true. An option
-//! that this file does not understand, such as `--limit 3/min`, makes the match uncertain.
+//! An option that this file does not understand, such as `--limit 3/min`, makes the match
+//! uncertain.
 
 use std::ops::RangeInclusive;
 

@@ -1,22 +1,11 @@
 //! Simulates the host's firewall, to find the chains that would block netpipe's traffic. Start at
 //! `FirewallSimulator::find_blockers`.
 //!
-//! Suppose the host has an input chain with `policy drop`, and the user runs `netpipe tunnel add
-//! vxlan vx7 --vni 7 --remote 192.0.2.20`. The tunnel would be created, and would silently carry
-//! nothing. So netpipe describes a sample packet with its links, called a *flow*: UDP from
-//! `192.0.2.20` to port 4789. It walks that flow through the rules of nf_tables and legacy iptables
-//! in user space, and warns if the flow would be dropped. No packet is sent, so this works before a
-//! link exists and without a second host.
+//! A sample packet, the *flow*, is walked through the rules of nf_tables and legacy iptables in
+//! user space. No packet is sent, so this works before a link exists and without a second host.
 //!
 //! Some conditions cannot be decided for a sample packet. A rule with such a condition *may* match,
 //! while the others match *certainly* or not at all.
-//!
-//! `FirewallSimulator` answers four questions:
-//!
-//! - `find_blockers`: which chains drop a flow for sure, and how can the user allow it?
-//! - `find_chains_that_may_drop`: which chains have a drop rule that a flow might reach?
-//! - `certain_verdicts_in_chain`: what do the rules of one named chain certainly say about a flow?
-//! - `has_stateful_rules`: does filtering a bridge's traffic depend on connection tracking?
 //!
 //! The kernel runs all base chains of a hook in turn, and each must accept a packet (nft(8),
 //! "Verdict statement"). A netpipe rule therefore cannot override a drop in another table, so
@@ -75,8 +64,7 @@ struct NftChainKey {
 /// The netlink attributes of one rule.
 type RawNftRule = Vec<u8>;
 
-/// A place where a flow enters a table: a base chain, which is a chain that the kernel calls at a
-/// hook.
+/// A base chain at which a flow enters a table.
 enum EntryPoint {
     Nft(BaseChain),
     /// The built-in chain of the legacy `filter` table for the flow's hook. Reading that table runs
@@ -186,7 +174,6 @@ impl FirewallSimulator {
         }
 
         let mut needs_conntrack = false;
-        // Try a sample packet in each conntrack state against each chain on the forwarding path.
         for flow in flows_in_each_conntrack_state(bridge, family) {
             for entry_point in self.forwarding_entry_points(family) {
                 let entry_chain = self.open_entry_point(entry_point, &flow);
@@ -281,7 +268,6 @@ impl FirewallSimulator {
         }
     }
 
-    /// Returns the rules of an nf_tables `chain`, in the table of `base`, that `flow` may match.
     fn evaluate_nft_chain(
         &mut self,
         base: &BaseChain,
@@ -318,7 +304,6 @@ impl FirewallSimulator {
         Ok(RuleVerdictWithCertainty::collect_for_chain(evaluated))
     }
 
-    /// Returns the listing of the legacy `filter` table, and reads it on the first call.
     fn legacy_listing(&mut self, family: IpFamily) -> &str {
         self.legacy_listings.entry(family).or_insert_with(|| {
             // Treat an unreadable table as empty; `netpipe doctor` reports it separately.
@@ -367,7 +352,6 @@ fn evaluate_legacy_chain(
     RuleVerdictWithCertainty::collect_for_chain(evaluated)
 }
 
-/// Reads the unparsed rules of `chain`, which is in the same table as `base`.
 fn read_raw_rules(nft: &mut NftBackend, base: &BaseChain, chain: &str) -> Result<Vec<RawNftRule>> {
     nft.query_or_default("cannot list the nf_tables rules", |nf| {
         let mut table = nf.table_reader(base.family, &base.table);

@@ -1,12 +1,6 @@
 //! Evaluates the expressions of an nf_tables rule against a sample packet. Start at
 //! `evaluate_rule`.
 //!
-//! netpipe walks a made-up packet, called a *flow*, through the host's firewall, in order to warn
-//! about rules that would drop its traffic. The kernel reports each rule as a small program.
-//! `udp dport 53 accept`, for example, loads the protocol into a register and compares it, does the
-//! same for two bytes of the UDP header, and then gives a verdict. This file is an interpreter for
-//! such programs.
-//!
 //! The sample packet is only partly known: it has addresses and ports, but no TTL or firewall mark.
 //! A flow with `is_any_packet` stands for all packets between its links, so its addresses, protocol
 //! and ports are unknown too. `None` therefore has several meanings here:
@@ -43,7 +37,6 @@ const NFTA_RANGE_TO_DATA: u16 = 4;
 /// A byte string in which `None` marks a byte whose value is unknown.
 type PartlyKnownBytes = Vec<Option<u8>>;
 
-/// The result of looking up a key in an nf_tables set.
 pub(super) enum SetLookupResult {
     Unknown,
     Absent,
@@ -109,7 +102,6 @@ pub(super) fn evaluate_rule(
     })
 }
 
-/// How a rule goes on after an expression that the packet may have passed.
 enum Step {
     Continue,
     Verdict(NftVerdict),
@@ -132,7 +124,6 @@ struct RuleEvaluation<'a> {
 }
 
 impl RuleEvaluation<'_> {
-    /// Runs one expression of the rule: a load, a condition or a verdict.
     fn run_expression(
         &mut self,
         element: AttributeReader<'_>,
@@ -146,7 +137,6 @@ impl RuleEvaluation<'_> {
         match element.find_str(NFTA_EXPR_NAME)? {
             "counter" | "log" => {}
 
-            // These expressions load or compute a value, and store it in a register.
             "meta" => self.store(
                 data,
                 NFTA_META_DREG,
@@ -161,7 +151,6 @@ impl RuleEvaluation<'_> {
                 self.registers.evaluate_bitwise(data),
             ),
 
-            // These expressions test a condition.
             "cmp" => self
                 .matched
                 .add_condition(self.registers.evaluate_cmp(data))?,
@@ -204,7 +193,6 @@ impl RuleEvaluation<'_> {
             .bytes_from_register(data.find_be32(NFTA_LOOKUP_SREG));
         let result = lookup_set(data.find_str(NFTA_LOOKUP_SET)?, key);
 
-        // An inverted lookup, as in `ip saddr != @allowed`, matches if the key is absent.
         let is_inverted = data.find_be32(NFTA_LOOKUP_FLAGS) == Some(NFT_LOOKUP_F_INV);
         self.matched.add_condition(match result {
             SetLookupResult::Absent => Some(is_inverted),
@@ -216,8 +204,6 @@ impl RuleEvaluation<'_> {
         let unknown_mapped_value = None;
         self.store(data, NFTA_LOOKUP_DREG, unknown_mapped_value);
 
-        // A verdict map ends the rule with the verdict for the key. A plain set lets the rule go
-        // on.
         Some(match result {
             SetLookupResult::Present(verdict) => Step::from(verdict),
             SetLookupResult::Unknown if is_verdict_map_lookup(data) => {
@@ -283,7 +269,6 @@ fn reads_transport_header(expression: AttributeReader<'_>) -> bool {
     }
 }
 
-/// Returns whether the expression depends on connection tracking.
 fn reads_conntrack_state(expression: AttributeReader<'_>) -> bool {
     let data = expression_data(expression);
     match expression.find_str(NFTA_EXPR_NAME) {
@@ -433,7 +418,6 @@ fn find_nfta_data_value(attrs: AttributeReader<'_>, kind: u16) -> Option<&[u8]> 
     attrs.find_nested(kind)?.find(NFTA_DATA_VALUE)
 }
 
-/// Marks each of `bytes` as known.
 fn known(bytes: &[u8]) -> PartlyKnownBytes {
     bytes.iter().copied().map(Some).collect()
 }
@@ -498,7 +482,6 @@ fn packet_type(flow: &SimulatedFlow) -> u8 {
     }
 }
 
-/// Builds the sample packet's header, and cuts out the bytes that the expression loads.
 fn simulate_payload_load(
     attrs: AttributeReader<'_>,
     flow: &SimulatedFlow,
@@ -530,7 +513,6 @@ impl SampleHeader {
         }
     }
 
-    /// Fills in the known bytes `field` at `offset`.
     fn with(mut self, offset: usize, field: &[u8]) -> Self {
         self.bytes[offset..offset + field.len()].copy_from_slice(&known(field));
         self
@@ -563,7 +545,6 @@ impl SampleHeader {
     /// Builds the sample packet's transport header. Returns `None` for a protocol that has neither
     /// ports nor an ICMP header.
     fn transport(flow: &SimulatedFlow) -> Option<Self> {
-        // TCP and UDP headers both start with the source port and the destination port.
         if let Some(port) = flow.destination_port() {
             let ports = [flow.source_port().to_be_bytes(), port.to_be_bytes()].concat();
             return Some(Self::unknown().with(0, &ports));

@@ -1,13 +1,8 @@
 //! Property tests for firewall rules, in both their nf_tables encoding and their iptables listing.
 //!
-//! netpipe has two sets of parsers for the host's firewall, one for the kernel's nf_tables
-//! attributes and one for the text of legacy iptables. The generators here produce the same random
-//! rule in both forms, such as `! -i ab -p tcp -j DROP`, and the tests check that both sets reach
-//! the same conclusions about a sample packet, the *flow*.
-//!
-//! A rule is *own* if netpipe wrote it, and *foreign* otherwise. netpipe recognises its own rules
-//! by their comment, the *owner mark*, and may delete them. So further tests damage rules at
-//! random, and check that none passes as netpipe's without that mark.
+//! The generators produce the same random rule in both forms, and the tests check that both sets of
+//! parsers reach the same conclusions. netpipe may delete the rules that it takes for its own, so
+//! further tests check that no damaged rule passes as netpipe's without its owner mark.
 
 use std::net::IpAddr;
 
@@ -38,7 +33,6 @@ mod wire {
     pub const VERDICT_CODE: u16 = 1;
     pub const VERDICT_CHAIN: u16 = 2;
 
-    // The attributes of single expressions.
     pub const PAYLOAD_DREG: u16 = 1;
     pub const PAYLOAD_BASE: u16 = 2;
     pub const PAYLOAD_OFFSET: u16 = 3;
@@ -63,7 +57,6 @@ mod wire {
     pub const MATCH_REV: u16 = 2;
     pub const MATCH_INFO: u16 = 3;
 
-    // The values of those attributes.
     pub const REG_VERDICT: u32 = 0;
     pub const REG_1: u32 = 1;
     pub const NETWORK_HEADER: u32 = 1;
@@ -76,15 +69,11 @@ mod wire {
     pub const FAMILY_IPV4: u8 = 2;
 }
 
-/// The handle of every generated rule.
 const SAMPLE_HANDLE: u64 = 7;
 
-/// The packet counter of every generated foreign rule.
 const SAMPLE_PACKET_COUNT: u64 = 9;
 
-/// One rule in the forms of both backends.
 struct RulePair {
-    /// The nf_tables attributes.
     encoded: Vec<u8>,
     /// The iptables syntax, after the chain name.
     listed: String,
@@ -209,8 +198,6 @@ fn nft_rule_is_own_only_with_owner_comment() {
     });
 }
 
-/// A legacy rule without netpipe's owner mark must never be recognised as netpipe's, even in a
-/// damaged listing.
 #[test]
 fn legacy_rule_is_own_only_with_owner_comment() {
     let samples = netpipe_fuzz::generate_samples(12, &|generator| {
@@ -234,7 +221,6 @@ fn legacy_rule_is_own_only_with_owner_comment() {
                 assert!(listing.replace('\\', "").contains(&mark));
             }
         }
-        // Evaluate the part of each line after `-A CHAIN`.
         for rule in listing
             .lines()
             .filter_map(|line| line.splitn(3, ' ').nth(2))

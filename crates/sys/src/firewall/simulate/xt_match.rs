@@ -1,10 +1,7 @@
 //! Evaluates the xtables matches that iptables-nft embeds unchanged in nf_tables rules.
 //!
-//! netpipe walks a made-up packet, called a *flow*, through the host's firewall, in order to warn
-//! about rules that would drop its traffic. A rule that was added with
-//! `iptables -m conntrack --ctstate ESTABLISHED` does not consist of native nf_tables expressions.
-//! It has a `match` expression with the module's name, a revision, and a C structure as raw bytes.
-//! This file reads the structures of the most common modules at their known offsets.
+//! A `match` expression has the module's name, a revision, and a C structure as raw bytes. This
+//! file reads the structures of the most common modules at their known offsets.
 //!
 //! Each `evaluate_` function returns whether the flow matches, or `None` if that cannot be decided,
 //! as for a module or an option that is not modelled here.
@@ -42,8 +39,6 @@ impl MatchInfo<'_> {
     }
 }
 
-/// Returns whether the flow satisfies an xtables `match` expression, or `None` if that cannot be
-/// decided.
 pub(super) fn evaluate_match(attrs: AttributeReader<'_>, flow: &SimulatedFlow) -> Option<bool> {
     let info = MatchInfo(attrs.find(NFTA_MATCH_INFO)?);
     let name = attrs.find_str(NFTA_MATCH_NAME)?;
@@ -140,8 +135,6 @@ fn evaluate_port_ranges(
 
     let has_source = info.range_contains(SOURCE_PORTS_OFFSET, flow.source_port())?;
     let inverts_source = invert_flags & INVERT_SOURCE != 0;
-    // The match fails if the source port is outside the range, or inside a range that is negated
-    // with `!`.
     if has_source == inverts_source {
         return Some(false);
     }

@@ -1,9 +1,8 @@
 //! Builds the netlink messages that change an nftables table.
 //!
-//! A `TableBatch` is like a script for `nft -f`. Each method queues one command, such as adding a
-//! chain or deleting set elements, and nothing reaches the kernel until `commit`. The kernel then
-//! applies all commands in order as one transaction. So a batch can delete a table and build it
-//! again, and no packet meets the firewall in between.
+//! Nothing reaches the kernel until `commit`, which applies all commands in order as one
+//! transaction. So a batch can delete a table and build it again, and no packet meets the firewall
+//! in between.
 //!
 //! Source: linux/netfilter/nf_tables.h; net/netfilter/nf_tables_api.c.
 

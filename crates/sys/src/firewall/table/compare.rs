@@ -1,17 +1,10 @@
 //! Compares one of netpipe's nftables tables, as read from the kernel, with what it should contain.
 //!
-//! This runs when netpipe changes its firewall, and when `netpipe check` looks for damage. What was
-//! read from the kernel is the *snapshot*, which represents each rule by its comment. That is
-//! enough to compare rules, because each comment ends with a digest of the rule's expressions.
-//!
-//! A small table is replaced as a whole if any rule differs, so `diff_against_desired` only says
-//! whether that is needed, or whether editing set elements is enough.
-//!
-//! A large table, such as the one with a chain for each container's access list, is *patched*
-//! instead: `NftTablePatch::from_diff` lists just the chains and elements to write. The snapshot
-//! and the desired state may then cover a mere part of the table, such as one container's chains.
-//! The table's sets and base chains are called its *layout*, which a patch leaves alone unless it
-//! recreates the table.
+//! A snapshot represents each rule by its comment, which ends with a digest of its expressions. A
+//! small table is replaced as a whole if any rule differs. A large one is *patched*: only the
+//! chains and elements that differ are written, and the snapshot and the desired state may cover
+//! just a part of it. Its sets and base chains are its *layout*, which a patch changes only by
+//! recreating the table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -43,7 +36,6 @@ impl NftTableSnapshot {
         }
 
         let Some(actual_sets) = &self.sets else {
-            // The sets and their elements were not read, so nothing more can differ.
             return None;
         };
         // Sets that the rules fill at run time are not in the snapshot, so they are left out of the
@@ -85,7 +77,6 @@ impl NftTableSnapshot {
         comments.is_some_and(|comments| *comments == table.rule_comments_with_digest(name, rules))
     }
 
-    /// Returns the elements to remove from the kernel and to add to it, so that it has `desired`.
     fn diff_elements(&self, desired: &BTreeSet<SetElement>) -> SetElementChanges {
         SetElementChanges {
             removed: self.elements.difference(desired).cloned().collect(),
@@ -102,14 +93,12 @@ pub struct DesiredChainsAndElements {
     pub elements: BTreeSet<SetElement>,
 }
 
-/// A set of changes to an nftables table, which is applied as one batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NftTablePatch {
     /// The table's layout: its name, sets and base chains.
     pub(super) table: NftTable,
     /// Whether the patch creates or replaces the table.
     pub recreates_table: bool,
-    /// The chains to create or rewrite, each with its new rules.
     pub(super) written: Vec<ChainWithRules>,
     /// The chains to delete. Each is also in `flushed`.
     pub(super) deleted: BTreeSet<String>,
@@ -125,22 +114,17 @@ pub struct NftTablePatch {
     pub(super) generation: u32,
 }
 
-/// A chain's name and its rules.
 type ChainWithRules = (String, Vec<NftRule>);
 
 impl NftTablePatch {
     /// Builds a patch that creates or replaces a small table. `table` must contain all of its rules
     /// and set elements.
     pub(super) fn from_whole_table(mut table: NftTable) -> Self {
-        // Move the rules and elements out, so that only the empty sets and chains remain in
-        // `table`.
         let chains = table.chains.iter_mut();
         let written =
             Vec::from_iter(chains.map(|chain| (chain.name.into(), take(&mut chain.rules))));
         let elements = take(&mut table.elements);
 
-        // Start with a patch that recreates the empty table, and then put the rules and elements
-        // back.
         let mut patch = Self::new_replacement(table, DesiredChainsAndElements::default());
         patch.written = written;
         patch.element_changes.added.extend(elements);
@@ -201,7 +185,6 @@ impl NftTablePatch {
         self.written.is_empty() && self.element_changes.added.is_empty() && !self.has_deletions()
     }
 
-    /// Returns the names of the chains that the patch writes or deletes.
     pub fn changed_chain_names(&self) -> impl Iterator<Item = &String> {
         self.written
             .iter()
@@ -217,21 +200,12 @@ impl NftTablePatch {
     }
 }
 
-/// The chain changes of an `NftTablePatch`.
 struct ChainChanges {
     written: Vec<ChainWithRules>,
     deleted: BTreeSet<String>,
     flushed: BTreeSet<String>,
 }
 
-/// Decides what happens to each chain.
-///
-/// There are four cases:
-///
-/// - A chain that has the desired rules already is left alone.
-/// - A chain with other rules, as after an edit of an access list, is `flushed` and `written`.
-/// - A chain that the kernel lacks, such as a new container's, is just `written`.
-/// - A chain that is no longer desired is `flushed` and `deleted`.
 fn diff_chains(
     layout: &NftTable,
     snapshot: &NftTableSnapshot,
@@ -261,8 +235,6 @@ fn diff_chains(
     }
 }
 
-/// Returns the names of the interval sets, which hold address ranges, that `changes` add to or
-/// remove from.
 fn find_changed_interval_sets(layout: &NftTable, changes: &SetElementChanges) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for set in layout.sets.iter().filter(|set| set.has_ranges) {

@@ -1,22 +1,11 @@
 //! Uses connection marks to let an allowed connection skip the filter rules, until a change might
 //! forbid the connection.
 //!
-//! Take an access list that lets `api` reach port 5432 of `db`. Checking each packet against the
-//! lists is slow. The usual shortcut, accepting all established connections, would let that
-//! connection live on after the user has removed the entry. This module gets both right, for tables
-//! that are *patched*: changed chain by chain, because they are too large to replace.
-//!
-//! The base chain marks each allowed connection with the table's current *generation*, a number,
-//! and accepts packets with that mark at once. Every patch that might forbid a connection rewrites
-//! that chain with a new generation in the same batch, so callers need not do that themselves. For
-//! the connection from `api` to `db`, that means:
-//!
-//! - Its first packet goes through the filter rules, and the connection is marked with generation
-//!   7, say.
-//! - Once `db` has replied, its packets are accepted by that mark alone.
-//! - The user removes the entry, and the patch changes the generation to 8.
-//! - The mark 7 no longer matches, so the next packet is filtered again, and this time is not
-//!   allowed.
+//! Checking each packet against the access lists is slow, but accepting all established connections
+//! would let one live on after its entry is removed. So a patched table's base chain marks each
+//! allowed connection with the current *generation*, a number, and accepts packets with that mark
+//! at once. Every patch that might forbid a connection rewrites that chain with a new generation in
+//! the same batch, so callers need not do that themselves.
 //!
 //! The generation is stored in the rules rather than in a set, because a packet sees one consistent
 //! version of the rules, but may see newer set elements.

@@ -7,15 +7,7 @@
 //! rules are not needed, so it deletes Docker's `nat` table.
 //!
 //! That is safe only if nobody else has rules in the container, since those might rely on Docker's.
-//! An empty table, `netpipe-docker-dns`, is the *marker* that notes the deletion. A container goes
-//! through these states of `DockerDnsNatRemovalState`:
-//!
-//! - `OnlyDockerRules`: as Docker has started it. `remove_nat_rules` deletes the rules.
-//! - `Removed`: the marker is there, and no other program has a table.
-//! - `RemovedButNeeded`: the marker is there, but someone has since added a table, as by running
-//!   `iptables` in the container.
-//! - `Unknown`: there is no marker, and Docker's rules are missing or are not the only ones. They
-//!   are left alone.
+//! An empty table, `netpipe-docker-dns`, is the *marker* that notes the deletion.
 //!
 //! When netpipe's DNS server stops, or the container gets rules of its own, `restore_nat_rules`
 //! writes Docker's rules again, in a form that `iptables` can list.
@@ -82,7 +74,6 @@ pub fn read_nat_removal_state() -> KernelResult<DockerDnsNatRemovalState> {
     state
 }
 
-/// Reads the state of Docker's DNS rules through a socket that the caller may go on to use.
 fn read_nat_removal_state_on_socket(
     nf: &mut NfnetlinkSocket,
 ) -> KernelResult<DockerDnsNatRemovalState> {
@@ -165,7 +156,6 @@ pub fn remove_nat_rules(guard_table: &str) -> KernelResult<()> {
 /// which the DNS `server` listens.
 pub fn restore_nat_rules(server: Ipv4Addr, ports: [u16; 2]) -> KernelResult<()> {
     let mut nf = NfnetlinkSocket::open()?;
-    // Without the marker table, netpipe has not removed the rules, so there is nothing to restore.
     if !has_inet_table_named(&mut nf, RULES_REMOVED_MARKER_TABLE)? {
         return Ok(());
     }
@@ -187,7 +177,6 @@ pub fn restore_nat_rules(server: Ipv4Addr, ports: [u16; 2]) -> KernelResult<()> 
         changes.extend(build_rule_requests(server, L4Protocol::Tcp, tcp_port));
     }
 
-    // Generation 0 lets the batch apply even if the ruleset has changed since it was read.
     let any_generation = 0;
     let result = nf.commit_batch(any_generation, changes.into_iter());
     nf.close_in_background();
@@ -204,13 +193,11 @@ fn build_chain_requests(server: Ipv4Addr) -> Vec<NetlinkRequest> {
             is_nat: true,
             ..NftChain::new_base(base_chain, hook, priority, Vec::new())
         };
-        // Docker's chain is a regular one. The base chain sits at the hook, and jumps to it.
         let no_hook = None;
         let no_device = None;
         batch.add_chain(docker_chain, no_hook, no_device);
         batch.add_chain(base_chain, Some(&template), no_device);
 
-        // The jump is for packets to the server's address. The rule gets no comment (`None`).
         let offset = PacketSide::Destination.ip_header_offset(IpFamily::V4);
         let to_server = NftExpr::Header(offset, server.octets().into());
         batch.add_rule(

@@ -1,10 +1,7 @@
 //! Reads and renews the elements of nftables sets with timeouts.
 //!
-//! Such an element is added either by netpipe or by a rule. When a container's access list allows
-//! `api.example.com`, netpipe adds each address that DNS returns for that name, and renews the
-//! element at later answers. When a list denies a connection, a rule notes the two ends in a set
-//! and counts the packets, which `netpipe denied` shows. In both cases, the kernel removes the
-//! element once its time is up, possibly in the middle of an operation here.
+//! netpipe adds such elements for the addresses of allowed DNS names, and rules add them for denied
+//! connections. The kernel may remove an element in the middle of an operation here.
 
 use std::slice::from_ref;
 use std::time::Duration;
@@ -25,7 +22,6 @@ const TIMEOUT_MARGIN: Duration = Duration::from_secs(60);
 pub struct ExpiringSetElement {
     pub key: Vec<NftValue>,
     pub packets: u64,
-    /// The time until the element expires.
     pub expires_in: Duration,
 }
 
@@ -66,7 +62,6 @@ impl OpenNftTable {
         Ok(elements)
     }
 
-    /// Returns the time until `element` expires, or `None` if it is not in the set.
     pub fn time_until_expiry(&mut self, element: &SetElement) -> KernelResult<Option<Duration>> {
         let key = |attrs: &mut AttributeWriter| encode_concatenated_values(&element.key, attrs);
         self.reader()
@@ -101,11 +96,8 @@ impl OpenNftTable {
         let timeout = Some(lifetime + TIMEOUT_MARGIN);
 
         for element in to_delete.iter().chain(to_renew) {
-            // An element that is in both lists is renewed.
             let should_renew = to_renew.contains(element);
             if let Some(remaining) = self.time_until_expiry(element)? {
-                // The element already lasts long enough, probably from a recent renewal, so it is
-                // left alone.
                 if should_renew && remaining >= lifetime {
                     continue;
                 }

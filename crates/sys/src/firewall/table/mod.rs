@@ -1,11 +1,8 @@
 //! Reads, compares and writes netpipe's own nftables tables, in the calling thread's network
 //! namespace.
 //!
-//! netpipe implements NAT, published ports and access lists in tables such as `inet netpipe-nat`.
-//! Other crates work out what a table should contain, and describe that as an `NftTable`. This
-//! module compares the description with the kernel and writes what is needed, so the same code
-//! creates a table, and repairs it after `nft flush ruleset`. There are four ways to maintain a
-//! table:
+//! Other crates describe a table as an `NftTable`. This module compares that with the kernel and
+//! writes what is needed, so the same code creates a table and repairs it. There are four kinds:
 //!
 //! - An *unpatched* table is small, and is replaced whenever its rules change. Read it with
 //!   [`NftTableSnapshot::read`], compare it with [`NftTableSnapshot::diff_against_desired`], and
@@ -76,7 +73,6 @@ impl fmt::Display for NftFamily {
     }
 }
 
-/// Returns nft's name for an `NFPROTO_*` value.
 pub(super) fn nfproto_to_nft_family_name(family: u8) -> &'static str {
     match family {
         NFPROTO_INET => "inet",
@@ -103,7 +99,6 @@ pub struct NftRule {
     /// The rule's purpose, shown as its comment in `nft list ruleset`. Must be ASCII without double
     /// quotes.
     pub description: &'static str,
-    /// The rule's matches and actions, in order.
     pub terms: Vec<NftExpr>,
 }
 
@@ -168,13 +163,11 @@ fn rules_without_descriptions(rules: Vec<Vec<NftExpr>>) -> Vec<NftRule> {
     rules.into_iter().map(to_rule).collect()
 }
 
-/// The desired state of one of netpipe's tables.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NftTable {
     pub family: NftFamily,
     pub name: &'static str,
-    /// The owner mark, a text by which netpipe recognises the table as its own. It is stored as the
-    /// table's comment.
+    /// The owner mark, which is stored as the table's comment.
     pub owner: String,
     /// Whether the table is updated chain by chain ("patched"), because it is too large to replace
     /// on every change. If so, this `NftTable` holds only the layout: the sets and the base chains.
@@ -223,7 +216,6 @@ impl NftTable {
     }
 }
 
-/// Formats the rule's description, followed by a digest of its expressions and of `hook_bytes`.
 fn format_comment_with_digest(rule: &NftRule, hook_bytes: &[u8]) -> String {
     let mut encoded = AttributeWriter::default();
     for term in &rule.terms {

@@ -1,11 +1,6 @@
-//! The nftables table that filters the frames that one *port* receives. A port is a link that
-//! belongs to a bridge or to Open vSwitch.
-//!
-//! With port security, a container may send only from its own MAC and addresses. The rules for that
-//! sit on the host's end of its veth pair, in a table of the `netdev` family named
-//! `netpipe-port-<PORT>`. The ingress hook of that family sees a frame before the bridge or Open
-//! vSwitch does, so the same table works for both. The rules come from the caller; this file
-//! compares, writes and deletes the table.
+//! The `netdev` table `netpipe-port-<PORT>`, which filters the frames that one port receives, for
+//! port security. Its ingress hook sees a frame before a bridge or Open vSwitch does, so the same
+//! table works for both.
 //!
 //! Each port has its own table, so ports need no shared lock. The table outlives its port, and
 //! recent kernels apply it to the next link that has the same name.

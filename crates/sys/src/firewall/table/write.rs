@@ -1,20 +1,10 @@
 //! Writes netpipe's nftables tables, other than those that belong to a socket. Start at
 //! `NftTablePatch::apply`.
 //!
-//! A *patch* lists the chains and set elements to write or delete. For a small table it recreates
-//! everything, while a large table, which the code calls *patched*, gets just its differences.
-//! Either way the change is one atomic batch, so no packet sees a missing or half-written table.
-//!
-//! A kernel may lack a module that some rule needs, such as `nft_connlimit`, and then rejects the
-//! whole batch. A container should still get its network, just without that limit. So `apply` tries
-//! again with such rules replaced by harmless counters. Each attempt takes two steps:
-//!
-//! - `apply_without_features` opens the socket, and extends the patch if allowed connections must
-//!   be filtered again.
-//! - `build_and_commit_batch` puts the requests in the order that the kernel needs, and sends them.
-//!
-//! The *agent*, netpipe's daemon, checks the firewall again when it is notified of a change. Small,
-//! frequent patches are sent in a way that it ignores.
+//! Each change is one atomic batch, so no packet sees a missing or half-written table. A kernel
+//! that lacks a module for some rule, such as `nft_connlimit`, rejects the whole batch. A container
+//! should still get its network, so `apply` tries again with such rules replaced by counters.
+//! Small, frequent patches are sent in a way that does not make the agent check the firewall.
 
 use std::collections::BTreeSet;
 
@@ -58,7 +48,6 @@ impl NftTablePatch {
                 return Ok(());
             }
         }
-        // Omitting features did not help, so report the error of the first, complete attempt.
         Err(error)
     }
 
@@ -70,7 +59,6 @@ impl NftTablePatch {
         self.written.iter().flat_map(|(_, rules)| rules)
     }
 
-    /// Applies the patch, replacing each rule that needs one of `omitted_features` by a counter.
     fn apply_without_features(&self, omitted_features: &[OptionalFeature]) -> KernelResult<()> {
         let recheck = if self.recreates_table {
             AgentRecheck::Trigger
@@ -111,7 +99,6 @@ impl NftTablePatch {
             self.add_helpers_and_sets(&mut batch, omitted_features);
         }
 
-        // Empty the chains and sets that are rewritten, and delete the obsolete elements.
         for name in &self.flushed {
             batch.flush_chain(name);
         }
@@ -132,7 +119,6 @@ impl NftTablePatch {
         batch.commit(&mut nf)
     }
 
-    /// Adds the conntrack helpers and the sets that a new table's rules refer to.
     fn add_helpers_and_sets(
         &self,
         batch: &mut TableBatch<'_>,
@@ -174,7 +160,6 @@ impl NftTablePatch {
         omitted_features: &[OptionalFeature],
     ) {
         for (name, _) in &self.written {
-            // A chain that is being flushed exists already.
             if !self.flushed.contains(name) {
                 // A chain that `self.table` defines gets its hook from there. `None` binds it to no
                 // device.
@@ -201,7 +186,6 @@ impl NftTablePatch {
     }
 }
 
-/// An nf_tables feature that a kernel may lack.
 #[derive(Clone, Copy)]
 enum OptionalFeature {
     /// Rate limits and connection limits (`nft_limit`, `nft_connlimit`).
@@ -232,7 +216,6 @@ impl OptionalFeature {
     }
 }
 
-/// The `omitted_features` with which every rule is written as it is.
 const OMIT_NOTHING: &[OptionalFeature] = &[];
 
 /// Returns whether `errno` may mean that the kernel lacks a feature. The kernel refuses header
@@ -248,7 +231,6 @@ fn needs_any_feature(rule: &NftRule, features: &[OptionalFeature]) -> bool {
 /// Returns the non-empty subsets of `features` in the order `a`, `b`, `ab`, `c`, `ac` and so on.
 fn non_empty_subsets(features: &[OptionalFeature]) -> Vec<Vec<OptionalFeature>> {
     let mut subsets: Vec<Vec<OptionalFeature>> = Vec::new();
-    // Each feature adds itself alone, and then itself combined with each subset so far.
     for &feature in features {
         let earlier_subsets = subsets.clone();
         subsets.push(vec![feature]);
@@ -303,7 +285,6 @@ impl SetElementChanges {
         self.apply_in_family(NftFamily::Inet, table, recheck)
     }
 
-    /// Like `apply`, but for a table of any family.
     pub fn apply_in_family(
         &self,
         family: NftFamily,
