@@ -1,13 +1,4 @@
 //! Lists, adds and deletes the IP addresses of interfaces (rtnetlink(7), ip-address(8)).
-//!
-//! When `netpipe attach web br0 10.0.0.5/24` gives a container its address, netpipe does not run
-//! `ip address add`, but sends the same netlink request from here. Each function acts in the
-//! network namespace in which its socket was opened, and identifies a link by its interface index.
-//!
-//! There are three ways to add an address. `add` is for one that stays. `add_with_lifetimes` is for
-//! a DHCP lease, which the kernel then removes by itself when it expires.
-//! `add_expiring_noprefixroute` is for a short-lived copy, such as `10.0.0.5/32`, that keeps an
-//! address usable while netpipe changes it.
 
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -33,7 +24,6 @@ pub struct InterfaceAddress {
     pub duplicate: bool,
     /// Whether the kernel adds a route to the address's subnet (no IFA_F_NOPREFIXROUTE).
     pub prefix_route: bool,
-    /// Whether the address has link scope, as fe80:: addresses do.
     pub link_scope: bool,
     /// Whether the address expires unless it is renewed (no IFA_F_PERMANENT), as SLAAC and DHCP
     /// addresses do.
@@ -50,7 +40,6 @@ impl InterfaceAddress {
     }
 }
 
-/// Lists the IPv4 and IPv6 addresses of all links in the socket's namespace.
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<InterfaceAddress>> {
     dump_all(netlink, "addresses", AddressFamily::Unspec)
 }
@@ -71,7 +60,6 @@ fn dump_all(
     addresses.map(Rc::unwrap_or_clone)
 }
 
-/// Lists the addresses of one family on all links.
 pub fn list_by_family(
     netlink: &mut NetlinkSocket,
     family: IpFamily,
@@ -87,7 +75,6 @@ pub fn list_by_family(
     Ok(addresses)
 }
 
-/// Lists the addresses of the link with index `link`.
 pub fn list_on_link(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<Vec<InterfaceAddress>> {
     let mut message = AddressMessage::default();
     message.header.index = link;
@@ -113,8 +100,8 @@ pub fn add(netlink: &mut NetlinkSocket, link: u32, ip: IpNetwork) -> KernelResul
     ))
 }
 
-/// Adds an address with the `valid` and `preferred` lifetimes, in seconds. With `replace`, an
-/// existing address gets the new lifetimes.
+/// Adds an address that the kernel removes when it expires, as for a DHCP lease. The lifetimes are
+/// in seconds. With `replace`, an existing address gets the new lifetimes.
 pub fn add_with_lifetimes(
     netlink: &mut NetlinkSocket,
     link: u32,
@@ -134,7 +121,7 @@ pub fn add_with_lifetimes(
 }
 
 /// Adds or renews a /32 or /128 address that expires after `seconds`, without adding a route to the
-/// main table.
+/// main table. Such a copy keeps an address usable while netpipe changes it.
 pub fn add_expiring_noprefixroute(
     netlink: &mut NetlinkSocket,
     link: u32,
@@ -154,8 +141,6 @@ pub fn add_expiring_noprefixroute(
     )
 }
 
-/// Extracts the address from one message of a dump. Returns `None` if the message is of another
-/// type, or has no valid address and prefix length.
 fn parse_address_message(reply: RouteNetlinkMessage) -> Option<InterfaceAddress> {
     let RouteNetlinkMessage::NewAddress(message) = reply else {
         return None;

@@ -1,11 +1,8 @@
 //! Announces an address's owner to its neighbours, with gratuitous ARP (RFC 5227 section 3) and
 //! unsolicited neighbour advertisements (RFC 4861 section 7.2.6).
 //!
-//! Suppose `netpipe attach web br0 10.0.0.5/24` gives `web` an address that another container had a
-//! moment ago. The other machines on the bridge still have the old MAC in their neighbour caches,
-//! and would keep sending to it until those entries expire. So netpipe tells them the new MAC
-//! without being asked. It builds the Ethernet frames itself, and sends them through a packet
-//! socket.
+//! Otherwise, neighbours would keep sending to the MAC of the address's previous owner until their
+//! cache entries expire.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::OwnedFd;
@@ -18,8 +15,7 @@ use crate::arp_probe::{build_arp_request, send_raw_ethernet_frame};
 use crate::netlink::KernelResult;
 use netpipe_spec::Mac;
 
-/// How many times each address is announced. Announcements are repeated because nobody acknowledges
-/// them, so a lost frame would go unnoticed.
+/// Announcements are repeated because nobody acknowledges them.
 const ANNOUNCEMENT_COUNT: usize = 3;
 
 /// The Ethernet address of ff02::1, all nodes (RFC 2464 section 7).
@@ -40,9 +36,7 @@ const ADVERTISEMENT_FRAME_LEN: usize = 14 + 40 + 8 + ADVERTISEMENT_BODY_LEN;
 /// it.
 pub type DeferredCloseSocket = OwnedFd;
 
-/// Announces each address three times on the interface with index `link`: by gratuitous ARP for
-/// IPv4, by unsolicited neighbour advertisement for IPv6. Uses the calling thread's namespace.
-/// Returns the socket, which is slow to close, so that the caller can close it later.
+/// Announces the addresses on a link in the calling thread's namespace.
 pub fn send_garp_and_na(
     link: u32,
     mac: Mac,
@@ -65,7 +59,6 @@ pub fn send_garp_and_na(
     Ok(socket)
 }
 
-/// Builds a gratuitous ARP request, in which `ip` is both the sender and the target.
 fn build_gratuitous_arp(mac: Mac, ip: Ipv4Addr) -> Vec<u8> {
     build_arp_request(mac, ip, ip)
 }

@@ -1,10 +1,8 @@
 //! Identifies the machine, its kernel and its current boot, and reports how far booting has
 //! progressed.
 //!
-//! netpipe keeps a database with an entry, called a *record*, for each link that it has created.
-//! The database survives a reboot, but the links do not, and several hosts can share it. So a
-//! reader of a record needs to know which host wrote it, and whether that was before the last
-//! reboot. The host name, the machine id and the boot id answer these questions.
+//! Records survive a reboot, which links do not, and several hosts can share a store. These ids
+//! tell which host wrote a record, and in which boot.
 
 use std::path::Path;
 use std::process::Command;
@@ -23,7 +21,6 @@ pub fn read_boot_id() -> Result<String> {
     Ok(text.trim().to_owned())
 }
 
-/// The state of the service manager: still booting, running, or shutting down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BootPhase {
     Starting,

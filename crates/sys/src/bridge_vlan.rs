@@ -1,13 +1,8 @@
 //! Reads and changes the VLANs of bridges and their ports (bridge(8), net/bridge/br_vlan.c).
 //!
-//! `netpipe attach web br0 10.0.0.5/24 --vlan 20` puts the container's port of `br0` into VLAN 20.
-//! The container knows nothing about tags, so the port sends that VLAN's frames untagged, and 20
-//! becomes the port's *PVID*: the VLAN to which the bridge assigns the untagged frames that arrive
-//! on the port. All of this takes effect once VLAN filtering is turned on for the bridge.
-//!
-//! `list` does the work of `bridge vlan show`, and `add` and `delete` that of `bridge vlan add` and
-//! `bridge vlan del`. The bridge device itself can be in VLANs too, which is how the host takes
-//! part in them.
+//! A port's *PVID* is the VLAN to which the bridge assigns the untagged frames that arrive on it.
+//! The bridge device itself can be in VLANs too, which is how the host takes part in them. VLANs
+//! take effect only once the bridge's VLAN filtering is on.
 
 use netlink_packet_route::link::{
     BridgeVlanInfoFlags as Flags, LinkAttribute, LinkExtMask, LinkMessage,
@@ -24,7 +19,6 @@ use netpipe_spec::{IfName, PortVlans, VlanId, VlanProtocol, VlanSet};
 const IFLA_BRIDGE_FLAGS: u16 = 0;
 const IFLA_BRIDGE_VLAN_INFO: u16 = 2;
 
-/// A bridge port, or the bridge itself, with its VLANs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BridgePortWithVlans {
     pub index: u32,
@@ -117,7 +111,6 @@ pub struct PortOrBridgeIndex {
     pub is_bridge: bool,
 }
 
-/// Whether a port sends a VLAN's frames with their tag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tagging {
     Tagged,
@@ -129,8 +122,7 @@ pub enum Tagging {
 /// (`nbp_vlan_add` in net/bridge/br_vlan.c).
 ///
 /// # Errors
-/// EOPNOTSUPP if the link is not a bridge port or the kernel lacks VLAN filtering, or any other
-/// kernel error.
+/// EOPNOTSUPP if the link is not a bridge port or the kernel lacks VLAN filtering.
 pub fn add(
     netlink: &mut NetlinkSocket,
     port: PortOrBridgeIndex,
@@ -161,8 +153,7 @@ pub fn add(
 /// Removes the port or bridge from the VLANs `ids`. VLANs that it does not belong to are ignored.
 ///
 /// # Errors
-/// EOPNOTSUPP if the link is not a bridge port or the kernel lacks VLAN filtering, or any other
-/// kernel error.
+/// EOPNOTSUPP if the link is not a bridge port or the kernel lacks VLAN filtering.
 pub fn delete(
     netlink: &mut NetlinkSocket,
     port: PortOrBridgeIndex,
@@ -176,7 +167,6 @@ pub fn delete(
     netlink.send_change(&RouteNetlinkMessage::DelLink(builder.build()), 0)
 }
 
-/// Starts a message about `port` that lists the VLANs `ids`, all with `flags`.
 fn vlan_message_builder(
     port: PortOrBridgeIndex,
     ids: &VlanSet,
@@ -225,7 +215,6 @@ pub(super) fn parse_port_with_vlans(body: &[u8]) -> Option<BridgePortWithVlans> 
     (port.bridge != 0).then_some(port)
 }
 
-/// Returns whether an `IFLA_AF_SPEC` attribute is about a NIC's embedded switch, not a bridge.
 fn describes_embedded_switch(af_spec: &[u8]) -> bool {
     AttributeReader(af_spec).any(|(kind, _)| kind == IFLA_BRIDGE_FLAGS)
 }

@@ -1,14 +1,10 @@
 //! Reads the privileges of netpipe itself and of other processes from `/proc` (capabilities(7)).
 //!
-//! There are two questions. The first is what netpipe may do right now, so that it can tell the
-//! user about a missing privilege; the *effective* set answers that. The second is what a container
-//! might do, such as change its own network after `docker run --cap-add NET_ADMIN`. The *bounding*
-//! set of the container's process answers that, because it limits what executing a program can
-//! grant.
+//! The *effective* set tells what netpipe may do now. The *bounding* set tells what a container
+//! might do, because it limits what executing a program can grant.
 
 use netpipe_base::{Error, Result, ResultExt};
 
-/// A Linux capability that matters to netpipe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Capability {
     NetAdmin,
@@ -40,7 +36,6 @@ impl Capability {
         name
     }
 
-    /// Returns whether the capability's bit is set in a mask from /proc.
     fn is_in_mask(self, mask: u64) -> bool {
         let (_, number) = self.name_and_number();
         mask & (1 << number) != 0

@@ -1,12 +1,8 @@
 //! Reads control groups and their processes from the cgroup file systems (cgroups(7)).
 //!
-//! An engine puts each container into a cgroup of its own, which is a directory such as
-//! `/sys/fs/cgroup/system.slice/docker-<ID>.scope`. By walking these directories, netpipe can find
-//! a container's processes without asking the engine. A process in turn leads to the container's
-//! network namespace, and to the traffic counters that `netpipe stats` shows.
-//!
-//! Containers start and stop during such a walk, so a cgroup or process that cannot be read is
-//! treated as absent, not as an error.
+//! Engines put each container into a cgroup of its own, so a walk finds a container's processes
+//! without asking the engine. Containers start and stop during the walk, so a cgroup or process
+//! that cannot be read is treated as absent.
 
 use std::fs::{self, DirEntry};
 use std::io;
@@ -152,7 +148,6 @@ fn read_proc_file(pid: u32, name: &str) -> Option<String> {
     procfile::read(format!("/proc/{pid}/{name}")).ok()
 }
 
-/// Returns whether the process has PID 1 in its innermost PID namespace.
 fn is_init_of_pid_namespace(pid: u32) -> bool {
     // The `NSpid:` line has one PID for each nested namespace, with the innermost last, such as
     // `4711` and `1` for a container's init process.
@@ -160,7 +155,6 @@ fn is_init_of_pid_namespace(pid: u32) -> bool {
     read_proc_file(pid, "status").is_some_and(|status| status.lines().any(is_pid_one))
 }
 
-/// Returns when the process started, in clock ticks since boot.
 fn read_start_ticks(pid: u32) -> Option<u64> {
     // The start time is field 22 in proc_pid_stat(5). Count from field 3, because field 2 is the
     // command name, which may contain spaces and parentheses.

@@ -1,16 +1,8 @@
 //! Reads the resource usage of a control group, from cgroup v1 or v2. See cgroups(7), and
 //! Documentation/admin-guide/cgroup-v1 and cgroup-v2.rst in Linux.
 //!
-//! `netpipe stats` and `netpipe metrics` report the CPU, memory and disk use of containers, and
-//! take the numbers straight from each container's cgroup. The two versions of cgroups keep the
-//! same facts in different files and units. CPU time, for example, is `cpuacct.usage` in
-//! nanoseconds in v1, but the line `usage_usec` of `cpu.stat` in v2. This module hides the
-//! difference. A counter whose file is missing, as when the container has just stopped, reads as
-//! zero.
-//!
-//! Start at `CgroupControllerMounts`: `find` locates the hierarchies, `read_usage` returns the main
-//! counters, and `read_detailed_stats` the rest. The helpers below it come in pairs, `_v1` and
-//! `_v2`, in this order: memory, disk totals, detailed statistics, and I/O by device.
+//! A counter whose file is missing, as when the container has just stopped, reads as zero. Start at
+//! `CgroupControllerMounts`.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -21,10 +13,8 @@ use std::{fs, io};
 use crate::cgroup;
 use crate::procfile::OpenFileCache;
 
-/// The main counters of a cgroup.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CgroupUsage {
-    /// The total CPU time used.
     pub cpu: Duration,
     pub memory: CgroupMemoryStats,
     pub disk: DiskIoBytes,
@@ -57,7 +47,6 @@ impl CgroupMemoryStats {
     }
 }
 
-/// The total bytes read from and written to block devices.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiskIoBytes {
     pub read: u64,
@@ -94,28 +83,21 @@ pub struct CgroupDetailedStats {
     pub devices: Vec<BlockDeviceIo>,
 }
 
-/// How often and how long a cgroup was throttled because it had used up its CPU quota.
 #[derive(Debug, Clone, Copy)]
 pub struct CpuThrottling {
     pub periods: u64,
-    /// The number of periods in which the cgroup was throttled.
     pub throttled: u64,
-    /// The total time spent throttled.
     pub seconds: f64,
 }
 
-/// The bytes and operations that a cgroup has read from and written to one block device.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct BlockDeviceIo {
-    /// The device's major and minor numbers.
     pub number: (i32, i32),
     /// Bytes read.
     pub read: u64,
     /// Bytes written.
     pub written: u64,
-    /// The number of read operations.
     pub reads: u64,
-    /// The number of write operations.
     pub writes: u64,
 }
 
@@ -225,7 +207,6 @@ impl CgroupControllerMounts {
             .map(|ticks| ticks as f64 / TICKS_PER_SECOND)
     }
 
-    /// Reads the cgroup's limits, and the counters that `read_usage` leaves out.
     pub fn read_detailed_stats(&self, files: &OpenFileCache, group: &Path) -> CgroupDetailedStats {
         match self {
             Self::V1 {
@@ -264,7 +245,6 @@ fn read_cached_u64_setting(files: &OpenFileCache, group: &Path, name: &'static s
     parse_u64(&files.read_cached_setting(group, name))
 }
 
-/// Parses a cgroup stat file that has one `key value` pair per line.
 fn parse_key_value_pairs(text: &str) -> impl Iterator<Item = (&str, &str)> {
     let mut words = text.split_ascii_whitespace();
     std::iter::from_fn(move || words.next().zip(words.next()))
@@ -298,8 +278,6 @@ fn read_memory_v1(files: &OpenFileCache, group: &Path) -> CgroupMemoryStats {
 
     // The `total_` keys include the descendant cgroups.
     for (name, value) in parse_key_value_pairs(&files.read(group, "memory.stat")) {
-        // Each key selects the field that its value goes into. The value is parsed afterwards,
-        // because most lines of `memory.stat` are not needed.
         let counter = match name {
             "hierarchical_memory_limit" => {
                 memory.limit = parse_u64(value).filter(|limit| *limit < NO_MEMORY_LIMIT);
@@ -538,7 +516,6 @@ fn parse_major_minor(text: &str) -> Option<(i32, i32)> {
     Some((major.parse().ok()?, minor.parse().ok()?))
 }
 
-/// Reads a v1 cgroup's I/O by device, from one file of bytes and one of operations.
 fn read_per_device_io_v1(files: &OpenFileCache, group: &Path) -> Vec<BlockDeviceIo> {
     let mut devices: Vec<BlockDeviceIo> = Vec::new();
 

@@ -1,25 +1,8 @@
 //! Queries and deletes entries in the kernel's connection tracking (conntrack) table.
 //!
-//! The kernel decides how to translate a connection when it sees the first packet, and remembers
-//! the decision in an entry of this table, called a *flow*. Suppose a client sends UDP to the
-//! published port `192.0.2.10:5353`, which leads to a container at `10.1.0.5:53`. The flow then has
-//! two *tuples* of addresses and ports: the original direction, from the client to
-//! `192.0.2.10:5353`, and the reply direction, from `10.1.0.5:53` to the client.
-//!
-//! If another container takes the port over, netpipe changes the NAT rules, but the flow keeps
-//! leading to `10.1.0.5` for as long as the client keeps sending. The public `delete_` functions
-//! remove such outdated flows, so that the next packet meets the new rules. Each of them dumps the
-//! table with `FlowDump::fetch`, selects flows, and passes their keys to `delete_keys`. They differ
-//! in what they select:
-//!
-//! - `delete_matching_tcp_udp_flows`: the TCP and UDP flows that the caller picks.
-//! - `delete_matching_udp_flows`: the same, for UDP in one address family.
-//! - `delete_unreplied_tcp_flows`: connection attempts to a server that does not answer.
-//! - `delete_flows_by_address`: all flows of certain clients or servers.
-//! - `delete_flows_with_stale_snat`: flows that leave with an outdated source address.
-//!
-//! The other functions just read: how full the table is, how many connections each server has, and
-//! whether a ping of `netpipe trace` was translated.
+//! An entry, or *flow*, has a tuple of addresses and ports for each direction. It keeps the NAT
+//! decision of its first packet for as long as the client keeps sending, even if the rules change.
+//! The `delete_` functions remove such flows, so that the next packet meets the new rules.
 //!
 //! Source: linux/netfilter/nfnetlink_conntrack.h, net/netfilter/nf_conntrack_netlink.c.
 
@@ -114,7 +97,6 @@ const DUMP_ALL_FILTER: [u8; NFGENMSG_BYTES] = [0; NFGENMSG_BYTES];
 /// its value.
 pub const MAX_ENTRIES_SYSCTL: &str = "net/netfilter/nf_conntrack_max";
 
-/// How full a network namespace's conntrack table is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConntrackUsage {
     pub entries: u32,
@@ -197,7 +179,6 @@ impl ConntrackFlow {
     }
 }
 
-/// Returns the attributes of a dumped entry, which follow its `struct nfgenmsg`.
 fn entry_attributes(body: &[u8]) -> Option<AttributeReader<'_>> {
     body.get(NFGENMSG_BYTES..).map(AttributeReader)
 }
@@ -312,8 +293,6 @@ pub fn delete_unreplied_tcp_flows(
     let full_timeout = read_sysctl_u32("net/netfilter/nf_conntrack_tcp_timeout_syn_sent")
         .unwrap_or(DEFAULT_SYN_SENT_TIMEOUT_SECS);
     let mut filter = build_family_filter(family);
-    // Ask for the flows whose status has the bit `IPS_SEEN_REPLY` clear, which are those that the
-    // server has not answered.
     filter.put(CTA_STATUS, &0_u32.to_be_bytes());
     filter.put(CTA_STATUS_MASK, &IPS_SEEN_REPLY.to_be_bytes());
 
@@ -377,7 +356,6 @@ pub fn delete_flows_with_stale_snat(
         let entry = entry_attributes(body)?;
         let original = entry.find_nested(CTA_TUPLE_ORIG)?;
         let reply = entry.find_nested(CTA_TUPLE_REPLY)?;
-        // A flow from an address that is not in `sources` is skipped.
         let expected_source = *sources.get(&tuple_ip(original, Endpoint::Source)?)?;
 
         // Replies come from the translated destination, and go to the translated source.
@@ -398,7 +376,6 @@ fn delete_selected_flows(select: impl Fn(&[u8]) -> Option<FlowKey>) -> KernelRes
     delete_keys(&mut dump.socket, dump.flows.into_iter())
 }
 
-/// The parsed flows of a dump, and its socket for further requests.
 struct FlowDump<T> {
     socket: NetlinkSocket,
     flows: Vec<T>,
@@ -448,7 +425,6 @@ fn send_and_await_ack(
     Ok(())
 }
 
-/// Starts a request about the flows of one address family.
 fn build_family_filter(family: IpFamily) -> AttributeWriter {
     let family = match family {
         IpFamily::V4 => libc::AF_INET,
@@ -457,7 +433,6 @@ fn build_family_filter(family: IpFamily) -> AttributeWriter {
     start_request_body(family as u8)
 }
 
-/// Parses a flow if it is a TCP connection that has seen no reply.
 fn parse_unreplied_tcp_flow(body: &[u8]) -> Option<ConntrackFlow> {
     let flow = ConntrackFlow::parse(body)?;
     let is_unreplied = entry_attributes(body)?.find_be32(CTA_STATUS)? & IPS_SEEN_REPLY == 0;
@@ -471,7 +446,6 @@ fn idle_secs(body: &[u8], full_timeout: u32) -> Option<u32> {
     Some(full_timeout.saturating_sub(secs_until_expiry))
 }
 
-/// Returns whether the errno means that the kernel has no connection tracking.
 fn is_conntrack_unsupported(errno: i32) -> bool {
     matches!(errno, libc::EINVAL | libc::EPROTONOSUPPORT)
 }
@@ -575,7 +549,6 @@ pub fn is_ping_source_natted(source: IpAddr, destination: IpAddr, id: u16) -> Ke
         IpAddr::V6(_) => ECHO_TUPLE_V6,
     };
 
-    // Ask for the one flow whose original tuple is this ping, rather than dumping the table.
     let mut body = build_family_filter(layout.family);
     body.put_nested(CTA_TUPLE_ORIG, |tuple| {
         tuple.put_nested(CTA_TUPLE_IP, |addresses| {

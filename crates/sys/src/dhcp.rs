@@ -36,7 +36,6 @@ pub use lease::{Dhcp4Binding, Dhcp4ClientConfig, Dhcp4Lease};
 /// How long to wait for an ARP reply from the next hop towards the DHCP server.
 const NEXT_HOP_ARP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What an interface has obtained from one of the three ways of automatic configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DhcpOrSlaacResult {
     V4(Dhcp4Lease),
@@ -73,7 +72,6 @@ pub fn request_lease(
     }
 }
 
-/// Runs `exchange` on a new socket, until it ends or a signal arrives.
 fn run_exchange<T>(
     client_config: &Dhcp4ClientConfig,
     interrupt: &Interrupt,
@@ -92,8 +90,6 @@ fn run_exchange<T>(
     })
 }
 
-/// Builds the error for a request that has run out of time. The message says whether a server
-/// answered badly, or no server answered at all.
 fn no_lease_error(
     client_config: &Dhcp4ClientConfig,
     last_problem: Option<String>,
@@ -125,7 +121,6 @@ pub(super) async fn wait_for_interrupt(interrupt: &Interrupt) -> Error {
     }
 }
 
-/// Waits for an interrupting signal, and returns its error, or `None` if signals cannot be watched.
 async fn watch_for_interrupt(interrupt: &Interrupt) -> Option<Error> {
     let stream = interrupt.wakeup_socket()?;
     let async_fd = register_async_fd(stream.as_fd()).ok()?;
@@ -134,8 +129,6 @@ async fn watch_for_interrupt(interrupt: &Interrupt) -> Option<Error> {
         if let Err(error) = interrupt.fail_if_interrupted() {
             return Some(error);
         }
-        // Sleep until a signal makes the wakeup socket readable. The next round then returns its
-        // error.
         let mut ready = async_fd.readable().await.ok()?;
         // The wakeup socket stays readable after a signal has been cleared, so reset the readiness
         // to avoid a busy loop.
@@ -196,7 +189,6 @@ pub fn send_decline(client_config: &Dhcp4ClientConfig, lease: &Dhcp4Lease) -> Re
     )
 }
 
-/// Sends a message that gets no reply.
 fn send_once(client_config: &Dhcp4ClientConfig, path: FramePath, purpose: Purpose) -> Result<()> {
     let message = ClientMessage {
         purpose,

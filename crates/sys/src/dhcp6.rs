@@ -1,13 +1,8 @@
 //! A DHCPv6 client (RFC 8415) based on the mozim crate. It requests one non-temporary address.
 //!
-//! netpipe runs this client on a container's behalf, inside the container's network namespace.
-//! `request_lease` obtains a lease when the interface is attached, `Dhcp6RenewalClient` keeps it
-//! alive, and `send_release` returns it to the server.
-//!
-//! These can run in different processes, hours apart, so a mozim client cannot simply be kept. The
-//! caller keeps a `Dhcp6Binding` instead, with the address, the server and the remaining times,
-//! from which `build_mozim_lease` rebuilds mozim's state. In DHCPv6, clients and servers identify
-//! themselves by a DUID (DHCP unique identifier), not by a MAC or an address.
+//! It runs in the container's network namespace. Requesting, renewing and releasing can happen in
+//! different processes, hours apart, so the caller keeps a `Dhcp6Binding`, from which mozim's state
+//! is rebuilt. A *DUID* is the id of a DHCPv6 client or server.
 
 use std::net::Ipv6Addr;
 use std::time::Duration;
@@ -31,7 +26,6 @@ const OPTION_SERVERID: u16 = 2;
 #[derive(Debug, Clone)]
 pub struct Dhcp6ClientConfig<'a> {
     pub dev: &'a IfName,
-    /// The interface index of `dev`.
     pub link: u32,
     /// The link-local address from which the client sends.
     pub source: Ipv6Addr,
@@ -165,7 +159,6 @@ fn configured_uuid_to_duid(client_config: &Dhcp6ClientConfig<'_>) -> DhcpV6Duid 
     DhcpV6Duid::UUID(mozim::DhcpV6DuidUuid::new(client_config.duid))
 }
 
-/// Converts a binding into the lease that mozim renews or releases.
 fn build_mozim_lease(client_config: &Dhcp6ClientConfig<'_>, binding: &Dhcp6Binding) -> MozimLease {
     // The remaining times may have run down to 0. Raise them so that 0 < T1 <= T2 <= expiry.
     let (renew, rebind, expiry) = binding.remaining_secs;
@@ -186,7 +179,6 @@ fn build_mozim_lease(client_config: &Dhcp6ClientConfig<'_>, binding: &Dhcp6Bindi
     lease
 }
 
-/// Tells the server that the leased address is no longer needed.
 pub fn send_release(client_config: &Dhcp6ClientConfig<'_>, binding: &Dhcp6Binding) -> Result<()> {
     new_current_thread_runtime()?.block_on(async {
         let mut client = init_mozim_client(client_config).await?;
@@ -195,7 +187,6 @@ pub fn send_release(client_config: &Dhcp6ClientConfig<'_>, binding: &Dhcp6Bindin
     })
 }
 
-/// A long-running client that renews a lease, and requests a new one if it has none.
 pub(super) struct Dhcp6RenewalClient {
     client: DhcpV6Client,
     has_lease: bool,
@@ -233,7 +224,6 @@ impl Dhcp6RenewalClient {
                     self.has_lease = true;
                     return DhcpClientEvent::Leased6(Dhcp6Lease::from(&*lease));
                 }
-                // The client is looking for a server, so it has no lease.
                 Ok(DhcpV6State::Solicit) => {}
                 Ok(_) => continue,
                 // The client failed, for example because the link is down or has lost its address.
@@ -244,8 +234,7 @@ impl Dhcp6RenewalClient {
                 }
             }
 
-            // The client has no lease now. Report the loss if it had one before. Otherwise, keep
-            // looking for a server.
+            // The client has no lease now.
             if self.has_lease {
                 self.has_lease = false;
                 return DhcpClientEvent::Lost6;

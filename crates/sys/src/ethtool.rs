@@ -1,9 +1,7 @@
 //! Reads and sets an interface's offload features (`SIOCETHTOOL`, netdevice(7), ethtool(8)).
 //!
-//! A veth normally leaves the checksums of outgoing packets for the hardware to fill in. When Open
-//! vSwitch switches in user space, it reads the frames as they are, and nothing completes them.
-//! netpipe then does the equivalent of `ethtool -K eth1 tx off` on the container's end, so that the
-//! kernel computes the checksums.
+//! A veth leaves the checksums of outgoing packets to the hardware. When Open vSwitch switches in
+//! user space, nothing completes them, so netpipe turns the offload off on the container's end.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -12,7 +10,6 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 
 use netpipe_spec::IfName;
 
-/// The ethtool command that reads whether transmit checksum offload is on (linux/ethtool.h).
 const ETHTOOL_GTXCSUM: u32 = 0x16;
 const ETHTOOL_STXCSUM: u32 = 0x17;
 

@@ -1,19 +1,10 @@
-//! Subscribes the agent, netpipe's daemon, to the kernel's network notifications.
+//! Subscribes the agent to the kernel's network notifications (rtnetlink(7)) and firewall changes.
 //!
-//! `netpipe agent` repairs what netpipe has set up. When someone runs `ip link del br0` or
-//! `nft flush ruleset`, the agent should notice at once, and without polling.
-//! `RtnetlinkSubscription` receives the multicast groups of rtnetlink(7), and
-//! `FirewallSubscription` learns of firewall changes. The events say little more than where
-//! something has changed, and the agent then looks for itself.
-//!
-//! One socket on the host can also hear other network namespaces, such as those of containers. The
-//! kernel tags their notifications with an *nsid*, the number by which the host's namespace refers
-//! to the other one.
-//!
-//! Much of the work here is to avoid waking the agent for nothing. Ordinary ARP traffic is dropped
-//! by a filter in the kernel, and the routes of daemons such as BIRD are skipped. netpipe's own
-//! changes cause notifications too. Each notification carries the netlink *port id* of the socket
-//! that caused it, so netpipe makes some changes from fixed port ids, and ignores those here.
+//! An event says little more than where something has changed; the agent then looks for itself.
+//! Notifications from another namespace carry its *nsid*, the host's number for it. So as not to
+//! wake the agent for nothing, a kernel filter drops ARP traffic, the routes of routing daemons are
+//! skipped, and netpipe makes some of its changes from fixed netlink port ids that are ignored
+//! here.
 
 use std::collections::BTreeSet;
 use std::io::{self, IoSliceMut};
@@ -75,7 +66,6 @@ pub const MESH_SYNC_NETLINK_PORT_ID: u32 = 0x6e70_6661;
 pub(super) const IGNORED_NETLINK_PORT_IDS: Range<u32> =
     MESH_SYNC_NETLINK_PORT_ID..MESH_SYNC_NETLINK_PORT_ID + 64;
 
-/// A change that the kernel has reported.
 #[derive(Debug)]
 pub enum RtnetlinkEvent {
     /// A link on the host was created, or may have changed.
@@ -102,7 +92,6 @@ pub enum RtnetlinkEvent {
     Overflow,
 }
 
-/// Opens a netlink socket that receives the multicast `groups` of `protocol`.
 pub(super) fn open_subscribed_socket(protocol: i32, groups: &[u32]) -> io::Result<Socket> {
     let socket = Socket::new(protocol)?;
     // The port id 0 lets the kernel choose one.
@@ -113,7 +102,6 @@ pub(super) fn open_subscribed_socket(protocol: i32, groups: &[u32]) -> io::Resul
     Ok(socket)
 }
 
-/// A socket that receives the kernel's notifications about links, addresses and routes.
 pub struct RtnetlinkSubscription {
     socket: Socket,
     datagram: Vec<u8>,
@@ -183,8 +171,6 @@ impl RtnetlinkSubscription {
                 Ok(received) => received,
                 Err(Errno::EAGAIN) => break,
                 Err(Errno::EINTR) => continue,
-                // The kernel had to drop notifications. Report that, and go on with those that
-                // remain.
                 Err(Errno::ENOBUFS) => {
                     events.push(RtnetlinkEvent::Overflow);
                     continue;
@@ -218,7 +204,6 @@ impl RtnetlinkSubscription {
     /// Parses the datagram in the receive buffer. Returns `None` for a notification that is ignored.
     fn parse_received_event(&self, received: ReceivedDatagram) -> Option<RtnetlinkEvent> {
         let datagram = &self.datagram[..received.length];
-        // A notification is the host's if it has no nsid, or the nsid that the host has for itself.
         match received.source_nsid {
             None => parse_host_netns_event(datagram),
             Some(nsid) if self.is_host_nsid(nsid) => parse_host_netns_event(datagram),
@@ -232,7 +217,6 @@ impl RtnetlinkSubscription {
         }
     }
 
-    /// Returns whether `nsid` refers to the host's own namespace.
     pub fn is_host_nsid(&self, nsid: i32) -> bool {
         Some(nsid) == self.host_nsid
     }
@@ -249,7 +233,6 @@ fn sender_port_id(header: &[u8]) -> u32 {
     u32::from_ne_bytes([header[12], header[13], header[14], header[15]])
 }
 
-/// What `recvmsg` reports about a datagram.
 #[derive(Clone, Copy)]
 struct ReceivedDatagram {
     length: usize,
@@ -257,7 +240,6 @@ struct ReceivedDatagram {
     source_nsid: Option<i32>,
 }
 
-/// Receives one datagram without blocking.
 fn receive_with_nsid(socket: &Socket, datagram: &mut [u8]) -> nix::Result<ReceivedDatagram> {
     let mut buffers = [IoSliceMut::new(datagram)];
     let mut control = nix::cmsg_space!(i32);
@@ -336,8 +318,6 @@ fn parse_host_netns_event(datagram: &[u8]) -> Option<RtnetlinkEvent> {
             let is_from_daemon = ROUTING_DAEMON_PROTOCOLS.contains(body.get(RTM_PROTOCOL_OFFSET)?);
             (!is_from_daemon).then_some(RtnetlinkEvent::Routing)
         }
-        // Anything else in the subscribed groups, such as a new address or a rule, counts as a
-        // routing change.
         _ => Some(RtnetlinkEvent::Routing),
     }
 }
@@ -453,8 +433,6 @@ impl FirewallSubscription {
             // arrives separately.
             let mut header = [0; NLMSGHDR_BYTES];
             let nsid = match receive_with_nsid(socket, &mut header) {
-                // Skip netpipe's own nftables changes that were sent from one of the ignored
-                // netlink port ids.
                 Ok(_) if IGNORED_NETLINK_PORT_IDS.contains(&sender_port_id(&header)) => continue,
                 Ok(received) => received.source_nsid,
                 Err(Errno::EAGAIN) => break,

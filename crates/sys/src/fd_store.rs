@@ -1,15 +1,9 @@
 //! Keeps file descriptors open across a restart of this process (sd_listen_fds(3), sd_notify(3)).
 //!
-//! netpipe's DNS server, for example, answers the queries of containers. If its sockets closed
-//! during `systemctl restart`, those queries would be refused. So the server gives a copy of each
-//! socket to systemd's *descriptor store*. The socket stays open, requests queue in it, and systemd
-//! passes it to the next process. A socket that systemd itself has opened for the service, the
-//! *activation socket*, arrives in the same way. When netpipe restarts itself to apply new
-//! settings, `reexec_with_stored_fds` plays systemd's part.
-//!
-//! `store_fd_for_next_process` stores a descriptor under a name. The next process inherits it as
-//! *unclaimed*, and *claims* it once with `claim_inherited_fd`. Both return a guard, whose drop
-//! removes the descriptor from the store.
+//! Copies of sockets stay in systemd's *descriptor store*, so that requests queue in them during a
+//! restart. An *activation socket*, which systemd itself has opened, arrives in the same way. When
+//! netpipe restarts itself, `reexec_with_stored_fds` plays systemd's part. An inherited descriptor
+//! is *unclaimed* until `claim_inherited_fd` takes it, which works once.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -133,7 +127,6 @@ pub fn reexec_with_stored_fds() -> Error {
     Error::failed("cannot start again with the new settings").with_cause(command.exec())
 }
 
-/// Builds the command that starts this program with its current arguments.
 fn command_for_this_program() -> Command {
     let executable = env::current_exe().unwrap_or_default();
     // After an upgrade, the path ends in " (deleted)". Without that suffix, it names the new
@@ -189,7 +182,6 @@ fn inherited_fd_numbers() -> Vec<RawFd> {
     }
 }
 
-/// Takes ownership of the inherited descriptors, and returns them by name.
 fn adopt_inherited_fds() -> BTreeMap<String, StoredFd> {
     let names = env::var("LISTEN_FDNAMES").unwrap_or_default();
     let mut stored_fds = BTreeMap::new();
@@ -230,7 +222,6 @@ impl Drop for StoredFdGuard {
     }
 }
 
-/// What systemd is asked to do with the descriptors of one name.
 #[derive(Clone, Copy)]
 enum StoreAction {
     Store,

@@ -1,14 +1,9 @@
 //! Connections whose first request survives a restart, so that the next process can answer it.
 //!
-//! Suppose Docker asks netpipe's network driver to connect a container, and netpipe's daemon is
-//! restarted before it has answered. Normally the connection would close and the call would fail.
-//! Keeping the socket open is not enough either, because the old process has already read the
-//! request, so the new one would find nothing to answer.
-//!
-//! So a connection has two phases. First it is *peeking*: the request is read with `MSG_PEEK` and
-//! stays queued in the socket, while systemd holds a copy of the socket for the next process (see
-//! `fd_store`). When the response begins, the request is drained, and the connection becomes an
-//! ordinary stream. The server on top just sees `AsyncRead` and `AsyncWrite`.
+//! Keeping the socket open is not enough, because the old process would have read the request. So a
+//! connection first *peeks*: it reads with `MSG_PEEK` while systemd holds a copy of the socket (see
+//! `fd_store`). When the response begins, the request is drained, and it becomes an ordinary
+//! stream.
 
 use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};

@@ -1,12 +1,8 @@
 //! Reads and changes forwarding database (FDB) entries (bridge(8)): the port on which a bridge has
 //! seen each MAC, and the remote hosts to which a VXLAN link sends frames.
 //!
-//! A VXLAN link can have many peers, and its FDB decides which of them gets a frame. After
-//! `netpipe tunnel peer add vx10 192.0.2.30`, that host must get the broadcast, multicast and
-//! unknown unicast frames of `vx10`. The kernel expresses this as an entry for the MAC
-//! `00:00:00:00:00:00`, called a *flood entry*, with `192.0.2.30` as one of its destinations. An
-//! entry for a real MAC leads to a single host. Either the link learns it from traffic, or netpipe
-//! sets it because it knows where the container runs.
+//! A *flood entry* is one for the all-zero MAC. Its destinations get the link's broadcast,
+//! multicast and unknown unicast frames. An entry for a real MAC leads to a single host.
 //!
 //! `link`, `port` and `bridge` are interface indexes. A `delete_` function that returns a `bool`
 //! returns whether the entry existed.
@@ -46,7 +42,6 @@ const STATIC_NUD_STATES: u16 = libc::NUD_PERMANENT | libc::NUD_NOARP;
 /// The link index, MAC and IP address of a permanent entry.
 type PermanentEntry = (u32, Mac, IpAddr);
 
-/// The body of a neighbour message, split into the fields of `struct ndmsg` and the attributes.
 struct RawNeighbourEntry<'a> {
     link: u32,
     state: u16,
@@ -102,7 +97,6 @@ impl<'a> RawNeighbourEntry<'a> {
     }
 }
 
-/// Builds an FDB message that names no link and no entry.
 fn build_empty_fdb_message() -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Bridge;
@@ -113,7 +107,6 @@ fn build_empty_fdb_message() -> NeighbourMessage {
     message
 }
 
-/// Builds the request that dumps the FDB entries of all links.
 fn build_dump_request() -> RouteNetlinkMessage {
     RouteNetlinkMessage::GetNeighbour(build_empty_fdb_message())
 }
@@ -149,12 +142,10 @@ fn build_vxlan_entry(link: u32, mac: Mac, remote: IpAddr) -> NeighbourMessage {
     message
 }
 
-/// Makes a VXLAN link flood frames to `remote`, besides any other hosts.
 pub fn add_flood_entry(netlink: &mut NetlinkSocket, link: u32, remote: IpAddr) -> KernelResult<()> {
     set_vxlan_remote_for_mac(netlink, link, Mac(FLOOD_MAC), remote)
 }
 
-/// Stops a VXLAN link from flooding frames to `remote`.
 pub fn delete_flood_entry(
     netlink: &mut NetlinkSocket,
     link: u32,
@@ -163,7 +154,6 @@ pub fn delete_flood_entry(
     delete_vxlan_remote_for_mac(netlink, link, Mac(FLOOD_MAC), remote)
 }
 
-/// Lists the hosts to which a VXLAN link floods frames.
 pub fn list_flood_remotes(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<Vec<IpAddr>> {
     dump_entries_of_link(netlink, link, |entry| {
         if entry.mac()? != Mac(FLOOD_MAC) {
@@ -185,7 +175,6 @@ pub fn add_duplicate_flood_entry(
     netlink.send_change(&message, NLM_F_CREATE | NLM_F_APPEND)
 }
 
-/// Deletes the entry that `add_duplicate_flood_entry` has added.
 pub fn delete_duplicate_flood_entry(
     netlink: &mut NetlinkSocket,
     link: u32,
@@ -224,7 +213,6 @@ pub fn set_vxlan_remote_for_mac(
     netlink.send_change(&message, NLM_F_CREATE | mode)
 }
 
-/// Stops a VXLAN link from sending frames for `mac` to `remote`.
 pub fn delete_vxlan_remote_for_mac(
     netlink: &mut NetlinkSocket,
     link: u32,
@@ -242,8 +230,6 @@ pub fn delete_learned_from_remote(
     link: u32,
     remote: IpAddr,
 ) -> KernelResult<()> {
-    // Find the MACs that the link has learned from this host, and then delete their entries one by
-    // one. Static entries stay.
     let learned_macs = dump_entries_of_link(netlink, link, |entry| {
         let is_learned_from_remote = !entry.is_static() && entry.destination() == Some(remote);
         if is_learned_from_remote {
@@ -294,7 +280,6 @@ pub fn is_mac_pinned(
     Ok(is_pinned == Some(true))
 }
 
-/// Flushes the MACs that a bridge has learned on a port.
 pub fn flush_macs_learned_on_port(netlink: &mut NetlinkSocket, port: u32) -> KernelResult<()> {
     let mut message = LinkMessage::default();
     message.header.index = port;
@@ -339,7 +324,6 @@ pub(super) fn parse_dynamic_entry(body: &[u8]) -> Option<(u32, IpAddr)> {
     Some((entry.link, entry.destination()?))
 }
 
-/// An entry in a bridge's forwarding table: the port on which a MAC was seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BridgeFdbEntry {
     pub mac: Mac,
@@ -352,7 +336,6 @@ pub struct BridgeFdbEntry {
     pub age_secs: Option<u32>,
 }
 
-/// Lists the learned and static entries in a bridge's forwarding table.
 pub fn list_bridge_entries(
     netlink: &mut NetlinkSocket,
     bridge: u32,

@@ -28,7 +28,6 @@ const PARENT_PEER_NAME: &str = "parent1";
 /// An interface index that no link has.
 const NO_LINK: u32 = 0;
 
-/// A private network namespace in which test links and qdiscs are created.
 #[derive(Debug)]
 pub struct ScratchNetns {
     netlink: NetlinkSocket,
@@ -138,9 +137,7 @@ fn create_link(netlink: &mut NetlinkSocket, message: LinkMessage) -> KernelResul
     netlink.create_object(&RouteNetlinkMessage::NewLink(message))
 }
 
-/// The names of a link feature in netpipe, in the kernel and in the kernel's build configuration.
 struct FeatureNames {
-    /// The name that netpipe shows.
     name: &'static str,
     /// The link's `IFLA_INFO_KIND`.
     link_kind: &'static str,
@@ -263,7 +260,6 @@ impl KernelLinkFeature {
     }
 }
 
-/// A queueing discipline that a kernel may lack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QdiscKind {
     Tbf,

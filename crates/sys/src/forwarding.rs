@@ -1,11 +1,8 @@
 //! The sysctls that decide whether the host forwards packets (see
 //! `Documentation/networking/ip-sysctl.rst` in Linux).
 //!
-//! The host must forward when it routes for containers, as after `netpipe network add` with
-//! `--nat`. Linux has a global switch and one for each interface, and the two families combine them
-//! differently. For IPv4, the switch of the interface on which a packet arrives decides. For IPv6,
-//! either switch is enough. `find_disabled_sysctl` applies these rules, so that netpipe can name
-//! the setting that stops a packet.
+//! For IPv4, the switch of the interface on which a packet arrives decides. For IPv6, either that
+//! or the global one is enough.
 
 use crate::firewall::IpFamily;
 use crate::sysctl;
@@ -51,12 +48,10 @@ pub fn find_disabled_sysctl(family: IpFamily, link: &str) -> Option<String> {
         // IPv4 checks only the per-interface sysctl; writing the global sysctl merely sets the
         // value of every interface.
         IpFamily::V4 => (read_switch(&link_key) == Switch::Off).then_some(link_key),
-        // For IPv6, the global sysctl is enough.
         IpFamily::V6 => None,
     }
 }
 
-/// The state of a boolean sysctl.
 #[derive(PartialEq, Eq)]
 enum Switch {
     On,

@@ -1,14 +1,9 @@
 //! Moves a containerised process into the host's mount namespace, so that it sees the host's files.
 //!
-//! netpipe can run as a sidecar: a container of a Compose project that sets up the network of the
-//! other containers. It then needs the host's files, such as netpipe's state directory and the
-//! engine's files. If the container shares the host's PID namespace, PID 1 is the host's init, and
-//! netpipe can enter its mount namespace through `/proc/1/ns/mnt`.
-//!
-//! After that move, the container's own paths stop working. A file that the container sees as
-//! `/config/site.yaml` may be `/srv/shop/site.yaml` on the host, or may exist only in the image. So
-//! such paths are translated beforehand, and the container's root directory is kept open, through
-//! which `path_into_own_container_root` still reaches them.
+//! As a Compose sidecar, netpipe needs the host's state directory and the engine's files. If the
+//! container shares the host's PID namespace, netpipe can enter the mount namespace of PID 1. The
+//! container's own paths then stop working, so they are translated beforehand, and its root
+//! directory is kept open for `path_into_own_container_root`.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -33,7 +28,6 @@ struct ContainerFilesystem {
 }
 
 impl ContainerFilesystem {
-    /// Records the calling process's current view of the file system.
     fn capture() -> io::Result<Self> {
         Ok(Self {
             root: File::open("/")?,
@@ -102,7 +96,6 @@ fn find_host_paths(files: Vec<PathBuf>) -> HostPaths {
     host_paths
 }
 
-/// Enters the container's mount `namespace` again, and restores the working directory.
 fn return_to_container(namespace: File, container: &ContainerFilesystem) -> io::Result<()> {
     setns(namespace, CloneFlags::CLONE_NEWNS)?;
     env::set_current_dir(&container.working_directory)

@@ -1,10 +1,7 @@
 //! Finds out which kernel module a link kind needs, and whether that module is loaded. Loads
 //! nothing.
 //!
-//! Creating the first GRE link makes the kernel load `ip_gre`, and that has visible effects, such
-//! as a new device `gre0` in each namespace. `netpipe doctor` and `netpipe tunnel add` therefore
-//! want to know in advance whether a module would be loaded. The answer comes from comparing the
-//! indexes of the installed modules, in `/lib/modules/<RELEASE>`, with `/proc/modules`.
+//! Loading has visible effects: `ip_gre`, for example, creates a device `gre0` in each namespace.
 
 use std::fs;
 

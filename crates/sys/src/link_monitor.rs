@@ -1,10 +1,8 @@
 //! Waits for changes to the namespace's links, using the rtnetlink(7) multicast group
 //! `RTNLGRP_LINK`, which needs no privilege.
 //!
-//! Some commands must wait for a link, for example until an interface appears in a container, or
-//! until a NIC is back on the host. Instead of polling, the caller subscribes, checks the links,
-//! sleeps in `wait_for_change`, and checks again. Because the caller reads the current state each
-//! time, the notifications are never parsed, and it does no harm if the kernel drops some.
+//! The caller subscribes, checks the links, waits, and checks again. So the notifications are never
+//! parsed, and it does no harm if the kernel drops some.
 
 use std::io::{self, ErrorKind};
 use std::os::fd::AsFd;
@@ -21,7 +19,6 @@ use crate::signal::Interrupt;
 /// returning.
 const MAX_DISCARDS_PER_CALL: u32 = 256;
 
-/// A subscription that tells when links change, but not how.
 pub struct LinkMonitor {
     socket: Socket,
 }
@@ -33,12 +30,10 @@ impl LinkMonitor {
         Self::subscribe_to_groups(&[RTNLGRP_LINK])
     }
 
-    /// Subscribes to changes of links, and of their IPv6 addresses.
     pub fn subscribe_with_ipv6_addresses() -> io::Result<Self> {
         Self::subscribe_to_groups(&[RTNLGRP_LINK, RTNLGRP_IPV6_IFADDR])
     }
 
-    /// Subscribes to changes of links, and of their IPv4 and IPv6 addresses.
     pub fn subscribe_with_addresses() -> io::Result<Self> {
         Self::subscribe_to_groups(&[RTNLGRP_LINK, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR])
     }

@@ -1,18 +1,9 @@
 //! Lists the sockets that occupy a port in the calling thread's network namespace, and reserves
 //! ports.
 //!
-//! When a user publishes a container's port as `8080:80`, netpipe does so with a NAT rule. The
-//! kernel sees no conflict between that rule and a web server that already listens on the host's
-//! port 8080, so the rule would silently take the server's traffic. netpipe therefore looks for
-//! such a socket first, and names its process. To keep a server from starting on that port later,
-//! netpipe also binds a socket of its own, which receives nothing. That socket is called a
-//! *reservation*, and the lists omit it.
-//!
-//! The file has four parts: the lists, reservations, sock_diag, and a fallback to `/proc` for UDP.
-//! The lists differ in which TCP sockets they cover. For UDP, each covers the unconnected sockets.
-//!
-//! - `list_bound_ports` and its variants: those that listen, and those that are merely bound.
-//! - `list_listen_addresses`: just those that listen, which is faster.
+//! The NAT rule of a published port would silently take the traffic of a server on that port, so
+//! netpipe looks for such a socket first. To keep a server from starting there later, it binds a
+//! socket that receives nothing, called a *reservation*. The lists omit those.
 //!
 //! Uses sock_diag(7) (linux/inet_diag.h) rather than /proc/net/tcp, which lists every connection
 //! and does not show whether a socket bound to `::` also accepts IPv4.
@@ -220,8 +211,6 @@ impl BoundSocket {
     fn conflicts_with_address(&self, address: IpAddr) -> bool {
         let is_wildcard = self.address.is_unspecified() || address.is_unspecified();
         let is_same_family = self.address.is_ipv4() == address.is_ipv4();
-        // There are three ways to conflict: the socket is bound to `::` for both families, the
-        // addresses are equal, or one of them is the wildcard of the other's family.
         self.is_dual_stack || self.address == address || (is_wildcard && is_same_family)
     }
 }
@@ -239,7 +228,6 @@ pub fn reserve_port_by_binding(transport: L4Protocol, address: SocketAddr) -> Op
     }
 }
 
-/// When a socket has SO_REUSEADDR set.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum AddressReuse {
     Never,
@@ -247,7 +235,6 @@ enum AddressReuse {
     DuringBind,
 }
 
-/// Opens a socket that is bound to `address` and to the link with the index `ifindex`.
 fn open_bound_socket(
     transport: L4Protocol,
     address: SocketAddr,
@@ -281,7 +268,6 @@ fn open_bound_socket(
     Ok(fd)
 }
 
-/// Opens an unbound socket for only the family of `address`.
 fn open_single_family_socket(transport: L4Protocol, address: SocketAddr) -> nix::Result<OwnedFd> {
     let family = if address.is_ipv6() {
         AddressFamily::Inet6
@@ -322,7 +308,6 @@ pub(crate) fn build_inet_diag_request(
     body
 }
 
-/// Parses the IP address at `offset` in a `struct inet_diag_msg`.
 pub(crate) fn parse_inet_diag_address(
     header: &[u8; INET_DIAG_MSG_BYTES],
     offset: usize,
@@ -357,7 +342,6 @@ fn is_udp_port_reserved(address: SocketAddr) -> bool {
     can_bind(other_nonexistent_link) && !can_bind(NONEXISTENT_IFINDEX)
 }
 
-/// Asks sock_diag for the sockets of one family whose state is in the bitmask `states`.
 fn dump_sockets(family: u8, transport: L4Protocol, states: u32) -> KernelResult<Vec<BoundSocket>> {
     let body = build_inet_diag_request(family, transport, states);
     let request = NetlinkRequest::new(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &body);
@@ -385,7 +369,6 @@ fn find_unreserved_udp_sockets(
         .collect()
 }
 
-/// Describes the first process found that has the socket with this inode open.
 fn describe_socket_process(inode: u32) -> Option<String> {
     // In `/proc/<PID>/fd`, a socket is a symlink whose target names the socket's inode.
     let fd_target = format!("socket:[{inode}]");
@@ -393,7 +376,6 @@ fn describe_socket_process(inode: u32) -> Option<String> {
     processes.find_map(|process| describe_process_if_holding(&process, Path::new(&fd_target)))
 }
 
-/// Describes the process of an entry in /proc, if one of its descriptors links to `socket`.
 fn describe_process_if_holding(process: &fs::DirEntry, socket: &Path) -> Option<String> {
     let pid: u32 = process.file_name().to_str()?.parse().ok()?;
     let mut fds = fs::read_dir(process.path().join("fd")).ok()?.flatten();

@@ -1,10 +1,7 @@
 //! Locks between the netpipe processes on one host: flock(2) on files in the state directory.
 //!
-//! Two `netpipe attach` commands, or a command and netpipe's daemon, may want to change `br0` at
-//! the same time. Each first takes the lock with the *class* `bridge`, which is the kind of object,
-//! and the *name* `br0`. The second one waits, tells the user whom it is waiting for, and gives up
-//! after about 30 seconds. The kernel releases the lock of a process that dies, so a crash leaves
-//! no stale lock.
+//! A lock has a *class*, such as `bridge`, and a *name*, such as `br0`. The kernel releases the
+//! lock of a process that dies, so a crash leaves no stale lock.
 //!
 //! There are two kinds of lock:
 //!
@@ -148,7 +145,6 @@ fn acquire_with_timeout(
     if !interrupt.wait_readable(&thread_done, wait_notice::NOTICE_DELAY)? {
         keep_waiting_or_fail(&thread_done, inode, name, interrupt)?;
     }
-    // The thread is done by now, so joining it does not block.
     match thread.join() {
         Ok(result) => result.map_err(|errno| lock_failed_error(path, errno)),
         Err(panic) => std::panic::resume_unwind(panic),
@@ -217,7 +213,6 @@ fn announce_and_wait(
     interrupt.wait_readable(thread_done, LOCK_WAIT_TIMEOUT)
 }
 
-/// The process that holds a contended lock.
 struct LockHolder {
     /// `None` if the process could not be found.
     pid: Option<u32>,

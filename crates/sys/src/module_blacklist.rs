@@ -1,10 +1,7 @@
 //! Finds out why the kernel would refuse to load an installed module (modprobe.d(5),
 //! kernel-parameters.txt). Changes nothing.
 //!
-//! The kernel normally loads a module such as `ip_gre` when the first link of that kind is created.
-//! A hardened host may forbid that, with a sysctl, a boot option, or a line such as
-//! `install gre /bin/true` in `/etc/modprobe.d`. The user would then just see "not supported".
-//! `netpipe doctor` uses this module to name the setting that is responsible.
+//! The user would just see "not supported", so `netpipe doctor` names the responsible setting.
 
 use std::collections::BTreeMap;
 use std::fs;

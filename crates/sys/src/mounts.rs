@@ -1,11 +1,9 @@
 //! Lists the mounts that the calling thread sees (proc_pid_mountinfo(5)), and uses them to
 //! translate a container's paths to the host's.
 //!
-//! Suppose netpipe runs in a container that was started with `--pid host -v /srv/shop:/config`, and
-//! is given the file `/config/site.yaml`. The container's mount table says that `/config` shows the
-//! directory `/srv/shop` of some device, and the table of PID 1 says where the host has mounted
-//! that device. From the two, `path_on_host` arrives at `/srv/shop/site.yaml`, and checks that this
-//! is really the same file.
+//! For a container that shares the host's PID namespace, its own mount table says which directory
+//! of which device a path shows, and the table of PID 1 says where the host has mounted that
+//! device.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -18,7 +16,6 @@ use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-/// One line of a mountinfo file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MountInfo {
     pub id: u64,
@@ -86,8 +83,6 @@ fn candidate_host_paths(
 
     let mut candidates = Vec::new();
     for host_mount in host_mounts {
-        // A mount on the host can show the file if it is of the same file system, and the directory
-        // that it shows contains the file.
         if host_mount.device == own_mount.device
             && let Ok(relative) = path_in_filesystem.strip_prefix(&host_mount.root)
         {

@@ -1,9 +1,6 @@
 //! Manages entries in the kernel's ARP and NDP neighbour tables (rtnetlink(7), ip-neighbour(8)).
 //!
-//! The kernel normally fills these tables by asking on the link. netpipe adds permanent entries
-//! where it already knows the MAC, as in a tenant's router, and proxy entries where one link must
-//! answer for an IPv6 address of another. Each `link` here is an interface index in the namespace
-//! of the netlink socket.
+//! Each `link` is an interface index in the namespace of the netlink socket.
 
 use std::net::{IpAddr, Ipv6Addr};
 

@@ -69,8 +69,6 @@ pub fn escape_invalid_utf8(bytes: &[u8]) -> String {
 }
 
 /// Speeds up reading files such as cgroup statistics, which take longer to open than to read.
-///
-/// The module's documentation describes its two modes.
 #[derive(Debug, Default)]
 pub struct OpenFileCache {
     entries: RwLock<FileCacheEntries>,
@@ -100,7 +98,6 @@ struct FileCacheEntries {
 }
 
 impl FileCacheEntries {
-    /// Keeps `file` open, in place of any earlier file with this name.
     fn insert_open_file(&mut self, directory: &Path, name: &'static str, file: File) {
         let files = self.open.entry(directory.into()).or_default();
         let is_new = files.iter().all(|(file_name, _)| *file_name != name);
@@ -111,7 +108,6 @@ impl FileCacheEntries {
         }
     }
 
-    /// Remembers the `text` that has just been read from a settings file.
     fn insert_setting(&mut self, directory: &Path, name: &'static str, text: String) {
         let files = self.settings.entry(directory.into()).or_default();
         files.retain(|(file_name, _)| *file_name != name);
@@ -119,8 +115,6 @@ impl FileCacheEntries {
     }
 }
 
-/// Returns what `cache` has for the file `name` in `directory`: an open file, or a setting's
-/// contents.
 fn find_cached_file<'d, T>(
     cache: &'d FilesByDirectory<T>,
     directory: &Path,
@@ -130,7 +124,6 @@ fn find_cached_file<'d, T>(
     files.find_map(|(file_name, value)| (*file_name == name).then_some(value))
 }
 
-/// How long the cached contents of a rarely changing settings file stay valid.
 const SETTING_CACHE_TTL: Duration = Duration::from_mins(1);
 
 /// Raises the soft limit on open files to the hard limit, and returns the resulting limit.
@@ -213,8 +206,6 @@ impl OpenFileCache {
             .unwrap_or_default()
     }
 
-    /// Reads from the open file if there is one. Otherwise opens the file, and keeps it open if the
-    /// cache has room.
     fn read_and_keep_open(&self, directory: &Path, name: &'static str) -> String {
         let entries = self.lock_for_read();
         // If the cached file cannot be read, its cgroup was probably deleted. Reopen the file,
@@ -255,7 +246,6 @@ impl OpenFileCache {
             return text.clone();
         }
 
-        // `self::read` is the module's plain function, which does not keep the file open.
         let text = self::read(directory.join(name)).unwrap_or_default();
         self.lock_for_write()
             .insert_setting(directory, name, text.clone());

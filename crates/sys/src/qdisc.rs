@@ -1,20 +1,9 @@
 //! Reads and configures queueing disciplines (qdiscs), which delay, rate-limit, drop or corrupt the
 //! packets that a link sends (tc(8), linux/pkt_sched.h, linux/rtnetlink.h).
 //!
-//! `netpipe shape netns:blue eth1 --rate 10mbit --delay 100ms` uses two kinds of qdisc. A *netem*
-//! provides the delay, and a *tbf* (token bucket filter) limits the rate. They are arranged in one
-//! of three ways:
-//!
-//! - Just a delay or loss: the netem is the link's root qdisc.
-//! - Just a rate: the tbf is the root qdisc.
-//! - Both: the netem is the root qdisc, and the tbf is its child.
-//!
-//! The user may have run `tc` on the same link, and netpipe must not mistake that work for its own.
-//! A qdisc has no name or comment, so netpipe recognises its own by their handles, `6e70:` and
-//! `6e71:`, and calls all others *foreign*.
-//!
-//! `list` and `classify_root_qdisc_ownership` read the qdiscs, `set_netem` and `set_tbf` write
-//! them, and the encoding of their options follows.
+//! netpipe uses a netem for delay and loss, and a tbf (token bucket filter) for the rate. Either is
+//! the link's root qdisc; with both, the tbf is the netem's child. A qdisc has no name or comment,
+//! so netpipe recognises its own by their handles, and calls all others *foreign*.
 
 use std::fmt;
 
@@ -108,7 +97,6 @@ pub struct Netem {
     pub has_foreign_options: bool,
 }
 
-/// The parameters of a token bucket filter (tbf), the qdisc that limits a link's rate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tbf {
     /// The rate in bytes per second.
@@ -204,7 +192,6 @@ impl ShapingQdiscs {
     pub fn matches_within_rounding(&self, actual: &Self) -> bool {
         let tbf_matches = match (&self.tbf, &actual.tbf) {
             (Some(expected), Some(actual)) => expected.matches_within_rounding(actual),
-            // At least one side has no tbf, so they match only if neither has one.
             (expected, actual) => expected.is_none() && actual.is_none(),
         };
         tbf_matches && self.netem == actual.netem
@@ -279,7 +266,6 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Qdisc>> {
     netlink.dump_with_parser(&request, parse_qdisc_message)
 }
 
-/// Finds out from the dump `qdiscs` who has configured the root qdisc of `link`.
 pub fn classify_root_qdisc_ownership(qdiscs: &[Qdisc], link: u32) -> RootQdiscOwnership {
     let Some(root) = find_configured_qdisc(qdiscs, link, TC_H_ROOT) else {
         return RootQdiscOwnership::KernelDefault;
@@ -315,12 +301,10 @@ fn find_configured_qdisc(qdiscs: &[Qdisc], link: u32, parent: u32) -> Option<&Qd
 }
 
 impl Qdisc {
-    /// Returns the options if this is netpipe's netem.
     fn netpipe_netem(&self) -> Option<Netem> {
         self.netem.filter(|_| self.handle == NETEM_HANDLE)
     }
 
-    /// Returns the options if this is netpipe's tbf.
     fn netpipe_tbf(&self) -> Option<Tbf> {
         self.tbf.filter(|_| self.handle == TBF_HANDLE)
     }
@@ -379,7 +363,6 @@ pub fn ensure_ingress_qdisc(netlink: &mut NetlinkSocket, link: u32) -> KernelRes
 }
 
 pub fn has_ingress_filters(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<bool> {
-    // Ask for all filters (handle 0) whose parent is the ingress qdisc.
     let filters = RouteNetlinkMessage::GetFilter(build_tc_message(link, 0, INGRESS_HANDLE));
     Ok(!netlink.dump_with_parser(&filters, |_| Some(()))?.is_empty())
 }
@@ -394,8 +377,6 @@ pub fn delete_child_tbf(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<
     delete(netlink, build_tc_message(link, TBF_HANDLE, NETEM_CLASS_ID))
 }
 
-/// Builds a message about the qdisc `handle`, which hangs below `parent` on the link with the index
-/// `link`.
 fn build_tc_message(link: u32, handle: u32, parent: u32) -> TcMessage {
     let mut message = TcMessage::with_index(i32::try_from(link).unwrap_or_default());
     message.header.handle = TcHandle::from(handle);
@@ -490,7 +471,6 @@ fn parse_netem_options(options: &[u8]) -> Option<Netem> {
     Some(netem)
 }
 
-/// Returns whether a netem attribute has a setting that netpipe never configures.
 fn is_foreign_netem_option(kind: u16, value: &[u8]) -> bool {
     match kind {
         // Correlations make each random choice depend on the previous one. netpipe writes zeros

@@ -1,17 +1,7 @@
 //! Tests whether an address is reachable from the calling thread's namespace, by sending packets.
 //!
-//! Correct configuration does not prove that packets arrive, because a firewall or a small MTU
-//! anywhere on the way can stop them. So commands such as `netpipe trace netns:web netns:db:5432`
-//! try it out, and so does netpipe when it joins hosts with tunnels. The probes use sockets
-//! directly, so no `ping` program has to be installed.
-//!
-//! The modules `ping`, `tunnel` and `tcp` have one kind of probe each, and this file has what they
-//! share. Each kind of ping answers its own question:
-//!
-//! - `answers_ping`: does the address answer at all?
-//! - `measure_unfragmented_rtt`: does a packet of this size get through in one piece, and how fast?
-//! - `measure_loss_percent`: how many packets of a burst get lost?
-//! - `ping_all_and_collect_reply_ttls`: which of many addresses answer, and with what TTL?
+//! Correct configuration does not prove that packets arrive, because a firewall or a small MTU can
+//! stop them. The probes use sockets directly, so no `ping` program has to be installed.
 
 mod ping;
 mod tcp;
@@ -53,7 +43,6 @@ const ICMPV6_PARAMETER_PROBLEM: u8 = 4;
 const ICMPV6_ECHO_REQUEST: u8 = 128;
 const ICMPV6_ECHO_REPLY: u8 = 129;
 
-/// How long to wait for the reply to a ping.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Waits for the first packet for which `matcher` returns a value.

@@ -1,6 +1,6 @@
-//! Saves the name under which this host appears in the store, netpipe's database. The name is the
-//! target of the symbolic link `host` in the state directory, so it stays the same when the
-//! kernel's hostname changes. A symbolic link is created atomically, and only by the first process.
+//! Saves the name under which this host appears in the store, as the target of the symbolic link
+//! `host` in the state directory. So the name stays the same when the kernel's hostname changes. A
+//! symbolic link is created atomically, and only by the first process.
 
 use std::io::{ErrorKind, Result};
 use std::os::unix::fs::symlink;

@@ -1,15 +1,12 @@
 //! Tests a layer 2 segment by sending frames from its bridge ports: `probe_for_broadcast_loop`
 //! checks for loops, and `probe_for_arp_reply` whether any host replies to ARP.
 //!
-//! Suppose three hosts each join `br0` to the other two with separate tunnels. A broadcast then
-//! circles between them forever, and the resulting flood of frames, a *storm*, can take the segment
-//! down. No single host can see that in its own configuration. So netpipe sends a broadcast with a
-//! random token from a link, and watches whether the same frame keeps coming back. The link and
-//! VLAN tag on which a probe is sent are called an *outlet*.
+//! No single host can see a loop in its own configuration. So netpipe sends a broadcast with a
+//! random token from an *outlet*, a link and VLAN tag, and watches whether the same frame keeps
+//! coming back.
 //!
-//! A storm that is already raging can delay or drop the probe itself. For that case a second kind
-//! of socket, a *tap*, watches the link's other broadcasts. The check goes through these cases in
-//! order:
+//! A broadcast storm can delay or drop the probe itself, so a second socket, a *tap*, watches the
+//! link's other broadcasts. The check goes through these cases in order:
 //!
 //! - A probe frame comes back twice on the link that sent it: a loop.
 //! - A frame has come back once: wait a little longer for a second return, and decide by that
@@ -76,7 +73,6 @@ type OutletIndex = usize;
 /// A link's interface index, as a packet socket reports it.
 type LinkIndex = usize;
 
-/// An outlet: the link on which a probe frame is sent, and the frame's VLAN tag.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct ProbeLinkAndVlanTag<'a> {
     pub link: &'a Link,
@@ -85,8 +81,6 @@ pub struct ProbeLinkAndVlanTag<'a> {
 }
 
 impl ProbeLinkAndVlanTag<'_> {
-    /// Sends the untagged `frame` on this outlet, after inserting the VLAN tag if the outlet has
-    /// one.
     pub(super) fn send_frame(&self, socket: &OwnedFd, mut frame: Vec<u8>) {
         if let Some(id) = self.tag {
             let tag = [
@@ -229,7 +223,6 @@ impl LoopProbe<'_> {
         frame
     }
 
-    /// Returns the id of `frame` if it is one of this probe's.
     fn parse_frame_id(&self, frame: &[u8]) -> Option<FrameId> {
         // Search for the token instead of reading it at a fixed offset, because the frame may come
         // back with or without a VLAN tag.
@@ -240,7 +233,6 @@ impl LoopProbe<'_> {
         Some(FrameId::from_bytes(*after_token.first_chunk()?))
     }
 
-    /// Waits until some frame of this probe has come back twice, and returns that frame's outlet.
     fn wait_for_loop(&self, timeout: Duration) -> Option<OutletIndex> {
         wait_for_matching_frame(&self.socket, timeout, self.interrupt, |frame, link| {
             self.record_frame(frame, link)
@@ -309,8 +301,6 @@ fn sniff_for_link_with_broadcast_storm(tap: &OwnedFd) -> Option<LinkIndex> {
 
         // Compare frames without their VLAN tag, which only an outgoing frame may still have.
         let is_outgoing = link_address.pkttype() == libc::PACKET_OUTGOING;
-        // `insert` returns the direction in which the same frame was last seen, or `None` for a new
-        // frame.
         if let Some(was_outgoing) =
             was_outgoing_by_frame.insert(strip_vlan_tag(&frame), is_outgoing)
             && was_outgoing != is_outgoing
@@ -359,7 +349,6 @@ pub fn probe_for_arp_reply(
             // An ARP probe has the sender address `0.0.0.0`, so it updates no host's ARP cache.
             let mut frame = build_arp_request(source_mac, *ip, Ipv4Addr::UNSPECIFIED);
             if peer_host_ip == Some(*ip) {
-                // Replace the destination MAC, which is the frame's first six bytes.
                 frame[..6].copy_from_slice(&NEAREST_BRIDGE_GROUP_MAC);
             }
             outlet.send_frame(&socket, frame);
@@ -371,7 +360,6 @@ pub fn probe_for_arp_reply(
     Some(has_reply)
 }
 
-/// The frames that a packet socket receives.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FrameFilter {
     /// The socket receives only frames of the given EtherType, with or without a VLAN tag.

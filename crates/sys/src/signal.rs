@@ -1,14 +1,9 @@
 //! Handles termination signals: the handler only records a signal, and commands check for it
 //! between steps.
 //!
-//! If the user presses Ctrl-C in the middle of `netpipe attach`, dying on the spot would leave half
-//! an interface behind. Instead the command's next call of `Interrupt::fail_if_interrupted` returns
-//! an error, and the command undoes its steps as after any other failure.
-//!
-//! A command may also be asleep when the signal arrives, waiting for a lock or a DHCP server. So
-//! the handler writes a byte to a socket, and the waiting methods of `Interrupt` poll that socket
-//! along with whatever they are waiting for. This also catches a signal that arrives just before
-//! the wait begins.
+//! An interrupted command then undoes its steps as after any other failure. The handler also writes
+//! a byte to a socket, which the waiting methods of `Interrupt` poll. That wakes a sleeping
+//! command, even if the signal arrives just before the wait begins.
 
 use std::ffi::c_int;
 use std::io::Read;
@@ -234,7 +229,6 @@ impl InterruptibleRetryTimer {
     }
 }
 
-/// Installs [`record_signal_and_wake`] as the handler for `signal`.
 fn install_signal_handler(signal: Signal) -> Result<()> {
     let handler = SigHandler::Handler(record_signal_and_wake);
     let action = SigAction::new(handler, SaFlags::SA_RESTART, SigSet::empty());

@@ -2,14 +2,8 @@
 //! 4862), and solicits those advertisements (RFC 4861 section 6.3.7). Start at
 //! `solicit_and_await_addresses`.
 //!
-//! With SLAAC, netpipe does not choose a container's address. A router on the link advertises a
-//! prefix, and the kernel derives an address from it. netpipe still has to wait for that address
-//! before it can record and print it. Routers advertise on their own only every few minutes, so
-//! netpipe asks them to do so now.
-//!
-//! A new address is *tentative* while the kernel checks that no other machine has it (duplicate
-//! address detection), and *usable* afterwards. In messages, the *target* is the container or
-//! namespace that has the link.
+//! Routers advertise on their own only every few minutes, so netpipe asks them to do so now. A new
+//! address is *tentative* during duplicate address detection, and *usable* afterwards.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddrV6};
 use std::os::fd::AsRawFd;
@@ -31,7 +25,6 @@ use netpipe_base::{Error, Result, ResultExt};
 /// How long to wait for an advertisement before soliciting again (RFC 4861 section 10).
 const RTR_SOLICITATION_INTERVAL: Duration = Duration::from_secs(4);
 
-/// An address that a link has configured from a router advertisement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlaacAddress {
     pub ip: IpNetwork,
@@ -110,7 +103,6 @@ fn as_ipv6(ip: IpAddr) -> Option<Ipv6Addr> {
     }
 }
 
-/// Returns the gateway of the link's IPv6 default route.
 fn find_default_router(link: u32) -> Result<Option<Ipv6Addr>> {
     let mut netlink = NetlinkSocket::open().or_fail_with(address_read_error_text)?;
     let routes = route::list_main_table(&mut netlink).or_fail_with(address_read_error_text)?;

@@ -1,10 +1,8 @@
-//! Saves the id of the store, netpipe's database, as the target of the symbolic link `id` in the
-//! state directory.
+//! Saves the store's id as the target of the symbolic link `id` in the state directory.
 //!
-//! The link, normally `/var/lib/netpipe/id`, points to no file; its target is just the text of the
-//! id. That suits a value that two commands may try to create at the same moment. A symbolic link
-//! is created atomically and only by the first process (symlink(2)), is read with one system call,
-//! and survives moving or copying the directory (`cp -a`).
+//! Two commands may try to create the id at the same moment. A symbolic link is created atomically
+//! and only by the first process (symlink(2)), is read with one system call, and survives moving or
+//! copying the directory (`cp -a`).
 
 use std::io::{Error, ErrorKind, Result};
 use std::os::unix::fs::symlink;
@@ -35,7 +33,6 @@ pub fn read(state_dir: &Path) -> Result<Option<StoreId>> {
 pub fn write_if_absent(state_dir: &Path, id: StoreId) -> Result<StoreId> {
     match symlink(id.to_string(), state_dir.join(SYMLINK_NAME)) {
         Ok(()) => Ok(id),
-        // Another process created the link first, so use its id.
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {
             read(state_dir)?.ok_or_else(|| Error::from(ErrorKind::NotFound))
         }

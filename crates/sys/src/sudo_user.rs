@@ -1,10 +1,9 @@
 //! Runs a program, such as ssh, as the user who invoked netpipe through sudo, and shields it from
 //! Ctrl-C.
 //!
-//! `sudo netpipe fabric add h2` needs root on this host, but logs in to `h2` over SSH. The keys,
-//! the SSH agent and the `~/.ssh/config` that the user expects to work are their own, not root's.
-//! So the child gets that user's ids back. sudo has removed most of the environment, but the
-//! original is still readable in `/proc/<PID>/environ` of the sudo process.
+//! The keys, the SSH agent and the `~/.ssh/config` that the user expects to work are their own, not
+//! root's. sudo has removed most of the environment, but the original is still readable in
+//! `/proc/<PID>/environ` of the sudo process.
 //!
 //! Ctrl-C goes to each process in the terminal's foreground group. It is blocked in the child, so
 //! that netpipe decides what happens to the connection.
@@ -20,7 +19,6 @@ use nix::unistd::{Gid, Uid, getgrouplist, setgid, setgroups, setuid};
 
 use netpipe_base::{Result, ResultExt as _};
 
-/// The ids that the child process assumes.
 struct Identity {
     user: Uid,
     group: Gid,
@@ -91,7 +89,6 @@ fn is_sudo_process(pid: u32) -> bool {
     matches!(name.trim_end(), "sudo" | "sudo-rs")
 }
 
-/// The user who started this process with sudo.
 struct SudoInvoker {
     user: Uid,
     group: Gid,
@@ -139,7 +136,6 @@ fn supplementary_groups(invoker: &SudoInvoker) -> Vec<Gid> {
         .unwrap_or_default()
 }
 
-/// Replaces the environment of `command` with the one that sudo was started with.
 fn copy_environment_of_sudo(command: &mut Command, sudo_pid: u32) -> Result<()> {
     let variables = fs::read(format!("/proc/{sudo_pid}/environ"))
         .or_fail_with(|| "cannot read the environment of sudo".into())?;

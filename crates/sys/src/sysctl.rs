@@ -1,10 +1,6 @@
 //! Reads and writes sysctls under `/proc/sys`, in the calling thread's network namespace.
 //!
-//! A key is the path below that directory, such as `net/ipv4/ip_forward`. The files under `net/`
-//! differ for each namespace, so a caller enters a container's namespace to reach its settings.
-//!
-//! Opening a file in `/proc` is slower than a netlink message, most of all in a new namespace.
-//! `get_global_rp_filter_by_netlink` is a shortcut for two settings that netlink reports as well.
+//! A key is the path below that directory, such as `net/ipv4/ip_forward`.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -54,8 +50,8 @@ const NETCONFA_IFINDEX_DEFAULT: i32 = -2;
 const NETCONFMSG_BYTES: usize = 4;
 
 /// Reads the `all` or `default` `rp_filter` sysctl over netlink, formatted as in its /proc file.
-/// Returns `None` for any other key, or if the kernel does not report the value; the caller then
-/// reads the file.
+/// That is faster than opening the file, most of all in a new namespace. Returns `None` for any
+/// other key, or if the kernel does not report the value; the caller then reads the file.
 pub fn get_global_rp_filter_by_netlink(netlink: &mut NetlinkSocket, key: &str) -> Option<String> {
     let (scope, name) = key.strip_prefix("net/ipv4/conf/")?.split_once('/')?;
     let ifindex = match scope {

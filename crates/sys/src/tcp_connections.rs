@@ -1,23 +1,13 @@
 //! Lists and resets the TCP connections that servers in the calling thread's network namespace have
 //! accepted. Start at `list_accepted`.
 //!
-//! Before a container leaves a load-balanced service, its clients should finish their requests. But
-//! clients often keep a connection open between requests, so an open connection says little.
-//! netpipe does not see the traffic, and estimates from the kernel's TCP statistics whether each
-//! client awaits an answer. If the client sent data 3 ms ago and the server 2 s ago, a request is
-//! open. If the server spoke last, the connection is idle.
+//! Before a container leaves a service, its clients should finish their requests, but an open
+//! connection says little. So netpipe estimates from the kernel's TCP statistics whether each
+//! client awaits an answer: it does if it has sent the last data.
 //!
-//! The hard case is a request and an answer so close together that their timestamps are equal. The
-//! acknowledgements then give hints. One is *ping-pong mode*, in which TCP delays a socket's
-//! acknowledgements because it expects a quick response to carry them. `estimate_within_one_tick`
-//! tries the hints in this order:
-//!
-//! - The client took a while to acknowledge the answer: it had no new request to send, so none is
-//!   open.
-//! - The server's socket is not in ping-pong mode: it has not answered quickly, so a request is
-//!   open.
-//! - The segment counts suggest an answer for each request: none is open.
-//! - Otherwise, the state is ambiguous.
+//! If the timestamps of both directions are equal, the acknowledgements give hints. One is
+//! *ping-pong mode*, in which TCP delays a socket's acknowledgements because it expects a quick
+//! response to carry them.
 //!
 //! Source: sock_diag(7), linux/inet_diag.h, and `struct tcp_info` in linux/tcp.h.
 
@@ -83,7 +73,6 @@ pub struct AcceptedConnection {
     /// Whether the client is waiting for a response: it sent the most recent data, or has not yet
     /// received all of the server's. `None` if the kernel's statistics are ambiguous.
     pub awaits_answer: Option<bool>,
-    /// The server's local port.
     port: u16,
     family: u8,
     /// The socket's `struct inet_diag_sockid`. It includes a unique cookie, so it never matches a
@@ -107,8 +96,6 @@ pub fn list_accepted() -> KernelResult<Vec<AcceptedConnection>> {
         })?);
     }
 
-    // The dump also has the connections that this namespace has opened as a client. Keep only those
-    // whose local port has a listening or merely bound socket.
     let ports = listeners::list_bound_ports(L4Protocol::Tcp);
     connections.retain(|connection| ports.contains(&connection.port));
     Ok(connections)
@@ -130,7 +117,6 @@ pub fn reset(connections: &[AcceptedConnection]) -> KernelResult<usize> {
             // The connection has already closed: the kernel found the listening socket instead,
             // whose cookie differs.
             Err(error) if error.errno == libc::ESTALE => {}
-            // Count the connection, unless the kernel no longer knows it.
             result => count += usize::from(false_if_not_found(result.map(drop))?),
         }
     }
@@ -162,10 +148,8 @@ impl AcceptedConnection {
     }
 }
 
-/// Whether a client has a request whose answer it has not fully received.
 enum RequestState {
     Open,
-    /// The client has no request open: the connection is idle.
     NoneOpen,
     Ambiguous,
 }
@@ -216,7 +200,6 @@ impl TcpActivity {
             return RequestState::Open;
         }
 
-        // Whoever sent data more recently decides. If that is the client, it is still waiting.
         match self.received_ms_ago.cmp(&self.sent_ms_ago) {
             Ordering::Less => RequestState::Open,
             Ordering::Greater => RequestState::NoneOpen,

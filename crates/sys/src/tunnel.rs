@@ -1,12 +1,7 @@
 //! Creates and reads tunnel links (gre, gretap, ip6gre, ip6gretap, vxlan and geneve) over
 //! rtnetlink.
 //!
-//! `netpipe tunnel add vxlan vx7 --vni 7 --remote
-//! 192.0.2.20` ends up in `add`, which sends what `ip link add vx7 type vxlan
-//! …` would. Later, `find` and `list` read the settings back, so that netpipe can notice a tunnel
-//! that someone has changed. All kinds share one description, `TunnelEncapParams`, but the kernel
-//! has separate attributes for each, so each has a `put_` function and a matching `parse_`
-//! function:
+//! All kinds share one description, `TunnelEncapParams`:
 //!
 //! - GRE runs directly on IP, so it has no `port`. Its `id` is an optional key.
 //! - VXLAN runs on UDP, and its `id` is the VNI. The kernel calls its remote address `GROUP`, even
@@ -88,7 +83,6 @@ const TOS_INHERIT: u8 = 1;
 /// The position of the traffic class in an IPv6 header's first word (RFC 8200 section 3).
 const TRAFFIC_CLASS_SHIFT: u32 = 20;
 
-/// Everything that the kernel needs to create a tunnel link.
 #[derive(Debug)]
 pub struct NewTunnelParams<'a> {
     pub name: &'a IfName,
@@ -100,8 +94,7 @@ pub struct NewTunnelParams<'a> {
     pub mtu: u32,
     /// Whether a GRE tunnel over IPv4 fragments large packets (`nopmtudisc ignore-df`).
     pub fragments: bool,
-    /// The interface group in which the link is created. It stays in this group until netpipe gives
-    /// it an owner mark, the text by which netpipe recognises its own links.
+    /// The interface group that the link is in until netpipe gives it an owner mark.
     pub group: u32,
     /// The namespace in which to create the link, if it differs from the namespace that carries the
     /// encapsulated packets.
@@ -238,7 +231,6 @@ fn put_ignore_df_attributes(attrs: &mut AttributeWriter) {
     attrs.put(ifla_gre::IGNORE_DF, &[1]);
 }
 
-/// Wraps the attributes of one tunnel kind in `IFLA_LINKINFO`, together with the kind's name.
 fn build_link_info(encap: &TunnelEncapParams, attrs: AttributeWriter) -> LinkAttribute {
     LinkAttribute::LinkInfo(vec![
         LinkInfo::Kind(InfoKind::Other(encap.link_kind().into())),
@@ -246,8 +238,6 @@ fn build_link_info(encap: &TunnelEncapParams, attrs: AttributeWriter) -> LinkAtt
     ])
 }
 
-/// Writes `ip`, if there is one, with the attribute type `v4_type` or `v6_type`, according to its
-/// family.
 fn put_ip_attribute(attrs: &mut AttributeWriter, v4_type: u16, v6_type: u16, ip: Option<IpAddr>) {
     if let Some(ip) = ip {
         attrs.put(
@@ -264,7 +254,6 @@ pub(super) fn encode_info_data(encap: &TunnelEncapParams, dev: Option<u32>) -> A
     match encap.kind {
         TunnelKind::Vxlan => put_vxlan_attributes(&mut data, encap, dev),
         TunnelKind::Geneve => put_geneve_attributes(&mut data, encap),
-        // All other kinds are variants of GRE.
         _ => put_gre_attributes(&mut data, encap, dev),
     }
     data
@@ -384,7 +373,6 @@ pub(super) fn parse_tunnel_message(body: &[u8]) -> Option<KernelTunnel> {
     })
 }
 
-/// Returns encapsulation parameters with only the tunnel kind set.
 pub const fn empty_encap_params(kind: TunnelKind) -> TunnelEncapParams {
     TunnelEncapParams {
         kind,
@@ -484,7 +472,6 @@ fn parse_u8(value: &[u8]) -> u8 {
     value.first().copied().unwrap_or_default()
 }
 
-/// Parses a 16-bit number in network byte order.
 fn parse_be16(value: &[u8]) -> Option<u16> {
     Some(u16::from_be_bytes(value.try_into().ok()?))
 }

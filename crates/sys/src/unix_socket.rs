@@ -1,8 +1,4 @@
 //! Connects to a Unix socket with a deadline, so that a stuck listener cannot block the caller.
-//!
-//! When Docker's daemon hangs, it stops accepting connections on `/var/run/docker.sock`, and the
-//! socket's queue eventually fills up. A plain connect(2) would then block until the daemon
-//! recovers. The function here gives up at a deadline, or when the user presses Ctrl-C.
 
 use std::io;
 use std::os::fd::AsRawFd;

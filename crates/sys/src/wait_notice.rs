@@ -1,8 +1,7 @@
 //! Prints a notice about which process or container engine a command is waiting for.
 //!
-//! A command that waits for a lock, or for a slow Docker daemon, would seem to hang. So after a
-//! second it says what it is waiting for. This crate does not write to the terminal itself: the
-//! program registers a function for that, and without one the notices are dropped.
+//! This crate does not write to the terminal itself: the program registers a function for that, and
+//! without one the notices are dropped.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -15,7 +14,6 @@ const MAX_CMDLINE_ARGS_SHOWN: usize = 4;
 
 static NOTICE_PRINTER: OnceLock<fn(&str)> = OnceLock::new();
 
-/// Sets the function that prints notices.
 pub fn set_print_callback(printer: fn(&str)) {
     let _ = NOTICE_PRINTER.set(printer);
 }

@@ -1,9 +1,5 @@
 //! File descriptors that become readable when a process exits (pidfd_open(2)), a directory changes
 //! (inotify(7)) or the clock is set (timerfd_create(2)), and the async runtime that waits for them.
-//!
-//! netpipe's long-running processes react to such events, for example to the end of a child that
-//! they supervise. With a descriptor for each kind of event, they can sleep until any of them
-//! happens, instead of checking again and again.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -59,7 +55,6 @@ pub fn open_clock_change_watch() -> io::Result<TimerFd> {
     Ok(timer)
 }
 
-/// Creates a Tokio runtime with I/O and timers, which runs on the calling thread.
 pub fn new_current_thread_runtime() -> Result<Runtime> {
     let runtime = Builder::new_current_thread().enable_all().build();
     runtime.or_fail_with(|| "cannot start the runtime".into())
@@ -73,7 +68,6 @@ pub fn register_async_fd<T: AsFd + AsRawFd>(fd: T) -> io::Result<AsyncFd<T>> {
     async_fd.map_err(io::Error::from)
 }
 
-/// Reads and drops the queued events, so that the watch is not readable until the next change.
 pub fn discard_inotify_events(watch: &Inotify) {
     while watch.read_events().is_ok_and(|events| !events.is_empty()) {}
 }

@@ -1,8 +1,6 @@
 //! Kills a hung process, so that its supervisor restarts it.
 //!
-//! netpipe's daemons should recover from a deadlock or an endless loop without an administrator. A
-//! plain timeout would be too harsh, though: on an overloaded host, a healthy process can stall for
-//! a long time too.
+//! A plain timeout would be too harsh: on an overloaded host, a healthy process can stall too.
 //!
 //! So a watched thread wakes up every few seconds as a heartbeat, which the watchdog sees in
 //! `/proc` as a new voluntary context switch. While the heartbeat is missing, a *hang score* grows,
@@ -12,9 +10,6 @@
 //! - In an endless loop, the watched thread uses CPU time, which counts in full.
 //! - On an overloaded host, some thread is running, or waiting for a CPU or a disk
 //!   (proc_pid_status(5)). The process is probably just busy, so a missed check counts very little.
-//!
-//! `watch_process_and_kill_if_hung` watches another process. The two `start_` functions make a
-//! process watch itself, from an extra thread.
 
 use std::fs::{File, read_dir};
 use std::sync::Arc;
@@ -87,7 +82,6 @@ pub fn start_hang_killer_if_supervised(is_supervised: bool) -> impl Future<Outpu
         let is_starting = starting_weak.strong_count() > 0;
         ping_systemd(is_starting);
         std::thread::sleep(CHECK_INTERVAL);
-        // Keep watching for as long as the process lives.
         true
     };
 
@@ -137,7 +131,6 @@ fn watch_thread_and_kill_if_hung(pid: Pid, thread: Pid, wait_for_next_check: imp
     }
 }
 
-/// Keeps the hang score of one thread.
 struct HangDetector {
     pid: Pid,
     status_file: Option<File>,
@@ -183,8 +176,6 @@ impl HangDetector {
         }
 
         self.penalty_centisecs += self.missed_check_penalty();
-        // The score is the penalties plus the CPU time that the thread has used since its last
-        // heartbeat.
         let score = (self.penalty_centisecs + cpu_centisecs)
             .saturating_sub(self.cpu_centisecs_at_heartbeat);
         score >= HANG_LIMIT_CENTISECS
@@ -203,7 +194,6 @@ impl HangDetector {
     }
 }
 
-/// Reads an open `/proc` file again from its start, which gives its current contents.
 fn reread(file: Option<&mut File>) -> Option<String> {
     let file = file?;
     file.rewind().ok()?;

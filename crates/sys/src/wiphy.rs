@@ -1,10 +1,7 @@
 //! Moves wireless radios (wiphys) between network namespaces.
 //!
-//! `netpipe attach` can hand a whole NIC over to a container. For an Ethernet card that is one
-//! rtnetlink request, but a wireless interface such as `wlan0` cannot leave its radio's namespace
-//! (`NETIF_F_NETNS_LOCAL`). So the radio is moved, together with all its interfaces, as
-//! `iw phy phy0 set netns` does. The request is `NL80211_CMD_SET_WIPHY_NETNS` in `linux/nl80211.h`,
-//! sent over generic netlink.
+//! A wireless interface cannot leave its radio's namespace (`NETIF_F_NETNS_LOCAL`). So the radio is
+//! moved, together with all its interfaces, as `iw phy phy0 set netns` does.
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 

@@ -1,12 +1,7 @@
 //! Creates and configures kernel WireGuard links over generic netlink (`linux/wireguard.h`).
 //!
-//! After `netpipe fabric add --transport wireguard h2 h3`, the traffic between netpipe's hosts is
-//! encrypted, and each host has the others as WireGuard peers. `get_device` does the work of
-//! `wg show`, and `configure_device` that of `wg set`, so the `wg` program is not needed.
-//!
-//! Hosts join and leave while traffic flows. `configure_device` therefore touches just the peers
-//! that it is given, and avoids replacing a peer's list of allowed addresses where adding to the
-//! list is enough.
+//! Hosts join and leave while traffic flows, so `configure_device` touches just the peers that it
+//! is given, and avoids replacing a peer's allowed addresses where adding to them is enough.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -114,7 +109,6 @@ pub fn configure_device(
     let mut peers: Vec<_> = removed_keys.iter().map(encode_peer_removal).collect();
     peers.extend(encode_peer_updates(&current_peers, updated_peers));
 
-    // Send the key and port first, and then the peers in as many messages as they need.
     let device_attributes = vec![
         Attribute::PrivateKey(private_key.0),
         Attribute::ListenPort(port),

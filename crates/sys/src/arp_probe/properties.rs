@@ -64,7 +64,6 @@ fn sample_neighbour_advertisement() -> Vec<u8> {
     frame
 }
 
-/// What etherparse makes of a frame.
 #[derive(Debug, PartialEq)]
 enum Verdict {
     /// The frame is malformed or unusual, so it is not compared.

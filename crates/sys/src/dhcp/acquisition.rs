@@ -27,7 +27,6 @@ pub const RETRY_DELAY: Duration = Duration::from_secs(3);
 const FIRST_RETRANSMIT_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRANSMIT_DELAY: Duration = Duration::from_secs(64);
 
-/// What to ask the servers for, and how long to keep trying.
 #[derive(Clone, Copy)]
 pub(super) struct LeaseRequest {
     pub(super) previous_address: Option<Ipv4Addr>,

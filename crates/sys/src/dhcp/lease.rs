@@ -5,7 +5,6 @@ use std::net::Ipv4Addr;
 use crate::arp_probe::ProbeSourceInterface;
 use netpipe_spec::{DhcpClientId, IfName, Mac};
 
-/// The interface on which a client runs, and how it identifies itself to servers.
 #[derive(Debug, Clone)]
 pub struct Dhcp4ClientConfig {
     pub dev: IfName,

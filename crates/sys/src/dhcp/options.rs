@@ -61,7 +61,6 @@ pub(super) fn iter_options(mut rest: &[u8]) -> impl Iterator<Item = (u8, &[u8])>
     })
 }
 
-/// The options of a received message, by code.
 #[derive(Default)]
 pub(super) struct ReceivedOptions {
     values: BTreeMap<u8, Vec<u8>>,

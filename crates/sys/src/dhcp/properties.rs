@@ -184,7 +184,6 @@ fn encode_domain_search_list(names: &[String]) -> Vec<u8> {
     bytes
 }
 
-/// Returns the code and value of each option of a DHCPACK for `lease`.
 fn lease_to_options(lease: &Dhcp4Lease, generator: &mut ValueGenerator<'_>) -> Vec<(u8, Vec<u8>)> {
     let octets = |addresses: &[Ipv4Addr]| addresses.iter().flat_map(Ipv4Addr::octets).collect();
     let mut options: Vec<(u8, Vec<u8>)> = vec![

@@ -30,7 +30,6 @@ const REACQUIRE_REQUEST: LeaseRequest = LeaseRequest {
     stop_on_silence: false,
 };
 
-/// Why `DhcpRenewalClient::run_until_event` has returned.
 #[derive(Debug)]
 pub enum DhcpClientEvent {
     Leased4(Dhcp4Lease),
@@ -43,7 +42,6 @@ pub enum DhcpClientEvent {
     Woken,
 }
 
-/// A DHCP client that keeps renewing an interface's DHCPv4 and DHCPv6 leases.
 pub struct DhcpRenewalClient {
     runtime: Runtime,
     v4: Option<Dhcp4RenewalClient>,
@@ -92,8 +90,6 @@ impl DhcpRenewalClient {
         interrupt.fail_if_interrupted()?;
         let Self { runtime, v4, v6 } = self;
         runtime.block_on(async {
-            // Wait for whichever comes first. If several are ready, `biased` picks the topmost, so
-            // a signal goes before everything else.
             tokio::select! {
                 biased;
                 error = wait_for_interrupt(interrupt) => Err(error),
@@ -105,7 +101,6 @@ impl DhcpRenewalClient {
     }
 }
 
-/// Waits for the DHCPv4 client's next event, or forever if there is no such client.
 async fn next_v4_event(client: Option<&mut Dhcp4RenewalClient>) -> Result<DhcpClientEvent> {
     match client {
         Some(client) => client.run_until_event().await,
@@ -113,7 +108,6 @@ async fn next_v4_event(client: Option<&mut Dhcp4RenewalClient>) -> Result<DhcpCl
     }
 }
 
-/// Waits for the DHCPv6 client's next event, or forever if there is no such client.
 async fn next_v6_event(client: Option<&mut Dhcp6RenewalClient>) -> DhcpClientEvent {
     match client {
         Some(client) => client.run_until_event().await,

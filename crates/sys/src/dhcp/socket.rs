@@ -127,7 +127,7 @@ fn build_bpf_filter(mac: Mac) -> [libc::sock_filter; 15] {
     const IP_HEADER: u32 = 14;
     const IP_FRAGMENT_FIELD: u32 = 20;
     const IP_PROTOCOL: u32 = 23;
-    // The same, if the IP header's length is added.
+    // Offsets from the start of the frame, once the IP header's length is added.
     const DESTINATION_PORT: u32 = IP_HEADER + 2;
     const CHADDR: u32 = IP_HEADER + 8 + CHADDR_MAC_FIELD.start as u32;
     /// The fragment offset and the flag "more fragments".

@@ -1,16 +1,13 @@
 //! Creates links on top of a host NIC (macvlan, ipvlan, VLAN, IPoIB), and dummy links.
 //!
-//! `netpipe attach netns:blue eth0 192.0.2.77/24` puts a namespace on the LAN of `eth0`, through a
-//! macvlan on that NIC. The container or namespace that gets the link is called the *target*. The
-//! link is created directly in the target's namespace under its final name, with one message to the
-//! host's netlink socket that carries `IFLA_NET_NS_FD`. The kernel looks up the parent in the
-//! socket's namespace, and checks the name in the target's (`rtnl_newlink_create` in
-//! `net/core/rtnetlink.c`), so nothing needs moving or renaming.
+//! A link is created directly in the target's namespace under its final name, with one message to
+//! the host's socket that carries `IFLA_NET_NS_FD`. The kernel looks up the parent in the socket's
+//! namespace, and checks the name in the target's (`rtnl_newlink_create` in
+//! `net/core/rtnetlink.c`).
 //!
-//! netpipe recognises its own links by a text in their alias, the *owner mark*, which it sets with
-//! a second message. If it crashes before that, the link must still be recognisable. A MAC that
-//! netpipe has chosen serves for that. A link without a MAC of its own, such as an ipvlan, is
-//! created in an interface group that is derived from the mark.
+//! The owner mark in the alias takes a second message. If netpipe crashes before that, it
+//! recognises the link by the MAC that it has chosen, or else by an interface group that is derived
+//! from the mark.
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 
@@ -29,7 +26,6 @@ use netpipe_spec::{
     link_creation_group_for_owner_mark,
 };
 
-/// The settings that all kinds of new link have in common.
 #[derive(Debug, Clone, Copy)]
 pub struct NewLinkParams<'a> {
     /// The namespace in which to create the link; `None` means the netlink socket's namespace.
@@ -175,12 +171,10 @@ pub fn add_vlan(
     link.create_link(netlink, builder.protocol(protocol.ethertype().into()))
 }
 
-/// Creates a dummy link, which discards all packets (drivers/net/dummy.c).
 pub fn add_dummy(netlink: &mut NetlinkSocket, link: &NewLinkParams<'_>) -> KernelResult<()> {
     link.create_link(netlink, LinkDummy::new(link.name.as_str()))
 }
 
-/// Whether a link's owner mark is set or cleared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MarkChange {
     Set,

@@ -1,13 +1,7 @@
 //! Reads and writes netlink attributes (`struct nlattr` in `linux/netlink.h`).
 //!
-//! After a fixed header, a netlink message is a list of attributes. Each has a 16-bit length, a
-//! 16-bit type and a value, and is padded to a multiple of four bytes. A link's name, for example,
-//! is the attribute `IFLA_IFNAME` with the value `br0` and a NUL. A value can itself be a list of
-//! attributes, which is called *nested*. Most numbers of rtnetlink are in the host's byte order,
-//! while those of nf_tables are big-endian, hence the `be32` and `be64` methods.
-//!
-//! The readers treat the kernel's data as untrusted: iteration stops at an attribute whose length
-//! is invalid.
+//! Most numbers of rtnetlink are in the host's byte order, while those of nf_tables are big-endian.
+//! The readers treat the kernel's data as untrusted: iteration stops at an invalid length.
 
 use std::net::IpAddr;
 
@@ -99,7 +93,6 @@ pub fn copy_with_ascii_ifnames(message: u16, body: &[u8]) -> Vec<u8> {
     copy.0
 }
 
-/// Parses a 32-bit number in native byte order.
 pub fn parse_u32(value: &[u8]) -> Option<u32> {
     Some(u32::from_ne_bytes(value.try_into().ok()?))
 }
@@ -150,8 +143,6 @@ impl AttributeWriter {
     /// Writes an attribute whose value `body` produces. The 16-bit length does not overflow,
     /// because netpipe's attributes stay below 64 KiB.
     fn put_length_prefixed(&mut self, kind: u16, body: impl FnOnce(&mut Self)) {
-        // The length is not known until the value has been written, so its two bytes are filled in
-        // afterwards.
         let start = self.0.len();
         self.0.extend([0; 2]);
         self.0.extend(kind.to_ne_bytes());

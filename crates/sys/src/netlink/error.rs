@@ -14,7 +14,6 @@ pub struct KernelError {
 }
 
 impl KernelError {
-    /// Returns whether the error means that the object does not exist.
     pub fn is_not_found(&self) -> bool {
         [libc::ENODEV, libc::ENOENT, libc::ESRCH, libc::EADDRNOTAVAIL].contains(&self.errno)
     }

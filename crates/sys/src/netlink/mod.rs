@@ -1,24 +1,7 @@
 //! A netlink socket for all netlink families: rtnetlink, nfnetlink and generic netlink.
 //!
-//! netpipe does not run `ip` or `nft`, but sends the kernel the same requests through this socket.
-//! There are four kinds of exchange:
-//!
-//! - A change, such as adding an address, is answered by an acknowledgement or an error. See
-//!   `send_change`.
-//! - A query for one object, such as the link `br0`, is answered by that object. See `find_object`.
-//! - A *dump*, such as the list of all links, is answered by many messages and an end marker. See
-//!   `dump`.
-//! - A *batch* is several nftables changes in one datagram, which succeed or fail together. See
-//!   `send_batch`.
-//!
-//! An error keeps the kernel's explanatory text, which often tells the user more than the errno.
-//!
 //! The socket is synchronous. A change is one send and one receive on a socket that no other task
 //! shares, so an async executor would only add wake-ups.
-//!
-//! The public methods rest on three layers. `collect_with_retries` repeats a query if the kernel's
-//! tables change meanwhile. `exchange_once` sends one request and recognises its last reply.
-//! `receive_responses` reads datagrams and skips the replies to earlier requests.
 //!
 //! Source: linux/netlink.h, net/netlink/af_netlink.c.
 
@@ -119,7 +102,6 @@ pub(super) fn encode_unacknowledged(message: &RouteNetlinkMessage) -> KernelResu
     Ok(request.bytes)
 }
 
-/// Whether all replies to a request have arrived.
 #[derive(PartialEq, Eq)]
 enum Replies {
     Complete,
@@ -337,7 +319,6 @@ impl NetlinkSocket {
             }
         }
 
-        // All attempts have failed. Give the error an explanation, unless the kernel has sent one.
         last_error
             .text
             .get_or_insert_with(|| "the table kept changing".into());

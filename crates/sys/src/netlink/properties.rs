@@ -1,11 +1,9 @@
 //! Property tests: netpipe's netlink parsers agree with the `netlink-packet-*` crates, and with
 //! netpipe's own encoders.
 //!
-//! netpipe parses many kernel messages by hand, so a wrong offset or length is an easy mistake. Two
-//! kinds of test look for one. Each `gen_and_round_trip_*` function generates a message, such as a
-//! VLAN link with a random name and MTU, and asserts that it parses back to the same values. It
-//! also returns the message as a seed for the fuzzer, which damages it at random. The parsers must
-//! then not panic, and must split the bytes as the reference crates do.
+//! Each `gen_and_round_trip_*` function generates a message, and asserts that it parses back to the
+//! same values. It also returns the message as a seed for the fuzzer. The parsers must not panic on
+//! damaged messages, and must split the bytes as the reference crates do.
 
 use netlink_packet_core::{NLM_F_ACK_TLVS, NLM_F_CAPPED, NetlinkBuffer, NlaBuffer};
 use netlink_packet_route::RouteNetlinkMessage;
@@ -304,7 +302,6 @@ fn gen_and_round_trip_any_message(generator: &mut ValueGenerator<'_>) -> Vec<u8>
 #[test]
 fn generated_messages_round_trip() {
     netpipe_fuzz::fuzz_generated(400, &|generator| {
-        // The generator makes the assertions, and its message is not needed here.
         drop(gen_and_round_trip_any_message(generator));
     });
 }
@@ -343,7 +340,6 @@ fn fuzz_rtnetlink_parsers() {
         if let Some(port) = bridge_vlan::parse_port_with_vlans(body) {
             let tagged = &port.vlans.tagged;
             let untagged = &port.vlans.untagged;
-            // No VLAN is both tagged and untagged.
             assert_eq!(tagged.without(untagged), *tagged);
         }
         if let Some(parsed_qdisc) = qdisc::parse_qdisc_message(body) {

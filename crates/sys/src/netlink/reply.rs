@@ -9,7 +9,6 @@ use super::{
     FLAGS_FIELD, KernelError, KernelResult, NLMSG_DONE, NLMSGHDR_BYTES, SEQUENCE_FIELD, TYPE_FIELD,
 };
 
-/// One message of a received datagram: the fields of its header, and its unparsed body.
 pub(super) struct RawMessage<'a> {
     pub(super) kind: u16,
     pub(super) flags: u16,
@@ -84,7 +83,6 @@ impl<'a> Iterator for RawMessageIter<'a> {
             flags: u16::from_ne_bytes(*bytes.get(FLAGS_FIELD)?.first_chunk()?),
             sequence: u32::from_ne_bytes(*bytes.get(SEQUENCE_FIELD)?.first_chunk()?),
         };
-        // The next message starts at a multiple of four bytes.
         self.0 = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
         Some(message)
     }

@@ -1,14 +1,8 @@
 //! Opens, compares and enters network namespaces (setns(2), namespaces(7), nsfs). Start at `Netns`.
 //!
-//! To give a container an address, `netpipe attach` must work inside the container's network
-//! namespace. The engine names just a process id, and by the time netpipe uses it, the container
-//! may have exited and another process may have that id. So `PinnedProcDir` holds the process's
-//! directory in `/proc` open, and a `Netns` holds the namespace itself open. From then on, nothing
-//! can lead to a different namespace.
-//!
-//! A network namespace is a property of a thread. `Netns::run_inside` moves the calling thread
-//! there for the duration of a closure, and then back. A socket that the closure opens stays in
-//! that namespace, and can be used afterwards.
+//! An engine names just a process id, which another process may have by the time netpipe uses it.
+//! So `PinnedProcDir` holds the process's directory in `/proc` open, and a `Netns` the namespace
+//! itself. A socket that is opened in `Netns::run_inside` stays in that namespace afterwards.
 
 pub mod named_netns;
 pub mod netns_exec;
@@ -60,7 +54,6 @@ impl Netns {
         Self::from_fd_if_netns(fd).ok_or_else(|| not_a_netns_error(&name))
     }
 
-    /// Opens the calling thread's network namespace.
     pub fn current() -> Result<Self> {
         let current = open_current().and_then(Self::from_fd_unchecked);
         current.map_err(|errno| open_failed_error(Path::new(CURRENT_NETNS_PATH), errno))
@@ -129,12 +122,10 @@ impl Netns {
     pub fn run_inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T> {
         let mut value = None;
         self.run_inside_boxed(Box::new(|| value = Some(work())))?;
-        // `work` has always run by now, so this error is only a fallback.
         value.ok_or_else(|| enter_failed_error(nix::errno::Errno::ECANCELED))
     }
 
-    /// Runs `work` inside this namespace. This is the non-generic part of [`Self::run_inside`],
-    /// split out so that it is compiled only once.
+    /// The non-generic part of [`Self::run_inside`], split out so that it is compiled only once.
     fn run_inside_boxed(&self, work: Box<dyn FnOnce() + Send + '_>) -> Result<()> {
         let enter = || setns(&self.fd, CloneFlags::CLONE_NEWNET).map(|()| work());
         if let Some(_restore_guard) = NetnsRestoreGuard::for_current_thread() {
@@ -176,7 +167,6 @@ fn is_on_nsfs_or_procfs(file: &OwnedFd) -> bool {
     })
 }
 
-/// The path of the calling thread's network namespace.
 const CURRENT_NETNS_PATH: &str = "/proc/thread-self/ns/net";
 
 thread_local! {

@@ -1,9 +1,7 @@
 //! Manages named network namespaces as iproute2 does, for `netpipe netns add`, `del` and `list`.
 //!
-//! A namespace normally ends with its last process. To give it a name and a life of its own,
-//! `netpipe netns add blue` creates the empty file `/run/netns/blue`, and bind-mounts a new
-//! namespace on it. The steps follow `netns_add` and `netns_delete` in iproute2's `ip/ipnetns.c`,
-//! so `ip netns` and netpipe can each use the other's namespaces.
+//! The steps follow `netns_add` and `netns_delete` in iproute2's `ip/ipnetns.c`, so `ip netns` and
+//! netpipe can each use the other's namespaces.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::ErrorKind;

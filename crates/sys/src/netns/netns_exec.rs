@@ -1,11 +1,9 @@
 //! Moves the calling thread into a network namespace, as `ip netns exec` does (`netns_switch` in
 //! iproute2's `lib/namespace.c`).
 //!
-//! `netpipe exec web -- ip address` runs one of the host's programs in a container's network.
-//! Entering the namespace is not quite enough for that, because `/sys/class/net` shows the devices
-//! of the namespace in which sysfs was mounted. So a new sysfs is mounted. That would lose the
-//! mounts below `/sys`, such as `/sys/fs/cgroup`, so these are cloned first and attached again
-//! afterwards. The host is not affected, because all mounts are made in a private mount namespace.
+//! `/sys/class/net` shows the devices of the namespace in which sysfs was mounted, so a new sysfs
+//! is mounted, in a private mount namespace. The mounts below `/sys`, such as `/sys/fs/cgroup`, are
+//! cloned first and attached again afterwards.
 
 use std::ffi::CString;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -49,7 +47,6 @@ fn remount_sysfs() -> Result<Vec<String>> {
     for point in mounts::topmost_mount_points_below(&mount_table, Path::new(SYSFS_DIR)) {
         let is_visible = matches!(mounts::find_mount_at(&mount_table, point), Ok(Some(_)));
         if !is_visible {
-            // The mount is hidden under another mount.
             continue;
         }
         match clone_mount_tree(point) {
@@ -140,7 +137,6 @@ fn clone_mount_tree(point: &Path) -> nix::Result<OwnedFd> {
     Ok(raw_fd_to_owned(fd))
 }
 
-/// Attaches a cloned mount tree at `point`, which must exist.
 fn attach_mount_tree(tree: &OwnedFd, point: &Path) -> nix::Result<()> {
     let point = path_to_cstring(point)?;
     // SAFETY: both paths are live, NUL-terminated strings, which the kernel only reads;

@@ -1,14 +1,8 @@
 //! Searches the machine's other network namespaces, for links or for a particular namespace.
 //!
-//! Suppose netpipe is about to delete the VLAN link `eth0.10`. A container of some other engine may
-//! have a macvlan on top of it, which would vanish too. The kernel reports each link's parent but
-//! not its upper links, so netpipe must enter the other namespaces and look. There is no list of
-//! namespaces either; they are found through their names in `/run/netns`, and through the processes
-//! in `/proc`.
-//!
-//! Two kinds of number identify a namespace here. A *cookie* is unique for one boot, so netpipe can
-//! save it and look for the namespace later. An *nsid* is the number by which one namespace refers
-//! to another, as when a link says where its parent is.
+//! The kernel reports each link's parent but not its upper links, such as a container's macvlan, so
+//! netpipe must enter the other namespaces and look. It finds them through `/run/netns` and
+//! `/proc`. An *nsid* is the number by which one namespace refers to another.
 
 use std::collections::{HashMap, HashSet};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
@@ -98,7 +92,6 @@ pub fn find_path_by_cookie(cookie: u64, since: Instant) -> Option<PathBuf> {
     last_scan.as_ref()?.paths.get(&cookie).cloned()
 }
 
-/// The paths of the other namespaces, by cookie.
 struct CookieScan {
     started_at: Instant,
     paths: HashMap<u64, PathBuf>,

@@ -1,24 +1,15 @@
 //! Changes the configuration of Open vSwitch, as `ovs-vsctl add-br` or `add-port` would.
 //!
-//! `netpipe attach netns:blue ovs0 10.0.0.7/24` ends up here to add the host's end of a veth pair
-//! to `ovs0`. Open vSwitch is configured through a database, and its daemon, ovs-vswitchd, applies
-//! what it finds there. So a committed transaction proves little: the database accepts a port whose
-//! link does not exist, and only the daemon detects that.
+//! A committed transaction proves little: the database accepts a port whose link does not exist,
+//! and only ovs-vswitchd detects that.
 //!
 //! Each change is one transaction. Except for setting an owner mark, it also increments the counter
 //! `next_cfg`, and netpipe waits until the daemon reports that number as applied. `add_bridge`
 //! shows the pattern: commit, wait, check the interface's status, and undo on failure.
 //!
-//! The database has four tables that matter here, each of which refers to the next. A row that
-//! nothing refers to is discarded, so a deletion just removes a reference.
-//!
-//! - `Open_vSwitch`: a single root row, with the list of bridges and `next_cfg`.
-//! - `Bridge`: a switch such as `ovs0`, with its list of ports.
-//! - `Port`: a place on a bridge, with its VLAN settings.
-//! - `Interface`: the link or tunnel behind a port, with its status.
-//!
-//! An *owner mark* is a text in a row's `external_ids` by which netpipe recognises its own rows.
-//! The deletions here leave a row without the expected mark alone.
+//! The single row of `Open_vSwitch` refers to `Bridge` rows, those to `Port` rows, and those to
+//! `Interface` rows. A row that nothing refers to is discarded, so a deletion just removes a
+//! reference. A row without the expected owner mark in its `external_ids` is never deleted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -47,7 +38,6 @@ pub struct OvsBridgeConfig {
     /// The MTU of the bridge's internal port on the host; `None` lets Open vSwitch choose.
     pub mtu: Option<u32>,
     pub stp: bool,
-    /// The owner mark, which identifies the bridge as netpipe's.
     pub mark: String,
 }
 
@@ -63,7 +53,6 @@ pub struct OvsPortConfig {
     /// Whether the port is isolated from other protected ports. The column is written only if
     /// needed, because Open vSwitch before 2.7 lacks it.
     pub protected: bool,
-    /// The owner mark, which identifies the port as netpipe's.
     pub mark: String,
 }
 
@@ -82,7 +71,6 @@ pub fn add_bridge(client: &mut OvsdbClient, bridge: &OvsBridgeConfig) -> Result<
     let name = bridge.name.as_str();
     let error_context = format!("cannot create the Open vSwitch bridge `{name}`");
     let outcome = commit_and_bump_next_cfg(client, &bridge.build_create_ops())?;
-    // `rejection.operation` is the index of the operation that failed, which tells what went wrong.
     let cfg_number = outcome.cfg_number_or_else(|rejection| match rejection.operation {
         OvsBridgeConfig::ASSERT_ABSENT_OP => {
             Error::conflict(format!("Open vSwitch bridge `{name}` already exists"))
@@ -153,7 +141,6 @@ pub fn update_port(
     let name = port.name.as_str();
     let error_context = format!("cannot change the port `{name}`");
     let update = port.build_update_ops(name, previous);
-    // The undo is the same update with the two configurations swapped.
     let undo = previous.build_update_ops(name, port);
     update_or_undo(client, name, &update, &undo, &error_context)
 }
@@ -203,7 +190,6 @@ pub fn delete_port_if_owned(client: &mut OvsdbClient, name: &IfName, mark: &str)
     Ok(true)
 }
 
-/// Whether a bridge's ports prevent its deletion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OvsBridgeDeletion {
     /// Keep the bridge if it has any port besides its internal port.
@@ -275,14 +261,12 @@ pub fn set_bridge_owner_mark(client: &mut OvsdbClient, name: &IfName, mark: &str
     }
 }
 
-/// The database's response to a configuration change.
 enum CommitOutcome {
     Committed { cfg_number: i64 },
     Rejected(OvsdbTransactionError),
 }
 
 impl CommitOutcome {
-    /// Returns the new configuration number, or the error that `to_error` builds for a rejection.
     fn cfg_number_or_else(
         self,
         to_error: impl FnOnce(OvsdbTransactionError) -> Error,
@@ -418,7 +402,6 @@ fn port_exists_error(client: &mut OvsdbClient, name: &str) -> Error {
     ))
 }
 
-/// Builds the error for a rejection that the caller has no special message for.
 fn duplicate_name_or_failure_error(
     error_context: &str,
     transaction_error: OvsdbTransactionError,
@@ -434,7 +417,6 @@ fn duplicate_name_or_failure_error(
 }
 
 impl OvsBridgeSetting {
-    /// Builds the OVSDB operation that gives the bridge `name` this setting.
     fn build_op(self, name: &str) -> Value {
         match self {
             Self::Stp(on) => build_update_op("Bridge", name, &json!({ "stp_enable": on })),
@@ -525,7 +507,6 @@ impl OvsPortConfig {
         operations
     }
 
-    /// Builds the OVSDB operations that create the port.
     fn build_create_ops(&self) -> [Value; 5] {
         let name = self.name.as_str();
         let bridge = self.bridge.as_str();
@@ -571,7 +552,6 @@ fn owner_mark_external_ids(mark: &str) -> Value {
     )]))
 }
 
-/// Returns the empty condition, which selects all rows of a table.
 fn all_rows() -> Value {
     json!([])
 }
@@ -586,12 +566,10 @@ fn build_assert_rows_op(table: &str, condition: &Value, column: &str, rows: &Val
     })
 }
 
-/// Builds an operation that fails the transaction immediately if `table` has a row with this name.
 fn build_assert_absent_op(table: &str, name: &str) -> Value {
     build_assert_rows_op(table, &json!([["name", "==", name]]), "name", &json!([]))
 }
 
-/// Builds an operation that overwrites the columns given in `row`, in the row with this name.
 fn build_update_op(table: &str, name: &str, row: &Value) -> Value {
     json!({ "op": "update", "table": table, "where": [["name", "==", name]], "row": row })
 }
@@ -602,8 +580,6 @@ fn build_insert_op(table: &str, uuid_name: &str, row: &Value) -> Value {
     json!({ "op": "insert", "table": table, "uuid-name": uuid_name, "row": row })
 }
 
-/// Builds an operation that edits columns in place, as by adding to a set, in the rows that
-/// `condition` selects.
 fn build_mutate_op(table: &str, condition: &Value, mutations: &Value) -> Value {
     json!({ "op": "mutate", "table": table, "where": condition, "mutations": mutations })
 }

@@ -1,18 +1,10 @@
 //! Sends requests to the database of Open vSwitch, and matches their responses (RFC 7047 section
 //! 4). Start at `OvsdbClient::transact`.
 //!
-//! netpipe adds bridges and ports by talking to that database directly, instead of running
-//! `ovs-vsctl`. The protocol, OVSDB, is JSON-RPC. While netpipe waits, the server may send three
-//! kinds of message:
-//!
-//! - A response has no `method`, and carries the id of its request.
-//! - An `echo` request must be answered to keep the connection alive.
-//! - An `update` notification belongs to a *monitor*, which is a subscription to a table's changes.
-//!
-//! One monitor tells when a change has taken effect. A change that netpipe waits for gets a
-//! configuration number. The switch's daemon, ovs-vswitchd, writes that number to the column
-//! `cur_cfg` when it has applied the change. `wait_for_config_applied` reads messages until that
-//! happens.
+//! Besides responses, the server sends `echo` requests, which must be answered to keep the
+//! connection alive, and the `update` notifications of *monitors*, which are subscriptions to a
+//! table. One monitor watches `cur_cfg`, the number of the last configuration that ovs-vswitchd has
+//! applied.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -46,7 +38,6 @@ const WATCH_ID: u8 = 0;
 /// The value of `OvsdbClient::cur_cfg` before the first report. It is below every real number.
 const UNKNOWN_CFG: i64 = -1;
 
-/// A connection to the database of Open vSwitch.
 #[derive(Debug)]
 pub struct OvsdbClient {
     transport: OvsdbConnection,
@@ -86,14 +77,12 @@ impl fmt::Display for OvsdbTransactionError {
 
 impl std::error::Error for OvsdbTransactionError {}
 
-/// The database's response to a transaction.
 pub(super) enum TransactionOutcome {
     /// The result of each operation, in order.
     Committed(Vec<Value>),
     Rejected(OvsdbTransactionError),
 }
 
-/// The server's answer to the request with this id.
 struct Response {
     id: Value,
     result: Value,
@@ -257,13 +246,11 @@ impl OvsdbClient {
             Some("update") if params[0] == CUR_CFG_MONITOR_ID => {
                 self.track_cur_cfg_update(params.get(1));
             }
-            // Ignore any other notification.
             Some(_) => {}
         }
         Ok(None)
     }
 
-    /// Answers the server's keep-alive request.
     fn answer_echo(&mut self, echo: &Value, deadline: Instant) -> Result<()> {
         let params = &echo["params"];
         let id = &echo["id"];

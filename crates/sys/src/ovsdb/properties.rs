@@ -1,9 +1,4 @@
 //! Property tests for parsing anything that an OVSDB server can send.
-//!
-//! OVSDB is the database protocol of Open vSwitch, but any program may be listening on the socket
-//! that netpipe is given. The first test damages a stream of JSON messages, and checks the code
-//! that finds their boundaries against serde_json. The second damages a row of the `Port` table,
-//! and checks that it still parses, and that the VLANs that netpipe writes into it are read back.
 
 use serde_json::{Value, json};
 

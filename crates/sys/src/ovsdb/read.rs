@@ -1,15 +1,8 @@
 //! Reads the state of Open vSwitch from its database.
 //!
-//! This is netpipe's `ovs-vsctl show`. Before it attaches a container to `ovs0`, or checks that
-//! attachment later, it needs to know which bridges and ports exist. The database has a table each
-//! for bridges, ports and interfaces, whose rows refer to each other by UUID. A bridge has ports,
-//! and a port has interfaces, usually one with the port's name. The functions here select rows, and
-//! nest them in that way.
-//!
-//! The bridge `ovs0` has one *local* port that is also called `ovs0`, an interface of type
-//! `internal` on the host. A *system* port is an existing link of the host, such as one end of a
-//! veth pair. netpipe recognises its own rows by an *owner mark*, a text under the key
-//! `netpipe-mark` in the row's `external_ids`.
+//! Rows refer to each other by UUID, and are nested here: a bridge has ports, and a port has
+//! interfaces. A bridge's *local* port has the bridge's name, and is an `internal` interface on the
+//! host. A *system* port is an existing link of the host.
 
 use std::collections::BTreeMap;
 
@@ -141,7 +134,6 @@ impl OvsInterfaceRow {
     }
 }
 
-/// The result of `query_bridge_and_datapaths`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OvsBridgeAndDatapathTypes {
     /// The datapaths that the switch supports.
@@ -178,10 +170,8 @@ pub fn query_bridge_and_datapaths(
     );
     let mut results = run_selects(client, &selects)?.into_iter();
 
-    // The results are in the order of `selects`.
     let switch_result = results.next().unwrap_or_default();
     let bridge_result = results.next().unwrap_or_default();
-    // The remaining results are those of the tunnel types.
     let has_tunnels = results.any(|result| first_row(&result).is_some());
     let switch_row = first_row(&switch_result);
     let bridge_row = first_row(&bridge_result);
@@ -263,7 +253,6 @@ pub fn find_port_and_bridge(
     Ok(bridge.map(|bridge| (bridge, port)))
 }
 
-/// Looks up the bridge `name`, and returns its row and the UUIDs of its ports.
 pub(super) fn find_bridge_with_port_uuids(
     client: &mut OvsdbClient,
     name: &str,
@@ -381,7 +370,6 @@ pub(super) fn parse_port_row(
     OvsPortRow {
         uuid: row_uuid(row),
         name: string_or_empty(&row["name"]),
-        // OVSDB represents an optional column, such as `tag`, as a set of zero or one elements.
         tag: value::parse_optional(&row["tag"]).and_then(parse_vlan_id),
         trunks: value::parse_set(&row["trunks"])
             .into_iter()

@@ -1,11 +1,9 @@
 //! Converts between netpipe's VLAN modes and the VLAN columns of an Open vSwitch port
 //! (ovs-vswitchd.conf.db(5), "VLAN Configuration").
 //!
-//! `netpipe attach netns:blue ovs0 10.0.0.7/24 --vlan 10` makes an *access* port, which has one
-//! untagged VLAN. In the database that is `tag=10`. A *trunk* has tagged VLANs, listed in `trunks`,
-//! and may have an untagged *native* one, which is again in `tag`. The column `vlan_mode` tells
-//! these cases apart. If it is unset, Open vSwitch infers the mode from whether there is a tag, so
-//! different rows can mean the same thing, and a comparison has to allow for that.
+//! `tag` is an access port's VLAN or a trunk's native one, and `trunks` has the tagged VLANs. If
+//! `vlan_mode` is unset, Open vSwitch infers it from whether there is a tag, so different rows can
+//! mean the same thing, and a comparison has to allow for that.
 
 use serde_json::{Value, json};
 
@@ -16,7 +14,6 @@ use netpipe_spec::{PortVlanMode, PortVlans, VlanId, VlanSet};
 /// The VLAN of untagged frames on a trunk (ovs-vswitchd.conf.db(5), `trunks`).
 const UNTAGGED_VLAN: u16 = 0;
 
-/// The frames that a port carries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OvsPortVlans {
     /// Every frame, with its tag unchanged. This is the default of Open vSwitch, and suits an uplink.
@@ -136,7 +133,6 @@ impl OvsPortRow {
         }
     }
 
-    /// Returns the trunk with this `native` VLAN, and the other VLANs of `trunks` as tagged.
     fn to_trunk(&self, native: Option<VlanId>) -> Option<PortVlanMode> {
         let mut vlans = PortVlans::from_default_pvid(native);
         vlans.tagged = self.trunk_ids().filter(|id| Some(*id) != native).collect();

@@ -55,7 +55,6 @@ pub fn spawn_self_detached(
         .spawn()
 }
 
-/// What happens to a child when its parent ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ParentDeathPolicy {
     /// The child keeps running.
@@ -157,7 +156,6 @@ pub fn is_pid_listening_on_unix_socket(pid: u32, path: &str) -> Option<bool> {
             Some(true)
         }
         Ok(None) => Some(false),
-        // The process has exited.
         Err(error) if error.kind() == ErrorKind::NotFound => Some(false),
         Err(_) => None,
     }
@@ -175,7 +173,6 @@ struct ListenerFd {
 }
 
 impl ListenerFd {
-    /// Searches the descriptors of process `pid` for one of `sockets`, which listen on `path`.
     fn find(pid: u32, path: &str, sockets: &[PathBuf]) -> std::io::Result<Option<Self>> {
         for entry in std::fs::read_dir(format!("/proc/{pid}/fd"))?.flatten() {
             let fd = entry.path();
@@ -193,8 +190,6 @@ impl ListenerFd {
         Ok(None)
     }
 
-    /// Returns whether this descriptor was found for the same `pid` and `path`, and still leads to
-    /// the same socket.
     fn is_still_open_for(&self, pid: u32, path: &str) -> bool {
         self.pid == pid
             && self.path == path

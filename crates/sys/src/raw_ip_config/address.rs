@@ -1,11 +1,7 @@
 //! Reads and restores IP addresses with all their attributes.
 //!
-//! `netpipe bridge port add br0 eth0 --take-address` moves the host's addresses from `eth0` to
-//! `br0`, and `bridge port del` moves them back. Someone else has configured those addresses,
-//! perhaps with a label, a broadcast address, a route metric or a DHCP lifetime, and none of that
-//! should get lost on the way. So a `RawAddress` keeps everything that is needed to add the address
-//! again, and can be saved as JSON. Attributes that netpipe need not understand are kept as raw
-//! bytes.
+//! `bridge port add --take-address` moves addresses that someone else has configured, and none of
+//! their attributes may get lost. Those that netpipe need not understand are kept as raw bytes.
 //!
 //! Adding `10.0.0.2/24` normally makes the kernel add a route to `10.0.0.0/24`, called the
 //! address's *prefix route*. The flag `IFA_F_NOPREFIXROUTE` prevents that.
@@ -43,7 +39,6 @@ const PRESERVED_ATTRIBUTES: [u16; 3] = [IFA_BROADCAST, IFA_RT_PRIORITY, IFA_PROT
 
 /// The flag for a temporary IPv6 address. For IPv4, the same bit is IFA_F_SECONDARY.
 const IFA_F_TEMPORARY: u32 = 0x01;
-// Further address flags (linux/if_addr.h).
 const IFA_F_OPTIMISTIC: u32 = 0x04;
 const IFA_F_HOMEADDRESS: u32 = 0x10;
 const IFA_F_MANAGETEMPADDR: u32 = 0x100;
@@ -87,7 +82,6 @@ pub struct RawAddress {
 }
 
 impl RawAddress {
-    /// Returns whether `self` and `other` have the same IP, prefix length and peer.
     pub fn is_same(&self, other: &Self) -> bool {
         self.ip == other.ip && self.peer == other.peer
     }
@@ -128,7 +122,6 @@ impl RawAddress {
         Some(RawRoute::new_connected(subnet, metric))
     }
 
-    /// Returns the metric of the address's prefix route, if the address specifies one.
     fn prefix_route_metric(&self) -> Option<u32> {
         let (_, hex) = self
             .kept
@@ -238,8 +231,6 @@ pub(super) fn parse_address_message(body: &[u8]) -> Option<LinkAndAddress> {
             IFA_CACHEINFO => {
                 let preferred = parse_u32(value.get(..4)?)?;
                 let valid = parse_u32(value.get(4..8)?)?;
-                // The lifetimes are worth keeping if at least one of them is finite, as with a DHCP
-                // lease.
                 lifetime = (valid != INFINITY_LIFE_TIME || preferred != INFINITY_LIFE_TIME)
                     .then_some((preferred, valid));
             }
@@ -268,8 +259,6 @@ pub(super) fn parse_address_message(body: &[u8]) -> Option<LinkAndAddress> {
     Some((link, address))
 }
 
-/// Builds the message that adds `address` to the link with the index `link`: the reverse of
-/// `parse_address_message`.
 pub(super) fn build_address_message(link: u32, address: &RawAddress) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header.family = address.ip.ip().into();
@@ -291,7 +280,6 @@ pub(super) fn build_address_message(link: u32, address: &RawAddress) -> AddressM
         message.attributes.push(attribute);
     };
     put(IFA_LOCAL, ip_to_bytes(local_ip));
-    // Without a peer, `IFA_ADDRESS` repeats the local address.
     put(IFA_ADDRESS, ip_to_bytes(address.peer.unwrap_or(local_ip)));
     put(IFA_FLAGS, flags.to_ne_bytes().to_vec());
     if let Some(label) = &address.label {

@@ -1,11 +1,5 @@
-//! Property tests: a parsed address or route is unchanged after being saved in a *record*, the JSON
-//! that netpipe stores, and sent to the kernel again.
-//!
-//! netpipe makes that round trip when it takes the addresses and routes off a host's NIC, and later
-//! puts them back. The tests start from sample kernel messages with unusual attributes, and damage
-//! them at random. Whatever still parses goes through JSON and back into a message, which must
-//! parse to the same value. The few fields that are not meant to survive are reset before the
-//! comparison.
+//! Property tests: an address or route that was parsed from a damaged kernel message is unchanged
+//! after being saved in a record, and sent to the kernel again.
 
 use libc::{
     IFA_ADDRESS, IFA_BROADCAST, IFA_CACHEINFO, IFA_F_NODAD, IFA_FLAGS, IFA_LABEL, IFA_LOCAL,

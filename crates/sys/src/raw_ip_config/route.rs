@@ -1,10 +1,7 @@
 //! Reads and restores the routes of all tables, with all their attributes.
 //!
-//! `netpipe bridge port add br0 eth0 --take-address` moves the host's addresses from `eth0` to
-//! `br0`, and the routes through `eth0` have to follow. They belong to the administrator or to a
-//! DHCP client, and must keep their table, metric, MTU and so on. So a `RawRoute` has everything
-//! that is needed to add the route again on any link, and can be saved as JSON. Attributes that
-//! netpipe need not understand are kept as raw bytes.
+//! `bridge port add --take-address` moves routes that someone else has configured, and none of
+//! their attributes may get lost. Those that netpipe need not understand are kept as raw bytes.
 //!
 //! Some routes cannot be moved with one link. They are listed too, but marked as `shared`. That
 //! depends on how a route names its next hop:
@@ -84,7 +81,6 @@ pub struct RawRoute {
     pub destination: IpNetwork,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub gateway: Option<IpAddr>,
-    /// The preferred source address (`src`).
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub source: Option<IpAddr>,
     pub metric: u32,
@@ -144,7 +140,6 @@ impl RawRoute {
         }
     }
 
-    /// Converts a route to a link's own subnet into a `RawRoute`.
     pub fn from_connected_route(route: &crate::route::Route) -> Self {
         Self {
             source: route.source,
@@ -164,8 +159,6 @@ impl RawRoute {
         }
     }
 
-    /// Returns whether `self` and `other` count as the same route: they agree in destination,
-    /// gateway, table, metric, type and TOS.
     pub fn is_same(&self, other: &Self) -> bool {
         let key = |route: &Self| {
             let path = (route.destination, route.gateway, route.table);
@@ -180,7 +173,6 @@ impl RawRoute {
         self.protocol == RTPROT_DHCP
     }
 
-    /// Returns whether this route came from a router advertisement.
     pub fn is_proto_ra(&self) -> bool {
         self.protocol == RTPROT_RA
     }
@@ -437,8 +429,6 @@ fn parse_multipath_hops(mut rest: &[u8]) -> Vec<MultipathNextHop> {
     std::iter::from_fn(|| MultipathNextHop::take_from(&mut rest)).collect()
 }
 
-/// Builds the message that describes `route` through the link with the index `link`, for adding or
-/// deleting it.
 pub(super) fn build_route_message(link: u32, route: &RawRoute) -> RouteMessage {
     let mut message = RouteMessage::default();
     let header = &mut message.header;

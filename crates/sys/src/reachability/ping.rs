@@ -20,7 +20,6 @@ use super::{
     REPLY_TIMEOUT, icmp_family_and_protocol, wait_for_matching_packet,
 };
 
-/// Returns the combined size of the IP and ICMP headers for this address family, in bytes.
 pub fn ip_and_icmp_header_bytes(destination: IpAddr) -> u32 {
     let ip_header_bytes = if destination.is_ipv4() {
         IPV4_HEADER_BYTES
@@ -108,7 +107,6 @@ pub fn measure_loss_percent(destination: IpAddr, round_trip: Duration) -> Option
     };
     let timeout = REPLY_TIMEOUT + round_trip;
     let mut reply_count = 0;
-    // Count replies until all have arrived, or until a whole timeout passes without another one.
     while reply_count < BURST_PING_COUNT
         && wait_for_matching_packet(&socket, timeout, match_reply).is_ok()
     {
@@ -127,7 +125,6 @@ pub fn find_path_mtu(mut sizes: Range<u32>, passes: impl Fn(u32) -> bool + Sync)
     // size that passes.
     while sizes.len() > 1 {
         let step = (sizes.end - sizes.start).div_ceil(MAX_STEPS_PER_ROUND);
-        // Skip the start of the range, which is known to pass.
         let candidates = sizes.clone().step_by(step as usize).skip(1);
         let largest_passing = find_largest_passing(candidates, &passes).unwrap_or(sizes.start);
         sizes = largest_passing..sizes.end.min(largest_passing + step);
@@ -169,7 +166,6 @@ pub fn ping_all_and_collect_reply_ttls(
     Ok(sweep.reply_ttls)
 }
 
-/// The state of pinging many IPv4 addresses through one socket.
 struct PingSweep<'a> {
     socket: OwnedFd,
     addresses: &'a BTreeSet<IpAddr>,
@@ -247,7 +243,6 @@ fn wait_until_readable(socket: &OwnedFd, deadline: Instant) {
     let _ = poll(&mut watched, poll_timeout.unwrap_or(PollTimeout::MAX));
 }
 
-/// Returns the ICMP identifier for this process's echo requests.
 pub fn own_echo_id() -> u16 {
     std::process::id() as u16
 }
@@ -281,7 +276,6 @@ fn ping_once(
     })
 }
 
-/// Whether the kernel and routers may fragment a socket's packets.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Fragmentation {
     Allowed,

@@ -5,7 +5,6 @@ use std::net::{SocketAddr, TcpStream};
 
 use super::REPLY_TIMEOUT;
 
-/// The outcome of a TCP connection attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TcpProbeResult {
     Accepted,
@@ -18,7 +17,6 @@ pub enum TcpProbeResult {
 /// first SYN after one second.
 pub const TCP_PROBE_SYN_COUNT: u64 = 2;
 
-/// Opens a TCP connection to `destination`, and closes it at once.
 pub fn probe_tcp_port(destination: SocketAddr) -> TcpProbeResult {
     match TcpStream::connect_timeout(&destination, REPLY_TIMEOUT * 3) {
         Ok(_) => TcpProbeResult::Accepted,

@@ -16,7 +16,6 @@ use super::{
 };
 use netpipe_spec::{TunnelEncapParams, TunnelKind};
 
-/// The kind of ICMP error with which a tunnel's packets are rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TunnelProbeIcmpError {
     /// The remote host has no receiver for the protocol, UDP port or GRE key. A firewall's reject
@@ -132,7 +131,6 @@ fn parse_tunnel_probe_icmp_error(
         .get(ICMP_HEADER_BYTES..)?
         .split_at_checked(ip_header_bytes)?;
 
-    // Check that the quoted packet belongs to this tunnel.
     let quoted_destination = &quoted_header[destination_offset..];
     let is_to_destination = match destination {
         IpAddr::V4(ip) => quoted_destination == ip.octets(),

@@ -1,11 +1,9 @@
 //! Routes for packets that carry a firewall mark (fwmark).
 //!
-//! When a connection reaches a container by way of another netpipe host, the replies must go back
-//! through that host, whatever the client's address is. So the firewall marks them with a number
-//! that stands for that host, and a route is chosen by the mark. For the mark `<N>`, that takes a
-//! route in table `<N>` and the rule `ip rule add fwmark <N> table <N>`. The functions here treat
-//! the two as one thing: they are added and deleted together, and a route without its rule is not
-//! listed.
+//! Replies to a connection that came by way of another netpipe host must go back through that host,
+//! so the firewall marks them with that host's number `<N>`. That takes a route in table `<N>` and
+//! the rule `fwmark <N> table <N>`. The two are added and deleted together, and a route without its
+//! rule is not listed.
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
@@ -20,7 +18,6 @@ use crate::route::static_route::{self, StaticRoute};
 /// kernel recognises a duplicate rule only if it has an explicit priority.
 const RULE_PRIORITY: u32 = 1000;
 
-/// Builds the message for `route` in the table of `mark`.
 fn build_route_message(mark: u32, route: &StaticRoute<u32>) -> RouteMessage {
     message_with_table_id(static_route::build_route_message(route), mark)
 }

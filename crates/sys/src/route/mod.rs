@@ -1,15 +1,10 @@
 //! Reads, adds and deletes routes in the main table (rtnetlink(7), ip-route(8)).
 //!
-//! `netpipe attach netns:web br0 10.0.0.5/24 --route 10.7.0.0/24` adds a route in a container, and
-//! a later check compares the container's routes with what was asked for. A `Route` serves both
-//! purposes. It also describes a route of another program that netpipe has to remove and later put
-//! back, so it can be saved as JSON, and keeps attributes that netpipe does not interpret as raw
-//! bytes.
+//! A `Route` also describes another program's route that netpipe removes and later puts back, so it
+//! can be saved as JSON, and keeps the attributes that netpipe does not interpret as raw bytes.
 //!
 //! Two fields have similar names. A route's *metric* is its priority, where the lowest number wins.
 //! Its *metrics* (`RTA_METRICS`) are path properties, such as the MTU.
-//!
-//! The submodules handle the other tables, routing rules, and `ip route get`.
 
 pub mod fwmark_route;
 pub mod policy_routing;
@@ -56,7 +51,6 @@ pub struct Route {
     pub link: u32,
     /// The route's metric. The kernel's default is 0 for IPv4 and 1024 for IPv6.
     pub metric: u32,
-    /// The preferred source address (`src`).
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub source: Option<IpAddr>,
     /// The route's protocol (RTPROT_* in linux/rtnetlink.h), which identifies the program that
@@ -106,7 +100,6 @@ const PRESERVED_ATTRIBUTES: [u16; 7] = [
     26, // RTA_TTL_PROPAGATE
 ];
 
-/// The attribute that holds a route's metrics, such as its MTU (linux/rtnetlink.h).
 const RTA_METRICS: u16 = 8;
 const RTAX_MTU: u16 = 2;
 const RTAX_ADVMSS: u16 = 8;
@@ -241,8 +234,6 @@ pub fn missing_connected_routes(
 ) -> Vec<Route> {
     let mut missing: Vec<Route> = Vec::new();
     for route in addresses.filter_map(Route::new_connected) {
-        // Two addresses in one subnet need just one route, so look at the routes collected so far
-        // too.
         let has_route = existing
             .iter()
             .chain(&missing)

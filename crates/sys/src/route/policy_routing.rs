@@ -1,10 +1,8 @@
 //! Source-based routing: routes outside the main table, and the rules that select their tables.
 //!
-//! A container with two interfaces and two gateways must send each reply through the interface that
-//! has the reply's source address. The user arranges that by attaching with
-//! `--route default,via=10.0.0.1,table=100`. netpipe puts the route into table 100, and adds a rule
-//! such as `from 10.0.0.5 lookup 100` for each address of that interface. This file lists, adds and
-//! deletes both.
+//! A container with two gateways must send each reply through the interface that has the reply's
+//! source address. So for a route with `table=100`, netpipe adds a rule such as `from 10.0.0.5
+//! lookup 100` for each address of that interface.
 
 use std::net::IpAddr;
 
@@ -20,14 +18,12 @@ use crate::route::{self, MAIN_TABLE, Route};
 /// (linux/rtnetlink.h).
 const LOCAL_TABLE: u32 = 255;
 
-/// A route in a table other than the main table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NonMainTableRoute {
     pub table: u32,
     pub route: Route,
 }
 
-/// An IP rule that selects a routing table for packets from one source address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SourceRoutingRule {
     pub source: IpAddr,
@@ -72,7 +68,6 @@ fn list_source_ip_rules(netlink: &mut NetlinkSocket) -> KernelResult<Vec<SourceR
     RoutingRule::list(netlink, as_source_rule)
 }
 
-/// Converts a rule whose only condition is a single source address. Returns `None` for any other.
 fn as_source_rule(mut rule: RoutingRule) -> Option<SourceRoutingRule> {
     let source = rule.from?.ip();
     let table = rule.table.unwrap_or(0);
@@ -87,8 +82,7 @@ fn as_source_rule(mut rule: RoutingRule) -> Option<SourceRoutingRule> {
     (rule == source_rule_to_generic_rule(source_rule)).then_some(source_rule)
 }
 
-/// Lists all IP rules, except [netpipe's own rules](tenant_exit_rule) for routing the outbound
-/// traffic of a tenant, an isolated group of networks.
+/// Lists all IP rules, except [netpipe's own rules](tenant_exit_rule) for tenants' exits.
 pub fn list_rules_except_tenant_exits(
     netlink: &mut NetlinkSocket,
 ) -> KernelResult<Vec<RoutingRule>> {

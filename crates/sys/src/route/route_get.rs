@@ -1,8 +1,6 @@
 //! Asks the kernel which route a packet would take, like `ip route get` (ip-route(8)).
 //!
-//! For a tunnel to `192.0.2.20`, for example, netpipe needs to know which link and source address
-//! the packets will use, and how large they may be. Working that out from a list of routes would
-//! miss routing rules and learned path MTUs, so the kernel does the lookup. No packet is sent.
+//! Working that out from a list of routes would miss routing rules and learned path MTUs.
 
 use std::net::IpAddr;
 
@@ -15,7 +13,6 @@ use nix::errno::Errno;
 use crate::netlink::{KernelResult, NetlinkSocket};
 use crate::route::route_address_to_ip;
 
-/// How the kernel would send a packet to one destination.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RouteLookupResult {
     pub link: u32,

@@ -1,11 +1,8 @@
 //! Saves and restores the preferred source of IPv6 routes, which the kernel clears when that
 //! address is deleted (`fib6_remove_prefsrc` in `net/ipv6/route.c`).
 //!
-//! Suppose there is a route `fd07::/64 via fd00::1 src fd00::5`, and netpipe changes the prefix
-//! length of `fd00::5`. That takes deleting the address and adding it again. The route would
-//! survive, but silently lose its `src`. So the caller first saves such routes with
-//! `list_routes_with_source`. Once the address is back, `restore_preferred_source` sends each saved
-//! route to the kernel again, nearly as it was dumped.
+//! Changing an address's prefix length takes deleting it and adding it again, so the caller saves
+//! such routes first. Once the address is back, each is sent again, nearly as it was dumped.
 
 use std::net::IpAddr;
 
@@ -97,7 +94,6 @@ fn route_identity_key(route: &RouteMessage) -> (u8, Vec<RouteAttribute>) {
 /// accept, such as `linkdown`.
 fn build_restore_request(mut route: RouteMessage) -> RouteMessage {
     route.header.flags &= RouteFlags::OnLink;
-    // A route that never expires needs no lifetime.
     route.attributes.retain(
         |attribute| !matches!(attribute, RouteAttribute::CacheInfo(info) if info.expires == 0),
     );

@@ -1,10 +1,5 @@
 //! IP routing rules (ip-rule(8)), and their netlink encoding.
 //!
-//! A rule such as `from 10.0.0.5 lookup 100` chooses the routing table for the packets that it
-//! matches. netpipe adds rules for containers with several gateways, for marked replies, and for
-//! traffic that must leave through a particular link. The sibling modules describe those in their
-//! own terms, and convert them to a `RoutingRule`.
-//!
 //! A listing also has the rules of other programs, with conditions that this type cannot express.
 //! Those are kept as reported, so that different rules never compare equal.
 

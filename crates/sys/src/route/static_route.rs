@@ -1,11 +1,9 @@
 //! Static routes, including `unreachable` routes, in a namespace that netpipe owns.
 //!
-//! Each tenant, an isolated group of networks, has a router, which is a namespace with routes such
-//! as `10.1.0.5/32 dev <PORT>` for its containers. netpipe computes the routes that it should have,
-//! and compares them with those in the kernel. For that it needs a small type that can be sorted
-//! and compared, and need not preserve the unusual attributes of other programs' routes. The
-//! desired routes name their link, which may not exist yet, while the kernel's have its index;
-//! hence the type parameter of `StaticRoute`.
+//! The type is small, so that a router's desired routes can be sorted and compared with the
+//! kernel's; it does not preserve the attributes of other programs' routes. The desired routes name
+//! their link, which may not exist yet, while the kernel's have its index; hence the type
+//! parameter.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -20,7 +18,6 @@ use netlink_packet_route::route::{
 use crate::netlink::{KernelResult, NetlinkSocket};
 use crate::route::{self, MAIN_TABLE, Route};
 
-/// A static route. `L` identifies its link, by index or by name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StaticRoute<L> {
     /// The gateway. This field comes first so that the route to a gateway sorts before the routes
@@ -94,7 +91,6 @@ pub(super) fn list_in_all_tables(
         .collect())
 }
 
-/// Parses a unicast or `unreachable` route with protocol `static`, and returns it with its table id.
 fn parse_static_route(reply: RouteNetlinkMessage) -> Option<(u32, StaticRoute<u32>)> {
     let RouteNetlinkMessage::NewRoute(mut message) = reply else {
         return None;

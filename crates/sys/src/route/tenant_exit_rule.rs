@@ -1,12 +1,9 @@
 //! The host's IP rules that send a tenant's outbound traffic through its exit (ip-rule(8)).
 //!
-//! A *tenant* is an isolated group of networks with its own router, and the host sees all its
-//! traffic as coming from one address. `netpipe tenant set private --exit wg0` gives the tenant an
-//! *exit*: its outbound traffic must leave through that VPN, whatever the host's default route is.
-//! The firewall marks these packets, and one rule sends marked packets from the tenant's address to
-//! a routing table of their own. A second rule routes packets to that address by the main table.
-//!
-//! netpipe recognises both rules by their protocol number.
+//! The host sees all of a tenant's traffic as coming from one address. The firewall marks the
+//! outbound packets, and one rule sends marked packets from that address to a routing table of
+//! their own. A second rule routes packets to it by the main table. netpipe recognises both rules
+//! by their protocol number.
 
 use std::fmt;
 use std::net::IpAddr;
