@@ -1,17 +1,11 @@
 //! Writes the nftables table that enforces a tenant's access lists, and clears out what the
 //! previous owners of addresses have left behind.
 //!
-//! The table is in the tenant's *router*, the network namespace that connects its networks. It
-//! changes as containers come and go, and their addresses are reused. Suppose `web` had `10.0.0.5`
-//! and is removed, and `db` gets that address. The kernel still has three kinds of state for it,
-//! none of which should apply to `db`.
-//!
-//! Conntrack entries would send `db` the replies to connections of `web`, so they are deleted for
-//! each *vacated* address, one that a container has stopped using. The *pair sets*, which log
-//! denied and watched traffic as pairs of addresses, would blame `db` for what `web` did, so they
-//! are cleared for each *taken* address, one with a new owner. And the addresses that `web` has
-//! resolved through DNS are forgotten for each *ended* address, one that a container on this host
-//! has stopped using.
+//! When an address passes from one container to another, three kinds of state must not follow it.
+//! Conntrack entries are deleted for each *vacated* address, one that a container has stopped
+//! using. The *pair sets*, which log denied and watched traffic, are cleared for each *taken*
+//! address, one with a new owner. The addresses resolved through DNS are forgotten for each *ended*
+//! address, one that a container on this host has stopped using.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -46,8 +40,7 @@ pub(super) fn patch_nft_table_and_purge_old_ips(
         stale.pair_timeout,
     );
 
-    // Delete the set elements that hold the DNS results of addresses that this host's containers
-    // have stopped using. A recreated table starts empty, so it needs no cleanup.
+    // A recreated table starts empty, so it has no DNS results to delete.
     if !patch.recreates_table {
         delete_set_elements_for_ips(
             patch.table_name(),
@@ -79,7 +72,6 @@ pub fn replace_or_delete_container_table(
     result.map_err(|error| table_write_error(name, error))
 }
 
-/// Wraps a failure to write an nftables table. Adds a hint if the kernel may lack a feature.
 fn table_write_error(table: &str, error: KernelError) -> Error {
     let is_unsupported = matches!(
         error.errno,

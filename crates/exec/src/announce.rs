@@ -1,13 +1,8 @@
 //! Tells a container's neighbours about its new addresses.
 //!
-//! If `10.0.0.5` belonged to another container a moment ago, the neighbours still have that
-//! container's MAC in their caches. A gratuitous ARP, or an unsolicited neighbour advertisement for
-//! IPv6, corrects them. But it is lost if it is sent too early: a new link needs a moment before it
-//! can send, and a bridge port under spanning tree needs up to a minute. So most of this file is
-//! about waiting.
-//!
-//! `wait_for_port_forwarding` and `announce_addresses` each run a step of a plan, and return
-//! whether the step changed something.
+//! An announcement is lost if it is sent too early: a new link needs a moment before it can send,
+//! and a bridge port under spanning tree needs up to a minute. So most of this file is about
+//! waiting.
 
 use std::time::{Duration, Instant};
 

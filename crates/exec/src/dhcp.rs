@@ -1,9 +1,8 @@
 //! Runs the steps of a plan that talk to a DHCP server or an IPv6 router.
 //!
-//! Most steps are known in full before they run. The step for `netpipe attach web br0 dhcp` is
-//! different: it sends a request, and its result is whatever the server answers. The executor keeps
-//! those answers as its *acquired leases*. The caller then validates them and plans further steps
-//! that configure the addresses. Undoing a request releases the lease again.
+//! The executor keeps the servers' answers as its *acquired leases*. The caller then validates them
+//! and plans further steps that configure the addresses. Undoing a request releases the lease
+//! again.
 //!
 //! If no server answers a request, one of three things happens:
 //!
@@ -13,10 +12,6 @@
 //! - Otherwise the step fails.
 //!
 //! `take_unanswered_requests` reports the first two cases.
-//!
-//! Start at `apply_dhcp_step`. A method that runs a step returns `false` if the step changed
-//! nothing, so that a rollback does not undo it. The *target* is the container or namespace that
-//! gets the address. The free functions at the end convert recorded leases for the DHCP clients.
 
 use std::cmp::Reverse;
 use std::net::{IpAddr, Ipv4Addr};
@@ -60,7 +55,6 @@ pub enum KeptLeaseOrNoReplyError {
     NoAddress(Error),
 }
 
-/// How a request for a lease ended, unless it failed.
 enum Reply {
     Answered(DhcpOrSlaacResult),
     /// No server answered, and the recorded lease may be reused.
@@ -157,7 +151,6 @@ impl Executor<'_> {
         let fallback = Fallback::for_request(request);
         let reply = match self.send_request(request, deadline, fallback.is_some()) {
             Ok(reply) => reply,
-            // An optional request goes on without an address.
             Err(error)
                 if request.optional && !matches!(error.kind(), ErrorKind::Interrupted(_)) =>
             {
@@ -205,7 +198,6 @@ impl Executor<'_> {
     fn wait_for_port_and_get_deadline(&mut self, request: &DhcpOrSlaacRequest) -> Result<Instant> {
         let start = Instant::now();
         let timeout = Duration::from_secs(request.timeout_secs.into());
-        // Without a bridge port, there is nothing to wait for.
         let Some(port) = &request.port else {
             return Ok(start + timeout);
         };
@@ -220,7 +212,6 @@ impl Executor<'_> {
         Ok(Instant::now() + timeout)
     }
 
-    /// Waits until the bridge port forwards. Fails if it does not within `timeout` after `start`.
     fn require_port_forwarding(
         &mut self,
         port: &IfName,
@@ -313,7 +304,6 @@ impl Executor<'_> {
         }
     }
 
-    /// Returns whether the DHCP client's link in the target has the address `ip`.
     fn client_link_has_ip(&mut self, client: &DhcpClientIdentity, ip: IpAddr) -> Result<bool> {
         let error_message = || format!("cannot read the addresses of `{}`", client.dev);
         let link_index = self.require_ifindex(NetnsSide::Target, &client.dev)?;
@@ -507,7 +497,6 @@ impl Executor<'_> {
         let matching_routes = routes
             .iter()
             .filter(|route| route.link == link_index && route.destination.contains(server.into()));
-        // The best route has the longest prefix, and among those the lowest metric.
         let Some(best) =
             matching_routes.max_by_key(|route| (route.destination.prefix(), Reverse(route.metric)))
         else {
@@ -519,7 +508,6 @@ impl Executor<'_> {
         }
     }
 
-    /// Sets the sysctls that make the link in the target accept router advertisements.
     fn enable_accept_ra(&mut self, ra_config: &AcceptRaConfig) -> Result<bool> {
         let dev = &ra_config.dev;
         let settings = ra_config.sysctl_values();
@@ -576,7 +564,6 @@ impl Executor<'_> {
     }
 }
 
-/// What is needed to give a lease back to its server.
 enum LeaseToRelease {
     /// A DHCPv4 lease, with its router if the server is not on the link.
     V4(Dhcp4Binding, Option<Ipv4Addr>),

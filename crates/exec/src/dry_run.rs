@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 static DRY_RUN_ENABLED: AtomicBool = AtomicBool::new(false);
 
-/// Enables dry-run mode for the rest of this process, so that no step changes anything.
 pub fn enable() {
     DRY_RUN_ENABLED.store(true, Ordering::Relaxed);
 }

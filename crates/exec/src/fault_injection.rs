@@ -1,12 +1,9 @@
 //! Injects faults on demand, so that tests can prove that an operation is all or nothing.
 //!
-//! netpipe promises that a failed or killed command leaves nothing half done. To test that, the
-//! code calls `inject_if_due` after each effect, such as a change to the kernel. Each such call is
-//! a *fault point*. With `NETPIPE_FAULT=fail:3`, the process's third fault point returns an error.
-//! A test can count upwards from 1, and so make a command fail at each point in turn.
-//!
-//! In place of `fail`, the words `kill`, `int` and `stop` raise SIGKILL, SIGINT and SIGSTOP.
-//! Outside tests the variable is unset, and a fault point costs one load.
+//! The code calls `inject_if_due` after each effect, and each such call is a *fault point*. With
+//! `NETPIPE_FAULT=fail:3`, the process's third fault point returns an error. In place of `fail`,
+//! the words `kill`, `int` and `stop` raise SIGKILL, SIGINT and SIGSTOP. Outside tests the variable
+//! is unset, and a fault point costs one load.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -37,7 +34,6 @@ fn parse_fault_env() -> Option<(FaultKind, u32)> {
     Some((kind, nth.parse().ok()?))
 }
 
-/// Returns whether an error is an injected fault instead of a real failure.
 pub fn is_injected_error(error: &Error) -> bool {
     error.to_string().starts_with(INJECTED_ERROR_PREFIX)
 }

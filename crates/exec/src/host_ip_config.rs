@@ -1,11 +1,9 @@
 //! Changes the host's own addresses, routes and link settings, by running the steps of
 //! `HostIpConfigStep`.
 //!
-//! These steps are needed when, for example, a bridge takes over the addresses of `eth0`. A mistake
-//! there can cut the machine off, so they are more careful than those for a container. Adding an
-//! address or route that already exists counts as no change, so that a rollback does not remove
-//! what the host had before. And the `Confirm` step probes the gateways, and fails if one does not
-//! answer, which lets the caller roll everything back.
+//! A mistake here can cut the machine off. So a rollback never removes what the host had before,
+//! and the `Confirm` step fails if a gateway does not answer, which lets the caller roll everything
+//! back.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -88,7 +86,6 @@ impl Executor<'_> {
                 limited,
                 before,
             } => self.set_bridge_mtu_if(bridge, |current_mtu| current_mtu == *limited, *before),
-            // The remaining steps build their own error messages.
             HostIpConfigStep::Confirm {
                 dev,
                 mac,

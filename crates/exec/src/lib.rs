@@ -2,7 +2,8 @@
 //! other crate changes the system. This crate must not know why a step is needed, or the name of
 //! any router's table.
 //!
-//! Start reading at `Executor::run_steps`.
+//! Start reading at `Executor::run_steps`. A method that runs a step returns `false` if the step
+//! changed nothing, so that a rollback does not undo it.
 
 #![allow(clippy::disallowed_methods, reason = "the rule is for other modules")]
 

@@ -1,13 +1,8 @@
 //! Runs the basic steps of a plan in the kernel: creating and deleting links, and setting their
 //! addresses and routes.
 //!
-//! A step acts on the host or in the *target*, the network namespace of a container. It was planned
-//! a moment earlier, and other programs may have changed things since. So `delete_link_if_owned`
-//! does not trust a name such as `eth1`. It first checks the link's MAC or its *owner mark*, the
-//! text that netpipe puts in a link's alias.
-//!
-//! A method that runs a step returns `false` if the step changed nothing, so that a rollback does
-//! not undo it. The functions at the end turn the kernel's error numbers into messages with hints.
+//! Other programs may have changed things since a step was planned, so a deletion does not trust a
+//! link's name, and first checks its MAC or its owner mark.
 
 use std::os::fd::AsFd;
 
@@ -98,7 +93,6 @@ impl Executor<'_> {
             .map_err(|error| link_step_error(step, error))
     }
 
-    /// Creates a veth pair from the host into the target, with its host end in the planned bridge.
     pub(super) fn create_host_veth_pair(&mut self, pair: &HostToTargetVeth) -> Result<bool> {
         // `pair.bridge` is the bridge's name, and `pair.master` its index if the plan knew that.
         let mut master = pair.master;
@@ -188,7 +182,6 @@ impl Executor<'_> {
             && side == NetnsSide::Target
             && let Some(mark) = mark
         {
-            // The link may have been renamed inside the target, so search by owner mark.
             let mut links = link::list(netlink).or_fail_with(error_message)?.into_iter();
             owned_link = links.find(|link| link.alias.as_deref() == Some(mark));
         }

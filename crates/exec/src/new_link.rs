@@ -1,11 +1,8 @@
 //! Creates the kinds of interface that have no end on the host: dummies, macvlans, ipvlans and
 //! IPoIB children.
 //!
-//! For `netpipe attach web macvlan:eth0 dhcp`, the request goes to the host's namespace, where the
-//! parent `eth0` is. It tells the kernel to create the link directly in the *target*, the
-//! container's network namespace, so the link does not appear on the host in between.
-//!
-//! A method that runs a step of a plan returns whether the step changed anything.
+//! The request goes to the host's namespace, where the parent is, and creates the link directly in
+//! the target, so the link does not appear on the host in between.
 
 use std::os::fd::AsFd;
 use std::time::Duration;

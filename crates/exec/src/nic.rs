@@ -1,9 +1,5 @@
-//! Runs the steps that prepare a host NIC for containers' macvlans and ipvlans.
-//!
-//! A container in VLAN 10 of `eth0` needs the VLAN link `eth0.10` below its own. And because a host
-//! cannot reach such containers through the NIC itself, `--host-shim` gives it a *host shim*: a
-//! macvlan or ipvlan of its own, with a route to each container's address. These links get a
-//! *mark*, a text in their alias, by which netpipe later recognises them as its own to delete.
+//! Runs the steps that prepare a host NIC for containers' macvlans and ipvlans: its VLAN links, its
+//! shim, and the shim's route to each container's address.
 
 use crate::Executor;
 use crate::kernel_error::wrap_kernel_error;
@@ -17,7 +13,6 @@ use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_sys::route::{self, Route};
 
 impl Executor<'_> {
-    /// Runs one step, and returns `false` if it is known to have changed nothing.
     pub(super) fn apply_nic_subinterface_step(
         &mut self,
         step: &NicSubinterfaceStep,
@@ -136,7 +131,6 @@ fn build_host_route(host_route: &HostRouteToContainer, link: u32) -> Route {
     }
 }
 
-/// Describes the failed step for an error message.
 fn format_vlan_or_shim_step_failure(step: &NicSubinterfaceStep) -> String {
     match step {
         NicSubinterfaceStep::AddVlan(vlan) => {

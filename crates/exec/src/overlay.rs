@@ -1,13 +1,8 @@
 //! Creates the tunnels between hosts, and keeps the routes to containers on other hosts up to date.
 //!
-//! A *fabric* is a group of hosts that share tenants. A packet for a container on another host
-//! leaves the tenant's router, a network namespace, through a VXLAN link. That link is inside the
-//! router, but its outer packets must be sent from somewhere else, called the *underlay*. The
-//! underlay is the host's own namespace, or the *hub*, a namespace with the GRE or WireGuard links
-//! that carry the VXLAN traffic.
-//!
-//! The kernel allows such a split, because a tunnel keeps sending from the namespace where it was
-//! asked for. The code here takes care to ask from the right one.
+//! A VXLAN link is inside a tenant's router, but its outer packets must be sent from the
+//! *underlay*: the host's own namespace, or the hub. A tunnel keeps sending from the namespace
+//! where it was asked for, so the code here takes care to ask from the right one.
 
 use std::net::IpAddr;
 use std::os::fd::AsFd;
@@ -179,8 +174,8 @@ pub fn try_tunnel_in_scratch_netns(
 /// Sets the route to `ip`, an address on another host, in the router namespace `netns`. Deletes
 /// that route if `route` is `None`. Does nothing if the router or its VXLAN link is missing.
 ///
-/// Reads only one interface index from the kernel. Uses a netlink port id whose events netpipe's
-/// daemon ignores, so that the daemon does not react to this change.
+/// Reads only one interface index from the kernel. Uses a netlink port id whose events the agent
+/// ignores, so that it does not react to this change.
 pub fn set_or_delete_remote_container_route(
     netns: &str,
     ip: IpAddr,

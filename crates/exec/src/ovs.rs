@@ -1,9 +1,5 @@
-//! Runs the steps of a plan that change Open vSwitch, as for `netpipe attach web ovs0 10.0.0.7/24`.
-//!
-//! Bridges and ports of Open vSwitch are rows in its database, OVSDB, so these steps are requests
-//! to that database. One connection serves a whole series of steps. The database is shared with
-//! other programs, so a deletion takes a `mark`, the text by which netpipe recognises its own
-//! bridges and ports, and spares anything without it.
+//! Runs the steps of a plan that change Open vSwitch. One connection to its database serves a whole
+//! series of steps. Other programs share the database, so a deletion spares rows without the mark.
 
 use crate::Executor;
 use netpipe_base::{Result, ResultExt};
@@ -14,7 +10,6 @@ use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{addr, ethtool, link};
 
 impl Executor<'_> {
-    /// Runs one step, and returns `false` if it is known to have changed nothing.
     pub(super) fn apply_ovs_step(&mut self, step: &OvsStep) -> Result<bool> {
         // Only adding a bridge or a port can be interrupted: the other steps may be part of a
         // rollback.

@@ -1,14 +1,11 @@
 //! Moves one of the host's NICs into a container, and back.
 //!
-//! After `netpipe attach web phys:eth1 10.0.0.5/24`, the host's `eth1` (the NIC's `name`) is inside
-//! the container, the *target*, perhaps as `np0` (its `ifname`). The container may rename it again,
-//! and if the container ends, the kernel returns it to the host without its old name or
-//! configuration. So the NIC is found by its *owner mark*, the text that netpipe has put in its
-//! alias, in whichever namespace it is. Once it is back, its name, MAC, addresses and routes are
+//! `name` is the NIC's name on the host, and `ifname` that in the target. The container may rename
+//! it, and if the container ends, the kernel returns it without its old name or configuration. So
+//! the NIC is found by its owner mark. Once it is back, its name, MAC, addresses and routes are
 //! restored from what was saved before the move.
 //!
 //! A wireless NIC belongs to a *radio*, which the kernel calls a wiphy, and moves along with that.
-//! A method that runs a step of a plan returns whether the step changed anything.
 
 use std::os::fd::AsFd;
 
@@ -69,8 +66,8 @@ impl Executor<'_> {
                 .with_hint("specify another name with --ifname"));
         }
 
-        // Move the NIC. A wireless NIC can only move together with its radio. Copy the namespace's
-        // descriptor, because `netns` borrows the executor.
+        // A wireless NIC can only move together with its radio. Copy the namespace's descriptor,
+        // because `netns` borrows the executor.
         let netns = netns
             .as_fd()
             .try_clone_to_owned()
@@ -258,7 +255,6 @@ fn restore_nic_config(
     errors.into_result()
 }
 
-/// Restores the routes of a NIC that is back on the host. Adds each failure to `errors`.
 fn restore_nic_routes(
     netlink: &mut NetlinkSocket,
     nic: &NicMovedIntoTarget,
@@ -282,7 +278,6 @@ fn restore_nic_routes(
     }
 }
 
-/// The failures while restoring a NIC's configuration, in order.
 #[derive(Default)]
 struct RestoreErrors(Vec<Error>);
 
@@ -297,7 +292,6 @@ impl RestoreErrors {
         }
     }
 
-    /// Returns the first error, with the others as hints.
     fn into_result(self) -> Result<()> {
         let mut errors = self.0.into_iter();
         let Some(mut first) = errors.next() else {

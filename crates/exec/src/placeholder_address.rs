@@ -1,13 +1,8 @@
 //! Keeps a container's IP address usable while netpipe deletes it and adds it again.
 //!
-//! The kernel cannot change the prefix length of an IPv6 address, for example. Going from
-//! `fd00::5/64` to `fd00::5/56` takes a deletion and an addition, and packets that arrive in
-//! between would be lost. So the container first gets a temporary copy of the address,
-//! `fd00::5/128` on `lo`, which is deleted afterwards. An IPv4 address gets a `/32` copy on its own
-//! link. The copy has a short lifetime, so it goes away even if netpipe is killed before deleting
-//! it.
-//!
-//! A method that runs a step of a plan returns whether the step changed anything.
+//! Packets that arrive in between would be lost. So the container first gets a temporary copy of
+//! the address: a `/128` on `lo`, or a `/32` on the address's own link. The copy has a short
+//! lifetime, so it goes away even if netpipe is killed before deleting it.
 
 use std::net::IpAddr;
 use std::time::Duration;

@@ -1,10 +1,5 @@
 //! Adds and deletes a container's routes outside the main table, and the rules that select those
 //! tables.
-//!
-//! A container with two gateways must send each reply out of the interface on which the request
-//! came in. The user arranges that with an option such as `--route default,via=10.0.0.1,table=100`.
-//! It takes a route in table `100`, and a rule that selects that table by source address. Each is a
-//! `PolicyRoutingStep`, which this file runs in the *target*, the container's network namespace.
 
 use crate::Executor;
 use crate::kernel_error::{ignore_already_exists, ignore_not_found, wrap_kernel_error};

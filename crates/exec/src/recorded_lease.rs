@@ -1,9 +1,7 @@
 //! Turns a lease from a container's record back into the reply that a DHCP server once sent.
 //!
-//! This is needed when a container restarts while its DHCP server is down. It may keep its old
-//! address until the lease runs out. Rather than configure the link in a second way for that case,
-//! netpipe pretends that the server has answered, so the recorded lease passes the same validation
-//! and takes the same path as a fresh one.
+//! If the DHCP server is down when a container restarts, the container may keep its address until
+//! the lease runs out. As a reply, the lease passes the same validation and code as a fresh one.
 
 use std::net::{IpAddr, Ipv4Addr};
 

@@ -1,20 +1,10 @@
 //! Runs the steps of a plan that change a tenant's router or the host's NAT.
 //!
-//! A tenant is an isolated group of networks, and its *router* is a named network namespace on the
-//! host that connects them. When `web` joins one of its routed networks, the router gets a *port*,
-//! which is its end of a veth pair into `web`. It also gets a route to the container's address, and
-//! entries in its nftables tables. The host needs the same kinds of change for NAT, so each
-//! `RouterStep` comes with the namespace that it is meant for.
+//! Each `RouterStep` comes with the namespace that it is meant for. A router's *port* is its end of
+//! a veth pair into a container.
 //!
 //! A changed route or NAT rule does not affect connections that the kernel is already tracking. So
 //! after a step, the conntrack entries that it has made stale are deleted.
-//!
-//! A step passes through these functions, from the outside in:
-//!
-//! - `apply_router_step` chooses between the host and a router.
-//! - `apply_step_in_router` enters the router's namespace.
-//! - `run_step_and_delete_stale_flows` adds the conntrack cleanup.
-//! - `apply_step_in_current_netns` makes the change itself.
 
 use std::io::ErrorKind;
 use std::net::IpAddr;
@@ -46,8 +36,7 @@ impl Executor<'_> {
         location: &HostOrRouterNetns,
         step: &RouterStep,
     ) -> Result<bool> {
-        // A new port is a veth pair, whose other end goes into the *target*, the container or
-        // namespace being attached, or stays on the host.
+        // A new port is a veth pair, whose other end goes into the target, or stays on the host.
         let host_netns;
         let peer_netns = match step {
             RouterStep::AddPort {
@@ -75,7 +64,6 @@ impl Executor<'_> {
         }
     }
 
-    /// Runs a step in the router `name`, which `location` refers to.
     fn apply_step_in_router(
         &mut self,
         name: &str,
@@ -121,8 +109,7 @@ fn run_step_and_delete_stale_flows(
     peer_netns: Option<&Netns>,
 ) -> Result<bool> {
     let changed = apply_step_in_current_netns(netlink, step, peer_netns)?;
-    // The steps for a tenant's exit, where its outbound traffic leaves, delete their stale flows
-    // themselves.
+    // The steps for a tenant's exit delete their stale flows themselves.
     let is_cleanup_itself = matches!(step, RouterStep::Exit(_));
     if changed
         && !is_cleanup_itself
@@ -254,8 +241,6 @@ fn create_or_replace_veth_port(
         .map_err(|error| wrap_kernel_error(error_message(), error))
 }
 
-/// Builds the error for a failed change of the nftables table `name`. Adds a hint for the error
-/// codes that suggest a missing kernel feature.
 fn nft_table_error(name: &str, error: KernelError) -> Error {
     let errno = error.errno;
     let wrapped = wrap_kernel_error(format!("cannot write the nftables table `{name}`"), error);
@@ -309,7 +294,6 @@ fn apply_link_route_or_sysctl_setting(
             };
             link::add_bridge(netlink, &bridge)
         }
-        // `Master` makes a link a port of a bridge.
         NetnsConfigObject::Master(name, bridge) => {
             link::require_index_by_name(netlink, bridge.as_str())
                 .and_then(|index| link::set_master(netlink, name, index))
@@ -339,7 +323,6 @@ fn apply_link_route_or_sysctl_setting(
     ignore_already_exists(result)
 }
 
-/// Returns the route with its link's name replaced by the link's index.
 fn resolve_route_link(
     netlink: &mut NetlinkSocket,
     route: &StaticRoute<IfName>,

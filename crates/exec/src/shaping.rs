@@ -1,8 +1,6 @@
 //! Applies the traffic shaping of `netpipe shape` to a link in a container.
 //!
-//! Shaping takes up to two queueing disciplines (qdiscs): netem, which delays or drops packets, and
-//! tbf, which limits the rate. With both, netem is the link's root qdisc and tbf is its child. A
-//! qdisc that can stay is modified in place, so that its queued packets are not lost. A change can
+//! With both a delay and a rate, netem is the link's root qdisc and tbf is its child. A change can
 //! take several requests to the kernel, and if one of them fails, the previous qdiscs are put back.
 
 use crate::Executor;
@@ -134,7 +132,6 @@ fn update_qdiscs(
         ShapingQdiscs::default()
     };
 
-    // Set or delete the qdiscs that differ.
     if let Some(netem) = desired.netem
         && desired.netem != remaining.netem
     {

@@ -1,21 +1,9 @@
 //! Makes existing connections notice that a published port, a service or a route has changed.
 //!
-//! The kernel decides a flow's NAT on its first packet, and then remembers it in conntrack. Suppose
-//! a client sends UDP to a published port that leads to `10.0.0.5`, and that container is replaced
-//! by one at `10.0.0.6`. A UDP flow never closes, so the client's packets would keep going to the
-//! old address. The same goes for a *backend* that has left a load-balanced service, and for a
-//! changed *exit*, the place where the outbound traffic of a *tenant* (an isolated group of
-//! networks with its own router namespace) leaves.
-//!
-//! The cure is to delete the affected conntrack entries. Only the step that makes the change knows
-//! which those are, and `StaleFlowFilter` derives them from it. `ConntrackCleanup` stores that
-//! information, so that another process can finish the cleanup if this process is killed.
-//!
-//! A flow has three addresses that matter here:
-//!
-//! - `source`: the client.
-//! - `destination`: where the client sent its packets, such as the host's published port.
-//! - `reply_source`: where they really go after NAT, such as the container.
+//! The kernel decides a flow's NAT on its first packet, and a UDP flow never closes, so its packets
+//! would keep going to the old address. Only the step that makes the change knows which conntrack
+//! entries to delete, and `StaleFlowFilter` derives them from it. `ConntrackCleanup` stores that,
+//! so that another process can finish the cleanup if this process is killed.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -71,7 +59,6 @@ impl ConntrackCleanup {
     }
 }
 
-/// Selects the conntrack flows that a step makes stale.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum StaleFlowFilter {
     /// The flows of published ports or masqueraded subnets that have changed.
@@ -236,8 +223,6 @@ impl PublishedPortChange {
             return false;
         }
 
-        // A UDP flow is stale if it goes to a newly published port without being forwarded, or
-        // leaves a newly masqueraded subnet without being masqueraded.
         let destination_ip = flow.destination.ip();
         let is_to_local = destination_ip.is_loopback() || local_ips.contains(&destination_ip);
         if self

@@ -1,5 +1,4 @@
-//! Runs the steps of [`TenantExitRoutingStep`] on the host. A tenant's *exit* is the path by which
-//! its outbound traffic leaves the host.
+//! Runs the steps of [`TenantExitRoutingStep`] on the host.
 
 use crate::kernel_error::{ignore_already_exists, ignore_not_found, wrap_kernel_error};
 use netpipe_base::Result;

@@ -1,8 +1,5 @@
-//! Runs the steps of a plan that create and change tunnels between hosts, as for
-//! `netpipe tunnel add`.
-//!
-//! Creating a tunnel is one request to the kernel. The intricate part is changing the peers of a
-//! tunnel that is carrying traffic, without losing packets:
+//! Runs the steps of a plan that create and change tunnels between hosts. The peers of a tunnel
+//! that is carrying traffic change without losing packets:
 //!
 //! - A VXLAN link has a *flood entry* for each peer: the FDB entry that sends it broadcasts and
 //!   frames for unknown MACs. When the link's default remote changes, the kernel deletes the old
@@ -10,9 +7,6 @@
 //!   *duplicate* flood entry stands in for a moment.
 //! - A GRE link has a single peer, which `move_peer_between_gre_links` hands from one link to
 //!   another.
-//!
-//! A tunnel is deleted only if netpipe recognises it, normally by its *owner mark*, the text in the
-//! link's alias.
 
 use std::net::IpAddr;
 
@@ -35,7 +29,6 @@ use netpipe_sys::{fdb, link, route, tunnel};
 const DEFAULT_LINK_GROUP: u32 = 0;
 
 impl Executor<'_> {
-    /// Runs one step on the host. Returns `false` if the step is known to have changed nothing.
     pub(super) fn apply_tunnel_step(&mut self, step: &TunnelStep) -> Result<bool> {
         match step {
             TunnelStep::Add(new) => self.add_tunnel(new).map(|()| true),
@@ -85,8 +78,8 @@ impl Executor<'_> {
     }
 
     fn add_tunnel(&mut self, new_tunnel: &NewTunnelLink) -> Result<()> {
-        // `dev` is the *underlay*, the host's link that carries the tunnel's packets, if the tunnel
-        // is bound to one.
+        // `dev` is the host's link that carries the tunnel's packets, if the tunnel is bound to
+        // one.
         let dev = match &new_tunnel.dev {
             None => None,
             Some(dev) => Some(
@@ -122,8 +115,6 @@ impl Executor<'_> {
             return Ok(false);
         };
 
-        // A tunnel without an alias has not been marked yet, so identify it by the link group that
-        // it was created in.
         let is_owned = match tunnel_link.alias.as_deref() {
             Some(alias) => Some(alias) == mark,
             None => group != DEFAULT_LINK_GROUP && tunnel_link.group == group,
@@ -158,7 +149,6 @@ impl Executor<'_> {
         .or_fail_with(error_message)
     }
 
-    /// Gives the link called `old_name` the name, alias and MAC in `identity`.
     fn rename_tunnel(&mut self, old_name: &IfName, identity: &MeshLinkNameAliasMac) -> Result<()> {
         let MeshLinkNameAliasMac { name, alias, mac } = identity;
         let renamed =
@@ -259,12 +249,10 @@ impl Executor<'_> {
     }
 }
 
-/// Builds a route without a gateway or a metric.
 fn build_direct_route(destination: IpNetwork, link_index: u32) -> route::Route {
     route::Route::new(destination, None, link_index, None)
 }
 
-/// Turns the kernel's error from changing a route on the tunnel `name` into one for the user.
 fn explain_route_error(
     result: KernelResult<bool>,
     name: &IfName,
@@ -355,7 +343,6 @@ fn move_peer_between_gre_links(
     fdb::flush_macs_learned_on_port(netlink, previous.link.index)
 }
 
-/// Turns the kernel's refusal to create a tunnel into an error that names the likely cause.
 fn tunnel_creation_error(new_tunnel: &NewTunnelLink, error: KernelError) -> Error {
     let encap = &new_tunnel.encap;
     let kind = encap.link_kind();

@@ -1,9 +1,8 @@
 //! Runs the steps for a veth pair that connects two containers directly, as in
 //! `netpipe attach web veth:db`.
 //!
-//! An ordinary step acts on the host or in one *target*, here the namespace of `web`. The end in
-//! `db`, the *peer*, needs the same kinds of step, such as adding an address. So those are wrapped
-//! in `VethStep::InPeer`, and the executor swaps its two namespaces while it runs them.
+//! The steps for the other end, the *peer*, are wrapped in `VethStep::InPeer`, and the executor
+//! swaps its two namespaces while it runs them.
 
 use std::os::fd::AsFd;
 

@@ -1,10 +1,8 @@
 //! Makes netpipe answer the DNS queries that a container sends to Docker's DNS server.
 //!
-//! A container on a user-defined Docker network has `nameserver 127.0.0.11`. Docker's server there
-//! does not know netpipe's names, such as those of containers on other hosts. So netpipe opens
-//! sockets of its own inside the container's namespace, and an nftables table diverts queries for
-//! `127.0.0.11:53` to them. netpipe can still ask Docker's server itself, from a special source
-//! address that the table lets through.
+//! Docker's server at `127.0.0.11` does not know netpipe's names. So netpipe opens sockets inside
+//! the container's namespace, and an nftables table diverts the queries to them. netpipe can still
+//! ask Docker's server itself, from a special source address that the table lets through.
 //!
 //! Docker has its own DNAT rule for that address and port, and there are two ways to get past it.
 //! Where the kernel allows it, the table rewrites the ports directly. The packets then bypass
@@ -30,8 +28,8 @@ use netpipe_sys::firewall::{
 pub const DOCKER_DNS_IP: IpAddr = IpAddr::V4(DOCKER_DNS_IPV4);
 pub(super) const DOCKER_DNS_IPV4: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
-/// The address at which the agent, netpipe's daemon, serves Docker's API in a container with the
-/// label `netpipe.discovery`. It shares the IP address of Docker's DNS server.
+/// The address at which the agent serves Docker's API in a container with the label
+/// `netpipe.discovery`. It shares the IP address of Docker's DNS server.
 pub const DISCOVERY_API_ADDR: SocketAddr = SocketAddr::new(DOCKER_DNS_IP, 2375);
 
 /// The source address from which netpipe itself queries Docker's DNS server.
@@ -137,7 +135,6 @@ fn build_output_rules(transport: L4Protocol) -> Vec<Vec<NftExpr>> {
     rules
 }
 
-/// Builds the rules that send the queries to netpipe's port.
 fn build_input_rules(transport: L4Protocol) -> Vec<Vec<NftExpr>> {
     let query = match_docker_dns_ip(transport, PacketSide::Destination, DNS_PORT);
     build_port_rewrite_nft_rules(&query, transport, PacketSide::Destination, NETPIPE_DNS_PORT)

@@ -1,9 +1,8 @@
 //! Keeps a container's DNS queries away from Docker's embedded server while netpipe answers them
 //! instead. Everything here acts in the calling thread's network namespace.
 //!
-//! If a query for one of netpipe's names, say `db`, reached Docker's server at `127.0.0.11`, it
-//! would be passed on to public servers. That can happen whenever netpipe's server is not there to
-//! take it, so Docker's server is blocked, in one of three ways.
+//! Docker's server would pass a query for one of netpipe's names on to public servers, whenever
+//! netpipe's server is not there to take it. So it is blocked, in one of three ways.
 //!
 //! Until netpipe's server is ready, `silently_drop_embedded_dns_queries` drops the queries
 //! silently, so that clients retry them. `make_embedded_dns_fail_fast` makes a query fail at once

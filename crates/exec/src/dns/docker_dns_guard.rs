@@ -1,10 +1,8 @@
 //! Stops a container with restricted outbound access from getting out through Docker's DNS server.
 //!
-//! Suppose a container's *outbound access list* allows `api.example.com:443` and nothing else.
-//! Docker's server forwards queries from the host's namespace, where that list does not apply, so
-//! the container could still send any name to the outside. The queries would also bypass an *exit*,
-//! the path that was chosen for the outbound traffic of the container's group of networks. A *guard
-//! table* in the container's namespace therefore rejects packets to that server.
+//! Docker's server forwards queries from the host's namespace, where neither the container's
+//! outbound access list nor its tenant's exit applies. A *guard table* in the container's namespace
+//! therefore rejects packets to that server.
 //!
 //! Docker's server listens on `127.0.0.11`, on a random UDP port and a random TCP port, to which
 //! Docker translates port 53. The table accepts port 53: a packet that still has it at the input
@@ -41,8 +39,6 @@ fn link_to_set_element(port_name: &IfName) -> SetElement {
     )
 }
 
-/// Builds a rule for packets of `transport` to the address of Docker's DNS server, followed by
-/// `rest`.
 fn build_server_rule(
     transport: L4Protocol,
     description: &'static str,
@@ -103,7 +99,6 @@ fn build_docker_dns_reject_table(elements: BTreeSet<SetElement>) -> NftTable {
     }
 }
 
-/// The observed state of the table that blocks Docker's DNS server in one namespace.
 #[derive(Debug, Default)]
 pub struct DockerDnsRejectTableState {
     links: BTreeSet<SetElement>,

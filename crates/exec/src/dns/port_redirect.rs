@@ -1,8 +1,7 @@
 //! Lets netpipe's DNS server answer on port 53 without occupying that port.
 //!
-//! Containers query their gateway, say `10.0.0.1`, on port 53. But the host may already run a
-//! server such as dnsmasq on that port, or want to start one later. So netpipe listens on port
-//! 61053, and an nftables table redirects the queries.
+//! The host may run a server such as dnsmasq on that port, or want to start one later. So netpipe
+//! listens on port 61053, and an nftables table redirects the queries.
 //!
 //! A query to one of netpipe's addresses always goes to netpipe if it comes from a *client*, one of
 //! the containers that netpipe serves at that address. So does the *probe*, the query by which
@@ -38,7 +37,6 @@ pub(super) const PRIORITY_LAST: i32 = 1 << 30;
 /// one server process to the next.
 const STORED_SOCKET_NAME: &str = "h";
 
-/// The expressions of one nftables rule.
 type RuleExprs = Vec<NftExpr>;
 
 // Each set exists once per IP family, and its name gets that family as a suffix.
@@ -137,7 +135,6 @@ fn build_set_match(set_name: &str, family: IpFamily, sides: &[PacketSide]) -> Nf
     )
 }
 
-/// The rules of the redirect table, by purpose.
 #[derive(Default)]
 struct RedirectRules {
     /// Keep the queries for netpipe from being translated. The DNAT rule of `docker run -p 53:53`

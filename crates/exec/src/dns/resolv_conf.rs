@@ -237,7 +237,6 @@ pub(super) fn open_and_read(path: &Path, writable: bool) -> io::Result<(File, St
     Ok((file, text))
 }
 
-/// Returns the arguments of each line that starts with one of `keywords`.
 fn parse_directive_args<'t>(text: &'t str, keywords: &[&str]) -> Vec<Vec<&'t str>> {
     let mut directives = Vec::new();
     for line in text.lines() {
