@@ -1,13 +1,4 @@
-//! Finds out what the `<LINK>` argument of `netpipe attach` refers to on this host.
-//!
-//! The result is an *attach point*, the object that the container's new interface connects to. The
-//! user can name its kind, as in `ipvlan:eth0` or `bridge:lan`, but often gives just a name, and
-//! the host's state decides. If `br0` is a bridge, the container gets a port on it. If `eth0` is a
-//! NIC, it gets a macvlan. A name like `br1` that does not exist yet stands for a bridge to be
-//! created, whereas a missing `eth7` is an error.
-//!
-//! Nothing is changed here. An `AttachPoint` holds what planning needs to know about the object,
-//! such as its MTU.
+//! Finds the attach point that the `<LINK>` argument of `netpipe attach` refers to on this host.
 
 use crate::nic::ParentNic;
 use crate::ovs::{self, OvsBridge};
@@ -18,8 +9,7 @@ use netpipe_spec::{IfName, LinkKind, LinkSpec, Mac, OvsdbRemote};
 use netpipe_sys::link::{self, BridgeNfCallFlags, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// Returns whether `mark` is one of the labels by which netpipe recognises the bridges that it
-/// created.
+/// Returns whether `mark` is the owner mark of a bridge that netpipe has created.
 pub fn is_bridge_owner_mark(mark: &str) -> bool {
     mark == PERMANENT_BRIDGE_OWNER_MARK || is_auto_bridge_mark(mark)
 }
@@ -149,7 +139,6 @@ pub fn resolve_from_link_spec(
     }
 }
 
-/// Resolves `spec` to an attach point that is not an Open vSwitch bridge.
 fn resolve_non_ovs_link(spec: &LinkSpec, host_link: Option<Link>) -> Result<AttachPoint> {
     let name = &spec.name;
     match (host_link, spec.kind) {

@@ -1,10 +1,8 @@
 //! Finds the network namespace of a container that no engine API reports, such as an LXC container,
 //! by way of its cgroup.
 //!
-//! For `netpipe attach cgroup:web br0 10.0.0.5/24`, this looks for a cgroup named `web` or
-//! `lxc.payload.web`, and takes the namespace of a process in it. The name may match several times,
-//! because a container has a cgroup in each hierarchy. That is fine as long as all matches lead to
-//! the same namespace. Otherwise the user is asked for more of the path.
+//! A name may match several times, because a container has a cgroup in each hierarchy. That is fine
+//! as long as all matches lead to the same namespace.
 
 use std::path::{Path, PathBuf};
 
@@ -19,7 +17,6 @@ const LXC_PAYLOAD_PREFIX: &str = "lxc.payload.";
 /// The name, or name prefix, of the cgroup that holds LXC's own processes outside the container.
 const LXC_MONITOR_PREFIX: &str = "lxc.monitor";
 
-/// A cgroup with the requested name, and one of its processes.
 struct ContainerCgroup {
     path: PathBuf,
     process: PinnedProcDir,

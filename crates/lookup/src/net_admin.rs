@@ -1,11 +1,9 @@
 //! Finds out whether the programs of a container may configure its network namespace.
 //!
-//! A container that was started with `--cap-add NET_ADMIN`, such as a VPN client, changes its own
-//! routes, and netpipe must not undo that as if it were damage. Looking at the container's first
-//! process is not enough to tell. The capability may belong to a sidecar that shares the namespace,
-//! or an entrypoint may have dropped it after setting up the VPN. So if the first process lacks it,
-//! the other processes in the namespace are examined too, along with the configuration that their
-//! runtime started them with.
+//! Such a container, say a VPN client, changes its own routes, and netpipe must not undo that as if
+//! it were damage. The capability may belong to a sidecar that shares the namespace, or an
+//! entrypoint may have dropped it. So if the first process lacks it, the namespace's other
+//! processes are examined too, along with the configuration that their runtime started them with.
 
 use std::fs;
 use std::path::PathBuf;

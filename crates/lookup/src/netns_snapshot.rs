@@ -1,12 +1,8 @@
 //! A copy of what a container's network namespace contains: its links, addresses, routes and
 //! sysctls.
 //!
-//! netpipe reads this once, and then plans and checks against the copy without asking the kernel
-//! again. For `netpipe attach web br0 10.0.0.5/24`, the snapshot of `web` says which interface name
-//! is free, and whether another interface already routes `10.0.0.0/24`.
-//!
-//! A snapshot can also be edited, to plan as if earlier steps had already run. The methods that add
-//! or remove something change the copy, and not the kernel.
+//! netpipe reads this once, and then plans and checks against the copy. The methods that add or
+//! remove something change only the copy, to plan as if earlier steps had already run.
 
 use std::collections::{HashMap, HashSet};
 
@@ -101,8 +97,6 @@ impl NetnsSnapshot {
             .retain(|entry| link_exists(entry.route.link));
     }
 
-    /// Removes a link with its addresses and routes from the snapshot, to plan as if it were
-    /// deleted.
     pub fn remove_link(&mut self, name: &IfName) {
         if let Some(index) = self.link(name).map(|link| link.index) {
             self.remove_link_by_index(index);
@@ -116,7 +110,6 @@ impl NetnsSnapshot {
         self.policy.routes.retain(|entry| entry.route.link != index);
     }
 
-    /// Adds a route to the snapshot, to plan as if it had been added.
     pub fn add_planned_route(&mut self, route: &Route, dev: &IfName) {
         if let Some(link) = self.link(dev).map(|link| link.index) {
             let route = route.clone();
@@ -138,7 +131,6 @@ impl NetnsSnapshot {
         }
     }
 
-    /// Adds a route in a non-main table to the snapshot, to plan as if it had been added.
     pub fn add_planned_table_route(&mut self, route: &NonMainTableRoute, dev: &IfName) {
         if let Some(link) = self.link(dev).map(|link| link.index) {
             let mut route = route.clone();

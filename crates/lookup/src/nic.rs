@@ -1,13 +1,5 @@
-//! Reads what already exists on a host NIC, before a container gets a macvlan or ipvlan there.
-//!
-//! For `netpipe attach web macvlan:eth0 dhcp --vlan 10`, the macvlan goes on top of a VLAN link of
-//! `eth0`. The administrator may have created that link under any name, or netpipe may have to
-//! create `eth0.10`. `ParentNic` describes the NIC with the VLAN links that are needed, and says
-//! which of them exist.
-//!
-//! The host cannot reach such containers through the NIC itself. For that it needs a *host shim*, a
-//! macvlan or ipvlan of its own, with a route to each container. `HostShimKernelState` says how
-//! much of that is in place.
+//! Reads what already exists on a host NIC, before a container gets a macvlan or ipvlan there: the
+//! VLAN links, which the administrator may have created under any name, and the shim.
 
 use std::net::IpAddr;
 
@@ -22,7 +14,6 @@ use netpipe_sys::{addr, route, sysctl};
 /// A host NIC that is the parent of a macvlan or ipvlan, possibly through VLAN links.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ParentNic {
-    /// Whether the new link is a macvlan or an ipvlan.
     pub kind: LinkKind,
     pub link: Link,
     /// The VLAN links on the NIC, outermost first: none, one, or two with QinQ.
@@ -39,7 +30,7 @@ pub struct NicVlan {
     pub existing_link: Option<Link>,
 }
 
-/// The observed state of a host shim: the host's own macvlan or ipvlan on a NIC.
+/// The observed state of a shim.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostShimKernelState {
     is_fully_configured: bool,
@@ -264,7 +255,6 @@ impl HostShimKernelState {
     }
 }
 
-/// Returns the host's routes that use the link without a gateway.
 fn list_direct_routes(netlink: &mut NetlinkSocket, index: u32) -> Result<Vec<route::Route>> {
     let mut routes =
         route::list_main_table(netlink).or_fail_with(|| "cannot read the host's routes".into())?;

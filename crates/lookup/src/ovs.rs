@@ -1,13 +1,8 @@
 //! Finds out whether a link name refers to an Open vSwitch bridge, and reads what netpipe needs to
 //! know about it.
 //!
-//! For `netpipe attach web ovs0 10.0.0.7/24`, the kernel's list of links is not enough, because
-//! Open vSwitch keeps its bridges in a database of its own. That database is located in the same
-//! way as the OVS tools do it. A query may hang, and most hosts have no Open vSwitch at all, so it
-//! is sent only if the name or the kind of link suggests such a bridge.
-//!
-//! The result includes an MTU for new ports. Open vSwitch silently drops packets that are too large
-//! for a tunnel, so the bridge's tunnels are taken into account.
+//! A query to its database may hang, and most hosts have no Open vSwitch at all, so it is sent only
+//! if the name or the kind of link suggests such a bridge.
 
 use std::env;
 use std::net::IpAddr;
@@ -98,8 +93,7 @@ fn may_be_ovs_bridge(
 
 /// Resolves `spec` to an Open vSwitch bridge, or returns `None` if the name does not refer to one.
 ///
-/// `host_link` is the host's link of that name. A query to Open vSwitch may hang, so it is sent
-/// only for names that may be Open vSwitch bridges.
+/// `host_link` is the host's link of that name.
 pub fn resolve_link_spec_as_bridge(
     netlink: &mut NetlinkSocket,
     spec: &LinkSpec,

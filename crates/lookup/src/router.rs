@@ -1,10 +1,4 @@
 //! Opens a tenant's router, and reads its links, addresses and routes.
-//!
-//! A tenant is an isolated group of networks. Its *router* is a named network namespace on the
-//! host, which holds the networks' gateway addresses and has a link to each container. To check or
-//! repair a router, netpipe compares what it should contain with a `RouterNetlinkDump` of what it
-//! does contain. `read_snapshot` dumps the whole router. `read_link_snapshot` reads just one link,
-//! which is cheaper when a single container is concerned.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -23,7 +17,6 @@ use netpipe_sys::{fdb, neigh, tunnel};
 /// The router of a routed network, as the attach point of an attachment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RouterAttachPoint {
-    /// The name of the router's network namespace.
     pub netns: String,
     /// The network's gateways.
     pub addresses: Vec<IpAddr>,
@@ -34,7 +27,6 @@ pub struct RouterAttachPoint {
     pub mtu: Option<u32>,
 }
 
-/// A router's open namespace, with a netlink socket in it.
 #[derive(Debug)]
 pub struct RouterNetnsHandle {
     pub netns: Netns,
@@ -91,7 +83,8 @@ impl RouterNetnsHandle {
         Ok(Some(Self { netns, netlink }))
     }
 
-    /// Reads one link with its bridge, addresses and routes. Returns `None` if that fails.
+    /// Reads one link with its bridge, addresses and routes, which is cheaper than dumping the
+    /// router. Returns `None` if that fails.
     pub fn read_link_snapshot(&mut self, index: u32) -> Option<RouterNetlinkDump> {
         let link = link::get_by_index(&mut self.netlink, index).ok()??;
         let mut links = HashMap::new();

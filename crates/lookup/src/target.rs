@@ -1,20 +1,10 @@
 //! Turns the `<TARGET>` argument of a command into the network namespace that it means, and holds
 //! that namespace open.
 //!
-//! A *target* can be a container (`web`), a process (`pid:4242`), a cgroup (`cgroup:web`), a named
-//! namespace (`netns:blue`), the path of a namespace file, or the host itself. For a container,
-//! netpipe asks the engine for its PID, and opens that process's namespace. The container may exit
-//! at any moment and its PID be reused, so netpipe keeps `/proc/<PID>` open, and checks that the
-//! process is the container's. From then on, the open descriptor makes sure that changes go to that
-//! namespace and no other.
-//!
-//! There are several ways in, depending on what the caller has:
-//! - `ResolvedTarget::resolve` takes any target as the user wrote it. Start here.
-//! - `from_container` takes a container that the engine has already described.
-//! - `from_sandbox` does without the engine, which may itself be waiting for netpipe. It takes the
-//!   container's *sandbox*: the namespace file or PID that the engine has passed to a plugin.
-//! - `find_by_netns_cookie` does without the engine too. It takes the namespace's *cookie*, the
-//!   number by which the kernel identifies it during one boot.
+//! A container may exit at any moment and its PID be reused, so netpipe keeps `/proc/<PID>` open,
+//! and checks that the process is the container's. Start at `ResolvedTarget::resolve`.
+//! `from_sandbox` and `find_by_netns_cookie` do without the engine, which may itself be waiting for
+//! netpipe.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
@@ -47,8 +37,7 @@ pub struct ResolvedTarget {
     pub container: Option<String>,
     /// The path of the socket of the container's engine, if known.
     pub engine: Option<String>,
-    /// The namespace file or PID through which a container's namespace was found without querying
-    /// its engine.
+    /// The sandbox through which a container's namespace was found without querying its engine.
     pub sandbox: Option<Target>,
     /// The directory in which the engine keeps its containers' state, if known.
     pub described_in: Option<PathBuf>,
@@ -88,9 +77,6 @@ impl ResolvedTarget {
         wait: &ContainerWaitOptions,
         while_waiting: &dyn Fn(),
     ) -> Result<Self> {
-        // A container and the host are resolved by functions of their own. Every other kind of
-        // target yields a namespace, and the process through which that namespace was found, if
-        // any.
         let target = &canonicalize_netns_path(target);
         let (netns, process) = match target {
             Target::Container(name) => {
@@ -147,7 +133,6 @@ impl ResolvedTarget {
         let no_engine = || Err(Error::failed("a sandbox is not a container"));
         let do_nothing_while_waiting = || ();
         let resolved = Self::resolve(sandbox, &no_engine, wait, &do_nothing_while_waiting)?;
-        // Keep the container's name, and note the way in which its namespace was found.
         Ok(Self {
             target: target.clone(),
             sandbox: Some(resolved.target),
@@ -174,8 +159,6 @@ impl ResolvedTarget {
         Ok(Self::from_netns(target, Netns::current()?))
     }
 
-    /// Asks the engine for the container `name`, waits for it to start if `wait` says so, and opens
-    /// its namespace.
     fn resolve_container(
         name: &str,
         connect_engine: &dyn Fn() -> Result<EngineClient>,
@@ -392,7 +375,6 @@ fn netns_path_to_target(path: PathBuf) -> Option<Target> {
     Some(Target::Path(path))
 }
 
-/// Resolves the symlinks in the directory of `path`, and parses the result as a target.
 fn parse_canonical_path(path: &Path) -> Option<Target> {
     let directory = path.parent()?;
     let name = path.file_name()?;

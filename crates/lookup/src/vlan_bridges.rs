@@ -16,8 +16,6 @@
 //!
 //! Nor is anything exempt for an IP family in which the host's firewall needs tracking on that
 //! bridge.
-//!
-//! Start at `VlanBridgeNotrackSnapshot::read`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +35,6 @@ pub const NOTRACK_TABLE: &str = "netpipe-vlans";
 
 /// A snapshot of the host's VLAN-filtering bridges and of the current notrack table.
 pub struct VlanBridgeNotrackSnapshot {
-    /// All of the host's links.
     pub links: Vec<Link>,
     pub bridges: Vec<VlanFilteringBridge>,
     /// The table as it is in the kernel now; `None` if it does not exist.
@@ -141,7 +138,6 @@ impl BridgeVlanUsage {
     /// Sorts the VLANs of `bridge` by user. `members` are the bridge's ports, and the bridge
     /// itself.
     fn collect(bridge: &Link, links: &[Link], members: &[&BridgePortWithVlans]) -> Self {
-        // netpipe recognises its own links by a mark in their alias.
         let has_netpipe_mark = |link: &&Link| {
             link.alias
                 .as_ref()
@@ -204,8 +200,6 @@ impl VlanFilteringBridge {
             if port.is_bridge_itself() || !is_nft_safe_name(&port.name) {
                 continue;
             }
-            // The PVID is the VLAN to which the port assigns untagged frames. A port that accepts
-            // no untagged frames has none.
             let Some(vlan) = port.vlans.pvid.filter(|id| usage.netpipe.contains(*id)) else {
                 continue;
             };
