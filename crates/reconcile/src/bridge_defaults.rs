@@ -32,7 +32,7 @@ pub(super) enum KernelDefaults {
 }
 
 impl SnoopingAndConntrackObject {
-    /// Creates the object through which the agent, netpipe's daemon, repairs bridge settings.
+    /// Creates the object through which the agent repairs bridge settings.
     ///
     /// Returns `None` unless the host has a bridge that filters VLANs or whose multicast snooping
     /// must be turned off.
@@ -45,7 +45,6 @@ impl SnoopingAndConntrackObject {
         }))
     }
 
-    /// Returns whether the multicast snooping of `link` counts as drift.
     fn has_snooping_drift(&self, link: &Link) -> bool {
         self.kernel_defaults == KernelDefaults::ReportAsDrift && must_disable_snooping(link)
     }
@@ -69,7 +68,6 @@ impl ReconciledObject for SnoopingAndConntrackObject {
     }
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
-        // The snapshot has the host's links as well as the notrack table.
         let snapshot = VlanBridgeNotrackSnapshot::read(&mut checker.ctx.open_host_netlink()?)?;
 
         let mut lines = Vec::new();

@@ -1,9 +1,8 @@
 //! Checks and repairs the files through which container engines learn of netpipe's networks.
 //!
-//! One is the spec file for CDI, the Container Device Interface, which has a device for each
-//! network. The others are the files of Podman's networks. All are generated from the networks'
-//! records, so they go out of date if someone deletes one, or if another host that shares the store
-//! adds a network. `netpipe check` reports that, and a repair writes them again.
+//! One is the spec file for CDI, the Container Device Interface; the others are the files of
+//! Podman's networks. All are generated from the networks' records, so they also go out of date if
+//! another host that shares the store adds a network.
 
 use std::path::PathBuf;
 

@@ -1,8 +1,7 @@
 //! Makes `netpipe check` report an address that has two owners on the same layer 2 segment.
 //!
-//! If the records show two containers on `br0` with `10.0.0.5`, taking the address from either
-//! would break that container. Only the user can choose, so the report names both owners, and a
-//! repair just fails.
+//! Taking the address from either owner would break it. Only the user can choose, so the report
+//! names both, and a repair just fails.
 
 use serde_json::{Value, json};
 

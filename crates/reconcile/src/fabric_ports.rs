@@ -1,13 +1,8 @@
 //! Checks, repairs and cleans up the ports that are published on every host of a fabric.
 //!
-//! A *fabric* is a group of hosts joined by tunnels and a shared database, the store. With the
-//! label `netpipe.publish: fabric:443:8000`, a container becomes a *backend* of port 443 on all of
-//! them, and a *claim* in the store reserves that port for its service.
-//!
-//! Three things can go wrong. The store may have lost the claim, which a repair writes again. A
-//! program on this host may be using the port, which only the user can change. And a claim may have
-//! outlived its last backend, in which case it is removed. The ports' nftables rules are not
-//! handled here, but with NAT and the routers.
+//! A *claim* in the store reserves such a port for its service. A repair writes a lost claim again,
+//! and a claim that has outlived its last backend is removed. Only the user can free a port that a
+//! program on this host is using. The ports' nftables rules are handled with NAT and the routers.
 
 use serde_json::{Value, json};
 
@@ -64,7 +59,6 @@ impl ReconciledObject for FabricPortsObject {
     }
 }
 
-/// Removes the fabric-wide ports that have no backend on any host.
 pub(super) fn remove_ports_without_backends(ctx: &Context, report: &mut PruneReport) {
     let unused = match fabric_port::release_and_close_unused_ports(ctx) {
         Ok(unused) => unused,

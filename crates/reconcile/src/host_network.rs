@@ -1,14 +1,5 @@
-//! Lets `netpipe check`, `netpipe gc` and the agent (netpipe's daemon) look after the host's own
-//! network.
-//!
-//! A command such as `netpipe bridge add br0` leaves a record. If the bridge later disappears, as
-//! at a reboot, comparing the host with the record shows that, and a repair creates it again. The
-//! same goes for tunnels, for NICs that are ports of a bridge, and for *direct routes*, which lead
-//! to the containers on another host without a tunnel.
-//!
-//! The real work is done in other crates. This file implements the trait `ReconciledObject` for
-//! each kind of record, and lists the *watch keys*: the links and routes whose changes make the
-//! agent look at the object again.
+//! Implements `ReconciledObject` for the host's own network: bridges, tunnels, NICs that are ports
+//! of a bridge, and direct routes, which lead to another host's containers without a tunnel.
 
 use serde_json::{Value, json};
 
@@ -112,8 +103,6 @@ pub(super) fn list_tunnel_objects(ctx: &Context) -> Result<ReconciledObjects> {
     Ok(results.into_iter().map(to_object).collect())
 }
 
-/// Implements the `ReconciledObject` methods that tunnels, NIC ports and direct routes have in
-/// common.
 macro_rules! impl_lifecycle_methods {
     () => {
         impl_lifecycle_methods!(plan_repair: plan_missing_parts);

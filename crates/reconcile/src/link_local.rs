@@ -24,7 +24,6 @@ use netpipe_sys::link::Link;
 use netpipe_sys::link::addr_gen::{self, AddrGenMode};
 use netpipe_sys::ovsdb;
 
-/// The link-local addresses of all links, reconciled as one object.
 pub(super) struct LinkLocalAddressesObject;
 
 impl LinkLocalAddressesObject {
@@ -76,7 +75,6 @@ fn is_veth(link: &Link) -> bool {
     link.kind.as_deref() == Some("veth")
 }
 
-/// Returns netpipe's links whose link-local address is wrong, each with its change.
 fn list_wrong_links(ctx: &Context) -> Result<Vec<(Link, LinkLocalChange)>> {
     let mut host = ctx.open_host_netlink()?;
     let mut candidates = links::list(&mut host)?;

@@ -1,12 +1,5 @@
-//! The `ReconciledObject` trait, through which `netpipe check`, `netpipe gc` and the agent
-//! (netpipe's daemon) handle every kind of recorded object alike.
-//!
-//! Suppose that someone deletes the tunnel `vx0` by hand. The host now differs from the tunnel's
-//! record, which is called *drift*. `netpipe check` calls `compare_with_host`, and prints the
-//! resulting `ObjectDiff` with a hint. With `--repair`, it calls `repair`. The agent does both
-//! unasked, because the object's `watch_keys` have told it to look whenever that link changes.
-//! `netpipe gc` calls `prune`, which removes an object that is abandoned, such as the attachment of
-//! a container that no longer exists.
+//! The `ReconciledObject` trait, through which `netpipe check`, `netpipe gc` and the agent handle
+//! every kind of recorded object alike.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -41,7 +34,6 @@ pub trait ReconciledObject {
     /// that is being changed.
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff>;
 
-    /// Makes the host match the record.
     fn repair(&self, ctx: &Context, diff: &ObjectDiff) -> Result<()>;
 
     /// Lists netpipe's links that should be ports of the object's bridge `bridge`.
@@ -82,7 +74,6 @@ pub trait ReconciledObject {
         None
     }
 
-    /// Returns the object's record if the object is an attachment, and `None` for any other kind.
     fn attachment_record(&self) -> Option<&AttachmentRecord> {
         None
     }
@@ -124,7 +115,6 @@ pub fn list_names_referring_to_object(ctx: &Context, object: &dyn ReconciledObje
 /// Something outside the records that objects depend on, and whose changes can be watched.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WatchKey {
-    /// The host link with this name.
     Link(String),
     /// The ports of any bridge, and their VLANs.
     BridgePorts,
@@ -135,13 +125,11 @@ pub enum WatchKey {
     /// The host's addresses, routes and tunnel peers. Unlike `Routing`, this omits the forwarding
     /// sysctls, which the kernel reports for every new link.
     Routes,
-    /// The host's firewall rules.
     Firewall,
     /// The nftables rules in the network namespace with this cookie.
     FirewallOf(u64),
     /// Everything except nftables in the network namespace with this cookie.
     Namespace(u64),
-    /// The container with this ID.
     Container(String),
     /// The container or namespace that currently has this name.
     Target(Target),
@@ -168,7 +156,6 @@ impl WatchKey {
     }
 }
 
-/// How the host differs from a record.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ObjectDiff {
     /// One sentence for each difference.
@@ -275,7 +262,6 @@ impl std::fmt::Display for PruneOutcome {
     }
 }
 
-/// The results of pruning.
 #[derive(Debug, Default)]
 pub struct PruneReport {
     /// A description of each thing that was done.
@@ -341,7 +327,6 @@ impl ReconciledObject for UnreadableRecord {
 
 pub(super) type ReconciledObjects = Vec<Box<dyn ReconciledObject>>;
 
-/// Boxes the records as objects, with an [`UnreadableRecord`] for each error.
 pub(super) fn box_as_reconciled_objects<T: ReconciledObject + 'static>(
     records: impl IntoIterator<Item = Result<T>>,
 ) -> ReconciledObjects {

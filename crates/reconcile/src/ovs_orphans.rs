@@ -1,10 +1,8 @@
 //! The part of `netpipe gc` that cleans up Open vSwitch.
 //!
-//! A port's row in the Open vSwitch database outlives the port's link, so it can be left behind
-//! when a container is gone. netpipe recognises its own ports and bridges by an *owner mark*, a
-//! text that it has given them. It removes such a port if no record accounts for it, and then any
-//! unused bridge that it had created automatically. A leftover port of another tool is not removed,
-//! but the user gets a warning with the command that removes it.
+//! A port's row in the database outlives the port's link. netpipe removes its own ports that no
+//! record accounts for, and then its unused automatic bridges. For a leftover port of another tool,
+//! the user just gets a warning with the command that removes it.
 
 use std::collections::BTreeSet;
 
@@ -58,7 +56,6 @@ fn remove_orphans_in_ovsdb(
     let mark_prefix = format_owner_mark(Some(store), &format!("{}/", ctx.host));
 
     for bridge in &bridges {
-        // Remove this host's ports that have no record.
         for port in bridge.ports_except_local() {
             ctx.interrupt.fail_if_interrupted()?;
             // A port without netpipe's mark, or with an invalid name, is never removed.
@@ -92,7 +89,6 @@ fn remove_orphans_in_ovsdb(
             report.add_outcome(message, removed);
         }
 
-        // Then remove the bridge itself, if it was created automatically and is unused.
         if let (Some(mark), Ok(name)) = (bridge.owner_mark(), bridge.name.parse::<IfName>())
             && mark == auto_bridge_owner_mark(Some(store))
         {

@@ -1,16 +1,9 @@
 //! Runs one pass over everything that netpipe has recorded on this host, for `netpipe check` and
 //! `netpipe gc`.
 //!
-//! `netpipe check` compares each *object*, such as a bridge or a tunnel, with its record, and
-//! reports the differences, called *drift*. With `--repair`, it also removes them. The objects are
-//! taken in the order in which they depend on each other, so a bridge comes before the
-//! *attachments* on it, the interfaces that netpipe has given to containers and other *targets*. A
-//! pass can be limited to one target, and then covers just its attachments, their bridges, NAT, and
-//! the routers of their tenants (isolated groups of networks). Start at `check_or_repair_scope`.
-//!
-//! `netpipe gc` goes through the objects in the opposite order, and *prunes* those that are
-//! abandoned, such as the attachment of a removed container. Start at
-//! `prune_objects_and_remove_orphans`. In both passes, one object's failure does not stop the
+//! `check_or_repair_scope` takes the objects in the order in which they depend on each other, so a
+//! bridge comes before the attachments on it. `prune_objects_and_remove_orphans` takes them in the
+//! opposite order, and *prunes* those that are abandoned. One object's failure does not stop the
 //! others.
 
 use std::collections::{HashMap, HashSet};
@@ -72,7 +65,6 @@ impl ObjectReconcileOutcome {
     }
 }
 
-/// An object that is yet to be checked.
 struct ObjectWithKind {
     kind: ObjectKind,
     object: Box<dyn ReconciledObject>,
@@ -163,7 +155,6 @@ pub fn check_or_repair_scope(
 /// Tells an object's outcomes in two passes by its kind and its label.
 type OutcomeKey = (&'static str, String);
 
-/// One pass over the objects of a scope.
 struct Pass<'a> {
     ctx: &'a Context,
     scope: ReconcileScope<'a>,
@@ -333,7 +324,6 @@ fn list_objects_in_scope(ctx: &Context, scope: ReconcileScope<'_>) -> Result<Vec
     Ok(objects)
 }
 
-/// Lists the problems in the records that concern `scope`.
 fn list_record_problems(ctx: &Context, scope: ReconcileScope<'_>) -> Result<ReconciledObjects> {
     if matches!(scope, ReconcileScope::Host) {
         return Ok(Vec::new());
@@ -345,8 +335,7 @@ fn list_record_problems(ctx: &Context, scope: ReconcileScope<'_>) -> Result<Reco
         return Ok(problems);
     }
 
-    // For one target, keep the problems that concern it. A problem's watch keys, the things whose
-    // changes affect it, name its targets.
+    // A problem's watch keys name the targets that it concerns.
     if let ReconcileScope::Target(target) = scope {
         let target_key = WatchKey::Target(ctx.recorded_target_name(target)?);
         problems.retain(|object| object.watch_keys(ctx).contains(&target_key));
@@ -371,7 +360,6 @@ fn list_objects_of_target(ctx: &Context, target: &Target) -> Result<Vec<ObjectWi
     let records = &attachment_list.records;
     let mut objects = with_kind(ObjectKind::Bridge, list_bridges_used_by(ctx, records)?);
 
-    // A managed network is one whose gateway netpipe provides, for a tenant or with NAT.
     let managed_networks = netpipe_tenants::lookup::read_managed_networks(ctx)?.networks;
     let networks: Vec<_> = records
         .iter()
@@ -384,7 +372,6 @@ fn list_objects_of_target(ctx: &Context, target: &Target) -> Result<Vec<ObjectWi
         objects.extend(with_kind(ObjectKind::Nat, nat_objects));
     }
 
-    // Add the routers of the tenants that those networks belong to.
     let tenants: Vec<_> = networks
         .iter()
         .filter_map(|spec| Some(spec.tenant.as_ref()?.to_string()))
@@ -421,7 +408,6 @@ fn with_kind(kind: ObjectKind, objects: ReconciledObjects) -> Vec<ObjectWithKind
         .collect()
 }
 
-/// Returns the records of those `objects` that are attachments.
 fn attachment_records_of(objects: &[ObjectWithKind]) -> Vec<&AttachmentRecord> {
     objects
         .iter()
@@ -531,7 +517,6 @@ pub fn prune_objects_and_remove_orphans(
     Ok(())
 }
 
-/// Prunes the objects of one kind, and then removes its orphans.
 fn clean_up_kind(
     ctx: &Context,
     kind: ObjectKind,
@@ -612,7 +597,6 @@ fn prune_object(
     Ok(())
 }
 
-/// Identifies a container engine, such as Docker.
 #[derive(PartialEq, Eq, Hash)]
 struct ContainerEngine {
     /// The engine's socket. All records that name no socket count as having the same engine.

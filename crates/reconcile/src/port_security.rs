@@ -18,8 +18,6 @@ use netpipe_plan::{Step, port_security};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_sys::firewall::PortIngressTable;
 
-/// The attachments that have port security. After a firewall reload, their nftables tables can be
-/// restored from these records, without querying an engine or entering a container.
 pub(super) struct PortSecurityAttachments(pub Vec<AttachmentRecord>);
 
 /// Describes the problem if the attachment's port on the host lacks its current rules, and returns

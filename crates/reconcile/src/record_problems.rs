@@ -1,25 +1,19 @@
 //! The part of `netpipe check` that handles cases where netpipe's records are wrong instead of the
 //! host.
 //!
-//! Usually a repair changes the host to match the records. But the store that holds the records can
-//! lose changes, for example when it is restored from a backup. A container may then have a link
-//! with netpipe's alias and no record (`StrayLink`), and so may a tunnel (`UnrecordedTunnel`). The
-//! repair writes the missing record.
+//! The store can lose changes, as when it is restored from a backup. A link or tunnel may then have
+//! netpipe's alias and no record, and the repair writes the missing record.
 //!
-//! Addresses can be disputed too (`DisputedAddress`). Suppose that `web` has `10.0.0.5`, the store
-//! forgets this, and `db` is given the same address. An *attachment*, an interface that netpipe
-//! gave to a container, can then have three roles:
+//! Addresses can be disputed too. Suppose that `web` has `10.0.0.5`, the store forgets this, and
+//! `db` is given the same address. An attachment can then have three roles:
 //! - The *first owner* is the first in the address's record, here that of `db`. It keeps the
 //!   address.
 //! - An *unlisted owner* uses the address, but the record does not name it, here that of `web`. A
 //!   repair adds it to the record.
 //! - A *rival* is any later owner in the record.
 //!
-//! In a *fabric*, a group of hosts that share a store, the repair disconnects an attachment that
-//! loses its address. No other repair here touches a link that is in use, so elsewhere the user
-//! must choose between two containers.
-//!
-//! Start at `list_store_inconsistencies`. Each kind of problem is a `ReconciledObject`.
+//! In a fabric, the repair disconnects an attachment that loses its address. No other repair here
+//! touches a link that is in use, so elsewhere the user must choose between two containers.
 
 use std::collections::BTreeSet;
 
@@ -142,8 +136,8 @@ impl ReconciledObject for StrayLink {
     }
 
     fn unique_key(&self) -> Vec<u8> {
-        // `ObjectId::load_object` parses this pair to find the link's namespace.
-        // `cookie` is the kernel's ID of the namespace, or `None` for the host.
+        // `ObjectId::load_object` parses this pair to find the link's namespace. `cookie` is `None`
+        // for the host.
         json!([self.cookie, self.mark]).to_string().into()
     }
 
@@ -169,7 +163,6 @@ impl ReconciledObject for StrayLink {
             return Ok(());
         }
 
-        // Write a record for the link as it is.
         let record = self.adopt_into_registry(ctx)?;
         // Check for conflicts: the store may have given the link's addresses to other owners
         // meanwhile.
@@ -247,7 +240,6 @@ impl ReconciledObject for DisputedAddress {
             return Ok(ObjectDiff::default());
         }
 
-        // Describe the problem according to what a repair would do about it.
         let conflict = describe_address_conflict(self);
         Ok(match choose_resolution(ctx, self)? {
             Resolution::Evict(evictions) => {
@@ -403,7 +395,6 @@ fn is_local_engine_reservation(ctx: &Context, address_record: &AddressRecord) ->
     !belongs_to_attachment && address_record.owner_host() == Some(&ctx.host)
 }
 
-/// Returns the recorded owners after the first.
 fn rivals_of(dispute: &DisputedAddress) -> &[AddressRecord] {
     match dispute.owners.as_slice() {
         [_first_owner, rivals @ ..] => rivals,

@@ -1,16 +1,9 @@
 //! Connects the host's NAT, the tenants' routers and a fabric's hub to `netpipe check` and
 //! `netpipe gc`.
 //!
-//! A *tenant* is an isolated group of networks, and its router is a network namespace. A *fabric*
-//! is a group of hosts that share their networks, and its *hub* is the namespace through which this
-//! host reaches the others. The host is a *member* when it is itself attached to a tenant's
-//! network.
-//!
-//! Unlike a bridge or a tunnel, these components are not compared with a record of their own. Their
-//! desired state is derived from the records of networks and hosts. The crate `netpipe_tenants`
-//! plans the changes that lead to that state, and calls making them *converging*. This file reports
-//! that plan as the difference, and converges to repair it. It also lists each component's *watch
-//! keys*, the things whose change is a reason to check the component again.
+//! These components have no record of their own. `netpipe_tenants` derives their desired state from
+//! the records of networks and hosts; this file reports its plan as the drift, and converges to
+//! repair it.
 
 use std::collections::BTreeSet;
 use std::path::Path;

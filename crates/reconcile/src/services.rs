@@ -1,12 +1,8 @@
 //! Keeps the records of services consistent with their backends, for `netpipe check` and
 //! `netpipe gc`.
 //!
-//! After `netpipe attach web net:shop --service api`, the interface of `web` is a *backend* of the
-//! *service* `api`, a name with virtual addresses that its backends share. The service has a record
-//! in the store, and each backend's record repeats the service's addresses. So if the store has
-//! lost the service, `check` notices, and a repair restores it from the backend's record. In the
-//! opposite case, where a service has no backend left, `gc` removes the service and frees its
-//! addresses.
+//! Each backend's record repeats its service's addresses, so a repair can restore a service that
+//! the store has lost. `gc` removes a service that has no backend left, and frees its addresses.
 
 use serde_json::{Value, json};
 
@@ -94,7 +90,6 @@ impl ReconciledObject for MissingService {
     }
 }
 
-/// Removes the services that have no backend on any host, and frees their addresses.
 pub(super) fn remove_services_without_backends(
     ctx: &Context,
     report: &mut PruneReport,

@@ -13,10 +13,8 @@ use netpipe_spec::IfName;
 use netpipe_sys::firewall;
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// Removes firewall rules of bridges that no attachment uses.
 pub fn remove_orphan_firewall_rules(ctx: &Context, report: &mut PruneReport) -> Result<()> {
     let mut netlink = ctx.open_host_netlink()?;
-    // `None` lists the rules of all bridges.
     let rules = firewall::list_own_bridge_accept_rules(None)?;
     let bridges: BTreeSet<_> = rules.into_iter().map(|rule| rule.bridge).collect();
 

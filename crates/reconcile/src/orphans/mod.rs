@@ -2,18 +2,10 @@
 //! record accounts for. This file handles links and bridges, and the submodules handle tunnels,
 //! firewall rules and addresses.
 //!
-//! netpipe recognises its own links by the *owner mark* in their alias. The mark tells what a link
-//! is:
-//! - The link of an *attachment*, an interface that netpipe has given to a target such as a
-//!   container, has the mark `netpipe:STORE/HOST/TARGET/IFNAME`. `STORE` is the ID of netpipe's
-//!   database, and `owner` in this file is the `TARGET/IFNAME` part. Without a record, the link is
-//!   deleted.
-//! - A NIC that was moved into a target has ` was NAME` appended. Without a record, it gets its
-//!   name back.
-//! - An *automatic* bridge or VLAN is one that netpipe created because an attachment needed it. It
-//!   is deleted once it is unused.
-//! - A *shim* is the link through which the host reaches its containers on a NIC. It is deleted
-//!   once no attachment needs it.
+//! A link's owner mark tells what it is. An attachment's is `netpipe:STORE/HOST/TARGET/IFNAME`, and
+//! `owner` in this file is the `TARGET/IFNAME` part. A NIC that was moved into a target has ` was
+//! NAME` appended, and gets that name back instead of being deleted. An *automatic* bridge or VLAN,
+//! created because an attachment needed it, is deleted once it is unused, as is a shim.
 //!
 //! A missing record does not prove that a link is garbage. A `netpipe attach` may be creating it at
 //! this moment, so the records are checked again under the lock that `attach` holds. Or the record
@@ -100,13 +92,11 @@ fn sort_children_first(mut links: Vec<Link>) -> Vec<Link> {
     links
 }
 
-/// Returns the link, such as a bridge, of which `port` is a port.
 fn find_master<'a>(host_links: &'a [Link], port: &Link) -> Option<&'a Link> {
     let master_index = port.master?;
     host_links.iter().find(|link| link.index == master_index)
 }
 
-/// The kinds of host link that may be orphans.
 enum CandidateKind<'a> {
     AutoBridge,
     AutoVlan,
@@ -124,7 +114,6 @@ enum CandidateKind<'a> {
 }
 
 impl CandidateKind<'_> {
-    /// Returns the report's line for the successful removal of the link `name`.
     fn describe_removal(&self, name: &IfName) -> String {
         match self {
             Self::ReturnedNic { original_name, .. } => {
@@ -387,7 +376,6 @@ impl<'a> OrphanCandidate<'a> {
         Ok(true)
     }
 
-    /// Deletes an automatic bridge and its record, if nothing uses the bridge.
     fn delete_unused_bridge(&self, netlink: &mut NetlinkSocket) -> Result<bool> {
         let Some(_lock) = self.lock_if_unused()? else {
             return Ok(false);
@@ -403,7 +391,6 @@ impl<'a> OrphanCandidate<'a> {
         Ok(is_deleted)
     }
 
-    /// Deletes an automatic VLAN link, if nothing uses it.
     fn delete_unused_vlan(&self, netlink: &mut NetlinkSocket) -> Result<bool> {
         // The VLAN may only look unused, because it is an attachment's parent under another name.
         if is_any_parent_link_missing(self.ctx, netlink)? {
@@ -424,7 +411,6 @@ impl<'a> OrphanCandidate<'a> {
         self.run_delete_step(netlink, &step)
     }
 
-    /// Deletes a shim, if no attachment needs it.
     fn delete_unused_shim(&self, netlink: &mut NetlinkSocket) -> Result<bool> {
         // A stray link may need the shim, and has no record that would say so.
         if is_shim_needed(self.ctx, self.name)? || has_stray_links(self.ctx)? {
@@ -472,7 +458,6 @@ impl<'a> OrphanCandidate<'a> {
     }
 }
 
-/// Returns whether any namespace has a stray link.
 fn has_stray_links(ctx: &Context) -> Result<bool> {
     Ok(!stray_links::find_all(ctx)?.is_empty())
 }

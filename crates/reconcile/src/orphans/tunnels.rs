@@ -9,7 +9,6 @@ use netpipe_host::{tunnel, tunnel_firewall};
 use netpipe_spec::escape_and_truncate;
 use netpipe_sys::netns::other_netns;
 
-/// Removes the tunnels that have netpipe's owner mark but no record.
 pub fn remove_orphan_tunnels(ctx: &Context, force: bool, report: &mut PruneReport) -> Result<()> {
     for name in tunnel::list_unrecorded(ctx)? {
         ctx.interrupt.fail_if_interrupted()?;
