@@ -1,11 +1,9 @@
 //! Certificate verification that also accepts a trusted CA certificate as a server's or client's
 //! own.
 //!
-//! The quickest way to set up TLS for a store is `openssl req -x509`, which creates one certificate
-//! that is both a server's and a CA's. The user then passes that file as the server's certificate
-//! and as the trusted CA. etcd accepts that, but webpki, on which rustls relies, never accepts a CA
-//! as an end entity. `SelfSignedAwareVerifier` lets the normal verifier decide, and overrules
-//! exactly that one error, for a certificate that is itself among the trusted CAs.
+//! `openssl req -x509` creates one certificate that is both a server's and a CA's. etcd accepts
+//! that, but webpki, on which rustls relies, never accepts a CA as an end entity. Exactly that one
+//! error is overruled, for a certificate that is itself among the trusted CAs.
 
 use std::sync::Arc;
 

@@ -1,9 +1,8 @@
 //! Finds out whether a shared store is about to fill up, or its certificates to expire.
 //!
-//! `netpipe status` warns of both in advance. For that, each server of the store (*member*) is sent
-//! one plain HTTP request for `/metrics`. The response has the database's size and its *quota*, the
-//! size at which writes are refused. The TLS handshake before it yields the member's certificates.
-//! All this is just advice, so a member that does not answer in time is left out.
+//! Each member is sent one plain HTTP request for `/metrics`, which has the database's size and its
+//! quota. The TLS handshake before it yields the member's certificates. All this is just advice, so
+//! a member that does not answer in time is left out.
 //!
 //! The gRPC call `Status` cannot replace this: it has no quota before etcd 3.6, and some releases
 //! allow it only for root.
@@ -50,7 +49,6 @@ impl KvClientConfig {
         while let Ok(result) =
             receiver.recv_timeout(deadline.saturating_duration_since(Instant::now()))
         {
-            // A member that could not be reached sends `None`.
             members.extend(result);
         }
         members.sort_by(|a, b| a.url.cmp(&b.url));

@@ -1,13 +1,8 @@
 //! A connection to a shared store, which is an etcd or a cluster of `netpipe kv serve`.
 //!
-//! `EtcdConnection` hands out a gRPC client for each of etcd's services. They all use one
-//! transport, which talks to one server (*member*) at a time.
-//!
-//! The rest of the file is about logging in. With `--kv-user`, the client exchanges its password
-//! for a token, which the transport adds to each call. A token can become invalid at any time, for
-//! example after a period without use. The store rejects such a call before executing it, so
-//! `call_with_reauth`, through which most calls go, can log in again and repeat the call without
-//! the caller noticing.
+//! With `--kv-user`, the client exchanges its password for a token, which the transport adds to
+//! each call. A token can become invalid at any time. The store rejects such a call before
+//! executing it, so `call_with_reauth` can log in again and repeat the call.
 
 use std::time::Duration;
 
@@ -39,7 +34,6 @@ const MAX_RESPONSE_BYTES: usize = 512 << 20;
 /// progress.
 const MAX_STALE_AUTH_RETRIES: u32 = 64;
 
-/// The delay between attempts while waiting for a quorum.
 const QUORUM_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The maximum number of unsent messages on a request stream.

@@ -1,10 +1,5 @@
 //! Connects to a shared store, given its settings. Start at `KvClientConfig::connect`.
 //!
-//! A setting such as `--kv https://10.0.0.1:2379,https://10.0.0.2:2379` names several servers, the
-//! store's *members*, and any of them will do. This file looks up `srv:` addresses in DNS, reads
-//! the TLS files, and builds a `FailoverTransport`, which has one gRPC `Endpoint` for each member
-//! and talks to one of them at a time.
-//!
 //! A caller that can work without the store wants to know quickly whether it is usable. An accepted
 //! connection does not prove that, because a member that is cut off from the majority accepts too.
 //! With `probe_timeout`, the member must therefore answer a read. If `10.0.0.1` stays silent,
@@ -80,7 +75,6 @@ impl KvClientConfig {
         // Divide the time so that even the last attempt starts with a share of it left.
         let stagger = NEXT_MEMBER_DIAL_DELAY.min(time_limit / member_count.saturating_add(1));
 
-        // Race the members against each other, all within the one time limit.
         let race = config.race_members(transport.clone(), stagger);
         match timeout(time_limit, race).await {
             Ok(result) => result,
@@ -102,8 +96,6 @@ impl KvClientConfig {
         attempts.spawn(self.start_attempt(first_transport));
 
         loop {
-            // Wait until an attempt finishes, whether it has succeeded or failed, or until it is
-            // time to start the next.
             tokio::select! {
                 Some(Ok(result)) = attempts.join_next() => return result,
                 () = sleep(stagger) => {}
@@ -141,8 +133,6 @@ impl KvClientConfig {
         config.endpoints.clear();
 
         for url in &self.list_member_urls() {
-            // An ordinary URL is kept as it is. An `srv:` endpoint stands for the members that DNS
-            // lists.
             let Some((domain, name)) = url.srv_domain_and_name() else {
                 config.endpoints.push(url.clone());
                 continue;
@@ -228,7 +218,6 @@ impl KvClientConfig {
     }
 
     fn load_tls_config(&self) -> Result<TlsConfigAndVerifier> {
-        // The client's certificate is optional, but comes with its key or not at all.
         let identity = match (&self.tls.cert, &self.tls.key) {
             (Some(cert), Some(key)) => Some(Identity::from_pem(
                 read_pem_file(cert)?,
@@ -264,7 +253,6 @@ impl KvClientConfig {
     }
 }
 
-/// Connects, authenticates, and then waits until the member shows that it has a quorum.
 async fn connect_and_wait_for_quorum(connection: EtcdConnection) -> Result<EtcdConnection> {
     connection.transport().ensure_connected().await?;
     connection.authenticate().await?;

@@ -1,11 +1,9 @@
 //! Classifies the gRPC errors of a shared store, and converts them to netpipe's errors.
 //!
-//! When a call to one server (*member*) of the store fails, the client has to decide whether to try
-//! another. For a write, that depends on whether the call may have taken effect. Three predicates
-//! answer that, and each includes the one before. `was_not_sent` means that no member got the call,
-//! as when the connection was refused. `was_not_executed` adds calls that a member turned away,
-//! such as with `too many requests`. `is_member_unavailable` adds timeouts and broken connections,
-//! after which the call may have run.
+//! Whether a failed write may be tried at another member depends on whether it may have taken
+//! effect. Three predicates answer that, and each includes the one before. `was_not_sent` means
+//! that no member got the call. `was_not_executed` adds calls that a member turned away.
+//! `is_member_unavailable` adds timeouts and broken connections, after which the call may have run.
 //!
 //! etcd gives many different errors the same gRPC code, so most are recognised by their text.
 
@@ -54,7 +52,6 @@ pub(super) fn is_out_of_space(status: &Status) -> bool {
     status.message() == NO_SPACE_MESSAGE
 }
 
-/// Returns whether `error` says that the store's user has no right to the requested keys.
 pub fn is_permission_denied(error: &Error) -> bool {
     error.to_string().contains(PERMISSION_DENIED_MESSAGE)
 }

@@ -1,8 +1,7 @@
 //! Implements netpipe's store interface, `Kv`, for a remote store that serves etcd's API.
 //!
-//! Each method blocks on a gRPC call, and adds and strips the client's key prefix where keys are
-//! involved. The subtle part is a response that gets lost. Reads are simply repeated, and
-//! transactions have a mechanism of their own in `run_txn_at_most_once`.
+//! If a response gets lost, reads are simply repeated, and transactions have a mechanism of their
+//! own in `run_txn_at_most_once`.
 //!
 //! A compaction, or a lease's grant or revocation, is sent again. Suppose that the first attempt to
 //! revoke a lease did run. The retry then fails with `LeaseNotFound`, and that counts as success.
@@ -176,7 +175,6 @@ impl EtcdKv {
     }
 }
 
-/// Returns a random positive lease id.
 fn random_lease_id() -> LeaseId {
     // `RandomState` is seeded by the kernel, and differs for each call.
     let bits = RandomState::new().hash_one(());

@@ -1,6 +1,5 @@
 //! Finds out whether a write to a shared store took effect, after its response was lost.
 //!
-//! Suppose that the host `h1` reserves an address, and the connection breaks before the answer.
 //! Sending the transaction again might apply it twice. Reading the changed keys does not help,
 //! because another writer may have written equal values or overwritten them.
 //!
@@ -162,7 +161,6 @@ impl<'a> TxnWithCommitMarker<'a> {
     /// Removes the response to the marker's put, which the caller did not ask for.
     pub(super) fn strip_marker_response(&self, mut response: TxnResponse) -> TxnResponse {
         let original = self.original_branch_ops(response.succeeded);
-        // The marker's put is the last operation of its branch, so its response comes last.
         response.responses.truncate(original.len());
         response
     }
@@ -202,8 +200,6 @@ impl EtcdKv {
         }
 
         match self.find_response_by_marker(sent).await? {
-            // The transaction has not run so far, but without a fence nothing keeps it from running
-            // later.
             None if sent.fence_key.is_none() => {
                 Err(unknown_outcome_error("the change may still be made"))
             }
@@ -253,8 +249,6 @@ impl EtcdKv {
         let mut request = RangeRequest::for_key(marker.key);
         for _ in 0..MAX_MARKER_VERSIONS_SEARCHED {
             let marker_version = self.read_range(&request).await?.kvs.into_iter().next();
-            // The transaction has not written if the key is missing, or if this version is from
-            // before the transaction was sent.
             let Some(pair) = marker_version.filter(|pair| pair.mod_revision > sent.revision_before)
             else {
                 return Ok(None);
@@ -349,8 +343,6 @@ impl EtcdKv {
         let key = delete.key.clone();
         let end = delete.range_end.clone();
         let mut request = RangeRequest::for_range(key, end).at_revision(revision - 1);
-        // The old pairs are needed if the delete asked for them (`prev_kv`). Otherwise their number
-        // is enough.
         request.count_only = !delete.prev_kv;
         let previous = self.read_range(&request).await?;
         Ok(DeleteResponse {

@@ -1,9 +1,8 @@
 //! Adds and strips a key prefix, so that one part of a store appears to be the whole store.
 //!
-//! netpipe may share an etcd with other programs, and then keeps all its keys under one prefix,
-//! without the rest of the code having to know. With the prefix `p/`, a read of `a` is sent as
-//! `p/a`, and the key comes back as `a`. A read of everything from `a` on becomes the range from
-//! `p/a` up to `p0`, so that it cannot reach other programs' keys (etcd: `client/v3/namespace`).
+//! netpipe may share an etcd with other programs. With the prefix `p/`, a read of everything from
+//! `a` on becomes the range from `p/a` up to `p0`, so that it cannot reach their keys (etcd:
+//! `client/v3/namespace`).
 
 use crate::{
     DeleteResponse, KeyValue, KvError, KvResult, LeaseTtl, Op, OpResponse, PutResponse,

@@ -1,10 +1,7 @@
-//! Finds the servers (*members*) of a shared store through DNS SRV records (RFC 2782).
+//! Finds the members of a shared store through DNS SRV records (RFC 2782).
 //!
-//! With `--kv srv:example.com`, a host needs no list of addresses. The client looks up
-//! `_etcd-client-ssl._tcp.example.com` for members with TLS, and `_etcd-client._tcp.example.com`
-//! for those without, as etcd does. Each record gives a host and a port, which become a URL such as
-//! `https://db1.example.com:2379`. `netpipe kv serve --discovery-srv` finds its peers in the same
-//! way.
+//! For `--kv srv:example.com`, the names are `_etcd-client-ssl._tcp.example.com` for members with
+//! TLS, and `_etcd-client._tcp.example.com` for those without, as in etcd.
 //!
 //! Rust's standard library cannot look up SRV records, so this file queries the name servers in
 //! `/etc/resolv.conf` itself.

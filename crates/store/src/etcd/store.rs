@@ -1,20 +1,9 @@
 //! `EtcdKv`, netpipe's client for a shared store: an etcd, or a cluster of `netpipe kv serve`.
 //!
-//! The callers are synchronous, while gRPC is asynchronous, so the client has a private Tokio
-//! runtime and blocks on it. It also hides the failure of a single server (*member*). While the
-//! cluster elects a new leader, calls are retried with a growing delay, for up to three times the
-//! request timeout.
-//!
-//! A read can just be repeated. A transaction that reserves an address cannot, because it may have
-//! run although its response never came. There are three retry loops:
-//!
-//! - `call_with_retries` repeats a call for which that is harmless, such as a read or a lease
-//!   renewal.
-//! - `send_write_with_retries` repeats a write too, but if it fails in the end, reports whether an
-//!   attempt may have been executed.
-//! - `run_txn_at_most_once` makes a writing transaction also put an extra key, the *marker key*,
-//!   whose history shows whether it ran; see `lost_response`. It sends the transaction again only
-//!   if it did not.
+//! The callers are synchronous, so the client has a private Tokio runtime and blocks on it. It
+//! hides the failure of a single member by retrying with a growing delay. A transaction may have
+//! run although its response never came, so it is sent again only if its *marker key* shows that it
+//! did not; see `lost_response`.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -52,7 +41,6 @@ const IDLE_CONNECTION_THRESHOLD: Duration = Duration::from_secs(1);
 /// that the server has closed.
 const IDLE_CONNECTION_POLL_TIME: Duration = Duration::from_millis(1);
 
-/// The timeout for checking whether the store is full.
 const SPACE_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client for a store that serves etcd's v3 API. Each call blocks on the client's private
@@ -89,8 +77,6 @@ impl EtcdKv {
             .build()
             .or_fail_with(|| "cannot start a runtime".into())?;
         let result = block_on_runtime(&runtime, client_config.connect_to_responsive_member());
-        // The outer result says whether the future could be run at all, and the inner one whether
-        // it connected.
         let connection = match result.flatten() {
             Ok(connection) => connection,
             Err(error) => {
@@ -127,7 +113,6 @@ impl EtcdKv {
         self
     }
 
-    /// Runs `future` on the client's runtime, and blocks until it is done.
     pub(super) fn block_on<T: Send>(
         &self,
         future: impl Future<Output = KvResult<T>> + Send,
@@ -193,7 +178,6 @@ impl EtcdKv {
             if !grpc_error::is_member_unavailable(&status) {
                 return Err(self.status_to_kv_error(&status));
             }
-            // The member is unavailable. Wait and try again, unless the deadline is too near.
             if !backoff.sleep_before_retry().await {
                 return Err(self.status_to_kv_error(&status));
             }
@@ -269,7 +253,6 @@ impl EtcdKv {
         }
     }
 
-    /// Makes one attempt at `txn`.
     async fn send_txn(&self, txn: &Txn) -> std::result::Result<pb::TxnResponse, Status> {
         let request = pb::TxnRequest::from(txn.clone());
         let call = self.connection.call_with_reauth(|connection| {
@@ -286,8 +269,6 @@ impl EtcdKv {
         marked_txn: &TxnWithCommitMarker<'_>,
         status: &Status,
     ) -> KvResult<Option<TxnResponse>> {
-        // Some failures show by themselves that the write was not executed, so nothing has to be
-        // looked up.
         if grpc_error::was_not_executed(status) {
             return Ok(None);
         }
@@ -315,7 +296,6 @@ impl EtcdKv {
         .then([Op::put(key, Vec::new())]);
 
         let result = tokio::time::timeout(SPACE_PROBE_TIMEOUT, self.send_txn(&txn)).await;
-        // The outer `Ok` means that the attempt ended in time, and the inner `Err` that it failed.
         matches!(result, Ok(Err(status)) if grpc_error::is_out_of_space(&status))
     }
 
@@ -399,7 +379,6 @@ fn block_on_runtime<T: Send>(
     runtime: &Runtime,
     future: impl Future<Output = T> + Send,
 ) -> netpipe_base::Result<T> {
-    // `try_current` fails if this thread is not inside a runtime, and then blocking is safe.
     if Handle::try_current().is_err() {
         return Ok(runtime.block_on(future));
     }

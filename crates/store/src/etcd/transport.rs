@@ -1,9 +1,7 @@
-//! The gRPC transport to a shared store, which uses one of its servers (*members*) at a time.
+//! The gRPC transport to a shared store, which uses one of its members at a time.
 //!
-//! Suppose that the store has the members `a`, `b` and `c`. The transport connects to the first
-//! that accepts, say `a`, and sends all requests there. When a request times out, breaks, or is
-//! answered with `Unavailable`, that request fails and the connection is dropped. The next request
-//! goes to `b`.
+//! When a request times out, breaks, or is answered with `Unavailable`, that request fails and the
+//! connection is dropped. The next request goes to the next member.
 //!
 //! The transport never resends a request, because only the caller knows whether that is safe.
 //! `was_not_sent` identifies failures in which the request cannot have reached a member.
@@ -107,7 +105,6 @@ impl std::error::Error for NotSentError {}
 
 /// Returns whether the request that failed with `status` cannot have reached any member.
 pub fn was_not_sent(status: &Status) -> bool {
-    // Search the whole chain of causes for a failure to connect.
     let mut cause = std::error::Error::source(status);
     while let Some(error) = cause {
         if error.is::<NotSentError>() || error.is::<ConnectError>() {
@@ -229,7 +226,6 @@ impl TransportInner {
             None
         };
         connection.has_dialled = true;
-        // If reloading has failed, fall back to the members that the transport was built with.
         let members = reloaded.as_ref().unwrap_or(&self.members);
 
         let mut failures = Vec::new();
@@ -263,8 +259,6 @@ impl TransportInner {
         url: &str,
         endpoint: &Endpoint,
     ) -> std::result::Result<Channel, String> {
-        // The outer result is that of the timeout, and the inner one that of the connection
-        // attempt.
         let reason = match timeout(self.dial_timeout, self.connect(url, endpoint)).await {
             Ok(Ok(channel)) => {
                 tracing::debug!("connected to {url}");
@@ -277,8 +271,6 @@ impl TransportInner {
         Err(reason)
     }
 
-    /// Opens a Unix socket or TCP connection to one member. `connect_with_timeout` adds the overall
-    /// time limit and the logging.
     async fn connect(
         &self,
         url: &str,
@@ -345,7 +337,6 @@ impl TransportInner {
     ) -> std::result::Result<Response<Body>, Status> {
         let is_long_running = is_streaming_or_blocking_rpc(request.uri().path());
         let exchange = async {
-            // A tower service has to be ready before it is called.
             std::future::poll_fn(|cx| channel.poll_ready(cx)).await?;
             channel.call(request).await
         };

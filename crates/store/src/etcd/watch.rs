@@ -1,9 +1,9 @@
 //! Watches a range of keys in a shared store, an etcd or a cluster of `netpipe kv serve`.
 //!
-//! Each watch is one gRPC stream to one server (*member*). The stream requires that member to have
-//! a leader, because a member that is cut off from the others would otherwise just stay silent. A
-//! watch does not reconnect: after an error, the caller opens a new one, which goes to the next
-//! member if this one has failed.
+//! Each watch is one gRPC stream to one member. The stream requires that member to have a leader,
+//! because one that is cut off from the others would just stay silent. A watch does not reconnect:
+//! after an error, the caller opens a new one, which goes to the next member if this one has
+//! failed.
 //!
 //! `next_batch` blocks until there are events. A large response arrives in *fragments*, which are
 //! joined here. Another thread can wake the watch to learn how current it is. The watch then sends
@@ -35,7 +35,6 @@ pub fn request_requiring_leader<T>(message: T) -> Request<T> {
     request
 }
 
-/// The two directions of a watch's gRPC stream: requests to the member, and its responses.
 type WatchStream = (mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>);
 
 struct EtcdWatch {
@@ -207,7 +206,6 @@ impl KvWatch for EtcdWatch {
     }
 }
 
-/// Discards the wake-ups that are waiting in the socket.
 fn drain_wake_ups(waker_socket: &UnixDatagram) {
     while waker_socket.try_recv(&mut [0]).is_ok() {}
 }
@@ -227,7 +225,6 @@ fn batch_revision(events: &[KvEvent], header: Option<&pb::ResponseHeader>) -> Re
     }
 }
 
-/// Converts an event from the server, and strips the client's key prefix from its key.
 fn convert_event(kv: &EtcdKv, event: crate::proto::mvccpb::Event) -> KvEvent {
     let is_put = event.r#type() == EventType::Put;
     let mut pair = KeyValue::from(event.kv.unwrap_or_default());
