@@ -1,24 +1,8 @@
-//! Finds out whether an interface that netpipe gave to a container is still as it should be, and
-//! repairs it. This is the part of `netpipe check` that deals with such *attachments*.
+//! Finds and repairs the drift of attachments, for `netpipe check`.
 //!
-//! After `netpipe attach web br0 10.0.0.5/24`, netpipe keeps a *record* of what it has set up in
-//! `web`, the *target* (a container, process or namespace). Later someone may delete the address by
-//! hand, the network's settings may change, or the process that renews a DHCP lease may die. Each
-//! such difference from the record is called *drift*.
-//!
-//! A host can have many attachments, and reading a target may take a request to the container
-//! *engine*, such as Docker. So `DriftChecker` reads the host's links once, keeps the last target
-//! that it has read, and does not ask an unreachable engine a second time.
-//!
-//! `DriftChecker::find_drift` checks one attachment, and `repair_attachment_and_renewer` repairs
-//! it. A check has one of these results:
-//!
-//! - The target cannot be read, as when its engine is down. The drift is `TargetUnreadable`.
-//! - The target is stopped or deleted. The drift is `Stopped` or `TargetGone`.
-//! - The target runs. Its link is compared with the record, and the record with its network's
-//!   settings.
-//! - All of that matches, but the *renewer*, the process that renews the DHCP leases, is missing.
-//!   The drift is `NoRenewer`.
+//! A host can have many attachments, and reading a target may take a request to its engine. So
+//! `DriftChecker` reads the host's links once, keeps the last target that it has read, and does not
+//! ask an unreachable engine a second time.
 
 use std::collections::BTreeMap;
 
@@ -47,14 +31,12 @@ use netpipe_spec::{IfName, NetworkName, Target, escape_and_truncate};
 use netpipe_tenants::ComparisonDepth;
 use netpipe_tenants::access::container_guard::{self, GuardTableState};
 
-/// An attachment's record, and how reality differs from it. `drift` is empty if all is well.
 #[derive(Debug)]
 pub struct AttachmentDrift {
     pub record: AttachmentRecord,
     pub drift: Vec<Drift>,
 }
 
-/// The state of one target that its attachments are compared with.
 struct TargetSnapshot {
     netns_state: NetnsSnapshot,
     /// The state of the nftables table that blocks Docker's DNS server in the target.
@@ -62,25 +44,21 @@ struct TargetSnapshot {
     access_guard: GuardTableState,
     /// The container's namespace inode and main process, if known.
     processes: Option<NetnsInodeAndMainPid>,
-    /// The target's attachments.
     records: Vec<AttachmentRecord>,
 }
 
-/// The result of reading a target.
 enum TargetReading {
     Snapshot(Box<TargetSnapshot>),
     /// There is no snapshot, and the drift says why.
     Unavailable(Drift),
 }
 
-/// The last target that was read.
 struct CachedTarget {
     /// One of the target's records, which identifies its namespace.
     record: AttachmentRecord,
     reading: TargetReading,
 }
 
-/// A container engine that could not be reached.
 struct UnreachableEngine {
     /// The `engine` field of the records of its containers.
     engine: Option<String>,
@@ -189,7 +167,6 @@ impl<'a> DriftChecker<'a> {
         Ok(drift)
     }
 
-    /// Reads the record's target, or reuses the last reading, and compares the record with it.
     fn compare_with_kernel(&mut self, record: &AttachmentRecord) -> Result<Vec<Drift>> {
         // The target is taken out of the cache and put back below, because the comparison borrows
         // `self` mutably too.
@@ -202,7 +179,6 @@ impl<'a> DriftChecker<'a> {
         result
     }
 
-    /// Takes the last target out of the cache if it is the record's, and otherwise reads the target.
     fn take_cached_or_read_target(&mut self, record: &AttachmentRecord) -> Result<CachedTarget> {
         if let Some(cached) = self.target.take()
             && has_same_netns(&cached.record, record)
@@ -215,7 +191,6 @@ impl<'a> DriftChecker<'a> {
         })
     }
 
-    /// Compares the record with both sides of its link, and with its network's settings.
     fn compare_with_snapshot(
         &mut self,
         record: &AttachmentRecord,
@@ -229,8 +204,6 @@ impl<'a> DriftChecker<'a> {
             records,
         } = snapshot;
         let host_side = self.read_host_side(record)?;
-        // A *self-managed* container may change its own network configuration, and such changes do
-        // not count as drift.
         let mut drift = self_managed::find_drift_unless_self_managed(
             self.ctx,
             processes.as_ref(),
@@ -286,7 +259,6 @@ impl<'a> DriftChecker<'a> {
         })
     }
 
-    /// Reads the host's side of the link, from the dump of all links if this checker uses one.
     fn read_host_side(&mut self, record: &AttachmentRecord) -> Result<HostSideState> {
         if self.dumps_all_links && self.host.is_none() {
             self.host = Some(HostLinkSnapshot::read(self.ctx)?);
@@ -310,7 +282,6 @@ impl<'a> DriftChecker<'a> {
         self.networks.entry(name).or_insert_with(read).as_ref()
     }
 
-    /// Resolves the record's target and reads its snapshot.
     fn resolve_and_read_target(&mut self, record: &AttachmentRecord) -> Result<TargetReading> {
         if let Some(reason) = self.find_unreachable_engine_reason(record) {
             return Ok(TargetReading::Unavailable(Drift::TargetUnreadable(
@@ -332,7 +303,6 @@ impl<'a> DriftChecker<'a> {
             Err(reason) => return Ok(TargetReading::Unavailable(Drift::TargetGone(reason))),
         };
 
-        // Collect the target's attachments, from the caller's list if there is one.
         let records = match &self.records {
             Some(all_records) => all_records
                 .iter()
@@ -349,7 +319,6 @@ impl<'a> DriftChecker<'a> {
         read_target_snapshot(&resolved_target, records)
     }
 
-    /// Returns the error message of the record's container engine, if it was unreachable earlier.
     fn find_unreachable_engine_reason(&self, record: &AttachmentRecord) -> Option<&String> {
         if !matches!(record.owner.target, Target::Container(_)) {
             return None;
@@ -361,7 +330,6 @@ impl<'a> DriftChecker<'a> {
         Some(&unreachable.error_message)
     }
 
-    /// Queries the state of the record's target, and remembers an engine that is unreachable.
     fn query_target_state(&mut self, record: &AttachmentRecord) -> Result<TargetState> {
         let result = target_state::query_for_record(self.ctx, record);
         if let Err(error) = &result
@@ -377,7 +345,6 @@ impl<'a> DriftChecker<'a> {
     }
 }
 
-/// Returns the drift if the attachment's network has moved to another link or changed its settings.
 fn compare_with_network(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -387,8 +354,6 @@ fn compare_with_network(
         return Ok(Some(Drift::NetworkMoved));
     }
 
-    // Work out the record that the network's current settings call for. There is one only if it
-    // differs from the present record.
     let updated = inherited_settings::plan_record_matching_network(ctx, record, network)?;
     Ok(updated.map(|updated| {
         Drift::NetworkChanged(inherited_settings::describe_inherited_changes(
@@ -419,7 +384,6 @@ pub fn list_attachments_with_drift(
     Ok(attachments)
 }
 
-/// Returns the readable records of the target's interfaces, or only that of `ifname`.
 fn load_selected_records(
     ctx: &Context,
     target: &Target,
@@ -504,13 +468,10 @@ fn read_target_snapshot(
     Ok(TargetReading::Snapshot(Box::new(snapshot)))
 }
 
-/// Returns the error for a target without attachments. If the target does not exist, the hint
-/// points to a network with that name, or to a target with a similar name.
 fn nothing_attached_error(ctx: &Context, target: &Target, ifname: Option<&IfName>) -> Error {
     let ifname_suffix = ifname.map_or_default(|name| format!(" `{name}`"));
     let error = Error::not_found(format!("nothing is attached to `{target}`{ifname_suffix}"));
 
-    // Choose the hint. A name that is no target may be a network's, or a misspelling.
     let lookup_error = ctx.resolve_target(target, None).err();
     let is_unknown = lookup_error.is_some();
     let is_missing = lookup_error.is_some_and(|error| error.kind() == ErrorKind::NotFound);

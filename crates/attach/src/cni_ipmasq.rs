@@ -1,14 +1,9 @@
 //! Provides outbound NAT for containers whose CNI configuration sets `ipMasq`.
 //!
-//! In netpipe, NAT is a property of a registered network, as made by `netpipe network add --nat`.
-//! CNI, however, has no call for creating or deleting a network: the plugin hears about one
-//! container at a time. So the network is registered along with the first container on its bridge,
-//! and removed after the last one.
-//!
-//! Suppose the first container on `cni0` has the gateway `10.22.0.1/16`. That registers a NAT
-//! network, named after the bridge, with the subnet `10.22.0.0/16`. If a later container brings a
-//! gateway in another subnet, the network grows by that subnet. A network that the user has
-//! registered is used as it is, and is not extended or removed here.
+//! In netpipe, NAT is a property of a registered network, but CNI has no call for creating or
+//! deleting a network. So a network named after the bridge is registered along with the first
+//! container, grows by the subnet of each later gateway, and is removed after the last container. A
+//! network that the user has registered is used as it is.
 
 use ipnetwork::IpNetwork;
 
@@ -25,7 +20,6 @@ pub fn lock_ipmasq_networks(ctx: &Context) -> Result<FileLock> {
     lock::acquire_exclusive(&ctx.state_dir, "cni", "ipMasq", &ctx.interrupt)
 }
 
-/// Returns whether a network was registered for CNI's `ipMasq` option.
 pub fn is_ipmasq_network(ctx: &Context, name: &NetworkName) -> Result<bool> {
     let record = ctx.registry()?.network_record(name)?;
     Ok(record.as_ref().is_some_and(NetworkRecord::is_for_cni))
@@ -82,7 +76,6 @@ fn register_network(
     network::add_on_behalf_of_engine(ctx, name, spec, &[NetworkRecord::CNI_USER]).map(drop)
 }
 
-/// Adds the missing subnets to an existing network, but only if it was registered for `ipMasq`.
 fn extend_network(
     ctx: &Context,
     name: &NetworkName,
@@ -91,8 +84,6 @@ fn extend_network(
 ) -> Result<()> {
     let mut spec = existing.spec.clone();
     add_missing_subnets(&mut spec, gateways);
-    // The usual case for each container after the first: the network has its subnets and NAT
-    // already.
     if spec == existing.spec && spec.has_outbound_nat() {
         return Ok(());
     }
@@ -121,7 +112,6 @@ fn extend_network(
     )
 }
 
-/// Adds each gateway, with its subnet, that is outside the network's subnets.
 fn add_missing_subnets(spec: &mut NetworkSpec, gateways: &[IpNetwork]) {
     for gateway in gateways {
         if spec

@@ -1,15 +1,9 @@
 //! Remembers which running containers netpipe has had to take out of a network, so that
 //! `netpipe status` can tell the user.
 //!
-//! Suppose a host is cut off from the store that it shares with other hosts, and meanwhile the
-//! address `10.0.0.5` of its container `web` is given to someone else, or the whole network is
-//! removed. When the host is back, netpipe *evicts* `web`: it removes the interface and its record.
-//! The container keeps running without its network, and no record is left to show that anything is
-//! missing.
-//!
-//! So each eviction leaves a small marker file in a directory for the current boot. A marker stops
-//! being reported once the container's network namespace is gone, as after a restart, or has a link
-//! in that network again.
+//! An evicted container keeps running, and no record is left to show that anything is missing. So
+//! each eviction leaves a marker file in a directory for the current boot. A marker stops being
+//! reported once the container's network namespace is gone, or has a link in that network again.
 
 use std::fs;
 use std::path::PathBuf;
@@ -26,14 +20,12 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, NetworkName, Target};
 use netpipe_sys::netns::other_netns;
 
-/// A running target that netpipe has evicted from a network, as stored in a marker file.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct TargetMissingItsNetwork {
     pub target: Target,
     pub network: NetworkName,
     /// Why the target was evicted, as a message for the user.
     pub reason: String,
-    /// The number by which the kernel identifies the target's network namespace during this boot.
     netns_cookie: u64,
     /// The engine that connects the container at each start, such as `docker`, if any.
     engine: Option<String>,
@@ -131,7 +123,6 @@ fn find_connecting_engine(record: &AttachmentRecord) -> Option<&str> {
     })
 }
 
-/// Returns the readable markers, each with the path of its file.
 fn read_eviction_markers(ctx: &Context) -> Vec<(PathBuf, TargetMissingItsNetwork)> {
     let Ok(entries) = fs::read_dir(eviction_markers_dir_path(ctx)) else {
         return Vec::new();

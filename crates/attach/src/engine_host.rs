@@ -1,10 +1,7 @@
 //! Answers questions about the host that come up when a container engine, such as Docker, uses
 //! netpipe for one of its networks.
 //!
-//! The engine may want to know whether a network can work before any container is connected to it:
-//! does the bridge or NIC exist, or would netpipe create it? Which of netpipe's networks do the
-//! addresses come from, and is one of them still free? The functions here look those things up
-//! without creating a link or reserving an address.
+//! Nothing here creates a link or reserves an address.
 
 use crate::link::nic;
 use netpipe_base::{ErrorKind, Result, ResultExt as _};
@@ -36,7 +33,6 @@ pub fn find_default_route_interface(ctx: &Context) -> Result<Option<IfName>> {
     link.map(|link| link.name.parse()).transpose()
 }
 
-/// Fails if the request's link is missing and `attach` would not create it.
 pub fn check_link_exists_or_is_creatable(ctx: &Context, request: &AttachRequest) -> Result<()> {
     nic::resolve_request_attach_point(ctx, &mut ctx.open_host_netlink()?, request, None).map(drop)
 }
@@ -66,7 +62,6 @@ pub fn load_ipam_network_for_request(
     Ok((name, spec))
 }
 
-/// Fails with a conflict if a subnet has no free address.
 pub fn require_pool_not_full(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
     let registry = ctx.registry()?;
     // An address space is a network name under which the store records addresses. All spaces on one
@@ -82,7 +77,6 @@ pub fn require_pool_not_full(ctx: &Context, name: &NetworkName, spec: &NetworkSp
         sibling_spaces: &other_spaces,
         ..AddressPool::new(name, spec, used)
     };
-    // Check that free addresses exist, without reserving them.
     let earlier_attempts = 0;
     pool.find_free_addresses(&registry, earlier_attempts)
         .map(drop)

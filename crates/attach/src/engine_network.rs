@@ -1,29 +1,13 @@
 //! Connects a container to a network and disconnects it again, when a container engine calls
 //! netpipe as its network plugin, for example through CNI.
 //!
-//! The hard part is to know whose record is whose. netpipe stores the record of an interface under
-//! the container's name, but engines rename containers and reuse names. Suppose `web` is renamed to
-//! `web-old` while it runs, and a new `web` starts. The record under `web` still describes the old
-//! container, and the new one must neither inherit it nor delete it.
+//! Records are stored under the container's name, but engines rename containers and reuse names. So
+//! each record also has a *membership*: the engine's network, and the engine's id for the
+//! container. When another container needs the name, the old record moves to a key made from that
+//! id, where a later disconnect still finds it, and the link's owner mark is updated.
 //!
-//! So each record also has a *membership*: the engine's network, and the engine's id for the
-//! container. When another container needs the name, the old record is moved to a key made from
-//! that id, where a later disconnect still finds it. The link's *owner mark*, the text in its alias
-//! by which netpipe recognises it, is updated to match. The record also keeps the *sandbox*, the
-//! container's network namespace as the engine passed it.
-//!
-//! A container that connects may find one of these under its name:
-//!
-//! - Its own record, because it starts again without having been disconnected, as after a reboot.
-//!   It gets the same addresses if they are still free.
-//! - The record of another container that is running. That record moves to its container's id.
-//! - The record of another container that is stopped. The call fails.
-//! - The record of a container that no longer exists. The new container inherits it, unless it has
-//!   a record of its own under an earlier name.
-//! - Nothing. It may still have a record under an earlier name, or one from before an outage of the
-//!   store.
-//!
-//! Start at `attach_for_plugin_call` and `detach_for_plugin_call`.
+//! The record of a stopped container keeps its name, and the call fails. That of a container which
+//! no longer exists is inherited by the new one, unless that has a record under an earlier name.
 
 use ipnetwork::IpNetwork;
 
@@ -48,7 +32,6 @@ use netpipe_registry::record::{
 use netpipe_spec::{AddressSpec, AttachRequest, IfName, StaticAddress, Target};
 use netpipe_tenants::{ConvergeScope, converge};
 
-/// The length of a full container id.
 const FULL_CONTAINER_ID_LEN: usize = 64;
 
 /// Connects the container of a plugin call. A container that still has a record from an earlier run
@@ -62,13 +45,10 @@ pub fn attach_for_plugin_call(ctx: &Context, request: &AttachRequest) -> Result<
     // Records are looked up by interface name, so without one there is no earlier record to look
     // for.
     let Some(ifname) = &request.ifname else {
-        // With `None` as the waiting time, the attach does not wait for the container to appear.
         return attach::attach_target(ctx, request, None);
     };
     check_not_connected(ctx, &request.target, ifname)?;
 
-    // Look for an earlier record whose addresses the container should get back. Without one, attach
-    // as requested.
     let owner = ctx.attachment_id(&request.target, ifname);
     if let Some(previous_record) = take_over_previous_record(ctx, &owner)? {
         return reattach_restarted_container(ctx, request, &previous_record);
@@ -87,8 +67,6 @@ pub fn attach_for_plugin_call(ctx: &Context, request: &AttachRequest) -> Result<
 /// Disconnects the container of a plugin call. Succeeds if it is not connected. The name `target`
 /// may belong to another container by now, because engines rename containers and clean up late.
 pub fn detach_for_plugin_call(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
-    // Use the record under this name if it is the calling container's, and otherwise search by the
-    // container's id.
     let record_by_name = ctx
         .registry()?
         .attachment(&ctx.attachment_id(target, ifname))?
@@ -130,7 +108,6 @@ fn check_not_connected(ctx: &Context, target: &Target, ifname: &IfName) -> Resul
         return Ok(());
     };
 
-    // An unfinished record without a link is left over from a failed call, and does not count.
     if record.is_unfinished()
         && read_container_netns_snapshot(ctx, target)?
             .link(ifname)
@@ -151,7 +128,6 @@ fn check_not_connected(ctx: &Context, target: &Target, ifname: &IfName) -> Resul
     }
 }
 
-/// Reads the links, addresses and routes that the container currently has.
 pub fn read_container_netns_snapshot(ctx: &Context, target: &Target) -> Result<NetnsSnapshot> {
     let resolved_target = ctx.resolve_target(target, None)?;
     let (netns_state, _) = NetnsSnapshot::read(&resolved_target.netns, |_| Vec::new())?;
@@ -174,7 +150,7 @@ pub fn add_addresses_and_routes(
     address_request.aliases.clear();
     let record = attach::attach_target(ctx, &address_request, None)?.record;
 
-    // Then store the routes and aliases in the record, and let a repair apply them. Nothing is torn
+    // Store the routes and aliases in the record, and let a repair apply them. Nothing is torn
     // down here: `restore_torn_down_attachment` simply makes the kernel match the record.
     let record_with_routes = AttachmentRecord {
         gateways: request.gateways.clone(),
@@ -244,7 +220,6 @@ fn take_over_previous_record(
         return Ok(Some(record_under_name));
     }
 
-    // Another container's record has this name.
     let record_by_container_id = find_record_of_renamed_container(ctx, &owner.ifname)?;
     match free_name_if_holder_runs(ctx, &record_under_name)? {
         NameHolder::RenamedToId => Ok(record_by_container_id),
@@ -278,7 +253,6 @@ fn find_pre_outage_record(ctx: &Context, owner: &AttachmentId) -> Result<Option<
     value.map(|value| decode(&key, &value)).transpose()
 }
 
-/// Returns whether a record belongs to the container of the current plugin call.
 fn is_record_of_plugin_call_container(ctx: &Context, record: &AttachmentRecord) -> bool {
     let calling_membership = ctx.origin.engine_network();
     let recorded_membership = record.engine_network.as_ref();
@@ -383,7 +357,6 @@ fn change_record_key(
     Ok(renamed)
 }
 
-/// Moves a running container's record to another name, and updates the owner mark on its link.
 pub fn rekey_record_and_update_link_mark(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -398,7 +371,6 @@ pub fn rekey_record_and_update_link_mark(
         .run_steps(&[owner_mark_step_after_rename(record, &renamed)])
 }
 
-/// Returns the step that updates a link's owner mark to match its renamed record.
 pub fn owner_mark_step_after_rename(
     previous: &AttachmentRecord,
     renamed: &AttachmentRecord,
@@ -427,7 +399,6 @@ fn reattach_restarted_container(
     attach_with_previous_addresses(ctx, request, previous, PreviousLeases::Reusable)
 }
 
-/// The state of the DHCP leases in a container's previous record.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PreviousLeases {
     /// The container restarted without a disconnect, so its leases may be reused.
@@ -436,7 +407,6 @@ enum PreviousLeases {
     Released,
 }
 
-/// Attaches a container with the addresses of its `previous` record if possible.
 fn attach_with_previous_addresses(
     ctx: &Context,
     request: &AttachRequest,
@@ -451,7 +421,6 @@ fn attach_with_previous_addresses(
         && previous.vlan == request.port_vlan();
     let lease_source = reuses_leases.then_some(previous);
 
-    // First ask for exactly the previous addresses.
     if is_same_network && let Some(pinned_request) = pin_previous_addresses(request, previous) {
         match attach::attach_with_previous_leases(ctx, &pinned_request, lease_source) {
             // The conflict may be that another container, starting concurrently, has taken a
@@ -463,7 +432,6 @@ fn attach_with_previous_addresses(
     attach::attach_with_previous_leases(ctx, request, lease_source)
 }
 
-/// Returns whether the request is for the link and the engine network of the `previous` record.
 fn rejoins_same_network(
     ctx: &Context,
     request: &AttachRequest,
@@ -510,7 +478,6 @@ fn ip_to_static_address_spec(ip: IpNetwork) -> AddressSpec {
     AddressSpec::Static(StaticAddress { ip, gateway: None })
 }
 
-/// Detaches a container under the name in its record.
 fn detach_by_record(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     let AttachmentId { target, ifname, .. } = &record.owner;
     let ctx = &context_for_record_name(ctx, record);
@@ -536,7 +503,6 @@ fn context_for_record_name(ctx: &Context, record: &AttachmentRecord) -> Context 
     ctx.clone()
 }
 
-/// Fails if the stored record with the same key now belongs to another container.
 fn check_same_container(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     match ctx.registry()?.attachment(&record.owner)? {
         Some(stored_record) if stored_record.engine_network != record.engine_network => {
@@ -573,8 +539,6 @@ pub fn check_link_matches_record(
             Drift::NoRoute(destination, _) => prev_result.routes.contains(destination),
             _ => true,
         });
-        // If the link matches its record, also check the addresses that later plugins of the chain
-        // have reported.
         if drift.is_empty() {
             let addresses = read_container_netns_snapshot(ctx, target)?.addresses;
             let is_missing = |ip: &&IpNetwork| addresses.iter().all(|address| address.ip != **ip);
@@ -601,8 +565,6 @@ pub fn detach_containers_gone_from_engine(
     let records = ctx.registry()?.attachments()?.records;
     let mut errors = Vec::new();
     for record in records {
-        // The disconnect below needs the record's engine membership and sandbox, so skip a record
-        // that lacks either.
         let (Some(membership), Some(sandbox)) = (&record.engine_network, &record.sandbox) else {
             continue;
         };

@@ -1,15 +1,10 @@
 //! Disconnects a container that has lost its address or its network while this host was cut off
 //! from the other hosts.
 //!
-//! The hosts of a *fabric* share tunnels and a store of records. A host that cannot reach the store
-//! keeps its containers running, and the others carry on without it. Suppose `web` has `10.0.0.5`
-//! here, and meanwhile that address goes to a container on another host. When this host returns,
-//! two containers have the address. The store's record wins, because all other hosts route by it,
-//! and `web` is *evicted*: its interface and record are removed.
-//!
-//! The same happens if the network was removed, or now belongs to another *tenant*, an isolated
-//! group of networks with its own router. `explain_lost_address_or_network` reports the problem,
-//! and `detach_if_evictable` acts on it.
+//! A host of a fabric that cannot reach the store keeps its containers running, and meanwhile one
+//! of their addresses may go to another host. The store's record wins, because all other hosts
+//! route by it, and the local container is *evicted*: its interface and record are removed. The
+//! same happens if the network was removed, or now belongs to another tenant.
 
 use crate::change::remove;
 use crate::disconnected;
@@ -82,10 +77,7 @@ pub fn explain_lost_address_or_network(
     }
 }
 
-/// Returns the reason for an eviction if the attachment's tenant network was removed, or if another
-/// host now owns one of its addresses.
 fn find_eviction_reason(ctx: &Context, record: &AttachmentRecord) -> Result<Option<String>> {
-    // Eviction applies to tenants' networks, so an attachment outside of one may stay.
     let (Some(tenant), Some(name)) = (&record.tenant, &record.network) else {
         return Ok(None);
     };

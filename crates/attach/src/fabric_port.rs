@@ -1,26 +1,11 @@
 //! Makes sure that a port which is published on every host does not collide with anything on any of
 //! them.
 //!
-//! Publishing `8080:80` opens a port on the container's own host. Publishing `fabric:8080:80` opens
-//! it on all hosts of the *fabric*, the hosts that share tunnels and a store. Such a *fabric port*
-//! leads to a *service*, say `api`, and is balanced over the service's containers, its *backends*.
-//! The first backend writes a *claim* to the store, which says that `api` owns port `8080`. The
-//! claim is deleted when no backend uses it any more.
-//!
-//! `check_ports_against_other_hosts` compares a new port with those of other hosts. For the same
-//! port number:
-//!
-//! - Two ordinary ports do not conflict, because each is on its own host.
-//! - A fabric port conflicts with an ordinary or fabric port on any other host.
-//! - The exception is two backends of one service that publish the port in the same way.
-//! - A fabric port also conflicts with the ports on which netpipe itself listens.
-//!
-//! Conflicts among this host's own attachments, the interfaces of its containers, are checked in
-//! `publish`.
-//!
-//! The rest of the file keeps the claims up to date, and then *converges*: it brings the host's
-//! firewall rules, and the routers of its *tenants* (isolated groups of networks), in line with the
-//! records.
+//! A *fabric port*, such as `fabric:8080:80`, is open on all hosts and leads to a service. The
+//! first backend writes a *claim* to the store, which is deleted when no backend uses it any more.
+//! A fabric port conflicts with the same port on any other host, unless backends of one service
+//! publish it in the same way, and with the ports on which netpipe itself listens. Conflicts among
+//! this host's own attachments are checked in `publish`.
 
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -44,7 +29,6 @@ pub fn may_share_host_port(
         && (mapping.address, mapping.fabric) == (other.address, other.fabric)
 }
 
-/// Rejects a fabric port that has no service, and a service with too many fabric ports.
 pub fn validate_fabric_ports(ports: &[PortMapping], service: Option<&ServiceId>) -> Result<()> {
     match (ports.iter().find(|mapping| mapping.fabric), service) {
         (Some(port), None) => Err(Error::usage(format!(
@@ -79,14 +63,12 @@ pub fn check_ports_against_other_hosts(
     new_ports.retain(|mapping| !needs_no_new_claim(mapping, service, &claims));
 
     reject_ports_used_by_netpipe(ctx, &new_ports)?;
-    // Outside a fabric there are no other hosts to compare with.
     if ctx.fabric_overlay().is_some() {
         check_new_ports_in_fabric(ctx, &new_ports, service, claims)?;
     }
     Ok(new_ports)
 }
 
-/// Returns whether `mapping` is a fabric port that adds nothing to the stored `claims`.
 fn needs_no_new_claim(
     mapping: &PortMapping,
     service: Option<&ServiceId>,
@@ -95,7 +77,6 @@ fn needs_no_new_claim(
     mapping.fabric && list_missing_claims(&[*mapping], service, claims).is_empty()
 }
 
-/// Returns the claims that the service needs for `ports` and that are not among the stored `claims`.
 fn list_missing_claims(
     ports: &[PortMapping],
     service: Option<&ServiceId>,
@@ -136,8 +117,6 @@ fn check_new_ports_in_fabric(
     port_claims::check_fabric_port_limit(&all_claims)
 }
 
-/// Fails if an attachment on another host publishes one of `ports`, and either side uses a fabric
-/// port. Backends of one service may share a port.
 fn reject_ports_published_elsewhere(
     ctx: &Context,
     ports: &[&PortMapping],
@@ -152,8 +131,6 @@ fn reject_ports_published_elsewhere(
     Ok(())
 }
 
-/// Fails if `record`, an attachment on another host, publishes a port that conflicts with one of
-/// `ports`.
 fn reject_ports_published_by(
     record: &AttachmentRecord,
     ports: &PortIndex,
@@ -203,7 +180,6 @@ fn reject_ports_used_by_netpipe(ctx: &Context, ports: &[PortMapping]) -> Result<
     Ok(())
 }
 
-/// A port that netpipe may listen on.
 struct NetpipePort {
     protocol: PortProtocol,
     port: u16,
@@ -211,8 +187,6 @@ struct NetpipePort {
     user: &'static str,
 }
 
-/// Returns the ports of netpipe's DNS server and, in a fabric, those of its managers, store and
-/// tunnels.
 fn list_ports_used_by_netpipe(ctx: &Context) -> Result<Vec<NetpipePort>> {
     let mut ports = Vec::new();
     let mut add = |protocol, port, user| {
@@ -229,8 +203,6 @@ fn list_ports_used_by_netpipe(ctx: &Context) -> Result<Vec<NetpipePort>> {
             "netpipe's DNS server",
         );
     }
-    // A host outside a fabric has no managers, shared store or fabric tunnels to keep ports free
-    // for.
     let Some(membership) = &ctx.membership else {
         return Ok(ports);
     };
@@ -287,12 +259,10 @@ pub(super) fn roll_back_port_claims(ctx: &Context, records: &[&AttachmentRecord]
         return Ok(());
     }
     delete_unused_claims_and_converge_services(ctx)?;
-    // Then reserve again any fabric port that a backend on this host uses but the store lacks.
+    // Reserve again any fabric port that a backend on this host uses but the store lacks.
     port_claims::restore_missing_claims(ctx)
 }
 
-/// Deletes the claims that no backend uses and, if there were any, updates this host's services to
-/// match.
 fn delete_unused_claims_and_converge_services(ctx: &Context) -> Result<()> {
     if !port_claims::delete_unused_claims(ctx)?.is_empty() {
         converge(ctx, ConvergeScope::Services)?;
@@ -320,7 +290,6 @@ pub fn restore_lost_port_claims(ctx: &Context) -> Result<()> {
     restore_result
 }
 
-/// Converges the host's NAT rules, and the routers of the tenants that own the `changed` claims.
 fn converge_affected_tenants(ctx: &Context, changed: &FabricPortClaims) -> Result<()> {
     let mut affected_tenants = lookup::list_tenants_with_router(ctx)?;
     affected_tenants.retain(|tenant| changed.has_tenant(tenant));

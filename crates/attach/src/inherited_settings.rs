@@ -1,22 +1,9 @@
 //! Works out what a container's interface should look like after its network has been changed.
 //!
-//! A container that is attached with `netpipe attach web net:lab` becomes a *member* of the network
-//! `lab`, and *inherits* settings from it, such as subnets and gateways. The member's record keeps
-//! a copy of what it inherited. If `lab` later gets the gateway `10.1.0.2` in place of `10.1.0.1`,
-//! the copy no longer equals the network, which shows that the member is behind.
-//!
-//! The functions here compute the updated record in memory, and leave writing it and changing the
-//! kernel to their callers. A member with the address `auto` needs a new address when, say, an IPv4
-//! network gains an IPv6 subnet. The entry points differ in how they get it:
-//!
-//! - `plan_record_matching_network` is a preview, for checks and dry runs. It uses the subnet as a
-//!   placeholder.
-//! - `merge_network_into_record` chooses a real address.
-//! - `merge_network_for_link_rebuild` does too, but leaves the record alone if that would need an
-//!   unreachable store.
-//!
-//! A network that has moved to another bridge or VLAN cannot be followed in place, so its members
-//! are left as they are. `is_on_old_bridge_or_vlan` detects that case.
+//! A member's record keeps a copy of the settings that it *inherited*, so a copy that no longer
+//! equals the network shows that the member is behind. The functions here compute the updated
+//! record in memory, and leave the store and the kernel to their callers. A network that has moved
+//! to another bridge or VLAN cannot be followed in place, so its members are left as they are.
 
 use std::net::IpAddr;
 
@@ -65,7 +52,6 @@ pub(crate) fn plan_record_matching_network(
     )
 }
 
-/// Returns the network's subnets in which the attachment still needs an address.
 pub(crate) fn list_subnets_needing_address(
     record: &AttachmentRecord,
     network: &NetworkRecord,
@@ -135,7 +121,6 @@ fn apply_network_settings(
     Ok(Some(updated))
 }
 
-/// Returns whether another network on the record's bridge and VLAN requires port security.
 fn other_network_requires_port_security(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     let networks = ctx.registry()?.readable_networks()?;
     let link_names = &ctx.records.link_names;
@@ -196,7 +181,6 @@ fn gateway_displaces_default_route(
             .iter()
             .any(|ip| ip.is_ipv4() == gateway.is_ipv4())
     };
-    // The link had no gateway of this family, and another interface has one at the same metric.
     !has_gateway_of_family(record)
         && others.iter().any(|other| {
             other.owner != record.owner
@@ -219,7 +203,6 @@ pub(crate) fn merge_network_into_record(
     let Some(network) = read_attachment_network_record(ctx, record) else {
         return Ok(());
     };
-    // Narrow the network down to the subnets in which the member has yet to get an address.
     let mut pool = network.spec.clone();
     pool.subnets = list_subnets_needing_address(record, &network);
 
@@ -272,7 +255,6 @@ fn choose_free_ip_per_new_subnet(
     allocate_and_probe_ips(ctx, record, name, pool_spec, lost_races)
 }
 
-/// Returns the member's former address in each subnet of `pool_spec` in which it has had one.
 fn list_former_addresses(record: &AttachmentRecord, pool_spec: &NetworkSpec) -> Vec<IpNetwork> {
     let find_former = |subnet: &IpNetwork| {
         let former_ips = &record.inherited.as_ref()?.former_ips;
@@ -307,9 +289,7 @@ fn allocate_and_probe_ips(
     pool_spec: &NetworkSpec,
     lost_races: u32,
 ) -> Result<Vec<IpNetwork>> {
-    // Several networks can share one layer 2 segment, and an address must be unique on all of it.
-    // The store records addresses by network name, called an address space here, so the other names
-    // on the segment have to be consulted too.
+    // Several networks can share one segment, and an address must be unique on all of it.
 
     let registry = ctx.registry()?;
     let networks = registry.readable_networks()?;

@@ -54,11 +54,8 @@ pub fn update_network_and_members(
         moving,
         &update_members,
     )?;
-    // Container engines offer netpipe's networks through files, such as that of the Container
-    // Device Interface (CDI). Bring those up to date.
     netpipe_host::setup::sync_cdi_and_podman_networks_or_warn(ctx);
 
-    // A network is *managed* if netpipe provides its gateway, for a tenant or for NAT.
     if before.spec.is_managed() && !after.spec.is_managed() {
         ctx.warn(format!(
             "without a tenant or NAT, `{}` no longer works",
@@ -111,7 +108,6 @@ fn has_unfinished_update(member: &AttachmentRecord) -> bool {
     previous.network == member.network && previous.inherited != member.inherited
 }
 
-/// Makes a network's attachments on this host match the stored network.
 pub fn sync_local_attachments_to_network(ctx: &Context, name: &NetworkName) -> Result<()> {
     update_all_members(ctx, name, None)
 }
@@ -168,7 +164,6 @@ fn read_settled_member(
     Ok(member.filter(|member| member.network == listed.network))
 }
 
-/// Updates one member in place to match `network`, or finishes its interrupted update.
 fn update_one_member(
     ctx: &Context,
     member: &AttachmentRecord,
@@ -244,7 +239,6 @@ fn update_member_with_retries(
     }
 }
 
-/// Returns whether the store has an owner for one of `addresses` that the member does not have yet.
 fn is_any_ip_taken_by_other(
     ctx: &Context,
     member: &AttachmentRecord,
@@ -346,7 +340,6 @@ pub(crate) fn sync_member_with_network(ctx: &Context, member: &AttachmentRecord)
     update_one_member(ctx, member, &network, None)
 }
 
-/// Warns about the network's attachments that this process could not fully update.
 fn warn_of_outdated_members(ctx: &Context, name: &NetworkName, before: &NetworkRecord) {
     if let Err(error) = try_warn_of_outdated_members(ctx, name, before) {
         ctx.warn(format!("cannot check the members of `{name}`: {error}"));
@@ -366,7 +359,6 @@ struct OutdatedMembers {
     new_resolver: BTreeSet<String>,
 }
 
-/// Finds the members of `network` that need a warning after its change from `before`.
 fn find_outdated_members(
     ctx: &Context,
     name: &NetworkName,
@@ -423,8 +415,6 @@ fn find_outdated_members(
     Ok(outdated)
 }
 
-/// Prints one warning for each way in which members have not followed the network's change from
-/// `before`.
 fn try_warn_of_outdated_members(
     ctx: &Context,
     name: &NetworkName,
@@ -436,7 +426,6 @@ fn try_warn_of_outdated_members(
     };
     let outdated = find_outdated_members(ctx, name, before, &network)?;
 
-    // Each warning reads "members of NETWORK", then its message, then the list of names.
     let warn_of = |names: BTreeSet<String>, message: &str| {
         if !names.is_empty() {
             ctx.warn(format!(

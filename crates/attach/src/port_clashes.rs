@@ -148,7 +148,6 @@ fn port_clash_error(
         protocol,
     } = *clash;
 
-    // In a fabric, a conflict that involves a fabric port gets a message of its own.
     let is_fabric_wide = record.has_fabric_ports() || ports.iter().any(|mapping| mapping.fabric);
     let mut error = if is_fabric_wide && ctx.fabric_overlay().is_some() {
         port_claims::published_port_taken_error(protocol, port, record)

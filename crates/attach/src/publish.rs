@@ -1,25 +1,11 @@
 //! Decides whether a container may publish a port of the host, as in `-p 8080:80`, and picks a port
 //! if the user names none.
 //!
-//! A published port is a firewall rule, not a listening socket, so the kernel would not stop two
-//! containers from asking for `8080`. netpipe has to notice the conflict itself. The records of
-//! this host's attachments say who owns which port, and new ports are checked and written under
-//! `Context::lock_routes`, so that two commands cannot both find a port free. The host's sockets
-//! are checked too, so that a rule does not take the traffic of a local program.
-//!
-//! One kind of sharing is allowed: the *backends* of a service, the containers behind its
-//! load-balanced name, may all publish the same port. A service can also have a *fabric port*, such
-//! as `fabric:8080:80`, which is opened on all hosts of the *fabric*, the hosts that share a store.
-//!
-//! Start at `lock_and_check_ports`, which looks for a conflict with each of these in turn:
-//!
-//! - Another attachment on this host: `reject_ports_of_other_attachments`.
-//! - A fabric port, or another host: `fabric_port::check_ports_against_other_hosts`.
-//! - The host's own addresses and sockets: `check_host_ip_and_port_available`.
-//!
-//! `check_network_can_publish_ports` checks that the network allows ports at all,
-//! `HostPortAllocator` chooses a port, and `replace_published_ports` and
-//! `roll_back_published_ports` change and withdraw ports.
+//! A published port is a firewall rule, not a listening socket, so the kernel notices no conflict.
+//! New ports are checked against the records and written under `Context::lock_routes`, so that two
+//! commands cannot both find a port free. The host's sockets are checked too, so that a rule does
+//! not take the traffic of a local program. The backends of a service may all publish the same
+//! port. Start at `lock_and_check_ports`.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
@@ -97,7 +83,6 @@ pub(super) fn lock_and_check_ports(
     Ok(Some(lock))
 }
 
-/// Checks that an attachment's network and addresses allow its ports.
 pub fn check_network_can_publish_ports(
     ports: &[PortMapping],
     addresses: &[IpNetwork],
@@ -119,8 +104,6 @@ pub fn check_network_can_publish_ports(
             .with_hint("omit `fabric:` to publish it on this host")
             .with_hint(spec.routed_network_hint("services")));
     }
-    // A published port needs a network with outbound NAT. Without NAT, the error depends on whether
-    // the network is internal.
     match network {
         Some(spec) if spec.has_outbound_nat() => {}
         Some(spec) if spec.internal => {
@@ -357,7 +340,6 @@ fn check_can_publish_on_ip(
     Ok(())
 }
 
-/// Fails if a socket on this host is bound to one of the mapping's host ports.
 fn reject_port_bound_by_socket(ctx: &Context, mapping: &PortMapping) -> Result<()> {
     let transport = netpipe_tenants::ports::desired::to_l4_protocol(mapping.protocol);
     let Some((port, mut user)) = listeners::find_first_used_port_and_process(
@@ -508,7 +490,6 @@ impl HostPortAllocator {
         .with_hint("specify the host's ports, as in -p 8000-8009:8000-8009"))
     }
 
-    /// Returns whether an attachment, a fabric port or a socket on the host uses the host port.
     fn is_in_use(&self, mapping: &PortMapping) -> bool {
         let bound_ports = self.sockets.get(&mapping.protocol);
         self.published.conflicts_with(mapping)
@@ -517,7 +498,6 @@ impl HostPortAllocator {
     }
 }
 
-/// Returns a random position in `AUTO_PORT_RANGE`.
 fn choose_random_port_position() -> usize {
     // The store id serves only as random text, and `link_creation_group_for_owner_mark` only as a
     // hash function.
@@ -550,8 +530,6 @@ pub fn replace_published_ports(
     )
 }
 
-/// Checks the ports of `after` against its network and other users, and sets its hairpin flag.
-/// Returns the lock of `lock_and_check_ports`.
 fn lock_and_check_edited_ports(
     ctx: &Context,
     before: &AttachmentRecord,

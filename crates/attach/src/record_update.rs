@@ -1,11 +1,8 @@
 //! Changes a setting of a container's interface, such as its published ports, without recreating
 //! the interface.
 //!
-//! netpipe keeps a record for each *attachment*, an interface that it gave to a *target* (a
-//! container, process or namespace). The record's id, called `owner`, names both: `web` and `np0`,
-//! say. A change locks the target, reads the current record, writes an edited copy, and then makes
-//! the host match it. If the host cannot be changed, the old record is written back and the same
-//! code runs in the other direction.
+//! If the host cannot be changed, the old record is written back and the same code runs in the
+//! other direction.
 
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -65,7 +62,6 @@ pub(super) fn update_attachment_and_host(
         return Ok(after);
     };
 
-    // The host could not be changed, so go back to the old record and undo whatever was applied.
     // The failure may have been a Ctrl-C, which must not cut the rollback short as well.
     let ctx = ctx.to_uninterruptible();
     let rollback = ctx.registry().and_then(|registry| {

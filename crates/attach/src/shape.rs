@@ -1,20 +1,9 @@
 //! The work behind `netpipe shape`, which shapes the outgoing traffic of an interface that netpipe
 //! gave to a container, for example by limiting its rate.
 //!
-//! The wanted shaping is kept in the record of that interface, the *attachment*, so that a repair
-//! can set it up again. A change therefore writes the record first, and then replaces the link's
-//! qdiscs inside the *target*: the container, process or namespace. A qdisc that another program
-//! has installed is not replaced.
-//!
-//! A veth pair between two targets, say `blue` and `red`, complicates this. The pair has a single
-//! record, stored under `blue`, but each of its two *ends* is shaped separately:
-//! - The end in `blue` is the record's own, with its shaping in `record.shape`.
-//! - The end in `red` is the *peer*, with its shaping in `record.peer`.
-//!
-//! `AttachmentEnd` pairs a record with the end that the user means, and can present the record as
-//! if it were that end's own.
-//!
-//! Start at `set_or_clear_shaping`.
+//! The wanted shaping is kept in the record, so that a repair can set it up again. A qdisc that
+//! another program has installed is not replaced. Each end of a veth pair between two targets is
+//! shaped separately: the record's own by `record.shape`, and the other by `record.peer`.
 
 use std::mem::replace;
 
@@ -80,7 +69,6 @@ impl AttachmentEnd {
     }
 }
 
-/// The result of setting or clearing an attachment's traffic shaping.
 #[derive(Debug)]
 pub struct ShapingOutcome {
     /// The new record, as seen from the end that was shaped.
@@ -89,7 +77,6 @@ pub struct ShapingOutcome {
     pub changed: bool,
 }
 
-/// A planned shaping change: the attachment before and after, and the steps that apply the change.
 struct PlannedChange {
     before: AttachmentEnd,
     after: AttachmentEnd,
@@ -108,7 +95,6 @@ pub fn set_or_clear_shaping(
     })
 }
 
-/// Runs the steps of `set_or_clear_shaping` under the attachment's locks.
 fn lock_and_shape(
     ctx: &Context,
     target: &Target,
@@ -165,10 +151,6 @@ pub fn dry_run_shaping(
     })
 }
 
-/// Finds the attachment that the user means by `target` and `ifname`.
-///
-/// The interface may have a record of its own, or be the far end of a veth pair that is recorded
-/// under another target.
 fn find_attachment_or_veth_peer(
     ctx: &Context,
     target: &Target,
@@ -183,8 +165,6 @@ fn find_attachment_or_veth_peer(
         });
     }
 
-    // The interface has no record of its own, so look among the veth pairs whose peer is in this
-    // target.
     let has_peer_ifname = |record: &AttachmentRecord| {
         let peer = record.peer.as_ref();
         peer.is_some_and(|peer| peer.ifname == *ifname)
@@ -204,7 +184,6 @@ fn find_attachment_or_veth_peer(
     )))
 }
 
-/// Completes or rolls back the attachment if a crash left its record unfinished.
 fn recover_interrupted_attach_or_detach(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -230,7 +209,6 @@ fn missing_link_error(AttachmentId { target, ifname, .. }: &AttachmentId) -> Err
     ))
 }
 
-/// Opens the record's target and, for a veth pair, the peer target.
 fn open_both_ends<'p>(
     ctx: &Context,
     resolved_target: &'p ResolvedTarget,
@@ -286,7 +264,6 @@ fn plan_qdisc_change(
     let mut steps = Vec::new();
     if !desired.matches_within_rounding(&root.netpipe_shaping()) {
         let step = set_qdiscs_step(ifname, desired, root.netpipe_shaping());
-        // A step for the peer's end has to run in the peer's namespace.
         steps.push(match peer {
             Some(peer) => veth_step::step_in_peer_netns(&peer.exec_prefix, step),
             None => step,
@@ -318,8 +295,6 @@ fn write_record_and_set_qdiscs(
         registry.update_attachment(&before.record, &after.record)?;
     }
 
-    // Run the steps, and restore the old record if they fail. Tests can inject a fault here, after
-    // the record was written.
     let mut executor = open_target.executor(ctx);
     let outcome =
         fault_injection::inject_if_due("the record").and_then(|()| executor.run_steps(&steps));
@@ -430,7 +405,6 @@ fn describe_shaping_drift(ctx: &Context, end_record: &AttachmentRecord) -> Resul
         Err(reason) => return Ok(Some(reason)),
     };
 
-    // Read the namespace's links and qdiscs, but no sysctls.
     let (netns_state, _) = NetnsSnapshot::read(&resolved_target.netns, |_| Vec::new())?;
     let ifname = &end_record.owner.ifname;
     let Some(link) = netns_state.link(ifname) else {

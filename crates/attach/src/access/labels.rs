@@ -1,33 +1,11 @@
 //! Reads access lists from a container's labels, and tells the user about labels that have no
 //! effect.
 //!
-//! The label `netpipe.in` with the value `5432 from app` is an *access list*: it says which clients
-//! may connect to the container. `netpipe.out` says where the container may connect.
-//! `read_access_lists` reads both for the container's *links*, the interfaces that netpipe gives
-//! it.
+//! A label can fail silently, and the user then believes in a protection that does not exist. So
+//! each running container's labels are compared with the records of its links.
 //!
-//! A label can fail silently: its name is misspelled, the container uses the host's network, or its
-//! link is on a network that enforces no lists. The user then believes in a protection that does
-//! not exist. `find_ineffective_label_warnings` compares each running container's labels with the
-//! records of its links, and says what is wrong. What a label can do depends on how the link was
-//! made. A link with `at_start`, for instance, is created at each start of the container through a
-//! CDI *device* (the Container Device Interface, `docker run --device`).
-//!
-//! An image should not get to choose its own access, but an engine reports the image's labels as if
-//! they were the container's. The two are told apart by comparing them, so a label with the same
-//! value as the image's counts as the image's. That is why some warnings advise adding a comma or a
-//! space to the value.
-//!
-//! A label goes through three checks:
-//!
-//! - `describe_invalid_or_image_label`: is the label misspelled, or the same as the image's?
-//! - `describe_label_ignored_by_links`: does the label mean anything for links that were made this
-//!   way?
-//! - `compare_labels_with_links`: do the links really have the lists, services and ports that the
-//!   labels ask for?
-//!
-//! A finding is a *mistake* if it may expose the container or cut off its clients, and otherwise a
-//! *notice*.
+//! An image should not choose its own access, but an engine reports the image's labels as if they
+//! were the container's. So a label with the same value as the image's counts as the image's.
 
 use std::collections::BTreeMap;
 
@@ -54,15 +32,13 @@ const SHORT_ID_LEN: usize = 12;
 
 type NetworksByName = BTreeMap<NetworkName, NetworkSpec>;
 
-/// Reads the access lists from a target's labels. The container engine is queried only if the
-/// target has such labels.
+/// The container engine is queried only if the target has access list labels.
 pub fn read_access_lists(ctx: &Context, resolved_target: &ResolvedTarget) -> Result<AccessLists> {
     if !resolved_target.labels.has_access_lists() {
         return Ok(AccessLists::default());
     }
 
     let mut labels = resolved_target.labels.clone();
-    // Ask the engine for the image's labels, to tell them from the container's own.
     if labels.image_needing_label_check().is_some() {
         let socket = resolved_target
             .engine
@@ -98,8 +74,6 @@ pub fn merge_option_and_label_lists(
     let label_lists = read_access_lists(ctx, resolved_target)?;
     let lists = option_lists.with_defaults(label_lists.clone());
 
-    // An option overrides one of the container's own labels if the result would differ had those
-    // labels taken precedence.
     let own_label_lists = label_lists.without_image_lists();
     let lists_if_labels_won = own_label_lists.with_defaults(lists.clone());
     let overrides_label = lists_if_labels_won != lists;
@@ -123,8 +97,6 @@ pub(crate) fn save_lists_of_recreated_container(
     resolved_target: &ResolvedTarget,
     record: &AttachmentRecord,
 ) -> Result<Option<AttachmentRecord>> {
-    // A recreated container has the record's name but another ID, so equal IDs mean that nothing
-    // was recreated.
     if resolved_target.container == record.container || !resolved_target.labels.has_access_lists() {
         return Ok(None);
     }
@@ -141,7 +113,6 @@ pub fn find_ineffective_label_warnings(
 ) -> Result<Vec<LabelOrAccessListWarning>> {
     let mut engine = ctx.connect_engine()?;
     let mut warnings = Vec::new();
-    // List the one container with this ID, or without a filter all of them.
     let requested_ids = id.as_slice();
     let filters: &[_] = if requested_ids.is_empty() {
         &[]
@@ -174,7 +145,6 @@ pub fn find_ineffective_label_warnings(
     Ok(warnings)
 }
 
-/// The messages about one container's labels and access lists.
 #[derive(Default)]
 struct LabelFindings {
     /// Mistakes that leave the container exposed or cut off its clients.
@@ -198,8 +168,7 @@ impl LabelFindings {
     }
 }
 
-/// Reads the attachments that may belong to `containers`: by its ids if there is only one
-/// container, and otherwise all attachments of this host.
+/// The result may include the attachments of other containers.
 fn read_attachments_for_containers(
     ctx: &Context,
     containers: &[ListedContainer],
@@ -215,7 +184,6 @@ fn read_attachments_for_containers(
     }
 }
 
-/// Compares a container's labels with its `links`.
 fn check_container(
     ctx: &Context,
     engine: &mut EngineClient,
@@ -225,7 +193,6 @@ fn check_container(
 ) -> Result<LabelFindings> {
     let mut findings = LabelFindings::default();
     let mut own_labels = container.labels.clone();
-    // Check the labels if any of them is meant for netpipe, even one with wrong capitals.
     if own_labels
         .keys()
         .any(|name| is_netpipe_label_any_case(name))
@@ -249,8 +216,6 @@ fn check_container(
     Ok(findings)
 }
 
-/// Asks the engine again whether a container is running.
-///
 /// Docker still lists a container as running while it removes the container's links, but inspecting
 /// the container waits for that removal.
 fn is_still_running(ctx: &Context, engine: &mut EngineClient, container: &ListedContainer) -> bool {
@@ -266,8 +231,7 @@ fn is_netpipe_label_any_case(label: &str) -> bool {
     is_netpipe_label(&label.to_ascii_lowercase())
 }
 
-/// Checks each of a container's netpipe labels. `own_labels` are the container's labels without the
-/// labels inherited from its image.
+/// `own_labels` are the container's labels without those inherited from its image.
 fn add_label_problems(
     findings: &mut LabelFindings,
     container: &ListedContainer,
@@ -279,8 +243,6 @@ fn add_label_problems(
             continue;
         }
 
-        // A label that is valid and the container's own may still mean nothing for its kind of
-        // links.
         let Some(problem) = describe_invalid_or_image_label(name, value, own_labels) else {
             findings
                 .notices
@@ -295,8 +257,6 @@ fn add_label_problems(
     }
 }
 
-/// Returns whether a problem with this label is a mistake rather than a notice. It is if the label is
-/// unknown, or sets access lists, services or ports.
 fn is_problem_a_mistake(name: &str, container: &ListedContainer) -> bool {
     let Some(definition) = LabelDefinition::find(name) else {
         return true;
@@ -312,8 +272,6 @@ fn sets_services_or_ports(definition: &LabelDefinition) -> bool {
     )
 }
 
-/// Describes a label that is invalid, or that is ignored because the image has the same label.
-/// Returns `None` if neither is the case.
 fn describe_invalid_or_image_label(
     name: &str,
     value: &str,
@@ -383,23 +341,17 @@ fn describe_label_ignored_by_links(
     definition.no_effect_warning(&entry_points)
 }
 
-/// Returns a warning if the container's MAC option has no effect.
-///
 /// Docker applies `--mac-address` only to its own networks, and a container that uses a netpipe CDI
 /// device may have no such network.
 fn docker_mac_option_ignored_warning(
     container: &ListedContainer,
     links: &[AttachmentRecord],
 ) -> Option<String> {
-    // Only warn about a container that has `--network none`, and a link that a CDI device created
-    // at the container's start.
     if container.network_mode != "none" {
         return None;
     }
     let link = links.iter().find(|link| link.at_start.is_some())?;
 
-    // Find the requested MAC address in the engine's files for the container, or else in its
-    // Compose files.
     let Ok(Some(on_disk)) =
         starting::find_container_on_disk(link.described_in.as_ref()?, &container.id)
     else {
@@ -422,8 +374,6 @@ fn format_error_with_hints(error: &Error) -> String {
     [&[error.to_string()], error.hints()].concat().join("; ")
 }
 
-/// Returns a warning for each access list, service or port in a container's labels that its links
-/// lack.
 fn compare_labels_with_links(
     networks: &NetworksByName,
     container: &ListedContainer,
@@ -453,8 +403,7 @@ fn compare_labels_with_links(
     mistakes
 }
 
-/// Returns how an attachment was created. CNI networks count as Podman, the only engine with an API
-/// that calls CNI plugins.
+/// CNI networks count as Podman, the only engine with an API that calls CNI plugins.
 fn classify_how_attached(link: &AttachmentRecord) -> AttachEntryPointKind {
     match link
         .engine_network
@@ -478,8 +427,7 @@ fn container_to_record_id_filters(container: &ListedContainer) -> Vec<Attachment
     // A container that was started with `--network container:<ID>` lives in that other container's
     // namespace, and so has that container's links.
     let owner = container.network_mode.strip_prefix("container:");
-    // An *endpoint* is the container's link to one of the engine's networks. Skip one whose ID is
-    // empty or too short to search by.
+    // Skip an endpoint whose ID is empty or too short to search by.
     let endpoints = container
         .endpoints
         .iter()
@@ -489,7 +437,6 @@ fn container_to_record_id_filters(container: &ListedContainer) -> Vec<Attachment
     ids.map(AttachmentFilter::AnyId).collect()
 }
 
-/// Returns the reasons why the access lists in a container's labels are not enforced on its links.
 fn unenforced_list_warnings(
     container: &ListedContainer,
     lists: &AccessLists,
@@ -516,8 +463,6 @@ fn unenforced_list_warnings(
         )];
     }
 
-    // The container has links of its own. Report each one that lacks a list for a direction that
-    // the labels restrict.
     let mut warnings = Vec::new();
     for link in links {
         let lacks_in = lists.inbound.is_some() && link.inbound.is_none();
@@ -560,8 +505,6 @@ fn label_only_narrows_default_warning(
     })
 }
 
-/// Returns a warning if the container is not a backend of the services in its label, or does not
-/// publish the ports in its label.
 fn unapplied_service_or_port_warning(
     networks: &NetworksByName,
     container: &ListedContainer,
@@ -571,8 +514,6 @@ fn unapplied_service_or_port_warning(
     let services = || links.iter().flat_map(AttachmentRecord::services);
     let is_backend_of = |name: &ServiceName| services().any(|service| service.name == *name);
     let published: PortIndex = links.iter().flat_map(|link| &link.publish).collect();
-    // A requested port counts as published if one of the links publishes a mapping with an
-    // overlapping host port.
     let is_published = |port: &&PortMapping| published.conflicts_with(port);
 
     if !requested.services.iter().all(is_backend_of) {
@@ -584,7 +525,6 @@ fn unapplied_service_or_port_warning(
     ))
 }
 
-/// Says why the container is not a backend of the services in its label.
 fn explain_unapplied_service_label(
     networks: &NetworksByName,
     container: &ListedContainer,
@@ -615,15 +555,10 @@ pub(crate) const NO_NETPIPE_NETWORK_MESSAGE: &str =
 pub(crate) const NO_NETPIPE_NETWORK_HINT: &str =
     "connect it to a network created with `netpipe network add`";
 
-/// The warning for a sidecar or pod member, whose access lists have no effect because it shares
-/// another container's network namespace.
 pub(crate) const SHARED_NETNS_MESSAGE: &str = "its access lists cannot be enforced, because it uses the network of another container or \
      of a pod; give the labels to that container or pod";
 
-/// Returns whether an attachment has exactly the given lists. A list that is not set in `lists` is
-/// ignored.
+/// A list that is not set in `lists` is ignored.
 pub(crate) fn link_matches_access_lists(link: &AttachmentRecord, lists: &AccessLists) -> bool {
-    // Take the lists that `lists` leaves unset from the link, so that only the lists it sets can
-    // make the two differ.
     lists.clone().with_defaults(link.own_access_lists()) == link.own_access_lists()
 }

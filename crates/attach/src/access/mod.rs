@@ -1,21 +1,8 @@
 //! Changes who may connect to a container, and warns about rules that match nobody.
 //!
-//! An *access list* such as `5432 from app` says which clients may connect to a container's
-//! interface (`in`), or which destinations the container may connect to (`out`). The lists are
-//! enforced by the router of the container's *tenant*, its isolated group of networks. So
-//! `set_access_lists_and_names` can change them without touching the link: it rewrites the
-//! interface's record and brings the router up to date. The lists in that record are the
-//! interface's *own*, as opposed to its network's defaults.
-//!
-//! A list with a misspelled client, say `5432 from ap`, is valid, but silently locks `app` out. The
-//! second half of the file, from `unknown_client_warnings`, looks for such names. Each unknown name
-//! gets a warning, but not each is called a mistake:
-//!
-//! - An unknown network is a mistake.
-//! - An unknown container is a mistake if a similar name exists, as `app` does for `ap`.
-//! - An unknown container without a similar name is not, because it may just not be running at the
-//!   moment.
-//! - Neither is a name that belongs to a stopped container.
+//! The tenant's router enforces the access lists, so they change without a new link. An
+//! attachment's *own* lists are those in its record, as opposed to its network's defaults. A list
+//! with a misspelled client is valid, but silently locks the client out; hence the warnings.
 
 pub(crate) mod implied_security;
 pub mod labels;
@@ -50,8 +37,6 @@ pub fn set_access_lists_and_names(
     lists: AccessLists,
     edit_names: impl FnOnce(&mut AttachmentRecord),
 ) -> Result<AttachmentRecord> {
-    // `update_attachment_and_host` stores the edited record, and then applies it with
-    // `update_router_and_dns`.
     let change = |before: &AttachmentRecord, after: &mut AttachmentRecord| {
         let lists = prepare_lists_for_record(ctx, lists, before)?;
         after.set_own_access_lists(lists);
@@ -110,7 +95,6 @@ pub fn save_compose_identity(
     identity: Option<Box<ComposeIdentity>>,
 ) {
     if record.compose != identity {
-        // The lists stay as they are, and just the identity is edited.
         match set_access_lists_and_names(ctx, record, record.own_access_lists(), |after| {
             after.compose = identity;
         }) {
@@ -135,7 +119,6 @@ pub fn save_labels_unreadable_flag(
     let may_miss_lists =
         labels_are_unreadable && record.tenant.is_some() && record.own_access_lists().is_empty();
     if record.labels_unknown != may_miss_lists {
-        // The lists stay as they are, and just the flag is edited.
         *record = set_access_lists_and_names(ctx, record, record.own_access_lists(), |after| {
             after.labels_unknown = may_miss_lists;
         })?;
@@ -143,7 +126,6 @@ pub fn save_labels_unreadable_flag(
     Ok(())
 }
 
-/// Applies a record that has just been written to the tenant's router and the container's DNS.
 fn update_router_and_dns(
     ctx: &Context,
     before: &AttachmentRecord,
@@ -151,7 +133,6 @@ fn update_router_and_dns(
 ) -> Result<()> {
     implied_security::update_port(ctx, before, after)?;
 
-    // Make the router match the records of the attachment, old and new.
     let update_router = || {
         netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[before, after]))?;
         if before.own_access_lists() != after.own_access_lists() {
@@ -169,8 +150,6 @@ fn update_router_and_dns(
     }
 }
 
-/// Validates access lists through [`access::validate::validate_access_lists`], after looking their
-/// network up by name.
 pub(super) fn validate_access_lists(
     ctx: &Context,
     lists: &AccessLists,
@@ -181,8 +160,6 @@ pub(super) fn validate_access_lists(
     access::validate::validate_access_lists(ctx, lists, link, network.zip(spec.as_ref()))
 }
 
-/// Reads the network that `lists` are to apply in.
-///
 /// `None` means that there are no lists to check, or that the attachment has no registered network.
 fn load_network_for_access_lists(
     ctx: &Context,
@@ -195,7 +172,6 @@ fn load_network_for_access_lists(
     }
 }
 
-/// A warning about a container label or about an access list entry.
 pub struct LabelOrAccessListWarning {
     /// The container or network that the warning is about, or an unknown client as `NAME.TENANT`.
     pub subject: String,
@@ -214,7 +190,6 @@ pub fn unknown_client_warnings(
     ctx: &Context,
     target: Option<&Target>,
 ) -> Result<Vec<LabelOrAccessListWarning>> {
-    // Collect the inbound lists to check, each with the tenants in which it applies.
     let registry = ctx.registry()?;
     let networks = registry.readable_networks()?;
     let mut records = registry.find_attachments(&[AttachmentFilter::InboundList])?;
@@ -225,7 +200,6 @@ pub fn unknown_client_warnings(
         return Ok(Vec::new());
     }
 
-    // Compare the clients in each list with those that exist in the list's tenants, on any host.
     let names_by_tenant = read_client_names_by_tenant(&registry)?;
     // Most lists share their tenants, and collecting the clients for each would take quadratic time.
     let mut known_by_tenants = BTreeMap::new();
@@ -248,7 +222,6 @@ pub fn unknown_client_warnings(
                 text: format!("the list `in` of {subject} names {}", client.description),
             });
         }
-        // Add the list's own lint warnings, which do not depend on what exists.
         for lint in list.lint_warnings() {
             warnings.push(LabelOrAccessListWarning {
                 subject: subject.replace('`', ""),
@@ -260,7 +233,6 @@ pub fn unknown_client_warnings(
     Ok(warnings)
 }
 
-/// An inbound access list, and the container or network that has it.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct OwnedList<'a> {
     /// The container or network as a message names it, with its name in backticks.
@@ -348,7 +320,6 @@ struct KnownClients {
 }
 
 impl KnownClients {
-    /// Collects the names of the containers in `tenants`, and their networks as `net:<NAME>`.
     fn in_tenants(
         tenants: &BTreeSet<&TenantName>,
         names_by_tenant: &BTreeMap<TenantName, BTreeSet<String>>,
@@ -376,7 +347,6 @@ impl KnownClients {
     }
 }
 
-/// A client that an inbound list names and that does not exist.
 struct UnknownClient {
     name: String,
     /// The client and what is wrong with it, as the end of the sentence "the list names ...".
@@ -384,7 +354,6 @@ struct UnknownClient {
     is_likely_mistake: bool,
 }
 
-/// Returns the containers and networks in `list` that none of `tenants` has.
 fn find_unknown_clients(
     list: &InboundList,
     tenants: &BTreeSet<&TenantName>,
@@ -398,7 +367,6 @@ fn find_unknown_clients(
 
     let mut unknown = Vec::new();
     for client in &clients {
-        // Just containers and networks are looked up. Any other kind of source is skipped.
         let (known_names, kind) = match client {
             InboundSource::Name(_) => (&known.containers, "attached container"),
             InboundSource::Network(_) => (&known.networks, "network"),

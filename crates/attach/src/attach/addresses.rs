@@ -1,23 +1,9 @@
 //! Decides which IP addresses a new interface gets, and makes sure that nobody else has them.
 //!
-//! In `netpipe attach web br0 10.0.0.5/24`, the user names the address, and it has to be checked.
-//! With `auto` in its place, netpipe picks a free address from each subnet of the network. If the
-//! new interface replaces an earlier one in the same network, `auto` keeps the earlier addresses
-//! where it can.
-//!
-//! An address must be unique on the whole layer 2 *segment* of the *attach point*, the bridge or
-//! NIC that the link connects to. No single source can tell, so several are checked:
-//!
-//! - The *store*, netpipe's database. It records addresses under network names, called *address
-//!   spaces*, and several of those can share `br0`.
-//! - The host and the gateways, which have addresses too.
-//! - Machines that netpipe has never heard of, which a *probe* finds with ARP or neighbour
-//!   discovery.
-//! - The other links in the *target*, here the container `web`, whose subnets must not overlap the
-//!   new one.
-//!
-//! Start at `choose_and_validate_ips`. Afterwards, `check_gateways_and_mtu` checks the settings
-//! that depend on the addresses.
+//! An address must be unique on the attach point's whole segment, and no single source can tell. So
+//! the checks cover the store, where several *address spaces* (network names) can share a segment;
+//! the host and the gateways; unknown machines, which a probe finds with ARP or neighbour
+//! discovery; and the target's other links, whose subnets must not overlap the new one.
 
 use std::net::IpAddr;
 
@@ -46,13 +32,8 @@ use netpipe_tenants::ipam::network;
 /// Returns the requested addresses that the attachment still lacks, after checking them for
 /// conflicts on the segment and in the target.
 ///
-/// Addresses for `auto` come from the network's pool. The attachment, which is the interface that
-/// netpipe gives to the target, appears in three forms:
-///
-/// - `request` is what the user asked for.
-/// - `record` is the attachment without the new addresses. Its `replaces` holds the earlier
-///   attachment that it replaces, if any.
-/// - `missing` says which of the requested addresses `record` lacks.
+/// `record` is the attachment without the new addresses, and `missing` says which of the requested
+/// ones it lacks. `auto` keeps the addresses of `record.replaces` where it can.
 pub fn choose_and_validate_ips(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -62,7 +43,6 @@ pub fn choose_and_validate_ips(
     attach_point: &AttachPoint,
     networks: &NamedNetworkSpecs,
 ) -> Result<Vec<IpNetwork>> {
-    // Describe the segment for the conflict checks. The addresses to check are filled in later.
     let network = record.network.as_ref();
     let address_spaces = address::list_segment_address_spaces(
         ctx,
@@ -86,7 +66,6 @@ pub fn choose_and_validate_ips(
         ..AddressConflictQuery::new(requester, ips_not_chosen_yet, &address_spaces)
     };
 
-    // Start with the addresses that the user named, and add those for `auto`.
     let mut addresses = missing.addresses.clone();
     if missing.needs_auto_address
         && let Some(name) = network
@@ -109,7 +88,6 @@ pub fn choose_and_validate_ips(
     Ok(addresses)
 }
 
-/// Returns the segment on which the request's addresses are probed, if they are.
 pub(super) fn find_request_probe_segment(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -145,7 +123,6 @@ fn check_unused_on_segment(
         ..*base_query
     };
 
-    // Also tell the check which of the host's links is on the segment.
     if !request.no_probe {
         query.segment_link = ip_and_mac_in_use::find_host_link_on_segment(request, attach_point);
     }
@@ -154,7 +131,6 @@ fn check_unused_on_segment(
     Ok(())
 }
 
-/// Checks that `addresses` do not overlap those of the target's other links.
 fn check_no_overlap_with_other_links(
     open_target: &OpenTarget<'_>,
     request: &AttachRequest,
@@ -171,7 +147,6 @@ fn check_no_overlap_with_other_links(
     Ok(())
 }
 
-/// Returns the IPs of `addresses`, except those of the attachment that `record` replaces.
 fn list_ips_new_to_attachment(record: &AttachmentRecord, addresses: &[IpNetwork]) -> Vec<IpAddr> {
     let previous_ips: Vec<IpAddr> = record
         .replaces
@@ -203,7 +178,6 @@ fn choose_auto_ips(
         .map(|(_, spec)| spec);
     let whole_network = pool_spec_for_request(registered_network, request)?;
 
-    // Keep the replaced attachment's addresses, and allocate only in the remaining subnets.
     let KeptAddresses {
         kept,
         remaining_subnets,
@@ -265,7 +239,6 @@ fn choose_auto_ips(
             let error = add_full_pool_hint(ctx, &open_target.exhausted_networks, error);
             return Err(registry.add_offline_host_hints(name, error));
         }
-        // `auto` has no subnet to pick from, so suggest one.
         Err(error) if error.kind() == ErrorKind::Usage && remaining_network.subnets.is_empty() => {
             return Err(add_missing_subnet_hint(open_target, request, name, error));
         }
@@ -289,15 +262,12 @@ fn find_subnet_index(subnets: &[IpNetwork], ip: IpAddr) -> Option<usize> {
     subnets.iter().position(|subnet| subnet.contains(ip))
 }
 
-/// What `auto` can keep of a replaced attachment.
 #[derive(Default)]
 struct KeptAddresses {
     kept: Vec<IpNetwork>,
-    /// The subnets in which a new address must be allocated.
     remaining_subnets: Vec<IpNetwork>,
 }
 
-/// Looks in each subnet of `network` for a usable address of the attachment that `record` replaces.
 fn keep_previous_auto_ips(
     request: &AttachRequest,
     record: &AttachmentRecord,
@@ -385,8 +355,7 @@ pub(super) fn pool_spec_for_request(
     Ok(network)
 }
 
-/// Adds a hint with the commands that list the addresses in a full pool. All address spaces of a
-/// segment share the pool.
+/// All address spaces of a segment share the pool, so the hint lists each.
 fn add_full_pool_hint(ctx: &Context, spaces: &[NetworkName], error: Error) -> Error {
     let has_addresses = |name: &&NetworkName| {
         let allocated = network::list_allocated_addresses(ctx, Some(name));
@@ -405,7 +374,6 @@ fn add_full_pool_hint(ctx: &Context, spaces: &[NetworkName], error: Error) -> Er
     }
 }
 
-/// Adds a hint that suggests the host link's subnet, for a network that has no subnets.
 fn add_missing_subnet_hint(
     open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
@@ -417,7 +385,6 @@ fn add_missing_subnet_hint(
     };
 
     let host_addresses = links::list_addresses(&mut open_target.host_netlink).unwrap_or_default();
-    // Take the link's first address that is neither link-local nor unfit for a container.
     let link_address = host_addresses
         .into_iter()
         .filter(|address| address.link == link.index)
@@ -452,8 +419,6 @@ pub fn check_gateways_and_mtu(record: &AttachmentRecord) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the gateway is in one of the record's subnets, unless a DHCP lease or an on-link
-/// route can make the gateway reachable.
 fn check_gateway_is_reachable(record: &AttachmentRecord, gateway: IpAddr) -> Result<()> {
     // With DHCP for the gateway's address family, the subnet is not known until the lease arrives.
     let lease_kinds = &record.leasing.requested_kinds;
@@ -485,7 +450,6 @@ fn check_gateway_is_reachable(record: &AttachmentRecord, gateway: IpAddr) -> Res
     }))
 }
 
-/// Returns a warning for each address that is outside all subnets of its network.
 pub fn outside_subnet_warnings(
     network: Option<(&NetworkName, &NetworkSpec)>,
     addresses: &[IpNetwork],

@@ -1,14 +1,9 @@
 //! Runs many attach requests in one process, as `netpipe batch <FILE>` needs.
 //!
-//! Attaching a hundred containers one at a time would write to the store separately for each.
-//! `attach_all` instead packs requests into *batches* that share one store transaction (see
-//! `group`), while each attachment is still atomic by itself. Within a batch, a run of requests for
-//! one target (a container, process or namespace) is a *job*.
-//!
-//! Not every request can share. It is *batchable* if it touches only its target and a bridge, and
-//! its addresses need no allocation or lease: `web br0 10.0.0.5/24` is, and `web br0 dhcp` is not.
-//! The others run alone. If a job of several requests fails, they are run again one by one, so that
-//! each gets its own result. `combine_line_errors` turns the failures into one report.
+//! Requests are packed into *batches* that share one store transaction (see `group`), while each
+//! attachment is still atomic by itself. Within a batch, a run of requests for one target is a
+//! *job*. A request is *batchable* if it touches only its target and a bridge, and its addresses
+//! need no allocation or lease. The others run alone.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -22,7 +17,6 @@ use netpipe_lookup::ResolvedTarget;
 use netpipe_spec::{AttachRequest, Target};
 use netpipe_sys::lock;
 
-/// The result of each finished request, by the request's index.
 type OutcomesByIndex = BTreeMap<usize, Result<AttachOutcome>>;
 
 /// The jobs for one store transaction.
@@ -57,7 +51,6 @@ pub fn attach_all(
     outcomes.into_values().collect()
 }
 
-/// Runs the jobs of a batch, in one transaction if possible, and adds their results to `outcomes`.
 fn run_batch(
     ctx: &Context,
     batch: Batch<'_>,
@@ -82,7 +75,6 @@ fn run_batch(
     }
 }
 
-/// Turns a job's result in the shared transaction into one result for each of its requests.
 fn finish_batched_job(
     ctx: &Context,
     job: &TargetAttachJob<'_>,
@@ -108,7 +100,6 @@ fn attach_one_by_one(ctx: &Context, job: &TargetAttachJob<'_>) -> Vec<Result<Att
         .collect()
 }
 
-/// Returns whether the jobs have several requests in total, and all of them are batchable.
 fn can_share_transaction(jobs: &[TargetAttachJob<'_>]) -> bool {
     let mut requests = jobs.iter().flat_map(|job| &job.requests);
     let has_several_requests = jobs.iter().map(|job| job.requests.len()).sum::<usize>() > 1;
@@ -200,7 +191,6 @@ fn dequeue_batch<'r>(
     batch
 }
 
-/// Resolves the request's target, without waiting for it to appear.
 fn resolve_request_target(ctx: &Context, request: &AttachRequest) -> Result<ResolvedTarget> {
     let target = &request.target;
     ctx.resolve_target(target, None).map_err(|error| {
@@ -212,7 +202,6 @@ fn resolve_request_target(ctx: &Context, request: &AttachRequest) -> Result<Reso
     })
 }
 
-/// Returns the number of the signal that caused the error, if any.
 pub fn error_to_signal(error: &Error) -> Option<i32> {
     match error.kind() {
         ErrorKind::Interrupted(signal) => Some(signal),

@@ -13,7 +13,6 @@ use netpipe_spec::{
     subnets_overlap,
 };
 
-/// The differences between a request and a record.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct AttachRequestDiff {
     /// The requested settings that the attachment contradicts or lacks.
@@ -23,11 +22,8 @@ pub struct AttachRequestDiff {
     pub extras: Vec<String>,
     /// The number of conflicts that are only a different prefix length.
     pub prefix_conflict_count: usize,
-    /// The requested static addresses that the attachment lacks.
     pub addresses: Vec<IpNetwork>,
-    /// Whether the attachment still needs an address allocated by `auto`.
     pub needs_auto_address: bool,
-    /// The kinds of leases that the request wants and the attachment lacks.
     pub missing_leases: Vec<LeaseKind>,
     /// The new access lists, or `None` if they do not change. Access lists are changed in place.
     pub lists: Option<AccessLists>,
@@ -36,12 +32,10 @@ pub struct AttachRequestDiff {
 }
 
 impl AttachRequestDiff {
-    /// Returns whether the attachment already satisfies the request.
     pub fn is_satisfied(&self) -> bool {
         !self.changes_lists_or_services() && self.leaves_link_unchanged()
     }
 
-    /// Returns whether the request changes the access lists or the services.
     pub fn changes_lists_or_services(&self) -> bool {
         self.lists.is_some() || self.services.is_some()
     }
@@ -52,18 +46,14 @@ impl AttachRequestDiff {
         self.conflicts.is_empty() && !self.adds_addresses() && self.missing_leases.is_empty()
     }
 
-    /// Returns whether the request adds static or `auto` addresses.
     pub fn adds_addresses(&self) -> bool {
         self.needs_auto_address || !self.addresses.is_empty()
     }
 
-    /// Returns whether there are conflicts, and all of them are different prefix lengths.
     pub fn only_prefix_lengths_conflict(&self) -> bool {
         self.prefix_conflict_count > 0 && self.prefix_conflict_count == self.conflicts.len()
     }
 
-    /// Adds a requested address to the diff if the record lacks it or has it with another prefix
-    /// length.
     fn add_address_diff(&mut self, ip: IpNetwork, record: &AttachmentRecord) {
         match record
             .addresses
@@ -104,7 +94,6 @@ pub fn diff_request_against_record(
         conflicts, extras, ..
     } = find_conflicts_and_extras(request, record, &static_ips, &requested_leases);
 
-    // Collect what can be added or changed on the existing link.
     let missing_leases = requested_leases
         .into_iter()
         .filter(|kind| !record.leasing.requested_kinds.contains(kind))
@@ -130,7 +119,6 @@ pub fn diff_request_against_record(
     diff
 }
 
-/// Collects the settings that conflict with the request, and those that only the attachment has.
 fn find_conflicts_and_extras(
     request: &AttachRequest,
     record: &AttachmentRecord,
@@ -139,7 +127,6 @@ fn find_conflicts_and_extras(
 ) -> AttachmentDiff {
     let mut diff = AttachmentDiff::default();
     let (recorded_link, requested_link) = format_old_and_new_link(request, record);
-    // The last argument, `"none"`, is how the message spells a missing value.
     diff.add_conflict_if_different("link", &Some(requested_link), &Some(recorded_link), "none");
     diff.add_conflict_if_different("kind", &request.link.kind, &Some(record.kind), "none");
     // With `auto`, the request stands for addresses that it does not name, so none of the record's
@@ -156,7 +143,6 @@ fn find_conflicts_and_extras(
     diff
 }
 
-/// Returns whether `auto` must allocate an address for the existing attachment.
 fn needs_auto_address(request: &AttachRequest, record: &AttachmentRecord) -> bool {
     // `record.auto` says that the attachment has its `auto` addresses already.
     if !request.wants_auto_address() || record.auto {
@@ -227,8 +213,6 @@ pub fn compute_desired_services(
     }
 }
 
-/// Returns whether the request sets access lists or services for the container's link in the
-/// record's network.
 fn specifies_lists_or_services(request: &AttachRequest, record: &AttachmentRecord) -> bool {
     let has_lists = request.names_access_lists();
     let has_services = !request.services.is_empty() || request.no_service;
@@ -294,7 +278,6 @@ pub fn find_matching_attachment<'r>(
     Some((record, diff_request_against_record(request, record)))
 }
 
-/// Applies the numbered rules of `find_matching_attachment` in order.
 fn find_record_by_rules<'r>(
     request: &AttachRequest,
     records: &'r [AttachmentRecord],
@@ -325,8 +308,6 @@ fn find_record_by_rules<'r>(
     (keeps_link(request, record) && adds_nothing).then_some(record)
 }
 
-/// Returns whether the record satisfies the request completely, in its access lists and services
-/// too.
 fn link_lists_and_services_satisfy_request(
     request: &AttachRequest,
     record: &AttachmentRecord,
@@ -339,8 +320,6 @@ fn conflicts_only_in_prefix_lengths(request: &AttachRequest, record: &Attachment
     diff_request_against_record(request, record).only_prefix_lengths_conflict()
 }
 
-/// Returns whether the request sets port security, and the record satisfies the rest of the
-/// request.
 fn satisfies_except_port_security(request: &AttachRequest, record: &AttachmentRecord) -> bool {
     if request.wants_port_security().is_none() {
         return false;
@@ -392,8 +371,6 @@ pub fn subnet_overlaps_attachment(request: &AttachRequest, record: &AttachmentRe
         return true;
     }
 
-    // Finally compare the subnets that the request spells out: those of its static addresses, and
-    // those from `--subnet`.
     let static_ips = request.static_addresses().map(|address| address.ip);
     for subnet in static_ips.chain(request.subnets.iter().copied()) {
         if recorded_ips
@@ -423,7 +400,6 @@ fn shares_pool_or_dhcp_server(request: &AttachRequest, record: &AttachmentRecord
     is_same_network && (is_same_pool || is_same_server)
 }
 
-/// Builds the error for a request that may not resolve its `conflicts` with an attachment.
 pub fn already_attached_error(record: &AttachmentRecord, conflicts: &[String]) -> Error {
     let conflicts = conflicts.join("; ");
     let ifname = &record.owner.ifname;

@@ -1,21 +1,8 @@
 //! Turns an attach request into a complete record and a list of kernel changes, before anything is
 //! reserved or changed.
 //!
-//! `netpipe attach web br0 10.0.0.5/24` leaves most things unsaid. It names the *target* that gets
-//! the link (`web`) and the *attach point* that the link connects to (`br0`). The record also needs
-//! an interface name, an MTU, a name for the *host end* of the veth pair, and whatever the network
-//! prescribes, such as gateways. `AttachmentDraft::new` fills those in.
-//! `AttachmentDraft::choose_addresses_and_plan` then settles the addresses and derives the *plan*,
-//! the list of `Step`s that change the kernel.
-//!
-//! Some attachments need more:
-//!
-//! - One in a *tenant*, an isolated group of networks, is linked to the tenant's router.
-//! - A *backend* stands behind a load-balanced service, and needs routes for the service's
-//!   addresses.
-//! - A macvlan or ipvlan may need a *shim*, the host's own link of that kind, through which it
-//!   reaches the containers on the NIC.
-//! - In *pipework mode*, the defaults imitate the `pipework` script.
+//! `AttachmentDraft::new` fills in what the request leaves unsaid, such as the names and the MTU.
+//! `AttachmentDraft::choose_addresses_and_plan` then settles the addresses and derives the steps.
 
 use std::rc::Rc;
 
@@ -60,7 +47,6 @@ pub struct AttachmentDraft {
     rules: Vec<BridgeAcceptRule>,
     /// The registered network that the attachment joins, if any.
     network_spec: Option<NetworkSpec>,
-    /// The registered networks.
     registered_networks: Rc<NamedNetworkSpecs>,
     /// Whether the network's default routes get a higher metric, so that another interface's
     /// default route takes precedence.
@@ -92,15 +78,11 @@ impl AttachmentDraft {
             rules,
             mtu_limits,
         } = attach_point_and_rules;
-        // Choose the interface's name, and reject options that do not suit the attach point.
-        // `owner` is the attachment's ID: its host, target and interface name.
         let owner =
             choose_free_container_ifname_as_id(ctx, open_target, request, existing_records)?;
         let subinterface = validate_link_options(request, &attach_point)?;
         reject_isolation_on_mesh(ctx, request)?;
 
-        // Record the original state of a NIC that moves into the target, and the peer end of a veth
-        // pair. Other kinds of link have neither.
         let original_nic =
             snapshot_nic_if_moved_to_target(ctx, open_target, request, &attach_point, &owner)?;
         let peer = match request.peer {
@@ -123,7 +105,6 @@ impl AttachmentDraft {
             &host_snapshot.networks,
         )?;
 
-        // Complete the record with what must be looked up.
         note_inherited_settings(request, host_snapshot, &mut record)?;
         fill_mtus(&mtu_limits, request, &mut record)?;
         fill_target_and_origin(ctx, open_target.resolved_target, request, &mut record);
@@ -132,8 +113,6 @@ impl AttachmentDraft {
         record.rules.clone_from(&rules);
         fill_default_dhcp_hostname_and_mac(ctx, open_target.resolved_target, request, &mut record)?;
 
-        // For a link on a NIC, check the NIC and look up its shim. A backend also gets its first
-        // health status.
         nic::validate_parent_and_load_shim(
             ctx,
             &mut open_target.host_netlink,
@@ -168,7 +147,6 @@ impl AttachmentDraft {
     ) -> Result<Self> {
         validate_link_options(request, &attach_point)?;
 
-        // Take the request's settings. An omitted MTU returns to the default.
         let mut record = copy_record_with_new_settings(request, previous);
         note_inherited_settings(request, host_snapshot, &mut record)?;
         if request.mtu.is_none() {
@@ -240,7 +218,6 @@ impl AttachmentDraft {
         Ok(draft)
     }
 
-    /// Returns warnings about the added addresses, and about the link if the user changed its MTU.
     pub(super) fn in_place_change_warnings(&self, previous: &AttachmentRecord) -> Vec<String> {
         let mut added = self.record.addresses.clone();
         added.retain(|address| !previous.addresses.contains(address));
@@ -287,7 +264,7 @@ impl AttachmentDraft {
         })
     }
 
-    /// Chooses the addresses and plans the steps. This is the last phase before the reservation.
+    /// The last phase before the reservation.
     pub fn choose_addresses_and_plan(
         mut self,
         ctx: &Context,
@@ -317,7 +294,6 @@ impl AttachmentDraft {
         })
     }
 
-    /// Returns the network that the attachment joins, if it is registered.
     fn network_name_and_spec(&self) -> Option<(&NetworkName, &NetworkSpec)> {
         self.record.network.as_ref().zip(self.network_spec.as_ref())
     }
@@ -337,7 +313,6 @@ impl AttachmentDraft {
                     network_manager::VETH_LINK_PATTERN,
                 ]
             }
-            // On a NIC, the new links are the VLAN interfaces and the shim that do not exist yet.
             AttachPoint::OnNic(nic) => {
                 let mut new_links = Vec::new();
                 for vlan in &nic.vlans {
@@ -357,8 +332,6 @@ impl AttachmentDraft {
         }
     }
 
-    /// Returns warnings about a parent NIC that is down, a network manager that may take over new
-    /// host links, and an MTU that differs from the bridge's.
     fn link_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         if let AttachPoint::OnNic(nic) = &self.attach_point {
@@ -404,7 +377,6 @@ impl AttachmentDraft {
         open_target: &mut OpenTarget<'_>,
         request: &AttachRequest,
     ) -> Result<()> {
-        // Choose the addresses. A new record lacks all the requested ones.
         let record = &self.record;
         let attach_point = &self.attach_point;
         let networks = &self.registered_networks;
@@ -435,7 +407,6 @@ impl AttachmentDraft {
             }
         }
 
-        // Add the network's routes, and a backend's routes for its service addresses.
         let default_route = if request.engine_sets_routes {
             NetworkDefaultRouteMode::Omit
         } else {
@@ -460,15 +431,12 @@ impl AttachmentDraft {
             );
         }
 
-        // Add the gateways of the default routes.
         let gateways = gateway::find_for_default_route(
             &mut open_target.host_netlink,
             &self.record,
             &self.attach_point,
         )?;
         self.record.gateways.extend(gateways);
-        // Make this link's default routes a backup for those of another interface, unless the user
-        // chose a metric.
         if self.needs_backup_metric && !self.record.gateways.is_empty() {
             self.record
                 .metric
@@ -508,7 +476,6 @@ impl AttachmentDraft {
     }
 }
 
-/// Turns port security on if the network requires it, and checks that the link supports it.
 fn apply_required_port_security(
     ctx: &Context,
     network: Option<&NetworkSpec>,
@@ -539,7 +506,6 @@ fn note_inherited_settings(
     Ok(())
 }
 
-/// Copies the network's tenant, and the access lists from container labels, into the record.
 fn fill_network_settings_and_lists(
     ctx: &Context,
     target: &ResolvedTarget,
@@ -553,8 +519,7 @@ fn fill_network_settings_and_lists(
     Ok(())
 }
 
-/// Checks that the network allows the record's target, access lists and services. `others` are the
-/// target's other attachments.
+/// `others` are the target's other attachments.
 fn check_network_allows_attachment(
     ctx: &Context,
     network: Option<&NetworkSpec>,
@@ -578,8 +543,6 @@ fn check_network_allows_attachment(
     Ok(())
 }
 
-/// Returns whether the network's default route needs a higher metric than a default route that
-/// another attachment depends on.
 fn needs_backup_route_metric(
     ctx: &Context,
     request: &AttachRequest,
@@ -593,8 +556,6 @@ fn needs_backup_route_metric(
         && multihomed::needs_backup_route_metric(request, records)
 }
 
-/// Returns a warning if the new default route replaces an existing default route that has the same
-/// explicit metric.
 fn replaced_default_route_warning(record: &AttachmentRecord, steps: &[Step]) -> Option<String> {
     let metric = record.metric?;
     steps.iter().find_map(|step| match step {

@@ -161,7 +161,6 @@ pub fn dry_run_change(
     })
 }
 
-/// Checks that the record's access lists and services may be changed as `difference` describes.
 fn check_list_and_service_changes(
     ctx: &Context,
     host_snapshot: &HostLinksAndNetworks,
@@ -185,7 +184,6 @@ fn check_list_and_service_changes(
     Ok(())
 }
 
-/// Plans the steps of a new attachment, and checks that its addresses and services are available.
 fn plan_new_attachment(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -233,7 +231,6 @@ fn plan_teardown_for_replacement(
 ) -> Result<Vec<Step>> {
     let mut steps = detach::plan_teardown(ctx, record, &open_target.netns_state)?;
 
-    // The teardown plan releases every lease. Remove the steps for the leases that are kept.
     let leases_to_release = dhcp::find_leases_to_release(record, request);
     let mut kept_leases = record.leasing.requested_kinds.clone();
     kept_leases.retain(|kind| !leases_to_release.contains(kind));
@@ -252,8 +249,6 @@ fn plan_replacement(
     replaced: &AttachmentRecord,
     target_records: &[AttachmentRecord],
 ) -> Result<Vec<Step>> {
-    // Plan the teardown, and then pretend that it has run: remove the old link from the snapshot
-    // and from the list of records.
     let mut steps = plan_teardown_for_replacement(ctx, open_target, replaced, request)?;
     simulate_teardown(open_target, replaced, &steps);
     let mut other_records = target_records.to_vec();
@@ -294,7 +289,6 @@ fn plan_replacement(
     Ok(steps)
 }
 
-/// Changes the snapshots of the target and its veth peer as the `teardown` steps would.
 fn simulate_teardown(
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
@@ -302,7 +296,6 @@ fn simulate_teardown(
 ) {
     open_target.netns_state.remove_link(&record.owner.ifname);
     steps::simulate_steps_on_snapshot(&mut open_target.netns_state, teardown);
-    // Also remove the other end of a veth pair, if the request leads to the same peer as before.
     if let (Some(peer_target), Some(peer)) = (&mut open_target.peer, &record.peer)
         && peer_target.resolved_target.target == peer.target
     {
@@ -310,7 +303,6 @@ fn simulate_teardown(
     }
 }
 
-/// Drafts the attachment that replaces `replaced`, as if the teardown had already run.
 fn draft_after_teardown(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,

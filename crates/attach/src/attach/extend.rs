@@ -1,15 +1,6 @@
-//! Plans how to add addresses or DHCP leases to an interface that a container already has.
-//!
-//! Suppose `web` has `np0` with `10.0.0.5/24`, and the user runs
-//! `netpipe attach -i np0 web br0 10.0.0.6/24`. The interface, called an *attachment*, stays as it
-//! is and gains the second address. The result here is a copy of its record with the additions,
-//! marked as pending, and the steps that configure them. The record lists the additions separately,
-//! so that recovery after a crash can remove just those.
-//!
-//! An address may need steps outside the container too, depending on the *attach point*, the
-//! bridge, NIC or router that the link connects to. A router needs to learn the way to the address.
-//! So does a *shim*, the host's own subinterface on a NIC, through which the host reaches its
-//! containers there.
+//! Plans adding addresses or leases to an attachment. The record lists them separately, so that
+//! recovery after a crash removes only those. A router or a shim needs steps outside the target
+//! too, to learn the way to a new address.
 
 use ipnetwork::IpNetwork;
 
@@ -26,7 +17,6 @@ use netpipe_plan::{Step, lease, link_kind, update};
 use netpipe_registry::record::{AttachmentRecord, RecordState};
 use netpipe_spec::{AttachRequest, LinkKind};
 
-/// The plan for adding a request's addresses and leases to an existing attachment.
 pub struct PlannedAddressAdditions {
     /// The record with the additions, in the state `Pending`.
     pub pending: AttachmentRecord,
@@ -34,7 +24,6 @@ pub struct PlannedAddressAdditions {
     pub warnings: Vec<String>,
 }
 
-/// Plans the addresses and leases that a request adds to an attachment.
 pub fn plan_address_additions(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -70,7 +59,6 @@ pub fn plan_address_additions(
     )?;
     let mut pending = copy_record_with_added_addresses(record, request, difference, &added);
 
-    // Check the record as it will be with the new addresses.
     check_gateways_and_mtu(&pending)?;
     let network = record.network.as_ref().zip(spec.as_ref());
     managed_network::check_addresses_fit_network(&pending, network)?;
@@ -97,7 +85,7 @@ pub fn plan_address_additions(
     })
 }
 
-/// Plans the steps that configure the `added` addresses. `pending` is `record` with those addresses.
+/// `pending` is `record` with the `added` addresses.
 fn plan_static_address_steps(
     open_target: &mut OpenTarget<'_>,
     attach_point: &AttachPoint,
@@ -130,7 +118,6 @@ fn plan_static_address_steps(
     Ok(steps)
 }
 
-/// Returns a pending copy of the record with the added addresses and leases.
 fn copy_record_with_added_addresses(
     record: &AttachmentRecord,
     request: &AttachRequest,
@@ -141,7 +128,6 @@ fn copy_record_with_added_addresses(
     pending.state = RecordState::Pending;
     add_addresses_to_record(&mut pending, request, difference, added);
 
-    // Keep only the reserved addresses that the attachment has, and add those of the request.
     pending
         .reserved
         .retain(|ip| record.has_address(record.network.as_ref(), *ip));
@@ -151,7 +137,6 @@ fn copy_record_with_added_addresses(
     pending
 }
 
-/// Adds the addresses, and notes which of them `auto` allocated.
 fn add_addresses_to_record(
     record: &mut AttachmentRecord,
     request: &AttachRequest,
@@ -162,8 +147,6 @@ fn add_addresses_to_record(
     // Crash recovery removes the addresses that are still in `adding`.
     record.adding = added.to_vec();
 
-    // `inherited` says which settings came from the network, and which the user chose (its `own_*`
-    // fields).
     if let Some(inherited) = &mut record.inherited {
         // If the attachment already has an `auto` address, mark the added addresses as explicitly
         // requested, so that they are not mistaken for allocated ones.
@@ -179,7 +162,6 @@ fn add_addresses_to_record(
     record.auto |= difference.needs_auto_address;
 }
 
-/// Adds the missing kinds of lease. The first lease also sets the DHCP options.
 fn add_leases_to_record(
     record: &mut AttachmentRecord,
     request: &AttachRequest,

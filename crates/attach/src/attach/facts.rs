@@ -45,7 +45,6 @@ impl ChangeMode {
     }
 }
 
-/// What a decision needs to know besides the request and the record.
 #[derive(Debug, Default)]
 pub struct AttachmentFacts<'n> {
     pub networks: &'n NamedNetworkSpecs,
@@ -136,7 +135,6 @@ pub(super) fn find_default_mtu(ctx: &Context, record: &AttachmentRecord) -> Resu
         .link)
 }
 
-/// Returns whether the record's MTU may have come from `--mtu`.
 fn may_have_user_chosen_mtu(record: &AttachmentRecord) -> bool {
     if let Some(is_user_chosen) = record.own_mtu {
         return is_user_chosen;
@@ -147,7 +145,6 @@ fn may_have_user_chosen_mtu(record: &AttachmentRecord) -> bool {
     record.mtu != DEFAULT_MTU && !was_lowered_by_tunnel
 }
 
-/// Returns the MTU that a new attachment on the record's bridge would get.
 fn find_default_mtu_on_bridge(ctx: &Context, record: &AttachmentRecord) -> Result<u32> {
     let default_mtu = find_default_attachment_mtu(ctx, &record.link)?.unwrap_or(record.mtu);
     if record.own_mtu.is_none() && default_mtu != record.mtu {

@@ -1,12 +1,9 @@
 //! Finds the gateway when the user asks for a default route without naming one.
 //!
-//! Suppose the host has `10.0.0.1/24` on `br0`, and the user runs
-//! `netpipe attach web br0 10.0.0.5/24 --default-route`. The bridge's own address, `10.0.0.1`,
-//! becomes the gateway, because the host routes what its bridge receives.
-//!
-//! If the bridge has no address in that subnet, the command fails. A default route without a
-//! gateway would make the container send ARP requests for every destination, and nothing would
-//! answer them. Point-to-point links have no such problem, and need no gateway.
+//! The bridge's own address in the link's subnet becomes the gateway, because the host routes what
+//! its bridge receives. Without one the command fails: a default route without a gateway would send
+//! ARP requests for every destination, and nothing would answer. Point-to-point links need no
+//! gateway.
 
 use std::net::IpAddr;
 
@@ -41,7 +38,6 @@ pub fn find_for_default_route(
         return Ok(Vec::new());
     };
 
-    // For each IP family, use the bridge's first address in one of those subnets.
     let mut gateways: Vec<IpAddr> = Vec::new();
     for bridge_ip in list_bridge_addresses(host, attach_point, record.vlan.as_ref())? {
         let is_new_family = !gateways
@@ -85,7 +81,6 @@ fn has_gateway_for_family(record: &AttachmentRecord, ip: IpNetwork) -> bool {
 fn is_multi_access_link(record: &AttachmentRecord, attach_point: &AttachPoint) -> bool {
     match attach_point {
         AttachPoint::Bridge(_) | AttachPoint::Ovs(_) | AttachPoint::Router(_) => true,
-        // A macvlan or ipvlan on a NIC.
         AttachPoint::OnNic(_) => !record
             .nic_mode()
             .is_some_and(NicSubinterfaceMode::is_routed),
@@ -97,7 +92,7 @@ fn is_multi_access_link(record: &AttachmentRecord, attach_point: &AttachPoint) -
     }
 }
 
-/// Returns whether the link is a NIC. Only virtual links have a kind.
+/// Only virtual links have a kind.
 fn is_real_nic(link: &Link) -> bool {
     link.kind.is_none()
 }
@@ -146,7 +141,6 @@ fn find_host_gateway_in_subnet(
     Ok(gateways.find(|gateway| ip.contains(*gateway)))
 }
 
-/// Builds the error for a missing gateway for `ip`. It suggests `host_gateway`, if there is one.
 fn no_gateway_error(
     record: &AttachmentRecord,
     attach_point: &AttachPoint,

@@ -18,7 +18,6 @@ pub struct SettledGuards {
     pub unclaimed: Vec<Guard>,
 }
 
-/// Returns the setters of a new attachment's guards.
 pub(super) fn list_setters_of_new_guards(
     request: &AttachRequest,
     requester: &GuardSetter,

@@ -1,10 +1,5 @@
-//! Remembers what has been read about the host while several attach requests are planned.
-//!
-//! When `netpipe batch` attaches fifty containers to `br0`, each request needs the same answers:
-//! which networks are registered, what kind of thing `br0` is, and whether the firewall lets its
-//! traffic pass. `HostLinksAndNetworks` reads the networks once. It also caches each *attach
-//! point*, the bridge, NIC or other object on this host that a request's link refers to, so that a
-//! firewall warning about it is worked out once as well.
+//! Caches what has been read about the host while several attach requests are planned: the
+//! networks, and each attach point, so that a firewall warning about it is worked out only once.
 
 use std::rc::Rc;
 
@@ -24,22 +19,17 @@ use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_tenants::ipam::network;
 
-/// The host state that is shared while several attachments are planned: the registered networks,
-/// and a cache of the bridges, NICs and routers that requests name.
 #[derive(Default)]
 pub struct HostLinksAndNetworks {
     pub networks: Rc<NamedNetworkSpecs>,
     /// The networks whose records cannot be decoded, for example because a newer netpipe wrote
     /// them.
     unreadable: Vec<NetworkName>,
-    /// The host links that have already been looked up by name.
     links: HostLinksByName,
-    /// The attach points that have already been resolved.
     attach_points: Vec<(AttachPointKey, AttachPointAndMissingRules)>,
 }
 
 impl HostLinksAndNetworks {
-    /// Creates a snapshot with the given networks and no cached links.
     pub fn from_networks(networks: Rc<NamedNetworkSpecs>) -> Self {
         Self {
             networks,
@@ -47,8 +37,7 @@ impl HostLinksAndNetworks {
         }
     }
 
-    /// Reads the registered networks from the store. `links` are the host links that the caller has
-    /// already looked up.
+    /// `links` are the host links that the caller has already looked up.
     pub fn read(ctx: &Context, links: HostLinksByName) -> Result<Self> {
         let mut snapshot = Self {
             links,
@@ -77,8 +66,7 @@ impl HostLinksAndNetworks {
             .push((AttachPointKey::new(request), point_and_rules));
     }
 
-    /// Resolves a request's link like `AttachPointAndMissingRules::resolve`, and caches the result
-    /// unless it is on a NIC. On a cache miss, also warns if a firewall blocks the bridge.
+    /// On a cache miss, also warns if a firewall blocks the bridge.
     pub fn resolve_link_cached(
         &mut self,
         ctx: &Context,
@@ -132,7 +120,6 @@ impl HostLinksAndNetworks {
         });
     }
 
-    /// Returns the request's static addresses, and the subnets of all networks on its bridge.
     fn list_subnets_on_bridge(&self, request: &AttachRequest) -> Vec<IpNetwork> {
         let mut subnets: Vec<_> = request
             .static_addresses()
@@ -146,8 +133,7 @@ impl HostLinksAndNetworks {
         subnets
     }
 
-    /// Returns the spec of the registered network `name`, or `None` if there is no such network.
-    /// Fails if the network's record cannot be read.
+    /// Returns `None` if no such network is registered, and fails if its record cannot be read.
     pub fn network_by_name(&self, name: Option<&NetworkName>) -> Result<Option<NetworkSpec>> {
         if let Some(name) = name.filter(|name| self.unreadable.contains(name)) {
             return Err(Error::failed(format!(
@@ -164,7 +150,6 @@ impl HostLinksAndNetworks {
     }
 }
 
-/// If the network names its bridge by an alternative name (`altname` in `ip link`), resolves that name.
 fn with_primary_bridge_name(ctx: &Context, spec: NetworkSpec) -> Result<NetworkSpec> {
     if let Some(bridge) = &spec.bridge
         && ctx.records.link_names.is_altname(bridge)
@@ -174,11 +159,8 @@ fn with_primary_bridge_name(ctx: &Context, spec: NetworkSpec) -> Result<NetworkS
     Ok(spec)
 }
 
-/// Returns whether a firewall is likely to block the bridge, so that the full check is worth its
-/// time.
-///
-/// Any one of these makes it likely: the bridge has no carrier, netpipe's accept rules are missing
-/// (as after an iptables reload), the request uses DHCP, or the host has another firewall.
+/// Returns whether the full firewall check is worth its time. netpipe's accept rules are missing
+/// after an iptables reload, for example.
 fn is_blocking_likely(
     request: &AttachRequest,
     bridge: &ExistingOrMissingBridge,
@@ -191,7 +173,6 @@ fn is_blocking_likely(
         || firewall::has_tables_besides_iptables_and_engines().unwrap_or(false)
 }
 
-/// The attach point of a request, and the firewall rules that are missing for it if it is a bridge.
 #[derive(Debug, Clone)]
 pub struct AttachPointAndMissingRules {
     pub attach_point: AttachPoint,
@@ -200,8 +181,6 @@ pub struct AttachPointAndMissingRules {
 }
 
 impl AttachPointAndMissingRules {
-    /// Resolves a request's attach point.
-    ///
     /// `earlier_lookup` is `None` if the link has not been looked up by name, and `Some(None)` if
     /// the lookup found nothing. Its result stays valid while the link is locked.
     fn resolve(
@@ -230,7 +209,6 @@ impl AttachPointAndMissingRules {
         })
     }
 
-    /// Wraps an attach point that needs no firewall rules.
     pub fn without_firewall_rules(attach_point: AttachPoint) -> Self {
         Self {
             mtu_limits: MtuLimits::from_attach_point(&attach_point),

@@ -1,13 +1,8 @@
 //! The checks for `netpipe attach host net:shop`, which connects the host itself to a network.
 //!
-//! The network must be a routed network of a *tenant*, an isolated group of networks with its own
-//! router. The host then becomes a *member* of it, like a container, and can reach the tenant's
-//! containers by their addresses.
-//!
-//! A mistake here would affect the whole machine, not one container, so the rules are strict. The
-//! host gets an address and routes to the tenant's subnets, but no default route, sysctl or DHCP
-//! lease. Options are checked against a list of allowed ones. And if the host already routes the
-//! network's subnet, say because its LAN is `10.0.0.0/24` too, the attach is refused.
+//! The network must be a tenant's routed network. A mistake here would affect the whole machine, so
+//! the host gets an address and routes to the tenant's subnets, but no default route, sysctl or
+//! DHCP lease. A subnet that the host already routes is refused.
 
 use clap::{Args as _, Command};
 use serde_json::Value;
@@ -64,7 +59,6 @@ fn unsupported_link_error(kind: Option<LinkKind>) -> Error {
 }
 
 /// If the target is the host, rejects unsupported links and options, and sets the interface name.
-/// Requests for other targets are left unchanged.
 pub fn validate_and_adapt_request(request: &mut AttachRequest) -> Result<()> {
     if request.target != Target::Host {
         return Ok(());
@@ -95,7 +89,6 @@ pub fn validate_and_adapt_request(request: &mut AttachRequest) -> Result<()> {
     Ok(())
 }
 
-/// Fails unless each requested address is `auto`, or static and without a gateway.
 fn reject_gateway_or_dhcp(request: &AttachRequest) -> Result<()> {
     let is_allowed = |address: &AddressSpec| match address {
         AddressSpec::Static(address) => address.gateway.is_none(),

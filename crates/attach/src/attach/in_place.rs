@@ -76,8 +76,7 @@ fn apply_to_existing_link(
     let InPlaceChange {
         request, before, ..
     } = input;
-    // Plan and apply the change. If a chosen address turns out to be taken, the closure may run
-    // again.
+    // If a chosen address turns out to be taken, the closure may run again.
     let timing = ProbeTiming::UnderTargetLock;
     retry_on_address_conflict(ctx, open_target, request, timing, |open_target| {
         let Some(planned) = plan_in_place_change(ctx, open_target, host_snapshot, input)? else {
@@ -105,7 +104,6 @@ fn apply_to_existing_link(
     })
 }
 
-/// Builds the outcome of an in-place change. It reports `change`, unless the record is as before.
 fn build_in_place_outcome(
     change: AttachChangeKind,
     before: &AttachmentRecord,
@@ -165,7 +163,7 @@ fn draft_in_place_change(
     let InPlaceChange {
         request, before, ..
     } = input;
-    // Find the attach point. A NIC that was moved into the target is known only from the record.
+    // A NIC that was moved into the target is known only from the record.
     let attach_point = match &before.original_nic_state {
         Some(original_nic) => AttachPoint::Nic(before.kind, original_nic.to_link(&before.link)),
         None => {
@@ -218,7 +216,6 @@ fn can_link_take_change(
     !must_reclaim_default_route(before, after, others)
 }
 
-/// Plans the steps from the record `before` to the drafted record.
 fn plan_steps_to_draft(
     ctx: &Context,
     open_target: &OpenTarget<'_>,

@@ -1,9 +1,8 @@
 //! Rejects an attach request whose options do not fit its kind of link, or whose interface name is
 //! taken.
 //!
-//! These checks cannot run when the command line is parsed. Whether `--pkey` makes sense, for
-//! example, depends on whether the named link turns out to be an InfiniBand interface, and whether
-//! `eth1` is free depends on what the container already has.
+//! These checks depend on the host and the target, so they cannot run when the command line is
+//! parsed.
 
 use crate::link::nic;
 use netpipe_base::{Error, Result, command};
@@ -25,8 +24,6 @@ pub(super) fn validate_link_options(
     Ok(subinterface)
 }
 
-/// Rejects options that apply only to another kind of link. An IPoIB link is not checked for
-/// `--take-default-route`.
 fn check_options_fit_link_kind(request: &AttachRequest, kind: LinkKind) -> Result<()> {
     const IPOIB_DESCRIPTION: &str = "a child of an InfiniBand interface";
     let reject = |option: &str, applies_to: &str| {
@@ -59,7 +56,6 @@ fn check_options_fit_link_kind(request: &AttachRequest, kind: LinkKind) -> Resul
     Ok(())
 }
 
-/// Rejects the general options that an InfiniBand interface or a moved NIC cannot have.
 fn reject_options_unsupported_by_kind(request: &AttachRequest, kind: LinkKind) -> Result<()> {
     let has_vlan = request.port_vlan().is_some();
     match kind {

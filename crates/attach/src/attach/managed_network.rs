@@ -1,27 +1,14 @@
 //! Gives a new interface what its network prescribes: the tenant, the default route, and the right
 //! to publish ports.
 //!
-//! After `netpipe attach web net:shop`, the container should be able to reach the outside, although
-//! the command names no gateway. That works because `shop` is a *managed network*, one whose
-//! gateway netpipe provides. It does so for NAT, or for a *tenant*, an isolated group of networks
-//! with its own router. The command line and all engines draft their records through this module,
-//! so they configure a container identically.
+//! The command line and all engines draft their records through this module, so they configure a
+//! container identically. `fill_tenant_and_router_port` runs before the addresses are chosen, and
+//! `fill_routes_and_check_ports` after.
 //!
-//! So there are three kinds of network:
-//!
-//! - An unmanaged one, such as a LAN. Its gateway is used if the network or the request asks for a
-//!   default route.
-//! - A managed one on a bridge. The link must be on that bridge and in the network's VLAN, where
-//!   the gateway is.
-//! - A *routed* one, in a tenant. Each container has its own link to the router, which ends in a
-//!   *router port*. There are no broadcasts and no other gateway, so DHCP and addresses from
-//!   outside the network are refused.
-//!
-//! A container behind a load-balanced service, a *backend*, also gets routes for its replies.
-//!
-//! Planning a new attachment calls `fill_tenant_and_router_port`, chooses the addresses, and then
-//! calls `fill_routes_and_check_ports`. `copy_without_network_defaults` goes the other way, to show
-//! what the user has asked for.
+//! An unmanaged network's gateway is used if the network or the request asks for a default route.
+//! On a managed network with a bridge, the link must be on that bridge and in the network's VLAN,
+//! where the gateway is. A routed network has no broadcasts and no other gateway, so DHCP and
+//! addresses from outside the network are refused.
 
 use std::net::IpAddr;
 
@@ -39,7 +26,7 @@ use netpipe_spec::{AttachRequest, IfName, LinkKind, NetworkName, NetworkSpec, Vl
 use netpipe_tenants::ipam::own_router;
 use netpipe_tenants::managed_network;
 
-/// The name and the spec of an attachment's network. `None` if it has no registered network.
+/// `None` if the attachment has no registered network.
 type NamedNetwork<'n> = Option<(&'n NetworkName, &'n NetworkSpec)>;
 
 /// Checks that the record's link fits its network, and fills in the tenant and the router port.
@@ -110,8 +97,6 @@ fn network_provides_routes(record: &AttachmentRecord, spec: &NetworkSpec) -> boo
     spec.is_managed() || (spec.default_route && !record.is_routed_by_docker())
 }
 
-/// Adds the network's default route and its IPv6 subnet routes. The backend of a load-balanced
-/// service also gets routes for its replies.
 fn add_network_routes(
     record: &mut AttachmentRecord,
     spec: &NetworkSpec,
@@ -135,7 +120,6 @@ fn add_network_routes(
     };
     let mut routes = managed_network::ipv6_subnet_routes_via_gateway(spec);
     routes.retain(|route| has_address_in(route.destination) && !record.routes.contains(route));
-    // Splicing into the empty range at the front inserts the routes there.
     record.routes.splice(..0, routes);
 
     if record.backend.is_some() {
@@ -143,7 +127,6 @@ fn add_network_routes(
     }
 }
 
-/// Returns whether an attachment is on the link where a managed network has its gateway.
 pub fn is_on_gateway_link(record: &AttachmentRecord, spec: &NetworkSpec) -> bool {
     spec.is_managed() && HostSideLink::from_record(record).has_gateway_of(spec)
 }
@@ -175,8 +158,6 @@ impl<'a> HostSideLink<'a> {
     }
 }
 
-/// Rejects a link that does not lead to a managed network's gateway, a routed link without a
-/// managed network, and a DHCP or SLAAC request on a routed network.
 fn reject_link_or_lease_mismatch(
     link: &HostSideLink<'_>,
     lease: Option<LeaseKind>,
@@ -264,7 +245,6 @@ pub fn check_addresses_fit_network(
     check_routed_network_ips_and_gateway(&record.addresses, &record.gateways, has_lease, network)
 }
 
-/// Does the checks of `check_addresses_fit_network` on the given parts of a record or request.
 fn check_routed_network_ips_and_gateway(
     addresses: &[IpNetwork],
     gateways: &[IpAddr],
@@ -275,8 +255,7 @@ fn check_routed_network_ips_and_gateway(
         return Ok(());
     };
 
-    // Look for each kind of mistake, and report the first. An address must match a subnet in its
-    // prefix length too.
+    // An address must match a subnet in its prefix length too.
     let is_in_network = |address: &IpNetwork| {
         spec.subnets
             .iter()
@@ -372,8 +351,6 @@ pub(super) fn strip_network_defaults(
         stripped.port_security = None;
     }
 
-    // Remove the routes that came with the network's gateway: to its IPv6 subnets, for a backend's
-    // replies, and to service addresses.
     if let Some(spec) = spec
         && has_gateway_from_network(record, spec)
     {
@@ -400,7 +377,6 @@ fn has_gateway_from_network(record: &AttachmentRecord, spec: &NetworkSpec) -> bo
     spec.default_route && !has_user_metric
 }
 
-/// Removes the network's gateways from the record, and the metric that netpipe gave to their route.
 fn remove_network_default_route(record: &mut AttachmentRecord, spec: &NetworkSpec) {
     record
         .gateways

@@ -80,7 +80,6 @@ const ACCESS_LABEL_HINT: &str = "give the container the label netpipe.in or netp
 
 const SERVICE_LABEL_HINT: &str = "give the container the label netpipe.service";
 
-/// What an `attach` call did to the attachment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AttachChangeKind {
@@ -174,7 +173,6 @@ pub fn attach_with_previous_leases(
     lock_target_and_attach(ctx, request, mode, wait, previous_run)
 }
 
-/// Updates the target's `resolv.conf`, adds warnings, and restarts the background DHCP renewer.
 fn update_dns_and_restart_renewer(ctx: &Context, mut outcome: AttachOutcome) -> AttachOutcome {
     crate::change::network_dns::set_up_nameservers(ctx, &mut outcome.record);
 
@@ -185,8 +183,6 @@ fn update_dns_and_restart_renewer(ctx: &Context, mut outcome: AttachOutcome) -> 
         });
     }
 
-    // The renewer may need a restart if the link was recreated. A replacement that was made in
-    // place has kept the link.
     let link_was_recreated = matches!(
         outcome.change,
         AttachChangeKind::Repaired | AttachChangeKind::Replaced
@@ -412,19 +408,15 @@ fn with_locked_recovered_target<T>(
     let mut attempt = || {
         // Check the kernel now, because the repairs below run before the target is opened.
         ctx.require_supported_kernel()?;
-        // For a veth pair between two targets, `peer` is the target at the other end, and is locked
-        // too.
+        // For a veth pair between two targets, `peer` is locked too.
         let (resolved_target, peer, _locks) = veth::resolve_and_lock_targets(ctx, request, wait)?;
         let request = &veth::with_canonical_peer_name(request, peer.as_ref());
         let records = recover::recover_pending_records(ctx, &resolved_target)?;
 
-        // Repair the bridge, tenants and published ports that the request depends on.
         bridge_was_recreated |= bridge_repair::recreate_if_missing(ctx, &request.link.name)?;
         netpipe_tenants::converge(ctx, ConvergeScope::ForRequest(request))?;
         recover::reclaim_abandoned_published_ports(ctx, &resolved_target.target, request)?;
 
-        // For a `pipework` request, first remove the links that the container has inherited from an
-        // earlier one of the same name.
         let run = |records: &[AttachmentRecord]| work((&resolved_target, peer), request, records);
         let result = run_with_inherited_links_removed(ctx, &resolved_target, request, records, run);
         result.map_err(|error| {
@@ -443,8 +435,7 @@ fn with_locked_recovered_target<T>(
     })
 }
 
-/// Adds a hint that `object` was repaired before the failure. The repair is not rolled back,
-/// because `check --repair` would make the same repair.
+/// A repair is not rolled back after a failure, because `check --repair` would make it too.
 fn add_was_repaired_hint(error: Error, was_repaired: bool, object: &str) -> Error {
     if was_repaired {
         error.with_hint(format!(

@@ -68,13 +68,11 @@ pub(super) fn describe_unrequested_settings(
     diff.extras
 }
 
-/// Describes the record's addresses that are neither requested nor the result of `auto`.
 fn describe_addresses_beyond_auto(
     request: &AttachRequest,
     record: &AttachmentRecord,
     network: Option<&NetworkSpec>,
 ) -> Vec<String> {
-    // `auto` draws from the request's subnets, or else from the network's.
     let subnets = match network {
         Some(spec) if request.subnets.is_empty() => &spec.subnets,
         _ => &request.subnets,
@@ -96,7 +94,6 @@ fn describe_addresses_beyond_auto(
         .collect()
 }
 
-/// Adds the record's default route settings that a DHCP request omits to `diff`.
 fn add_default_route_extras(
     diff: &mut AttachmentDiff,
     request: &AttachRequest,
@@ -156,8 +153,6 @@ pub(super) fn describe_unmet_minor_options(
         "it lacks --reserved",
     );
 
-    // `inherited` says which of the record's settings came from its network, and which the user
-    // chose.
     if let Some(inherited) = &record.inherited {
         add_merely_inherited_conflicts(&mut diff, request, record, inherited);
     }
@@ -196,7 +191,6 @@ fn add_merely_inherited_conflicts(
     );
 }
 
-/// Adds each requested subnet in which the attachment has no address.
 fn add_missing_subnet_conflicts(
     diff: &mut AttachmentDiff,
     request: &AttachRequest,
@@ -305,7 +299,6 @@ pub(super) fn find_custom_mac(record: &AttachmentRecord) -> Option<Mac> {
     (record.mac != default_mac && !record.shares_parent_mac()).then_some(record.mac)
 }
 
-/// Returns the MAC of a veth pair's peer end, unless it is the one that netpipe derives by default.
 pub(super) fn find_custom_peer_mac(record: &AttachmentRecord) -> Option<Mac> {
     let peer = record.peer.as_ref()?;
     let default_mac = names::derive_target_mac(&peer.attachment_id(&record.owner.host));
@@ -320,7 +313,6 @@ fn find_custom_peer_ifname(record: &AttachmentRecord) -> Option<&IfName> {
     (!is_default).then_some(name)
 }
 
-/// Returns the name of the link's end on the host, unless netpipe generated that name.
 pub(super) fn find_custom_host_ifname(record: &AttachmentRecord) -> Option<&IfName> {
     record
         .host_ifname
@@ -328,13 +320,11 @@ pub(super) fn find_custom_host_ifname(record: &AttachmentRecord) -> Option<&IfNa
         .filter(|name| !names::is_generated_host_ifname(name.as_str()))
 }
 
-/// Returns the mode of a macvlan or ipvlan, unless it is the default for that kind of link.
 fn find_custom_nic_mode(record: &AttachmentRecord) -> Option<NicSubinterfaceMode> {
     let default_mode = NicSubinterfaceMode::default_for_link_kind(record.kind);
     record.nic_mode().filter(|mode| Some(*mode) != default_mode)
 }
 
-/// Describes a setting that the record has and the request omits. Returns `None` in other cases.
 fn describe_if_unrequested<T: std::fmt::Display, A>(
     setting: &str,
     recorded: Option<T>,
@@ -383,7 +373,6 @@ pub fn can_change_in_place(
         && describe_extras_needing_new_link(request, record, networks).is_empty()
 }
 
-/// Returns whether all options in which the request and the record differ can change in place.
 fn only_in_place_options_differ(request: &AttachRequest, record: &AttachmentRecord) -> bool {
     // Copy the options that can change in place into the record. A difference in any other option,
     // including options added in future, then shows up in the diff and needs a new link.
@@ -416,7 +405,6 @@ fn keeps_default_network(
         == record.network
 }
 
-/// Returns whether the request asks for exactly the record's kinds of lease.
 fn keeps_leases(request: &AttachRequest, record: &AttachmentRecord) -> bool {
     let requested: Vec<_> = request
         .addresses

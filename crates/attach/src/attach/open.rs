@@ -1,14 +1,12 @@
 //! Reads the current state of a container's network namespace, so that attach requests can be
 //! planned against it.
 //!
-//! To *open* a *target* (a container, process or namespace) is to take a snapshot of its links,
-//! addresses and routes. A plan also needs some sysctls, but each of those costs a separate read.
-//! So this file works out beforehand which interface a request will end up on, say `np0`, and with
-//! which IP families, and lists the keys that this calls for.
+//! To *open* a target is to take a snapshot of its links, addresses and routes. Each sysctl costs a
+//! separate read, so only the keys for the request's interface and IP families are read.
 //!
-//! One thing has to come from the store. A veth pair between `blue` and `red` is recorded under
-//! just one of them, yet takes up an interface name in the other too. `peer_veth_ends` lists such
-//! ends in this target, each as its interface name and the id of the pair's record.
+//! A veth pair between two targets is recorded under just one of them, yet takes up an interface
+//! name in the other too. `peer_veth_ends` lists such ends in this target, each as its interface
+//! name and the id of the pair's record.
 
 use std::collections::BTreeSet;
 
@@ -41,9 +39,7 @@ pub(super) fn open_target_for_change<'a>(
     open_target_for_requests(ctx, resolved_target, peer, &[&request], records)
 }
 
-/// Takes a snapshot of a target's namespace for the given requests, and of the peer target's if a
-/// request is for a veth pair. Reads from the store which veth pairs have their peer end in the
-/// target.
+/// Also opens the peer target if a request is for a veth pair.
 pub fn open_target_for_requests<'a>(
     ctx: &Context,
     resolved_target: &'a ResolvedTarget,

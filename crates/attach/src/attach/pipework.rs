@@ -1,10 +1,8 @@
 //! Works out what the arguments of a `pipework` command refer to on this host.
 //!
-//! netpipe can stand in for the `pipework` shell script, as in
-//! `netpipe pipework br1 web 192.168.4.25/20`. The script's arguments do not say what they name.
-//! `br1` may be a Linux bridge, an Open vSwitch bridge, a NIC, or nothing yet. `web` may be a
-//! Docker container, possibly one that is still starting, or the cgroup of an LXC container. The
-//! functions here look at the host and decide as the script would.
+//! The script's arguments do not say what they name: a link may be a Linux or Open vSwitch bridge,
+//! a NIC, or nothing yet, and a guest may be a Docker container or the cgroup of an LXC container.
+//! This module decides as the script would.
 
 use std::time::Duration;
 
@@ -22,8 +20,6 @@ use netpipe_spec::{IfName, Target};
 /// apart.
 const CONTAINER_START_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Resolves pipework's link argument on this host, and returns the attach request that the
-/// arguments stand for.
 pub fn resolve_link_arg(
     ctx: &Context,
     args: PipeworkAttachArgs,
@@ -39,7 +35,6 @@ pub fn resolve_link_arg(
     })
 }
 
-/// Returns what kind of link `name` is on this host.
 fn classify_host_link(ctx: &Context, name: &IfName) -> Result<ExistingLinkKind> {
     let link = links::find(&mut ctx.open_host_netlink()?, name)?;
     Ok(match link {
@@ -87,7 +82,6 @@ pub fn with_container_or_cgroup<T>(
     }
 }
 
-/// Why a command for a container failed.
 enum FailureCause {
     NotRunningYet,
     /// There is no container engine, or it has no such container.

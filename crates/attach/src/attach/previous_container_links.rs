@@ -1,13 +1,9 @@
 //! Removes the links that `pipework` attached to an earlier container with the same name.
 //!
-//! Suppose a script runs `pipework br1 web 10.0.0.5/24`, and the next day deletes `web`, creates it
-//! again, and runs `pipework br1 web 10.0.0.6/24`. With the original pipework, the new container
-//! starts out without links. But netpipe's daemon gives a recreated container the links of its
-//! predecessor, so `eth1` would exist already, with the old address.
-//!
-//! So the first `pipework` call for the new container removes those *inherited* links, except one
-//! that is just what the call asks for. If the call then fails, netpipe tries to put the links
-//! back.
+//! With the original pipework, a recreated container starts without links, but netpipe's agent
+//! gives it those of its predecessor. So the first `pipework` call for the new container removes
+//! these *inherited* links, except one that is just what the call asks for. If the call then fails,
+//! netpipe tries to put the links back.
 
 use super::compare::find_matching_attachment;
 use crate::change::remove;
@@ -18,10 +14,7 @@ use netpipe_lookup::ResolvedTarget;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, RecordState};
 use netpipe_spec::AttachRequest;
 
-/// For a pipework request, removes the links inherited from an earlier container. Then runs `work`
-/// with the target's remaining records.
-///
-/// Tries to restore the removed links if the removal or `work` fails.
+/// Runs `work` with the target's remaining records.
 pub(super) fn run_with_inherited_links_removed<T>(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -74,11 +67,9 @@ fn restore_removed_link(
     super::restore_torn_down_attachment(ctx, resolved_target, record)
 }
 
-/// Removes the pipework links inherited from an earlier container, and returns the target's
-/// remaining records.
-///
-/// The removed records are added to `removed`, so that the caller has them even after an error. A
-/// link that exactly matches the request is kept, and so keeps its leases.
+/// Returns the target's remaining records. The removed ones are added to `removed`, so that the
+/// caller has them even after an error. A link that exactly matches the request is kept, and so
+/// keeps its leases.
 fn remove_inherited_pipework_links(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -95,8 +86,7 @@ fn remove_inherited_pipework_links(
 
     let kept_link = find_exactly_matching_link(request, &records);
 
-    // Remove the links that were made for an earlier container with this name. `pipework_for` holds
-    // the ID of the container for which `pipework` was called.
+    // `pipework_for` holds the ID of the container for which `pipework` was called.
     for record in &records {
         let is_inherited = record
             .pipework_for

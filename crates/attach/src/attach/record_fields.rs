@@ -44,7 +44,6 @@ pub fn choose_ifname(
         .unwrap_or_else(|| netns_state.first_free_ifname(resolved_target, &taken_names))
 }
 
-/// Chooses the interface name, checks that it is free, and returns the new attachment's id.
 pub(super) fn choose_free_container_ifname_as_id(
     ctx: &Context,
     open_target: &OpenTarget<'_>,
@@ -64,7 +63,6 @@ pub(super) fn choose_free_container_ifname_as_id(
     Ok(owner)
 }
 
-/// Chooses the MTUs of the link and its host end.
 pub(super) fn fill_mtus(
     limits: &MtuLimits,
     request: &AttachRequest,
@@ -75,7 +73,6 @@ pub(super) fn fill_mtus(
     Ok(())
 }
 
-/// Notes in the record which container the target is, and where the request came from.
 pub(super) fn fill_target_and_origin(
     ctx: &Context,
     target: &ResolvedTarget,
@@ -102,7 +99,6 @@ pub(super) fn fill_target_and_origin(
         .then(|| target.container.clone().unwrap_or_default());
 }
 
-/// Notes in the record which host and store it belongs to, and the settings of the host end.
 pub(super) fn fill_host_state(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -145,7 +141,6 @@ fn derive_dhcp_hostname(ctx: &Context, resolved_target: &ResolvedTarget) -> Opti
     if name == ctx.host {
         return None;
     }
-    // Use the hostname as it is if DHCP allows that, or else derive a valid one from it.
     name.parse()
         .ok()
         .or_else(|| DhcpHostname::from_text_lossy(name))
@@ -164,8 +159,6 @@ pub(super) fn copy_record_with_new_settings(
         .map(|mtu| mtu.0)
         .filter(|mtu| previous.asked_mtu != Some(*mtu));
     let mtu = mtu.unwrap_or(previous.mtu);
-    // Build a fresh record from the request, as the source of the new settings. All other fields
-    // stay as in `previous`.
     let requested = AttachmentRecord::new(
         request,
         previous.owner.clone(),
@@ -213,7 +206,6 @@ pub(super) fn build_initial_attachment_record(
     peer: Option<VethPeerRecord>,
     networks: &NamedNetworkSpecs,
 ) -> Result<AttachmentRecord> {
-    // Derive the names and the MAC.
     let kind = attach_point.kind();
     let link = match &peer {
         Some(peer) => veth::derive_network_name_for_pair(&owner, peer)?,
@@ -235,7 +227,6 @@ pub(super) fn build_initial_attachment_record(
         ..AttachmentRecord::new(request, owner, kind, mac, mtu)
     };
 
-    // Name the host end.
     if kind.has_host_end() {
         let derived = names::derive_host_ifname(&record.owner, netns_cookie)?;
         record.host_ifname = request.host_ifname.clone().or(Some(derived));
@@ -248,8 +239,6 @@ pub(super) fn build_initial_attachment_record(
     Ok(record)
 }
 
-/// Returns the network in which the addresses are registered: none with `--no-register`, the
-/// requested one, or else one chosen by link and VLAN.
 pub(super) fn choose_address_space(
     request: &AttachRequest,
     link: &IfName,
@@ -262,8 +251,6 @@ pub(super) fn choose_address_space(
     }
 }
 
-/// Returns the initial DHCP state with the leases that the request needs. Fails if this kind of
-/// link cannot get leases.
 fn build_initial_lease_state(
     request: &AttachRequest,
     kind: LinkKind,
@@ -274,8 +261,6 @@ fn build_initial_lease_state(
         .filter_map(LeaseKind::from_address_spec)
         .collect();
 
-    // Reject DHCP on links that cannot carry it. The first kind of lease just supplies the name for
-    // the message.
     match lease_kinds.first() {
         Some(lease_kind) if kind == LinkKind::Ipoib => Err(Error::usage(format!(
             "`{lease_kind}` requires an Ethernet link"
@@ -334,7 +319,6 @@ fn choose_host_ifname(
     {
         return Ok(Some(name));
     }
-    // Keep the name that was derived from the attachment's ID.
     Ok(record.host_ifname.clone())
 }
 

@@ -1,13 +1,5 @@
 //! Turns the arguments of an attach into a validated request. The command line and all engines use
 //! this module.
-//!
-//! The arguments can be very short. In `netpipe attach web net:lab`, the link `net:lab` stands for
-//! the bridge and VLAN, or the router, of the registered network `lab`. The missing address means
-//! `auto`, one that netpipe allocates. `build_request` spells all of that out, and checks that the
-//! options fit together.
-//!
-//! The user may even leave out `net:`. A bare `lab` could be a host interface too, and
-//! `resolve_link_arg_as_network` decides which is meant.
 
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -17,8 +9,6 @@ use netpipe_spec::{
 };
 use netpipe_tenants::ipam::network::{self, ResolvedAttachLinkArg};
 
-/// Builds a request: resolves the link argument, and checks that the options fit the link and each
-/// other.
 pub fn build_request(ctx: &Context, target: Target, args: AttachLinkArgs) -> Result<AttachRequest> {
     build_for_resolved_link(
         target,
@@ -27,7 +17,6 @@ pub fn build_request(ctx: &Context, target: Target, args: AttachLinkArgs) -> Res
     )
 }
 
-/// Builds and validates the request for a link argument that is already resolved.
 pub(super) fn build_for_resolved_link(
     target: Target,
     resolved_link: ResolvedAttachLinkArg,
@@ -36,7 +25,6 @@ pub(super) fn build_for_resolved_link(
     let mut request = AttachRequest::new(target, resolved_link.link, args.addresses);
     request.config = args.options;
     request.peer = resolved_link.peer;
-    // `net:NAME` without addresses implies `auto`.
     if let Some(network) = resolved_link.network {
         request.network.get_or_insert(network);
         if request.addresses.is_empty() {
@@ -56,7 +44,6 @@ pub(super) fn build_for_resolved_link(
     request.validated()
 }
 
-/// Rejects the `--peer-*` options unless the link is a veth pair to another target.
 fn reject_peer_options_without_peer(request: &AttachRequest) -> Result<()> {
     if request.peer.is_some() {
         return Ok(());

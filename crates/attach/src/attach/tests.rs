@@ -27,7 +27,6 @@ use netpipe_spec::{
 use netpipe_sys::link::Link;
 use netpipe_tenants::ipam::network::ResolvedAttachLinkArg;
 
-/// Parses the arguments that follow `netpipe attach web` into a request.
 pub(crate) fn parse_request(line: &str) -> AttachRequest {
     let args = option_samples::parse_attach_args(line);
     let (link, peer) = match args.link.clone() {
@@ -79,7 +78,6 @@ pub(crate) fn draft_record(line: &str) -> Result<AttachmentRecord> {
         ifname: ifname_or_default(&request.ifname),
     };
 
-    // Build the peer end's record for a veth pair.
     let peer = request.peer.as_ref().map(|peer| {
         let mac = request
             .peer_mac

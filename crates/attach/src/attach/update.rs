@@ -76,18 +76,16 @@ pub(super) fn repair_and_extend(
         return repair_and_add_addresses(ctx, open_target, request, record, records, &difference);
     }
 
-    // Remove the lists and services from `difference`, which leaves the changes to the link.
+    // Taking the lists and services out of `difference` leaves the changes to the link.
     let lists = difference.lists.take();
     let services = difference.services.take();
-    // Check that the network can have services, and note which ones are about to be created, so
-    // that a failure can remove them again.
+    // Note which services are about to be created, so that a failure can remove them again.
     let network = record.network.as_ref();
     let service_names = services.as_deref().unwrap_or_default();
     services::allocate::check_named_network_allows_backends(ctx, service_names, network)?;
     let new_services = services::allocate::find_missing_services(ctx, network, service_names)?;
 
-    // Set the lists and services, and then repair and extend the link. `applied` follows the stored
-    // record from step to step.
+    // `applied` follows the stored record from step to step.
     let mut applied = record.clone();
     let result = set_lists_and_services(
         ctx,
@@ -138,7 +136,6 @@ fn set_lists_and_services(
     Ok(())
 }
 
-/// Returns a copy of `records` in which `replacement` takes the place of its older version.
 fn with_record_replaced(
     records: &[AttachmentRecord],
     replacement: &AttachmentRecord,
@@ -182,8 +179,6 @@ fn roll_back_lists_and_services(
     error
 }
 
-/// Repairs an existing attachment that does not conflict with the request, and adds the requested
-/// addresses and DHCP leases that the attachment lacks.
 fn repair_and_add_addresses(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -213,7 +208,6 @@ fn repair_and_add_addresses(
         return Ok(AttachOutcome::new(change, record.clone()));
     }
 
-    // Add the missing addresses and leases.
     let timing = ProbeTiming::UnderTargetLock;
     retry_on_address_conflict(ctx, open_target, request, timing, |open_target| {
         let extension = plan_address_additions(ctx, open_target, request, record, difference)?;

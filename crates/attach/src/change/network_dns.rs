@@ -39,7 +39,6 @@ fn choose_servers(links: &[AttachmentRecord]) -> Vec<IpAddr> {
     servers.unwrap_or_default().to_vec()
 }
 
-/// Warns that the attachment's target keeps its DNS servers, for `reason`.
 pub fn warn_of_ignored_servers(ctx: &Context, record: &AttachmentRecord, reason: &str) {
     let servers = netpipe_spec::join_with_commas(record.network_dns_servers());
     let target = &record.owner.target;

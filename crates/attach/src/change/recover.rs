@@ -1,10 +1,8 @@
 //! Cleans up after a netpipe process that was killed in the middle of a change.
 //!
-//! Each operation on a container's interface marks the interface's record as *unfinished*, or
-//! *pending*, before it changes the kernel, and makes it *active* afterwards. Suppose
-//! `netpipe attach web br0 10.0.0.5/24` is killed in between. The next process that holds the lock
-//! of `web` finds a pending record, and so knows that nobody is working on it any more. Start at
-//! `recover_pending_records`.
+//! Each operation marks the record as *unfinished*, or *pending*, before it changes the kernel, and
+//! makes it *active* afterwards. A process that holds the target's lock and finds a pending record
+//! thus knows that nobody is working on it any more.
 //!
 //! The record's `LifecyclePhase` says which operation was interrupted. `complete_or_roll_back` goes
 //! through the cases in this order:
@@ -17,10 +15,9 @@
 //!   (`Restoring`) loses its partial link, an extension (`Extending`) loses the added addresses,
 //!   and a new attachment is removed.
 //!
-//! The leftover may also be in another container's way: `db` asks for `10.0.0.5`, which the store
-//! still lists for `web`. Such an address is *abandoned* if its record was left unfinished, or is
-//! *orphaned*, meaning that its container no longer exists. `try_free_abandoned_address` then frees
-//! it, and published ports are freed in the same way.
+//! An address or a published port is *abandoned* if its record was left unfinished, or is
+//! *orphaned*, meaning that its container no longer exists. It is freed when another target needs
+//! it.
 
 use super::{remove, transaction, update};
 use crate::inspect::{self, find_attachment_drift, list_sysctl_keys};
@@ -42,7 +39,6 @@ use netpipe_spec::{AttachRequest, LinkKind, NetworkName, NetworkSpec, PortIndex,
 use netpipe_tenants::ConvergeScope;
 use netpipe_tenants::access::container_guard;
 
-/// What crash recovery did with an unfinished record.
 #[derive(Debug)]
 pub enum AttachmentRecoveryOutcome {
     /// The kernel had the whole attachment, or an interrupted update was finished. The record is
@@ -104,7 +100,6 @@ impl std::fmt::Display for AttachmentRecoveryOutcome {
     }
 }
 
-/// Writes `outcome`, followed by the command that recreates the record's link.
 fn write_with_repair_hint(
     f: &mut std::fmt::Formatter<'_>,
     outcome: &str,
@@ -148,8 +143,6 @@ fn recover_record(
     resolved_target: &ResolvedTarget,
     record: AttachmentRecord,
 ) -> Result<Option<AttachmentRecord>> {
-    // Refuse a record that was written from another network namespace than the one that netpipe now
-    // takes for the host.
     target_state::reject_other_host_netns(ctx, &record)?;
     let is_in_target_netns = || -> Result<bool> {
         Ok(record.is_in_netns(ctx.boot_id()?, resolved_target.netns.cookie()?))
@@ -219,7 +212,6 @@ pub fn complete_or_roll_back(
     let Some(resolved_target) = resolved_target else {
         return roll_back_pending_record(ctx, None, record);
     };
-    // Read the target and the host, and compare them with the record. *Drift* is any difference.
     let mut open_target = OpenTarget::open(ctx, resolved_target, |_| list_sysctl_keys(record))?;
     let host_side = inspect::read_host_side(ctx, &mut open_target.host_netlink, record)?;
     let target_records = ctx
@@ -258,13 +250,11 @@ pub fn roll_back_even_if_complete(
     roll_back_pending_record(ctx, Some(open_target), record).map(drop)
 }
 
-/// Describes a target that was found as `Here`, and a stopped or vanished one (`None`) as `Gone`.
 fn optional_target_to_here_or_gone(resolved_target: Option<&ResolvedTarget>) -> TargetPresence<'_> {
     resolved_target.map_or(TargetPresence::Gone, TargetPresence::Here)
 }
 
-/// Undoes the operation that a pending record was in: a replacement, a repair, an addition of
-/// addresses, or a new attachment. `open_target` is `None` if the target is stopped or gone.
+/// `open_target` is `None` if the target is stopped or gone.
 fn roll_back_pending_record(
     ctx: &Context,
     open_target: Option<OpenTarget<'_>>,
@@ -283,7 +273,6 @@ fn roll_back_pending_record(
     }
 
     match record.phase() {
-        // A repair was recreating the link. Remove what it has built, and keep the attachment.
         LifecyclePhase::Restoring => {
             let before = record.to_active();
             run_rollback_and_restore_record(
@@ -295,7 +284,6 @@ fn roll_back_pending_record(
             )?;
             Ok(AttachmentRecoveryOutcome::LinkRemoved(before))
         }
-        // Addresses or leases were being added. Take those back, and keep the link.
         LifecyclePhase::Extending => {
             let before = copy_record_without_added_ips(record);
             let mut steps = teardown::roll_back_added_address_steps(record);
@@ -303,7 +291,6 @@ fn roll_back_pending_record(
             run_rollback_and_restore_record(ctx, open_target, record, &before, &steps)?;
             Ok(AttachmentRecoveryOutcome::AdditionsRolledBack(before))
         }
-        // The attachment was new, so remove all of it.
         _ => {
             remove::remove_attachment(ctx, presence, record)?;
             Ok(AttachmentRecoveryOutcome::RolledBack)
@@ -322,8 +309,6 @@ fn copy_record_without_added_ips(record: &AttachmentRecord) -> AttachmentRecord 
             .retain(|ip| record.adding.iter().all(|added| added.ip() != *ip));
     }
 
-    // Drop the `--reserved` entries of the addresses that were just removed. The copy is needed
-    // because `before` is borrowed mutably.
     let remaining = before.clone();
     before
         .reserved
@@ -341,7 +326,6 @@ fn copy_record_without_added_ips(record: &AttachmentRecord) -> AttachmentRecord 
     before
 }
 
-/// Runs the rollback steps, restores the earlier record, and frees the added addresses.
 fn run_rollback_and_restore_record(
     ctx: &Context,
     open_target: Option<OpenTarget<'_>>,
@@ -352,7 +336,6 @@ fn run_rollback_and_restore_record(
     let failed_steps = run_rollback_steps(ctx, open_target, record, steps)?;
     fail_if_rollback_must_be_repeated(ctx, record, failed_steps)?;
 
-    // Restore the record, and then release what only the pending record had.
     ctx.registry()?.update_attachment(record, before)?;
     publish::withdraw_ports_and_access_lists(ctx, &[record])?;
     let mut ips_to_free = record.adding.clone();
@@ -400,7 +383,6 @@ fn run_rollback_steps(
     Ok(failed_steps)
 }
 
-/// Fails with the first of the `failed` steps that cannot be ignored.
 fn fail_if_rollback_must_be_repeated(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -424,7 +406,6 @@ pub fn reclaim_abandoned_addresses(ctx: &Context, spaces: &[NetworkName]) -> Res
     let registry = ctx.registry()?;
     let mut has_freed_any = false;
     for space in spaces {
-        // Try to free each used address of the network, as if a new attachment had asked for it.
         // Records that cannot be read are skipped.
         for (network, ip, address_record) in registry
             .used_address_results(Some(space))?
@@ -545,7 +526,6 @@ fn reclaim_address(ctx: &Context, conflict: &AddressConflict) -> Result<bool> {
         _peer_lock = Some(lock);
     }
 
-    // If the target that has the address is gone for good, remove its attachment.
     if target_state::may_reclaim_addresses_and_ports(ctx, &record, &target_state)? {
         remove_orphaned_attachment(ctx, &record)?;
     // If this process held the target's lock already, an unfinished record may be its own work in
@@ -621,7 +601,6 @@ fn publishes_requested_port(record: &AttachmentRecord, request: &AttachRequest) 
     crate::port_clashes::find_port_clash(&request.publish, service.as_ref(), [record]).is_some()
 }
 
-/// Removes the remains of an attachment whose target no longer exists.
 pub fn remove_orphaned_attachment(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     physical_nic::wait_for_nic_return_or_fail(ctx, record)?;
     remove::remove_attachment(ctx, TargetPresence::Gone, record)

@@ -1,24 +1,13 @@
 //! Keeps netpipe's `nameserver` line in the `resolv.conf` of a running container correct, as the
 //! container gains and loses links.
 //!
-//! After `netpipe attach web net:shop`, `web` should be able to look up its new neighbours by name.
-//! netpipe's DNS server knows those names. It is started by the *agent*, netpipe's daemon, and
-//! answers at the gateway of each *managed network*, one whose gateway netpipe provides. But the
-//! engine wrote the container's `resolv.conf` before the link existed. So netpipe edits the
-//! engine's file on the host, and lists the gateway, say `10.0.0.1`, first.
+//! netpipe's DNS server answers at the gateway of each managed network, but the engine wrote the
+//! file before the link existed. So netpipe edits the engine's file on the host, and lists the
+//! gateway first. The line has to change if the gateway does, and has to go with the last link that
+//! reaches it, or each lookup would first wait for a timeout.
 //!
-//! The line has to change if the gateway does, and has to go with the last link that reaches it, or
-//! each lookup would first wait for a timeout. Hence these entry points:
-//!
-//! - `add_netpipe_nameserver`, after an attach.
-//! - `update_nameserver_to_new_gateway`, after the network's gateway has changed.
-//! - `follow_tenant`, after the network has gained a tenant.
-//! - `remove_netpipe_dns_if_unreachable`, after a link was removed or replaced.
-//!
-//! Finding the file normally takes a request to the engine. That can be avoided if the link's
-//! record has the path already, or has `described_in`, the directory where the engine stores its
-//! containers' metadata. A link with `at_start`, which is created at each start of the container,
-//! gets its DNS setup from the start hook instead.
+//! Finding the file takes a request to the engine, unless the record has the path or
+//! `described_in`. A link with `at_start` gets its DNS setup from the start hook instead.
 
 use std::io;
 use std::net::IpAddr;
@@ -94,9 +83,8 @@ fn add_nameserver_of_managed_network(ctx: &Context, record: &mut AttachmentRecor
         return;
     }
 
-    // An *outbound access list* restricts where the container may connect. If that list depends on
-    // netpipe's DNS server, the container gets that server even if netpipe's DNS is disabled on
-    // this host.
+    // An outbound list that depends on netpipe's DNS server gets it even if netpipe's DNS is
+    // disabled on this host.
     let is_only_server = needs_netpipe_dns(ctx, record);
     if !is_only_server && !server::is_dns_enabled_on_host(ctx) {
         return;
@@ -238,7 +226,6 @@ pub(super) fn update_record_and_access_rules(
     change(&mut updated);
     if updated != stored {
         registry.update_attachment(&stored, &updated)?;
-        // `ConvergeScope::Renamed` brings the host's rules in line with the changed record.
         converge(ctx, ConvergeScope::Renamed(&stored, &updated))?;
     }
     Ok(Some(updated))
@@ -257,8 +244,6 @@ pub fn remove_netpipe_dns_if_unreachable(ctx: &Context, former: &AttachmentRecor
     };
 
     edit_or_warn(ctx, &file, |conf| {
-        // If the listed server is now out of reach, list the gateway of a remaining link instead.
-        // Without one, the line is removed.
         if let Some(listed_server) = conf.netpipe_server
             && let Some(remaining) =
                 list_remaining_if_server_is_lost(ctx, former, listed_server.server)
@@ -295,7 +280,6 @@ fn list_remaining_if_server_is_lost(
     (!is_still_reachable).then_some(remaining)
 }
 
-/// Returns the gateways that the record inherited from its network, or else its own.
 fn list_network_gateways(record: &AttachmentRecord) -> &[IpAddr] {
     match &record.inherited {
         Some(inherited) => &inherited.settings.gateways,
@@ -303,14 +287,11 @@ fn list_network_gateways(record: &AttachmentRecord) -> &[IpAddr] {
     }
 }
 
-/// Returns whether `server` is in one of the attachment's subnets.
 fn can_reach(record: &AttachmentRecord, server: IpAddr) -> bool {
     let addresses = record.static_and_leased_addresses();
     addresses.iter().any(|address| address.contains(server))
 }
 
-/// Replaces the old gateway of a managed network with the new gateway in the container's
-/// `resolv.conf`.
 pub(super) fn update_nameserver_to_new_gateway(
     ctx: &Context,
     before: &AttachmentRecord,
@@ -330,7 +311,6 @@ pub(super) fn update_nameserver_to_new_gateway(
     let reachable_gateways = new_gateways
         .iter()
         .filter(|ip| after.addresses.iter().any(|address| address.contains(**ip)));
-    // Prefer an IPv4 gateway.
     if let Some(server) = reachable_gateways.min_by_key(|ip| ip.is_ipv6())
         && let Some(file) = find_resolv_conf_path(ctx, before)
     {

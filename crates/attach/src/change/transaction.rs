@@ -1,23 +1,12 @@
 //! Carries out a planned attach so that it happens completely or not at all.
 //!
-//! An attach changes two things that share no transaction: netpipe's store and the kernel. For
-//! `netpipe attach web br0 10.0.0.5/24`, the order is this:
-//!
-//! - The record is *reserved*: it is written as `Pending`, together with `10.0.0.5`, so that no
-//!   other process can take the address.
-//! - The *steps* change the kernel, and an `OpenTransaction` remembers how to undo them.
-//! - The record is *activated*, which marks it as complete.
-//! - The kernel's changes are *committed*, meaning kept for good.
-//!
-//! The container that gets the link, here `web`, is the *target*, and the link is an *attachment*.
+//! The store and the kernel share no transaction. So the record is first *reserved*: written as
+//! `Pending` with its addresses, which no other process can then take. Then the steps change the
+//! kernel, the record is *activated*, and the kernel's changes are *committed*.
 //!
 //! If a step fails, the steps before it and the reservation are undone. If the process is killed,
-//! the pending record tells the next command what to clean up. Several containers can share the two
+//! the pending record tells the next command what to clean up. Several targets can share the two
 //! store transactions, and each still succeeds or fails by itself.
-//!
-//! Around the steps, netpipe *converges*, which brings the host's routers and firewall rules in
-//! line with the records. `inject_if_due` marks the points at which tests can inject a failure.
-//! Start at `reserve_apply_and_commit`.
 
 use std::net::IpAddr;
 
@@ -59,7 +48,6 @@ impl<T> PerTargetResults<T> {
     }
 }
 
-/// A pending record to be written, with the addresses to reserve for it.
 pub struct PendingRecordAndNewIps<'a> {
     pub pending: &'a AttachmentRecord,
     /// The record that is currently stored, which is restored on failure. `None` for a new
@@ -70,7 +58,6 @@ pub struct PendingRecordAndNewIps<'a> {
 }
 
 impl<'a> PendingRecordAndNewIps<'a> {
-    /// Creates the reservation for `pending`, which replaces the `previous` record if there is one.
     pub fn new(pending: &'a AttachmentRecord, previous: Option<&'a AttachmentRecord>) -> Self {
         let network = pending.network.as_ref();
         let is_reserved =
@@ -134,8 +121,7 @@ fn reserve_and_run_steps(
         return Ok(ReservationOutcome::AddressInUse(conflict));
     }
 
-    // Run each target's steps. A target that fails is rolled back at once, and is left as an `Err`
-    // in the list.
+    // A target that fails is rolled back at once, and is left as an `Err` in the list.
     let mut open_transactions: Vec<Result<OpenTransaction<'_>>> = targets
         .into_iter()
         .map(|target_plan| {
@@ -160,11 +146,7 @@ fn reserve_and_run_steps(
     }))
 }
 
-/// Reserves, applies and commits a single attachment through [`reserve_apply_and_commit`].
-///
-/// # Errors
-/// Fails if the reservation or a step fails. Everything has then been rolled back, unless the error
-/// says otherwise.
+/// After an error everything has been rolled back, unless the error says otherwise.
 pub fn reserve_apply_and_commit_one(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -184,7 +166,6 @@ pub fn reserve_apply_and_commit_one(
     )?)
 }
 
-/// Extracts the result of the only attachment from the results of a batch.
 pub fn extract_only_attachment_result<T>(
     outcome: ReservationOutcome<PerTargetResults<T>>,
 ) -> Result<ReservationOutcome<T>> {
@@ -249,7 +230,6 @@ fn activate_finished_records(
     transactions: &mut [Result<OpenTransaction<'_>>],
 ) -> Result<()> {
     let is_single = transactions.len() == 1;
-    // `flatten` skips the targets that failed and have been rolled back.
     let finished: Vec<_> = transactions
         .iter()
         .flatten()
@@ -276,7 +256,6 @@ fn activate_finished_records(
     }
 }
 
-/// Puts the activated records, in order, in place of those of the targets that have not failed.
 fn replace_finished_records(
     transactions: &mut [Result<OpenTransaction<'_>>],
     active_records: Vec<AttachmentRecord>,
@@ -290,9 +269,7 @@ fn replace_finished_records(
     }
 }
 
-/// A target's steps, split into the three phases in which they run.
 struct StepPhases<'a> {
-    /// The steps that create and configure the links.
     links: &'a [Step],
     /// The DHCP requests, which are slow.
     leases: &'a [Step],
@@ -330,10 +307,9 @@ struct OpenTransaction<'a> {
     /// The steps that run after the commit: waiting for the bridge port to forward, and announcing
     /// addresses.
     steps_after_commit: &'a [Step],
-    /// The target's network namespace.
     netns: &'a Netns,
-    /// Whether a new link needs netpipe's DNS server, because of its outbound access list or
-    /// because its network uses an *exit*, a chosen place where its outbound traffic leaves.
+    /// Whether a new link needs netpipe's DNS server, because of its outbound access list or its
+    /// network's exit.
     needs_netpipe_dns: bool,
     /// The lists that the container's labels have imposed since its last link was removed.
     kept_label_lists: AccessLists,
@@ -344,7 +320,6 @@ impl<'a> OpenTransaction<'a> {
     /// because the ports already exist.
     fn request_leases(&mut self, steps: &[Step], bridge_locks: &mut Vec<FileLock>) -> Result<()> {
         if !steps.is_empty() {
-            // Dropping the locks releases them.
             bridge_locks.clear();
         }
         self.executor.run_steps(steps)
@@ -356,7 +331,6 @@ impl<'a> OpenTransaction<'a> {
         target_plan: TargetStepsAndReservations<'a, '_>,
         bridge_locks: &mut Vec<FileLock>,
     ) -> Result<Self> {
-        // Borrow the namespaces and sockets of the target and of its veth peer.
         let OpenTarget {
             resolved_target,
             netns_state,
@@ -455,9 +429,7 @@ impl<'a> OpenTransaction<'a> {
         record: &AttachmentRecord,
         network: Option<&NetworkSpec>,
     ) -> Result<()> {
-        // An *outbound list* restricts where the container may connect. Some such lists work only
-        // if the container uses netpipe's DNS server. The same is true of an *exit*, a fixed link
-        // or address for the network's outbound traffic.
+        // An exit and some outbound lists work only if the container uses netpipe's DNS server.
         let outbound_list = network.and_then(|spec| record.effective_outbound_list(spec));
         let uses_exit = network.is_some_and(NetworkSpec::uses_exit);
         let restricts_dns = uses_exit
@@ -516,7 +488,6 @@ impl<'a> OpenTransaction<'a> {
             }
         }
 
-        // Undo the reservations in the store, and stop at the first that fails.
         let mut reservations = self.reservations.iter();
         let store_rollback = reservations
             .try_for_each(|reservation| undo_record_and_ip_reservation(ctx, reservation));
@@ -633,7 +604,6 @@ fn network_still_fits(network: &NetworkRecord, record: &AttachmentRecord) -> boo
     spec.is_managed() && spec.tenant == record.tenant && has_same_link
 }
 
-/// Splits `steps` in two, before the first step that matches `predicate`.
 fn split_steps_before(steps: &[Step], predicate: impl Fn(&Step) -> bool) -> (&[Step], &[Step]) {
     steps.split_at(steps.iter().position(predicate).unwrap_or(steps.len()))
 }
@@ -653,7 +623,6 @@ pub fn activate_record(ctx: &Context, pending: &AttachmentRecord) -> Result<Atta
             before,
             std::slice::from_ref(before),
         )?;
-        // The `None` says that these steps run on the host, without a target.
         for (_, error) in
             Executor::new(&mut host, None, &ctx.interrupt).run_steps_best_effort(&steps)
         {
@@ -675,7 +644,6 @@ fn undo_record_and_ip_reservation(
     let Some(stored) = registry.attachment(&pending.owner)? else {
         return Ok(());
     };
-    // Without a previous record the attachment was new, so its record is deleted.
     let Some(previous) = reservation.previous else {
         return registry.delete_attachment(&stored);
     };

@@ -1,23 +1,13 @@
 //! Changes a container's interface from its old record to a new one, without recreating the
 //! interface.
 //!
-//! This is what happens when `netpipe attach --exact` moves `web` from `10.0.0.5` to `10.0.0.7`, or
-//! when a container follows a change of its network. The new record is written first, with the old
-//! record inside it, in `replaces`. Both addresses are reserved for as long as the interface may
-//! have either of them. The record stays active, so other hosts keep using it. When the kernel
-//! matches, `replaces` is dropped.
+//! The new record, `after`, is written first as `pending`, with the old record, `before`, in its
+//! `replaces`. The old and the new addresses are reserved for as long as the interface may have
+//! either. The record stays active, so other hosts keep using it. When the kernel matches,
+//! `replaces` is dropped. If the link is not in its target, just the host's side is changed.
 //!
-//! A rollback needs no code of its own: it is the same change in the opposite direction, with the
-//! two records swapped. After a crash, recovery finishes whichever direction is recorded.
-//!
-//! Start at `update_attachment`. The records in this file are:
-//!
-//! - `before`: the interface, called an *attachment*, as it was.
-//! - `after`: what it should become.
-//! - `pending`: `after` as it is stored during the change, with `before` in its `replaces`.
-//!
-//! The container is the *target*. If the link is not in it, as when the container is stopped, just
-//! the host's side is changed.
+//! A rollback is the same change with the two records swapped. After a crash, recovery finishes
+//! whichever direction is recorded.
 
 use std::collections::BTreeSet;
 
@@ -56,8 +46,6 @@ pub fn lock_and_update_attachment(
     owner: &AttachmentId,
     edit: impl FnOnce(&mut AttachmentRecord) -> Result<()>,
 ) -> Result<Option<AttachmentRecord>> {
-    // Read the record to learn which target to lock. `locked` then has the record as it is under
-    // the lock.
     let Some(unlocked_record) = ctx.registry()?.attachment(owner)? else {
         return Ok(None);
     };
@@ -103,13 +91,10 @@ pub fn update_attachment(
         return Ok(ReservationOutcome::Reserved(after));
     }
 
-    // `saved` lists the container's routes and sysctls that this link has overridden, for a detach
-    // to restore. Keep those that still apply, and add those that the plan overrides.
     after.saved = update::routes_and_sysctls_still_displaced(before, &after);
     let prepared = PreparedUpdate::new(ctx, resolved_target, before, &after)?;
     save_displaced_config(&mut after, &prepared.plan);
 
-    // Create the missing services, and remove them again if the update fails.
     ctx.interrupt.fail_if_interrupted()?;
     let name_claims = crate::name_claims::claim_names(ctx, [(&after, Some(before))])?;
     let created_services = services::allocate::ensure_backend_services(ctx, &mut after)
@@ -249,7 +234,6 @@ fn undo_update(
         .apply_and_activate(ctx, &failed, &reverting)
 }
 
-/// The planned steps of an in-place update, and the target in which they run.
 struct PreparedUpdate<'p> {
     /// The open target, or `None` if the link is not in the target.
     open_target: Option<OpenTarget<'p>>,
@@ -257,7 +241,6 @@ struct PreparedUpdate<'p> {
 }
 
 impl<'p> PreparedUpdate<'p> {
-    /// Plans the update in the target if the link is there, and otherwise on the host alone.
     fn new(
         ctx: &Context,
         resolved_target: Option<&'p ResolvedTarget>,
@@ -275,15 +258,12 @@ impl<'p> PreparedUpdate<'p> {
         Self::plan_on_host_only(ctx, before, after)
     }
 
-    /// Plans the update of a link that is in its target.
     fn plan_in_target(
         ctx: &Context,
         mut open_target: OpenTarget<'p>,
         before: &AttachmentRecord,
         after: &AttachmentRecord,
     ) -> Result<Self> {
-        // The attach point, which is what the link connects to, is looked up just for a routed or
-        // Open vSwitch link.
         let attach_point = match after.kind {
             LinkKind::Routed | LinkKind::Ovs => {
                 nic::resolve_recorded_attach_point(ctx, &mut open_target.host_netlink, after)?
@@ -310,7 +290,6 @@ impl<'p> PreparedUpdate<'p> {
         before: &AttachmentRecord,
         after: &AttachmentRecord,
     ) -> Result<Self> {
-        // `before_tables` has the host's steps, which run before the access lists and ports change.
         let before_tables = if has_lost_host_end(ctx, after)? {
             Vec::from_iter(port_security::delete_nft_table_step(before))
         } else {
@@ -363,8 +342,6 @@ impl<'p> PreparedUpdate<'p> {
         services::allocate::recreate_services_if_removed(ctx, pending)?;
         fabric_port::update_port_claims(ctx, before, pending)?;
 
-        // For a link in its target, update the router and then the link. Otherwise `converge` just
-        // brings the host's routers and firewall rules in line with the record.
         if let Some(open_target) = &mut self.open_target {
             update_router_and_dns(ctx, before, pending)?;
             change_link_in_target(ctx, open_target, &self.plan, pending)?;
@@ -372,7 +349,6 @@ impl<'p> PreparedUpdate<'p> {
             converge(ctx, ConvergeScope::Attachments(&[pending]))?;
         }
 
-        // Update what depends on the link's MTU, addresses and gateway.
         if before.mtu != pending.mtu && pending.kind == LinkKind::Bridge {
             recompute_and_set_kernel_bridge_mtu(ctx, &pending.link)?;
         }
@@ -428,7 +404,6 @@ fn change_link_in_target(
     Ok(())
 }
 
-/// Returns whether the record has a veth end on the host, and that end no longer exists.
 fn has_lost_host_end(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     // A kind of link that has no host end cannot lose one.
     let Ok((name, mac)) = record.host_end() else {
@@ -503,8 +478,6 @@ fn delete_flows_of_freed_ips(
         && !dry_run::is_enabled()
         && let Some(router) = lookup::open_router_netns(ctx, tenant)?
     {
-        // `run_inside` returns two nested results: the outer one for entering the namespace, and
-        // the inner one for the deletion.
         let deletion = router
             .run_inside(|| netpipe_exec::access_lists::delete_conntrack_flows_of_ips(&freed))?;
         deletion?;

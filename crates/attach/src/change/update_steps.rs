@@ -1,24 +1,11 @@
 //! Plans the kernel changes that take a container's existing interface from one record to another.
 //!
-//! Suppose `web` has the gateway `10.0.0.1`, and `netpipe attach --exact` now leaves it out.
-//! Deleting that default route is not enough. When it was added, it *displaced* Docker's default
-//! route, which the record keeps in `saved` and which must now come back. And if a *sibling*,
-//! another interface of the same container, has displaced the route via `10.0.0.1` in turn, then
-//! the sibling must no longer restore that route when it is detached.
+//! A deleted default route may have *displaced* another one, which the record keeps in `saved` and
+//! which must then come back. And a *sibling*, another attachment of the target, that has displaced
+//! the deleted route in turn must no longer restore it at its detach.
 //!
-//! A *self-managed* container needs more care. It has `NET_ADMIN` and may change its own network
-//! configuration, as a VPN client does. So the container's side is planned in one of three ways:
-//!
-//! - In an ordinary container, all steps run, and a failure fails the update.
-//! - In a self-managed one, for a change that the user asked for, steps that could route its
-//!   traffic around the VPN are left out.
-//! - In a self-managed one, for any other change, such as one of its network, the remaining steps
-//!   are also optional.
-//!
-//! The plan also covers the host's side: the bridge port or the tenant's router, and the routes
-//! over a *shim*, the host's own subinterface on a NIC. Start at `plan_in_place_link_update`.
-//! Throughout, `before` and `after` are the old and the new record, and `netns_state` is a snapshot
-//! of the container, or *target*.
+//! In a self-managed container, steps that could route its traffic around its VPN are left out.
+//! Unless the user asked for the change, the remaining steps there are optional.
 
 use ipnetwork::IpNetwork;
 
@@ -71,7 +58,6 @@ pub fn plan_in_place_link_update(
     }
     reject_securing_tc_filtered_port(&mut open_target.host_netlink, before, after)?;
 
-    // Plan the host's and the router's side.
     let router_steps = match (attach_point, &after.router_port) {
         (AttachPoint::Router(router), Some(port)) => {
             update::router_port_update_steps(before, after, port, router)
@@ -88,7 +74,6 @@ pub fn plan_in_place_link_update(
         ..LinkUpdatePlan::default()
     };
 
-    // Plan the target's side.
     if !is_target_self_managed(ctx, open_target, before)? {
         let netns_plan = plan_netns_changes(ctx, before, after, &open_target.netns_state)?;
         plan.steps.extend(netns_plan.steps);
@@ -97,14 +82,12 @@ pub fn plan_in_place_link_update(
         add_self_managed_netns_changes(ctx, &mut plan, before, after, &open_target.netns_state)?;
     }
 
-    // Finally add the host's routes to the new addresses, if it reaches them through a shim.
     let host_routes =
         nic_side::plan_shim_routes(&mut open_target.host_netlink, after, &after.addresses)?;
     plan.steps.extend(host_routes);
     Ok(plan)
 }
 
-/// Returns the sysctl keys whose values [`plan_in_place_link_update`] needs.
 pub fn list_needed_sysctl_keys(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -125,9 +108,6 @@ pub fn list_needed_sysctl_keys(
     keys
 }
 
-/// Adds the steps inside a container that manages its own network, except steps that would bypass
-/// its VPN. Unless the change comes from the user's command or `netpipe apply`, a failure of these
-/// steps is only a warning.
 fn add_self_managed_netns_changes(
     ctx: &Context,
     plan: &mut LinkUpdatePlan,
@@ -230,7 +210,6 @@ pub fn netns_config_differs(before: &AttachmentRecord, after: &AttachmentRecord)
         || before.shape != after.shape
 }
 
-/// Warns that new settings could not be applied to a link that its container has changed.
 pub fn warn_settings_need_container_restart(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -374,8 +353,6 @@ fn list_successors_of_default_route(
     successors
 }
 
-/// Plans the changes of the MTU and of the traffic shaping inside the target. Returns no steps if
-/// the link is not there.
 fn plan_mtu_and_shaping(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -387,7 +364,6 @@ fn plan_mtu_and_shaping(
         return Ok(steps);
     };
 
-    // Set the MTU if the record changes it, and the link does not have the new value yet.
     if before.mtu != after.mtu && link.mtu != after.target_side_mtu() {
         steps.push(Step::new_set_mtu(
             NetnsSide::Target,
@@ -479,7 +455,6 @@ fn plan_address_and_route_changes(
     .concat())
 }
 
-/// Returns the record's addresses that its link does not have.
 fn list_missing_addresses(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
@@ -498,7 +473,6 @@ fn list_missing_addresses(
     missing
 }
 
-/// Returns whether `removal` deletes a route from a table that the routes of `after` use too.
 fn empties_reused_table(removal: &PolicyRoutingStep, after: &AttachmentRecord) -> bool {
     let PolicyRoutingStep::DelRoute { route, .. } = removal else {
         return false;
@@ -509,7 +483,6 @@ fn empties_reused_table(removal: &PolicyRoutingStep, after: &AttachmentRecord) -
         .any(|spec| spec.table == Some(route.table))
 }
 
-/// The steps that add what a link lacks, apart from addresses.
 #[derive(Default)]
 struct AdditionSteps {
     /// These run before the addresses change.
@@ -566,8 +539,6 @@ fn plan_disable_ipv6(
     let key = format!("net/ipv6/conf/{}/disable_ipv6", after.owner.ifname);
     let default_value = netns_state.sysctls.get(DEFAULT_DISABLE_IPV6_SYSCTL)?;
 
-    // Disable IPv6 if the link has lost its last IPv6 address, IPv6 is off by default in the
-    // namespace, and the record requires no particular value of the sysctl.
     let should_disable = had_ipv6
         && !has_ipv6
         && default_value != "0"

@@ -1,26 +1,17 @@
 //! The work behind `netpipe detach`: decides which of a container's interfaces are meant, locks
 //! them, and has them removed.
 //!
-//! A detach must work when little is left. After `docker rm web`, `netpipe detach web` should still
-//! free the addresses and clean up the host. So it works from netpipe's records, and a failure to
-//! find the *target* (the container, process or namespace) need not be an error. The *lookup*, the
-//! `Result` of resolving the target, is passed around as a value until `target_lookup_to_presence`
-//! turns it into one of these:
+//! A detach must work after `docker rm`, so it works from the records. The *lookup*, the `Result`
+//! of resolving the target, is passed around as a value until `target_lookup_to_presence` judges
+//! it. If the engine does not respond, just what is reachable from the host is removed.
 //!
-//! - `Here`: the target is running, and its routes can be restored too.
-//! - `Gone`: the target is stopped or deleted, and the host is still cleaned up.
-//! - `Unknown`: its engine does not respond, so just what is reachable from the host can be
-//!   removed.
-//! - `None`: the error is fatal, as for an invalid name without any record.
-//!
-//! Names need care too. Records are stored under the target's *recorded name*, which may differ
-//! from what the user typed, such as a container's id. The name `web` may belong to a new container
-//! by now. And a veth pair between two targets is recorded under just one of them, but can be
-//! detached from either end. For the other target, it is an *incoming* veth, as opposed to its
-//! *own* links.
+//! Records are stored under the target's *recorded name*, which may differ from what the user
+//! typed, and may belong to a new container by now. A veth pair is recorded under one of its
+//! targets. For the other it is an *incoming* veth, as opposed to its *own* links, and can be
+//! detached there too.
 //!
 //! Detaching something that is not attached succeeds, so that the command can be repeated, unless
-//! the name looks mistyped. Start at `detach_interfaces`.
+//! the name looks mistyped.
 
 mod batch;
 pub mod dry_run;
@@ -50,7 +41,6 @@ pub struct DetachOutcome {
     pub others: Vec<IfName>,
 }
 
-/// Which of a target's interfaces to detach.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InterfaceSelector {
     Named(IfName),
@@ -60,7 +50,6 @@ pub enum InterfaceSelector {
 }
 
 impl InterfaceSelector {
-    /// Returns the interface's name, if the user has given one.
     fn ifname(&self) -> Option<&IfName> {
         match self {
             Self::Named(ifname) => Some(ifname),
@@ -69,9 +58,6 @@ impl InterfaceSelector {
     }
 }
 
-/// Detaches one or all interfaces of a target. Succeeds if the interface is not attached. Works
-/// from the records, so the target need not exist any more.
-///
 /// # Errors
 /// Fails with a usage error if `InterfaceSelector::Only` finds several interfaces, and with "not
 /// found" if nothing is attached and a name looks mistyped. If several of the target's own links
@@ -104,7 +90,6 @@ fn delete_freed_compose_objects(ctx: &Context) {
     }
 }
 
-/// Detaches the links of `selection`. If there are none, checks the names for typing mistakes.
 fn detach_selected_links(
     ctx: &Context,
     target: &Target,
@@ -196,8 +181,6 @@ fn reject_target_as_ifname(
         return Ok(());
     };
 
-    // Read the argument as the name of a namespace if `target` is one, or else of a container. Then
-    // see whether it exists.
     let ifname_as_target = match target {
         Target::Netns(_) => Target::Netns(ifname.to_string()),
         _ => Target::Container(ifname.to_string()),
@@ -219,7 +202,6 @@ fn reject_target_as_ifname(
     }
 }
 
-/// The links that an interface selector refers to.
 pub(crate) struct SelectedLinks {
     /// Whether to apply the selector to the attachments that are recorded under the target.
     includes_own_links: bool,
@@ -227,7 +209,6 @@ pub(crate) struct SelectedLinks {
     incoming_veths: Vec<AttachmentId>,
 }
 
-/// Applies an interface selector to a target.
 pub(crate) fn select_own_links_and_incoming_veths(
     ctx: &Context,
     target: &Target,
@@ -282,7 +263,6 @@ fn ambiguous_interface_error<'n>(names: impl Iterator<Item = &'n IfName>) -> Err
         .with_hint("specify one, or pass --all")
 }
 
-/// Locks a target and the peer targets of its selected veth pairs.
 fn lock_target_and_peers(
     ctx: &Context,
     recorded_name: &Target,
@@ -326,13 +306,11 @@ fn lock_target_and_detach_links(
     let (lookup, records) =
         load_and_check_records_to_detach(ctx, lookup, &recorded_name, selector)?;
     let Some(presence) = target_lookup_to_presence(&lookup, &records) else {
-        // The lookup has failed with a fatal error, so return that.
         return lookup.map(|_| Vec::new());
     };
     batch::remove_attachments(ctx, presence, records)
 }
 
-/// A target's lookup and recorded name, with the locks for a detach.
 struct LockedLookup {
     locks: Vec<TargetLock>,
     lookup: Result<ResolvedTarget>,
@@ -396,8 +374,6 @@ fn load_detachable_records(
     selector: &InterfaceSelector,
 ) -> Result<Vec<AttachmentRecord>> {
     let records = load_selected_interface_records(ctx, recorded_name, selector)?;
-    // Refuse a record that was written from another host namespace, and a link that an engine
-    // manages, as in a Docker network.
     for record in &records {
         target_state::reject_other_host_netns(ctx, record)?;
         ctx.origin.reject_engine_managed_link(record)?;
@@ -432,11 +408,9 @@ fn resolve_target_by_recorded_id(
     failed_lookup: Result<ResolvedTarget>,
 ) -> Result<ResolvedTarget> {
     match target_state::query_for_record(ctx, record) {
-        // `Renewed` means that the target has another namespace now.
         Ok(TargetState::Here(resolved_target) | TargetState::Renewed(resolved_target)) => {
             Ok(*resolved_target)
         }
-        // `Recreated` means that a new container has taken the name.
         Ok(TargetState::Recreated(_) | TargetState::Stopped | TargetState::Gone(_)) => {
             failed_lookup
         }
@@ -457,7 +431,6 @@ pub fn recorded_target_name(
     }
 }
 
-/// Returns the records of the interfaces that `selector` picks from the target's own links.
 fn load_selected_interface_records(
     ctx: &Context,
     target: &Target,

@@ -1,13 +1,8 @@
 //! Finds the interface that the arguments of `netpipe detach` refer to.
 //!
-//! Users often do not know that an interface is called `np0`, but do know its bridge or address. So
-//! `netpipe detach web br0` and `netpipe detach 10.0.0.5` work too. `resolve_search_term_to_ifname`
-//! handles the first form, a container followed by a search term.
-//! `select_by_address_or_host_ifname` handles the second, whose first argument is not a container.
-//!
-//! A wrong guess would cut a container off, so the term must identify a single interface.
-//! `netpipe detach br0`, for example, does not detach everything on `br0`: it fails, and lists the
-//! containers there.
+//! A bridge or an address may stand for an interface, as in `netpipe detach web br0` and `netpipe
+//! detach 10.0.0.5`. A wrong guess would cut a container off, so the term must identify a single
+//! interface.
 
 use netpipe_base::{Error, Result, command};
 use netpipe_context::Context;
@@ -18,7 +13,6 @@ use netpipe_context::targets::listed_names::{
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{AttachmentSearchTerm, IfName, Target, escape_and_truncate, join_with_commas};
 
-/// The maximum number of attachments listed in an error message.
 const MAX_ATTACHMENTS_IN_ERROR: usize = 5;
 
 /// Returns the target's interface that matches `name` as an interface name, link, network or
@@ -71,7 +65,7 @@ fn is_eth_or_np_numbered_name(name: &AttachmentSearchTerm) -> bool {
 /// `narrowing` is the command's second argument, such as `eth1`, which the attachment must match
 /// too.
 ///
-/// # Errors Fails if `name` belongs to another host, or refers to something else, such as a bridge:
+/// Fails if `name` belongs to another host, or refers to something else, such as a bridge:
 /// detaching all containers on that bridge is not what the user meant.
 pub fn select_by_address_or_host_ifname(
     ctx: &Context,
@@ -119,7 +113,6 @@ fn other_host_error(name: &AttachmentSearchTerm, record: &AttachmentRecord) -> E
         .with_hint(format!("host `{host}` has it: run the command there"))
 }
 
-/// Returns whether `name` is the record's network, tenant, name or alias.
 fn is_network_tenant_or_alias_of(record: &AttachmentRecord, name: &AttachmentSearchTerm) -> bool {
     // Ignore a network whose name starts with the link's: an attachment without a registered
     // network gets such a name.

@@ -1,12 +1,8 @@
 //! Turns down an address that a DHCP server has offered although it is already in use.
 //!
-//! A server may hand out `10.0.0.50` without knowing that a printer, or a container with a static
-//! address, has it. netpipe notices in one of two ways: something answers a probe for the address,
-//! or the store lists another owner. It then declines the address (RFC 2131 section 3.1), and
-//! requests another until the DHCP timeout. If none arrives, the user is told about the conflict,
-//! and not about the timeout.
-//!
-//! The `Executor` runs the DHCP requests, and holds the leases that they have obtained.
+//! An address is in use if something answers a probe for it, or the store lists another owner.
+//! netpipe then declines it (RFC 2131 section 3.1), and requests another until the DHCP timeout. If
+//! none arrives, the user is told about the conflict, and not about the timeout.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -51,7 +47,6 @@ pub fn probe_leased_ipv4_for_conflict(
     Ok(Some(DeclineReason { ip, error }))
 }
 
-/// Builds the error for an address that answers probes. Names its owner, if the store knows it.
 fn describe_conflict(ctx: &Context, record: &AttachmentRecord, ip: IpAddr) -> Result<Error> {
     if let Some(own_network) = &record.network
         && let Some((network, existing)) = ctx.registry()?.find_owner_on_segment(own_network, ip)?
@@ -72,7 +67,6 @@ fn describe_conflict(ctx: &Context, record: &AttachmentRecord, ip: IpAddr) -> Re
     )
 }
 
-/// Builds the reason to decline an address that the store has reserved for another owner.
 pub fn reason_from_registry_conflict(
     ctx: &Context,
     conflict: AddressConflict,

@@ -1,13 +1,8 @@
 //! Lets a container start while its DHCP server is down.
 //!
-//! After a power cut, a host may well boot before the router that serves DHCP. A container whose
-//! recorded lease has not expired may keep using it for the rest of its lifetime (RFC 2131 sections
-//! 3.2 and 3.7). Without such a lease, it can start with no address, provided that the *agent*,
-//! netpipe's daemon, is running and will keep asking.
-//!
-//! `allow_fallback_in_steps` permits both fallbacks before the requests are sent. The other
-//! functions deal with the outcome: they warn the user, and make sure that a reused lease does not
-//! count as a fresh one.
+//! After a power cut, a host may boot before its DHCP server. A container may keep using a recorded
+//! lease for the rest of its lifetime (RFC 2131 sections 3.2 and 3.7). Without such a lease, it can
+//! start with no address, provided that the agent is running and will keep asking.
 
 use netpipe_base::unix_now_secs;
 use netpipe_context::{Context, agent};
@@ -18,9 +13,6 @@ use netpipe_registry::lease::AddressLease;
 use netpipe_registry::record::AttachmentRecord;
 
 /// Lets the DHCP requests among `steps` fall back on the leases in `record`.
-///
-/// At container start, a request may also end without an address, provided that the agent is
-/// running and will keep retrying.
 pub fn allow_fallback_in_steps(ctx: &Context, record: &AttachmentRecord, steps: &mut [Step]) {
     for step in steps {
         if let Step::Dhcp(DhcpStep::Ask(request)) = step {
@@ -31,8 +23,7 @@ pub fn allow_fallback_in_steps(ctx: &Context, record: &AttachmentRecord, steps: 
     }
 }
 
-/// Returns whether a container is starting, and the agent, netpipe's daemon, will request its leases
-/// later. The agent does not do that after `dhcp release`.
+/// After `dhcp release`, the agent requests no leases.
 fn may_start_without_address(ctx: &Context, record: &AttachmentRecord) -> bool {
     ctx.origin.starting_container().is_some()
         && !record.leasing.is_released()

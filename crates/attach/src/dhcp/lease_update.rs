@@ -16,7 +16,6 @@ use netpipe_registry::lease::{AddressLease, LeaseKind};
 use netpipe_registry::record::{AttachmentRecord, RecordState};
 use netpipe_sys::dhcp::DhcpOrSlaacResult;
 
-/// Validates the servers' responses and converts them into leases.
 fn responses_to_validated_leases(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -48,10 +47,8 @@ fn responses_to_validated_leases(
 
 /// The changes to an attachment when its leases of some kinds are replaced.
 pub(super) struct LeaseUpdate {
-    /// The record with the new leases.
     pub(super) after: AttachmentRecord,
     pub(super) steps: Vec<Step>,
-    /// The addresses that must be reserved.
     pub(super) new_ips: Vec<IpAddr>,
     /// The addresses to free after the commit.
     pub(super) freed_addresses: Vec<IpNetwork>,
@@ -124,8 +121,6 @@ impl LeaseUpdate {
         Ok((self.after, self.freed_addresses))
     }
 
-    /// Returns the step that announces the leased addresses to the neighbours, unless announcements
-    /// are off or `is_lifetime_only` is set.
     fn announce_step(&self) -> Option<Step> {
         let leased_ips: Vec<IpAddr> = self.after.leasing.addresses().map(|ip| ip.ip()).collect();
         let should_announce = self.after.should_announce_addresses()
@@ -140,11 +135,8 @@ impl LeaseUpdate {
     }
 }
 
-/// Returns whether to update only the addresses' lifetimes.
-///
-/// A container with `NET_ADMIN`, such as a VPN client, may have changed its routes, and a routine
-/// renewal should not undo that. So this holds if the container manages its own configuration, the
-/// attachment is complete, and the leases say nothing new.
+/// A container with `NET_ADMIN`, such as a VPN client, may have changed its routes, and a renewal
+/// that says nothing new should not undo that.
 fn only_extends_lifetimes(
     record: &AttachmentRecord,
     old: &[AddressLease],
@@ -157,7 +149,6 @@ fn only_extends_lifetimes(
     renews_same_unexpired_addresses(old, new) && !has_new_router(record, old, new, netns_state)
 }
 
-/// Returns the addresses of the `old` leases that the record `after` no longer has.
 fn list_dropped_addresses(old: &[AddressLease], after: &AttachmentRecord) -> Vec<IpNetwork> {
     let is_kept = |ip| after.all_addresses().any(|address| address.ip() == ip);
     old.iter()
@@ -214,10 +205,8 @@ fn renews_same_unexpired_addresses(old: &[AddressLease], new: &[AddressLease]) -
     !new.is_empty() && valid.map(addresses).eq(new.iter().map(addresses))
 }
 
-/// Plans the changes that new leases cause, and the steps that add the host's routes to the leased
+/// Plans the changes that new leases cause, and the steps that add the shim's routes to the leased
 /// addresses.
-///
-/// Those routes lead over the shim, the host's own subinterface on a NIC.
 pub(super) fn plan_update_from_responses(
     ctx: &Context,
     executor: &mut Executor<'_>,

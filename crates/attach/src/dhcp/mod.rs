@@ -1,24 +1,11 @@
 //! Gets addresses for a container from a DHCP server or an IPv6 router, and keeps its record in
 //! step with them.
 //!
-//! With `netpipe attach web macvlan:eth0 dhcp`, the address is not known until the link exists and
-//! a server has answered. The answer is a *lease*: an address with its lifetime, of the *kind*
-//! DHCPv4, DHCPv6 or SLAAC. netpipe validates it, checks that nobody else has the address, reserves
-//! the address in its store, and configures the link. A DHCPv4 address that is in use is declined,
-//! and another one is requested.
-//!
-//! The same has to happen whenever a lease is renewed, since the server may send a different
-//! address. So an attach, a renewal and a repair all use `reserve_and_configure_leases`, which
-//! plans a `LeaseUpdate` from the old leases to the new ones, and applies it.
-//!
-//! An attach sends the first requests as part of its own steps. `netpipe dhcp renew` and a repair
-//! send theirs through `obtain_and_apply_leases`. The *renewer* is the process or agent thread that
-//! renews leases in the background. It passes the response that it has received to
+//! A *lease* is an address with its lifetime, of the *kind* DHCPv4, DHCPv6 or SLAAC. It is
+//! validated, checked for conflicts, reserved in the store, and configured. A renewal may bring a
+//! different address, so an attach, a renewal and a repair all use `reserve_and_configure_leases`.
+//! An attach sends the first requests among its own steps; the others go through
 //! `obtain_and_apply_leases`.
-//!
-//! If no server answers, an earlier lease may be *reused* for the rest of its lifetime.
-//!
-//! The functions behind the `netpipe dhcp` commands come first in the file.
 
 mod decline;
 pub mod lease_fallback;
@@ -54,14 +41,12 @@ pub fn renew_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRec
     let error_prefix = format!("cannot renew the leases of `{}`", owner.target);
     with_error_context(&error_prefix, || {
         let (resolved_target, record, _locks) = lock_and_load_leased_attachment(ctx, owner)?;
-        // The closure lists the sysctls to read, and a renewal needs none.
         let mut open_target = OpenTarget::open(ctx, &resolved_target, |_| Vec::new())?;
         let request_steps = plan::dhcp_or_slaac_request_steps(
             &record,
             &record.leasing.requested_kinds,
             &open_target.netns_state,
         );
-        // The `None` says that there is no response yet: the request steps obtain it.
         obtain_and_apply_leases(ctx, &mut open_target, &record, &request_steps, None)
     })
 }
@@ -94,7 +79,6 @@ pub fn release_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentR
     })
 }
 
-/// Returns the attachments that use DHCP or SLAAC, for one target or for all targets.
 pub fn list_leased_attachments(
     ctx: &Context,
     target: Option<&Target>,
@@ -151,7 +135,7 @@ pub fn obtain_and_apply_leases(
     request_steps: &[Step],
     response: Option<DhcpOrSlaacResult>,
 ) -> Result<AttachmentRecord> {
-    // A *self-managed* container may have changed its own routes, which the plan must then respect.
+    // A self-managed container may have changed its own routes, which the plan must then respect.
     open_target.netns_state.is_self_managed = is_target_self_managed(ctx, open_target, record)?;
     let registry = ctx.registry()?;
     let target = Some((
@@ -161,8 +145,6 @@ pub fn obtain_and_apply_leases(
     let mut executor = Executor::new(&mut open_target.host_netlink, target, &ctx.interrupt);
     let mut new_ips = Vec::new();
 
-    // The executor runs the steps, collects the leases that they obtain, and remembers how to undo
-    // everything.
     let result = executor.run_steps(request_steps).and_then(|()| {
         if let Some(response) = response {
             executor.add_acquired_lease(response);
@@ -176,7 +158,6 @@ pub fn obtain_and_apply_leases(
         )
     });
 
-    // Commit, or undo the steps and restore the record.
     match result {
         Ok((after, freed)) => {
             executor.commit();
@@ -222,13 +203,11 @@ pub fn reserve_and_configure_leases(
             break;
         }
 
-        // Decline an address that another machine answers for.
         if let Some(reason) = decline::probe_leased_ipv4_for_conflict(ctx, executor, record)? {
             decline::decline_and_request_another(executor, record, reason, attempt)?;
             continue;
         }
 
-        // Reserve the addresses, and decline one that the store has for another owner.
         let (lease_update, host_route_steps) = plan_update_from_responses(
             ctx,
             executor,
@@ -251,7 +230,6 @@ pub fn reserve_and_configure_leases(
         new_ips.extend(&lease_update.new_ips);
         return lease_update.apply(executor, &host_route_steps);
     }
-    // No server has provided a lease, so nothing changes.
     Ok((record.clone(), Vec::new()))
 }
 
@@ -292,14 +270,12 @@ pub(crate) fn free_previous_addresses_or_warn(
     }
 }
 
-/// Whether the DHCP servers are sent a release when leases are removed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ServerNotice {
     SendRelease,
     None,
 }
 
-/// Removes the leases of the given kinds from the link and the record.
 fn remove_leases_from_link_and_record(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -357,7 +333,6 @@ pub fn find_leases_to_release(
     kinds
 }
 
-/// Returns the record's kinds of lease, or fails if it has fixed addresses only.
 fn require_dhcp_or_slaac(record: &AttachmentRecord) -> Result<Vec<LeaseKind>> {
     if record.leasing.requested_kinds.is_empty() {
         Err(Error::usage(format!(
@@ -370,7 +345,6 @@ fn require_dhcp_or_slaac(record: &AttachmentRecord) -> Result<Vec<LeaseKind>> {
     }
 }
 
-/// Loads an attachment's record. Fails if it does not exist or does not use DHCP or SLAAC.
 fn load_leased_record(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRecord> {
     let record = ctx.registry()?.attachment(owner)?;
     let record = record.ok_or_else(|| {
@@ -422,8 +396,6 @@ fn save_keep_renewed_flag(
     Ok(after)
 }
 
-/// Locks the targets at both ends of an attachment, and returns the resolved target, the record and
-/// the locks.
 fn lock_and_load_leased_attachment(
     ctx: &Context,
     owner: &AttachmentId,

@@ -1,24 +1,9 @@
 //! Keeps a container's DHCP leases alive for as long as its interface exists.
 //!
-//! `netpipe attach web br0 dhcp` exits once the container has its address, but the lease runs out
-//! unless someone renews it. That is the job of a *renewer*. It runs as a thread of the *agent*,
-//! netpipe's daemon, or as a process of its own, `netpipe dhcp hold`. It speaks DHCP from inside
-//! the container's namespace, applies whatever the server sends, and exits when the container ends
-//! or the link is deleted.
-//!
-//! A renewer may run for months, during which the store of records can go down or even move. The
-//! host may join a *fabric*, a set of hosts whose shared store is an external etcd or the fabric's
-//! own Raft cluster, and so stop using its *embedded* store in a file. The store is therefore
-//! opened afresh for each change.
-//!
-//! Start at `LeaseRenewer::run_renewal_loop`. Whether the leases are released at the end depends on
-//! why the loop ends:
-//!
-//! - The link was detached or deleted. The renewer releases nothing.
-//! - The *target*, which is what has the interface, has ended. A container keeps its leases for its
-//!   next start, whereas those of a process or namespace may be released.
-//! - The renewer was stopped, or has failed. A process releases the leases, and a thread keeps them
-//!   for the next agent.
+//! A *renewer* runs as a thread of the agent, or as the process `netpipe dhcp hold`. It speaks DHCP
+//! from inside the container's namespace, and exits when the target ends or the link is deleted. It
+//! may run for months, during which the store can go down or move, as when the host joins a fabric.
+//! So the store is opened afresh for each change.
 
 use std::io::{self, Read};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -53,7 +38,6 @@ use netpipe_sys::{link, slaac};
 /// How long to wait for the link-local address that DHCPv6 requests are sent from.
 const LINK_LOCAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long to wait before retrying when the store is unreachable.
 const STORE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
@@ -83,7 +67,6 @@ enum NextStep {
     Exit(RenewerExitReason),
 }
 
-/// The state of a running DHCP renewer.
 pub struct LeaseRenewer {
     mode: RenewerMode,
     resolved_target: ResolvedTarget,
@@ -98,8 +81,6 @@ pub struct LeaseRenewer {
 }
 
 impl LeaseRenewer {
-    /// Sets up the watches for the end of the target and for changes of its links, and starts the
-    /// DHCP client. `run_renewal_loop` then does the renewing.
     pub fn start(
         ctx: &Context,
         mode: RenewerMode,
@@ -193,7 +174,6 @@ impl LeaseRenewer {
         )
     }
 
-    /// Waits for the next event and handles it.
     fn handle_next_event(&mut self, ctx: &Context, log: &dyn Fn(&str)) -> Result<NextStep> {
         // The DHCP client wakes up when one of these file descriptors is readable, and then reports
         // `Woken`.
@@ -206,7 +186,6 @@ impl LeaseRenewer {
         let netns = &self.resolved_target.netns;
         let dhcp_client = &mut self.dhcp_client;
         let interrupt = &ctx.interrupt;
-        // The first `?` is for entering the namespace, and the second for the client.
         let event = netns.run_inside(|| dhcp_client.run_until_event(&watched_fds, interrupt))??;
 
         match event {
@@ -220,7 +199,6 @@ impl LeaseRenewer {
         }
     }
 
-    /// Removes a lease that has ended, and logs that. Never ends the renewer.
     fn handle_lost_lease(
         &mut self,
         ctx: &Context,
@@ -233,7 +211,6 @@ impl LeaseRenewer {
         Ok(NextStep::KeepRenewing)
     }
 
-    /// Exits if the target or the link no longer exists, or if the agent has stopped this renewer.
     fn poll_exit_reason(&mut self, ctx: &Context) -> Result<NextStep> {
         self.exit_watch.discard_events();
         let error_message = || "cannot list the links of the target".to_owned();
@@ -343,14 +320,12 @@ impl LeaseRenewer {
                 return Ok(NextStep::Exit(RenewerExitReason::Detached));
             }
 
-            // The closure lists the sysctls to read, and none are needed.
             let mut open_target = OpenTarget::open(ctx, &self.resolved_target, |_| Vec::new())?;
             let old_addresses: Vec<_> = self.record.leasing.addresses().copied().collect();
             self.record = obtain_and_apply_leases(
                 ctx,
                 &mut open_target,
                 &self.record,
-                // No request steps are needed, because the response is at hand.
                 &[],
                 Some(response.clone()),
             )?;
@@ -413,7 +388,6 @@ impl LeaseRenewer {
             &mut open_target,
             &self.record,
             &[kind],
-            // A lease that has ended needs no release.
             ServerNotice::None,
         )?;
         Ok(())
@@ -459,8 +433,6 @@ pub fn find_link_index(
     resolved_target: &ResolvedTarget,
     record: &AttachmentRecord,
 ) -> Result<Option<u32>> {
-    // Try the recorded name first. If that fails, search all links for the one that matches the
-    // record.
     if let Ok(index) = link::require_index_by_name(
         &mut resolved_target.open_netlink()?,
         record.owner.ifname.as_str(),
@@ -472,7 +444,6 @@ pub fn find_link_index(
     Ok(find_attachment_link(record, &netns_state).map(|link| link.index))
 }
 
-/// Starts the DHCPv4 and DHCPv6 clients that the record asks for, with its unexpired leases.
 fn start_dhcp_client(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -548,8 +519,6 @@ fn with_reopened_store<T>(ctx: &Context, work: impl FnOnce(&Context) -> Result<T
         config.remote = remote.transpose()?;
     }
 
-    // Run the work on the reopened store, and then bring this host's copy on disk up to date with
-    // any change.
     let records = netpipe_context::records::RecordStore::open(config, ctx.records.purpose());
     let ctx = ctx.with_record_store(records, ctx.interrupt.clone());
     let result = work(&ctx);

@@ -1,13 +1,9 @@
 //! Makes sure that some process renews a container's DHCP leases.
 //!
-//! Normally the *agent*, netpipe's daemon, renews all leases on the host. Without it, each
-//! interface with a lease needs a *renewer* of its own: a `netpipe dhcp hold` process, as
-//! `netpipe attach web br0 dhcp --hold=background` starts one. A renewer holds a lock file with its
-//! PID, which is how other commands find it, and why there cannot be two.
-//!
-//! A renewer exits when its link is deleted, so a container that restarts needs a new one. The
-//! record's `keep_renewed` flag remembers that the leases must be renewed in the background, and
-//! `restart_if_needed` acts on it.
+//! Without the agent, each attachment with a lease needs a `netpipe dhcp hold` process. That
+//! renewer holds a lock file with its PID, which is how other commands find it, and why there
+//! cannot be two. It exits when its link is deleted; the record's `keep_renewed` flag says that a
+//! new one is needed.
 
 use std::ffi::OsString;
 use std::io::{BufRead, BufReader, Read};
@@ -25,7 +21,6 @@ use netpipe_spec::AttachRequest;
 use netpipe_sys::lock::{self, PidFileLock};
 use netpipe_sys::process;
 
-/// The lock class of the PID locks that DHCP renewer processes hold.
 const LOCK_CLASS: &str = "hold";
 
 /// How long to wait for a renewer to exit after its link has been deleted.
@@ -60,7 +55,6 @@ pub fn warn_if_leases_will_expire<'r>(
     }
 }
 
-/// Returns the PID of the attachment's dedicated renewer process, if one is running.
 pub fn find_renewer_pid(ctx: &Context, owner: &AttachmentId) -> Option<u32> {
     let text = lock::read_pid_lock_holder(&ctx.state_dir, LOCK_CLASS, &owner.to_string())?;
     text.trim().parse().ok()
@@ -72,7 +66,6 @@ pub fn lock_file_path(ctx: &Context, owner: &AttachmentId) -> std::path::PathBuf
     lock::pid_lock_path(&ctx.state_dir, LOCK_CLASS, &owner.to_string())
 }
 
-/// Takes the renewer's PID lock for an attachment. Fails if another renewer is running.
 fn acquire_renewer_pid_lock(ctx: &Context, owner: &AttachmentId) -> Result<PidFileLock> {
     let name = owner.to_string();
     lock::try_acquire_pid_lock(&ctx.state_dir, LOCK_CLASS, &name)?.ok_or_else(|| {
@@ -129,8 +122,6 @@ pub fn start_in_background(ctx: &Context, owner: &AttachmentId) -> Result<u32> {
     Ok(pid)
 }
 
-/// Returns whether an attachment's leases must be kept renewed, but neither a renewer nor the agent
-/// is running.
 pub fn is_renewer_missing(ctx: &Context, record: &AttachmentRecord) -> bool {
     record.leasing.keep_renewed
         && find_renewer_pid(ctx, &record.owner)
@@ -221,7 +212,6 @@ fn spawn_renewer(ctx: &Context, owner: &AttachmentId) -> Result<u32> {
     }))
 }
 
-/// Waits for a renewer that failed to start, and returns the first line of its error output.
 fn read_startup_error(child: &mut std::process::Child) -> std::io::Result<String> {
     let mut stderr_text = String::new();
     if let Some(mut stderr) = child.stderr.take() {
@@ -242,7 +232,6 @@ fn kv_password_env_var(ctx: &Context) -> Option<(&str, &str)> {
     ))
 }
 
-/// Builds the renewer's command line, with this context's global options.
 fn build_dhcp_hold_args(ctx: &Context, owner: &AttachmentId) -> Result<Vec<OsString>> {
     // Make the path absolute, because the renewer runs in another working directory.
     let state_dir = std::path::absolute(&ctx.state_dir).or_file_error("find", &ctx.state_dir)?;
@@ -255,9 +244,8 @@ fn build_dhcp_hold_args(ctx: &Context, owner: &AttachmentId) -> Result<Vec<OsStr
         args.extend(["--ovs-db".into(), ovs_db.to_string().into()]);
     }
 
-    // In a fabric, a set of hosts with a shared store, the renewer finds the store by itself.
-    // Elsewhere, pass the shared store's options. If this command uses the embedded store, make the
-    // renewer do so too.
+    // In a fabric, the renewer finds the store by itself. Elsewhere it must be told to use the same
+    // store as this command.
     if ctx.membership.is_none()
         && let Some(remote) = ctx.records.shared_store_config()
     {
@@ -287,7 +275,6 @@ pub fn wait_for_exit(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
     Ok(true)
 }
 
-/// Resolves an attachment's target through its engine, or by its namespace cookie if that fails.
 fn resolve_target_by_record_or_cookie(
     ctx: &Context,
     record: &AttachmentRecord,

@@ -1,21 +1,8 @@
 //! Checks what a DHCP server or an IPv6 router has sent, before netpipe applies it to a container.
 //!
-//! Any machine on the LAN can answer a DHCP request, so the answer may come from a misconfigured or
-//! hostile server. It might offer an address without a subnet mask, a router that is not on the
-//! link, an MTU of 68, or hundreds of routes.
-//!
-//! A lease is useless without a valid host address or, for DHCPv6, a valid server id, so those are
-//! errors. Any other unusable value is dropped, mostly with a warning, and the container gets the
-//! rest of the lease.
-//!
-//! `response_to_valid_leases` takes three kinds of answer:
-//!
-//! - DHCPv4 brings an address with a subnet mask, and may bring routers, routes, an MTU and DNS
-//!   settings.
-//! - DHCPv6 brings a single address without a subnet, and may bring DNS settings.
-//! - SLAAC, from a router's advertisements, brings addresses and the router itself.
-//!
-//! A router is *on-link* if the container can reach it without going through another router.
+//! Any machine on the LAN can answer a DHCP request, so the server may be misconfigured or hostile.
+//! An invalid host address or DHCPv6 server id is an error. Any other unusable value is dropped,
+//! mostly with a warning, and the container gets the rest of the lease.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -35,7 +22,6 @@ use netpipe_sys::dhcp::{Dhcp4Lease, DhcpOrSlaacResult};
 use netpipe_sys::dhcp6::Dhcp6Lease;
 use netpipe_sys::slaac::SlaacAddress;
 
-/// The maximum number of routes accepted from a server.
 const MAX_ROUTES: usize = 64;
 /// The maximum number of routers, name servers or search domains that are recorded from a lease.
 const MAX_OPTION_ENTRIES: usize = 16;
@@ -47,7 +33,6 @@ const MAX_DUID_LEN: usize = 130;
 /// The type prefix of a DUID that is a UUID (RFC 6355).
 const DUID_TYPE_UUID: [u8; 2] = [0, 4];
 
-/// Validates leases against an attachment and the state of its target.
 pub struct LeaseValidator<'a> {
     pub record: &'a AttachmentRecord,
     pub netns_state: &'a NetnsSnapshot,
@@ -86,8 +71,6 @@ pub fn response_to_valid_leases(
 }
 
 impl LeaseValidator<'_> {
-    /// Converts a DHCPv4 answer. Fails if its address is unusable, and adds to `warnings` for each
-    /// other value that is dropped.
     fn lease_from_dhcp4(
         &self,
         lease: &Dhcp4Lease,
@@ -165,7 +148,6 @@ impl LeaseValidator<'_> {
         routes
     }
 
-    /// Returns the offered route if it is valid, reachable, and may be added to the `accepted` ones.
     fn validate_route(
         &self,
         route: &OfferedRoute,
@@ -197,7 +179,6 @@ impl LeaseValidator<'_> {
             || self.record.routes.iter().any(has_destination)
     }
 
-    /// Returns the offered MTU, or `None` if there is none or it does not suit the link.
     fn usable_mtu(&self, offered_mtu: Option<u16>, warn: &mut dyn FnMut(String)) -> Option<u32> {
         let mtu = offered_mtu?;
         let has_ipv6 = self.record.all_addresses().any(IpNetwork::is_ipv6)
@@ -212,7 +193,6 @@ impl LeaseValidator<'_> {
         None
     }
 
-    /// Converts a DHCPv6 answer. Fails if its address or its server id is unusable.
     fn lease_from_dhcp6(
         &self,
         lease: &Dhcp6Lease,
@@ -320,7 +300,6 @@ fn validate_host_address(lease: &Dhcp4Lease) -> Result<IpNetwork, String> {
     Ok(address)
 }
 
-/// Returns a route's destination subnet, or `None` if it is not a unicast subnet.
 fn parse_unicast_route_destination(destination: Ipv4Addr, length: u8) -> Option<IpNetwork> {
     let is_unicast = !destination.is_multicast()
         && !destination.is_loopback()
@@ -391,7 +370,6 @@ fn list_offered_routers(lease: &Dhcp4Lease) -> Vec<Ipv4Addr> {
     Vec::from_iter(gateway)
 }
 
-/// Returns the first of `routers` that is on-link. Warns if there are routers, but none is usable.
 fn choose_on_link_router(
     routers: &[Ipv4Addr],
     address: IpNetwork,
@@ -417,7 +395,6 @@ fn is_router_on_link(address: IpNetwork, routes: &[RouteSpec], router: IpAddr) -
         || direct_routes.any(|route| route.destination.contains(router))
 }
 
-/// Returns the valid name servers, at most `MAX_OPTION_ENTRIES`, and warns about the rest.
 fn filter_valid_nameservers(
     servers: impl Iterator<Item = IpAddr>,
     warn: &mut dyn FnMut(String),
@@ -428,7 +405,6 @@ fn filter_valid_nameservers(
         !ip.is_multicast() && !ip.is_unspecified() && !is_special_ipv4
     });
 
-    // Count both the invalid servers and the valid ones beyond the limit.
     let ignored_count = valid.len().saturating_sub(MAX_OPTION_ENTRIES) + invalid.len();
     if ignored_count > 0 {
         warn(format!("{ignored_count} of its name servers are ignored"));
@@ -437,8 +413,6 @@ fn filter_valid_nameservers(
     valid
 }
 
-/// Returns the valid domains, at most `MAX_OPTION_ENTRIES`, without trailing dots and NUL bytes.
-/// Warns about each invalid one.
 fn filter_valid_domains(domains: &[String], warn: &mut dyn FnMut(String)) -> Vec<String> {
     let mut valid = Vec::new();
     for text in domains {

@@ -1,14 +1,8 @@
 //! Keeps netpipe from undoing the work of other CNI plugins.
 //!
-//! A CNI configuration can list several plugins, which run one after another on the same interface.
 //! After netpipe, `tuning` may set the MAC, the MTU and sysctls, and `sbr` or `vrf` may move the
-//! routes to another table. netpipe's record of the interface knows nothing of that. So the changes
-//! would look like *drift*, a difference between the record and the kernel, and a repair would put
-//! the default route back into the main table, for example.
-//!
-//! `may_be_plugin_change` tells a check which differences to ignore.
-//! `copy_record_with_plugin_changes` gives a repair a record that includes the plugins' changes, so
-//! that a route which is really missing goes back into the plugin's table.
+//! routes to another table. A check ignores those differences, and a repair puts a route that is
+//! really missing back into the plugin's table.
 
 use std::borrow::Cow;
 
@@ -26,7 +20,6 @@ pub fn allows_chained_plugins(record: &AttachmentRecord) -> bool {
     network.is_some_and(EngineNetworkMembership::allows_cni_chaining)
 }
 
-/// Returns whether a later CNI plugin may have caused this drift on purpose.
 pub fn may_be_plugin_change(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
@@ -98,7 +91,6 @@ fn convert_moved_default_routes(
     }
 }
 
-/// Drops the routes that already exist in a plugin's table, and puts the missing ones there.
 fn assign_routes_to_plugin_table(
     routes: &mut Vec<RouteSpec>,
     record: &AttachmentRecord,

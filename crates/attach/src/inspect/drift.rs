@@ -1,12 +1,4 @@
 //! The ways in which a container's interface can differ from netpipe's record of it.
-//!
-//! Suppose `web` was attached to `br0` with `10.0.0.5/24`, and someone has since deleted that
-//! address. A comparison then yields `Drift::NoAddress`, which `netpipe check` prints as "address
-//! 10.0.0.5/24 is missing". A repair reads the same values to decide what to do, and
-//! `needs_new_link` tells it whether the interface can be kept.
-//!
-//! Below, the *target* is the container, process or namespace that has the interface, and the *host
-//! end* is the end of its veth pair that stays on the host.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -20,7 +12,6 @@ use netpipe_spec::{BridgeOrPortFlag, IfName, PortVlans, Sysctl, TenantName, esca
 use netpipe_sys::firewall::BridgeAcceptRule;
 use netpipe_sys::qdisc::{RootQdiscOwnership, ShapingQdiscs};
 
-/// One difference between an attachment's record and the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Drift {
     // The target and its network.

@@ -50,7 +50,6 @@ pub fn find_attachment_link<'i>(
         .filter(|link| is_attachment_link(record, link))
 }
 
-/// Finds the link with the record's owner mark or, failing that, the link with its MAC.
 fn find_link_by_mark_then_mac<'i>(
     record: &AttachmentRecord,
     netns_state: &'i NetnsSnapshot,
@@ -74,7 +73,6 @@ pub fn find_link_ignoring_name<'i>(
         return Ok(Some(link));
     }
 
-    // Otherwise look for the veth peer of the host end.
     let Some(name) = &record.host_ifname else {
         return Ok(None);
     };

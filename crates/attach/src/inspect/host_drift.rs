@@ -54,8 +54,6 @@ fn find_parent_link_drift(
     }
 }
 
-/// Compares a macvlan or ipvlan with its record: its parent and VLAN links, its mode, and the
-/// host's shim.
 fn find_macvlan_or_ipvlan_drift(
     record: &AttachmentRecord,
     side: &NicSideState,
@@ -79,7 +77,6 @@ fn find_macvlan_or_ipvlan_drift(
         drifts.push(Drift::Down(record.parent_link().clone()));
     }
 
-    // Compare the mode, and a macvlan's source MACs.
     if let (Some(subinterface), Some(link)) = (&record.nic, link) {
         let expected = MacvlanOrIpvlanMode {
             mode: subinterface.mode,
@@ -98,7 +95,6 @@ fn find_macvlan_or_ipvlan_drift(
         }
     }
 
-    // Check the shim, the link through which the host reaches the containers on the NIC.
     if let Some(shim_state) = &side.shim {
         let is_up = shim_state
             .existing_link
@@ -116,7 +112,6 @@ fn find_macvlan_or_ipvlan_drift(
     drifts
 }
 
-/// Compares the bridge, the host end, its VLANs and flags, and the firewall rules with the record.
 fn find_bridge_port_and_rule_drift(
     record: &AttachmentRecord,
     bridge_side: &BridgeSideState,
@@ -150,7 +145,6 @@ fn find_bridge_port_and_rule_drift(
     drifts
 }
 
-/// Returns the recorded flags that the bridge or its port, the host end, lacks.
 fn find_flag_drift(
     record: &AttachmentRecord,
     bridge_side: &BridgeSideState,
@@ -195,7 +189,6 @@ fn find_vlan_drift(record: &AttachmentRecord, bridge_side: &BridgeSideState) -> 
     drifts
 }
 
-/// Returns the drift of a veth pair's host end.
 fn find_host_end_drift(record: &AttachmentRecord, host_end: Option<&Link>) -> Vec<Drift> {
     let Some(name) = &record.host_ifname else {
         return Vec::new();

@@ -1,10 +1,7 @@
 //! Speeds up checking many containers, by reading the host's links only once.
 //!
-//! To check an *attachment*, an interface that netpipe gave to a container, netpipe needs its *host
-//! side*: the bridge, the veth end that is the bridge's port, and the bridge's firewall rules. With
-//! 500 containers on `br0`, `netpipe check` would look up `br0` and its rules 500 times.
-//! `HostLinkSnapshot` dumps all links in one request, and remembers each bridge's missing rules. It
-//! does not notice later changes.
+//! `HostLinkSnapshot` dumps all links in one request, and remembers each bridge's missing firewall
+//! rules. It does not notice later changes.
 
 use std::collections::HashMap;
 
@@ -18,7 +15,6 @@ use netpipe_sys::firewall::{self, BridgeAcceptRule};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// The host's links at one moment, indexed for lookups.
 pub struct HostLinkSnapshot<'a> {
     ctx: &'a Context,
     netlink: NetlinkSocket,
@@ -26,7 +22,6 @@ pub struct HostLinkSnapshot<'a> {
     names_by_index: HashMap<u32, String>,
     /// Maps each alternative name (altname) of a link to its primary name.
     names_by_altname: HashMap<String, String>,
-    /// A cache of each bridge's missing firewall rules.
     rules: HashMap<IfName, Vec<BridgeAcceptRule>>,
 }
 
@@ -79,7 +74,6 @@ impl<'a> HostLinkSnapshot<'a> {
 
         let names = &self.names_by_index;
         let links = &self.links;
-        // Look the port's master up in the dump, which needs no socket.
         let by_index = |_: &mut NetlinkSocket, index| {
             let name = names.get(&index);
             Ok(name.and_then(|name| links.get(name)).cloned())

@@ -1,12 +1,7 @@
 //! Checks that a container still has what its DHCP or SLAAC leases gave it, and its default routes.
 //!
-//! A lease can be lost in two ways. It may have expired, which is decided by the clock and the
-//! recorded lifetime. Or its address or one of its routes may have been removed from the link. Each
-//! is reported as *drift*, a difference between the record and the kernel.
-//!
-//! A missing default route may be fine, though. If `np0` had one, and `np1` was attached later with
-//! a gateway of its own, then `np1` has *displaced* that route on purpose. That is why these
-//! functions take `others`, the container's other attachments.
+//! A missing default route is no drift if another attachment has displaced it. That is why these
+//! functions take `others`, the target's other attachments.
 
 use super::drift::Drift;
 use netpipe_base::unix_now_secs;
@@ -32,14 +27,10 @@ pub fn find_drift(
     })
 }
 
-/// Returns the leases that are missing from the record or have expired, without looking at the
-/// link.
 pub fn find_missing_or_expired(record: &AttachmentRecord) -> Vec<Drift> {
     collect_lease_drift(record, describe_if_expired)
 }
 
-/// Returns drift for each requested kind of lease that the record lacks, and for each lease for
-/// which `describe_loss` returns a problem.
 fn collect_lease_drift(
     record: &AttachmentRecord,
     describe_loss: impl Fn(&AddressLease) -> Option<String>,

@@ -1,26 +1,9 @@
 //! Compares the record of a container's interface with what the kernel really has.
 //!
-//! After `netpipe attach web br0 10.0.0.5/24`, a lot must stay true for the interface, called an
-//! *attachment*, to work. On the *host side*, `br0` (the record's `link`) is up, the veth's *host
-//! end* is one of its ports, and the firewall lets the traffic pass. In the container, the link has
-//! its MAC, MTU, address and routes. Each thing that is no longer so becomes a `Drift`, which
-//! `netpipe check` prints and a repair acts on. Callers run `read_host_side`, and then
-//! `find_attachment_drift`, which combines `host_drift` and `target_drift`.
-//!
-//! Some differences are intended. Another attachment may have replaced the default route, or a
-//! later CNI plugin may have adjusted the link. And a *self-managed* container has `NET_ADMIN` and
-//! may change its own network configuration, so only its host side, its leases and the existence of
-//! its link are compared.
-//!
-//! Such a container can even rename the link, which is why `find_link` has several ways to find it:
-//!
-//! - In an ordinary container, it is looked up by name and confirmed with `is_attachment_link`.
-//! - `find_attachment_link` copes with a changed name or MAC by using the *owner mark*, the text
-//!   that netpipe puts in the link's alias.
-//! - `find_link_ignoring_name` is for when the name means nothing, and may cost a query on the
-//!   host.
-//! - `find_link_by_mac_or_alias` just compares the MAC, or the mark if the link has no MAC of its
-//!   own.
+//! The *host side* is the bridge (the record's `link`), the veth's host end, and the firewall
+//! rules. Callers run `read_host_side`, and then `find_attachment_drift`. Some differences are
+//! intended: another attachment may have replaced the default route, a later CNI plugin may have
+//! adjusted the link, and a self-managed container may change its own configuration.
 
 pub mod awaited_link;
 pub mod cni_chain;
@@ -57,7 +40,6 @@ use netpipe_sys::link::{self, BridgeNfCallFlags, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use target_drift::find_target_side_drift;
 
-/// The observed state of an attachment's host side.
 #[derive(Debug)]
 pub enum HostSideState {
     Bridge(BridgeSideState),
@@ -75,7 +57,6 @@ pub enum HostSideState {
     Peer(Vec<Drift>),
 }
 
-/// The observed host side of an attachment to a bridge.
 #[derive(Debug, Default)]
 pub struct BridgeSideState {
     /// The host end, or `None` if it is missing.
@@ -92,7 +73,6 @@ pub struct BridgeSideState {
     pub unsecured_port: Option<IfName>,
 }
 
-/// Reads the current state of an attachment's host side.
 pub fn read_host_side(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -196,7 +176,6 @@ pub fn find_attachment_drift(
         None => drifts.push(Drift::NoLink(ifname.clone())),
         Some(link) => drifts.extend(find_target_side_drift(record, others, link, netns_state)),
     }
-    // Drop the differences that a later CNI plugin may have made on purpose.
     drifts.retain(|item| !cni_chain::may_be_plugin_change(record, netns_state, item));
     drifts
 }
@@ -224,7 +203,6 @@ fn find_drift_of_self_managed(
     drifts
 }
 
-/// Reads the host end, the bridge and the firewall rules for one attachment.
 fn read_bridge_side(
     netlink: &mut NetlinkSocket,
     record: &AttachmentRecord,
@@ -270,8 +248,6 @@ impl BridgeSideState {
         let link = port.filter(|link| link.matches_mac_or_owner_mark(Some(mac), Some(&mark)));
         let bridge = bridge.filter(Link::is_bridge);
 
-        // If the host end is enslaved to something other than the recorded bridge, find out that
-        // master's name.
         let master = link.as_ref().and_then(|link| link.master);
         let bridge_index = bridge.as_ref().map(|bridge| bridge.index);
         let other_master = match master.filter(|index| Some(*index) != bridge_index) {
@@ -299,7 +275,6 @@ impl BridgeSideState {
     }
 }
 
-/// Returns the firewall rules that the record's bridge needs but lacks.
 pub fn find_missing_bridge_accept_rules(
     record: &AttachmentRecord,
     bridge: &str,

@@ -66,7 +66,6 @@ fn has_or_had_net_admin(
     has_net_admin
 }
 
-/// Returns whether an open target manages the record's link itself; see `is_self_managed`.
 pub fn is_target_self_managed(
     ctx: &Context,
     open_target: &OpenTarget<'_>,

@@ -15,7 +15,6 @@ use netpipe_spec::{LinkKind, Sysctl, sysctl_values_equal};
 use netpipe_sys::link::Link;
 use netpipe_sys::route::{self, Route};
 
-/// Returns the drift of the link's up state, MTU and MAC.
 fn find_link_attribute_drift(record: &AttachmentRecord, link: &Link) -> Vec<Drift> {
     let mut drifts = Vec::new();
     let ifname = &record.owner.ifname;
@@ -55,7 +54,6 @@ pub fn find_missing_connected_routes(
         return Vec::new();
     }
 
-    // Take the recorded addresses for which the kernel creates a subnet route.
     let addresses = netns_state
         .addresses_on_link(link.index)
         .filter(|address| address.prefix_route)
@@ -75,8 +73,6 @@ pub fn find_missing_connected_routes(
     lost
 }
 
-/// Compares the link inside the target with its record: its attributes, addresses, leases, routes,
-/// traffic shaping and sysctls.
 pub(super) fn find_target_side_drift(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
@@ -105,7 +101,6 @@ pub(super) fn find_target_side_drift(
     drifts
 }
 
-/// Returns the recorded addresses that are missing, or have failed duplicate address detection.
 fn find_address_drift(
     record: &AttachmentRecord,
     link: &Link,
@@ -156,7 +151,6 @@ fn find_default_route_drift(
     drifts
 }
 
-/// Returns the recorded routes that are missing: policy routes and rules, then main table routes.
 fn find_requested_route_drift(
     record: &AttachmentRecord,
     link: &Link,

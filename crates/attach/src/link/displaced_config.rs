@@ -1,21 +1,9 @@
 //! Remembers what a new interface has overwritten in a container, so that a detach can put it back.
 //!
-//! `netpipe attach web br0 10.0.0.5/24@10.0.0.1` deletes Docker's default route in favour of one
-//! through `np0`. It has *displaced* that route, and the original is *saved* in the record of
-//! `np0`. Sysctls that apply to the whole namespace are treated alike.
-//!
-//! It gets harder with a *sibling*, a second interface of the same container. Suppose `np1` is
-//! attached next, and displaces the route of `np0`. If `np0` is detached first, Docker's route must
-//! not come back yet, and `np1` is left with a saved route on a link that is gone. So `np1`
-//! *inherits* Docker's route from `np0`. That way interfaces can be detached in any order, and the
-//! last detach restores the original state.
-//!
-//! The functions follow the life of an interface, or *attachment*, in its container, the *target*:
-//!
-//! - At the attach, `collect_from_steps` finds what the planned steps displace.
-//! - At a repair or an update, `merge_saved_routes_and_sysctls` adds what is displaced then.
-//! - At the detach, `restore_routes_and_sysctls` puts things back, and
-//!   `transfer_to_other_attachments` hands the rest to the siblings.
+//! An attach may *displace* routes and namespace-wide sysctls, whose originals are *saved* in its
+//! record. If a *sibling*, another attachment of the target, displaces them in turn, it *inherits*
+//! the saved originals at the first one's detach. That way interfaces can be detached in any order,
+//! and the last detach restores the original state.
 
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -56,7 +44,6 @@ pub fn collect_from_steps(record: &AttachmentRecord, steps: &[Step]) -> SavedRou
 pub fn original_peer_sysctls_from_steps(peer: &VethPeerRecord, steps: &[Step]) -> Vec<Sysctl> {
     let mut originals = Vec::new();
     for step in steps {
-        // The steps for the other end of a veth pair are wrapped in `InPeer`.
         let Step::Veth(VethStep::InPeer {
             step: peer_step, ..
         }) = step
@@ -97,7 +84,6 @@ pub fn merge_saved_routes_and_sysctls(
     merged
 }
 
-/// Adds newly displaced sysctls, keeping the oldest value of each.
 pub fn merge_sysctls_keeping_oldest(saved: &mut Vec<Sysctl>, displaced: Vec<Sysctl>) {
     for new_sysctl in displaced {
         if !saved
@@ -174,7 +160,6 @@ pub fn restore_routes_and_sysctls(
     Ok(failed)
 }
 
-/// Does the work of `restore_routes_and_sysctls` for one version of the record.
 fn run_restore_steps(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -208,13 +193,8 @@ fn run_restore_steps(
 
 /// Hands this attachment's saved routes and sysctls over to the target's other attachments that
 /// have since overridden the same settings.
-///
-/// This lets attachments be detached in any order, with the last detach restoring the original
-/// state.
 pub fn transfer_to_other_attachments(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     transfer_to_records_of_same_target(ctx, record, &record.owner)?;
-    // A veth pair between two targets has displaced sysctls at its other end too. `peer_view` is
-    // its record as seen from there.
     match record.peer_view() {
         Some(peer_record) => transfer_to_records_of_same_target(ctx, &peer_record, &record.owner),
         None => Ok(()),
@@ -252,8 +232,7 @@ fn transfer_to_records_of_same_target(
         }
     }
 
-    // Write the records that have changed. The lists above include the detached attachment itself,
-    // which is skipped.
+    // The lists above include the detached attachment itself.
     for (sibling, updated) in updates {
         if sibling.owner != *stored_id && updated != sibling {
             registry.update_attachment(&sibling, &updated)?;

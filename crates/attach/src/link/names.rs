@@ -1,7 +1,6 @@
 //! Derives the interface names and MACs that netpipe chooses. They are computed from the
 //! attachment's id, so a container keeps its MAC across restarts, and links left by a crash can be
-//! identified. The *host end* is the end of an attachment's veth pair that stays outside the
-//! target.
+//! identified.
 
 use netpipe_base::Result;
 use netpipe_registry::record::{AttachmentId, EngineNetworkMembership};
@@ -14,7 +13,6 @@ pub fn derive_host_ifname(owner: &AttachmentId, cookie: u64) -> Result<IfName> {
     IfName::with_hash_suffix("np", 6, &format!("{owner} {cookie}"))
 }
 
-/// Returns whether a name has the form that `derive_host_ifname` produces.
 pub fn is_generated_host_ifname(name: &str) -> bool {
     let digits = name.strip_prefix("np").unwrap_or_default().as_bytes();
     digits.len() == 12 && digits.iter().all(u8::is_ascii_hexdigit)

@@ -1,21 +1,10 @@
 //! Finds the thing on this host that a new interface is to connect to and, if that is a NIC, checks
 //! that the NIC can carry it.
 //!
-//! The link argument of `netpipe attach` names a bridge, a NIC or a tenant's network, and resolves
-//! to an *attach point*. Most of this file is about NICs. For
-//! `netpipe attach web macvlan:eth0 dhcp --vlan 10`, netpipe stacks an *auto VLAN* link `eth0.10`
-//! on `eth0`, marks it as its own in its alias, and puts the container's macvlan on top. The link
-//! directly below the macvlan is its *parent*; for any stacked link, `Link::peer` is the index of
-//! the link below it. The host may get a *host shim* there too, a macvlan or ipvlan of its own
-//! through which it reaches the containers.
-//!
-//! The kernel has many rules for such stacks. Its errors say little more than "device or resource
-//! busy", so the rules are checked here first, and the message names what is in the way:
-//!
-//! - The NIC must be Ethernet, must be up to carry a VLAN, and limits the MTU.
-//! - The parent must not be a macvlan or ipvlan itself, or a port of a bridge or bond.
-//! - A parent has either macvlans or ipvlans, and all its ipvlans have the same mode.
-//! - A macvlan in mode `passthru` needs the parent for itself.
+//! For `--vlan 10` on `eth0`, netpipe stacks an *auto VLAN* link `eth0.10` on the NIC, and puts the
+//! macvlan on top. The link directly below a macvlan is its *parent*; for any stacked link,
+//! `Link::peer` is the index of the link below it. The kernel's errors for such stacks say little
+//! more than "device or resource busy", so its rules are checked here first.
 
 use super::ovs_side;
 use netpipe_base::{Error, Result, ResultExt as _, command};
@@ -59,8 +48,6 @@ pub fn resolve_request_attach_point(
 
     let name = &request.link.name;
     let vlan = request.port_vlan();
-    // Any other link is looked up on the host. For a NIC, also find the VLAN links that belong on
-    // top of it.
     attach_point::resolve_from_link_spec(
         netlink,
         &request.link,
@@ -73,7 +60,6 @@ pub fn resolve_request_attach_point(
     .map_err(|error| not_found::add_missing_link_hint(ctx, netlink, request, error))
 }
 
-/// Resolves the attach point of an existing attachment from its record.
 pub fn resolve_recorded_attach_point(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -99,7 +85,6 @@ pub fn resolve_recorded_attach_point(
     };
     let svlan = record.nic.as_ref().and_then(|nic| nic.svlan);
     let ovs_options = ovs_side::build_connect_options(ctx, record);
-    // The `None` says that the link has not been looked up yet.
     let attach_point = attach_point::resolve_from_link_spec(netlink, &spec, None, &ovs_options)?;
     load_vlan_links_into_attach_point(
         netlink,
@@ -137,7 +122,6 @@ fn load_vlan_links_into_attach_point(
     Ok(attach_point)
 }
 
-/// Rejects a trunk on a NIC, and any VLAN on a dummy interface.
 fn reject_unsupported_vlan(
     attach_point: &AttachPoint,
     vlan: Option<&PortVlanMode>,
@@ -243,8 +227,6 @@ pub fn choose_requested_or_parent_mac(
         .ok_or_else(|| Error::usage(format!("`{name}` has no MAC to share")))
 }
 
-/// Checks that the NIC can carry the new link, and reads the state of the host shim, the host's own
-/// macvlan or ipvlan on that NIC.
 pub fn validate_parent_and_load_shim(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -269,8 +251,6 @@ pub fn validate_parent_and_load_shim(
     Ok(())
 }
 
-/// Fails if the NIC is not Ethernet, is down although the link needs a VLAN on it, or has a lower
-/// MTU than `mtu`.
 pub(crate) fn check_nic_type_state_and_mtu(nic: &ParentNic, mtu: u32) -> Result<()> {
     let name = &nic.link.name;
     let topmost = nic.topmost_existing_link();
@@ -305,7 +285,6 @@ pub(crate) fn check_nic_type_state_and_mtu(nic: &ParentNic, mtu: u32) -> Result<
     Ok(())
 }
 
-/// Rejects a parent that cannot carry any macvlan or ipvlan.
 fn check_usable_as_parent(ctx: &Context, netlink: &mut NetlinkSocket, parent: &Link) -> Result<()> {
     if is_macvlan_or_ipvlan(parent) {
         return Err(subinterface_as_parent_error(netlink, parent));
@@ -406,8 +385,6 @@ fn check_macvlan_ipvlan_coexistence(
             describe_macvlan_or_ipvlan(sibling.kind, sibling.mode),
             sibling.description
         );
-        // Go through the kernel's rules. A link that breaks none of them may stay beside the new
-        // one.
         let message = if sibling.kind != record.kind {
             format!(
                 "`{name}` has {description}, and a network interface can have either macvlans \
@@ -455,7 +432,6 @@ fn find_other_links_on_parent(
             continue;
         };
 
-        // Ignore the record of a target that no longer exists.
         let target_state = target_state::query_for_record(ctx, &other);
         if matches!(
             target_state,
@@ -491,7 +467,6 @@ fn may_conflict_on_parent(record: &AttachmentRecord, other: &AttachmentRecord) -
     other.owner != record.owner && !always_fits
 }
 
-/// Returns the host's own macvlans and ipvlans on `parent`, except the record's host shim.
 fn find_host_sibling_links(
     netlink: &mut NetlinkSocket,
     parent: &Link,
@@ -501,8 +476,7 @@ fn find_host_sibling_links(
     let links = links::list(netlink)?;
     let shim = record.host_shim()?;
 
-    // Keep the links that sit on this parent. An index from another namespace could match by
-    // accident.
+    // An index from another namespace could match by accident.
     for link in links.iter().filter(|link| is_macvlan_or_ipvlan(link)) {
         let is_on_parent = link.peer == Some(parent.index) && !link.peer_in_other_netns;
         let is_own_shim = shim
@@ -544,7 +518,6 @@ pub fn refresh_record_parent_and_mac(
     Ok(())
 }
 
-/// Returns a warning if the NIC is down.
 pub fn link_down_warning(nic: &ParentNic) -> Option<String> {
     let link = &nic.link;
     (!link.up).then(|| {

@@ -1,15 +1,12 @@
 //! Looks after what a container's macvlan or ipvlan needs on the host: VLAN links, the host shim,
 //! and routes.
 //!
-//! A host cannot talk to the macvlans or ipvlans on its NIC through that NIC itself. So it can get
-//! a *host shim*, a link of the same kind in its own namespace, with a route to each container's
-//! address. And for `--vlan 10` on `eth0`, netpipe creates an *auto VLAN* link `eth0.10`. With
-//! `svlan`, the outer tag of QinQ, there are two such links, one on top of the other.
+//! A host cannot talk to the macvlans or ipvlans on its NIC through that NIC itself, hence the
+//! shim. With `svlan`, the outer tag of QinQ, there are two VLAN links, one on top of the other.
 //!
 //! These links are shared, so a detach removes them only with their last user. That user need not
 //! be in this store's records: another program may have put a link of its own on `eth0.10`, inside
-//! some namespace. Links are told apart by their *owner mark*, the text in their alias that names
-//! the store, netpipe's database, to which they belong.
+//! some namespace.
 
 use std::net::IpAddr;
 
@@ -44,7 +41,6 @@ pub fn plan_shim_routes(
     Ok(plan::add_host_route_steps(record, &shim_state, addresses))
 }
 
-/// The observed host side of an attachment on a NIC.
 #[derive(Debug)]
 pub struct NicSideState {
     /// The link directly below the attachment's link: the NIC or a VLAN. `None` if it is missing.
@@ -79,7 +75,6 @@ impl NicSideState {
         })
     }
 
-    /// Returns the steps that restore the host shim and the host's routes to an attachment.
     pub fn shim_repair_steps(&self, record: &AttachmentRecord) -> Vec<Step> {
         let Some(shim_state) = &self.shim else {
             return Vec::new();
@@ -93,7 +88,6 @@ impl NicSideState {
         steps
     }
 
-    /// Returns the attachment's addresses to which the host has no route through the shim.
     pub fn addresses_without_shim_route(&self, record: &AttachmentRecord) -> Vec<IpAddr> {
         let Some(shim_state) = &self.shim else {
             return Vec::new();
@@ -160,7 +154,6 @@ pub fn plan_shim_and_vlan_cleanup(
     };
     let mark = auto_vlan_owner_mark(record.store);
 
-    // Walk down the stack of VLAN links, and delete each until one is still in use.
     let mut name = find_topmost_vlan_name(record, nic, &remaining_links)?;
     while let Some(link) = remaining_links
         .iter()

@@ -1,14 +1,8 @@
 //! Checks and repairs the Open vSwitch part of a container's interface.
 //!
-//! After `netpipe attach web ovs0 10.0.0.7/24 --vlan 10`, the *host end* of the container's veth
-//! pair is a port of the bridge `ovs0`, the record's `link`. That port and its VLAN live in Open
-//! vSwitch's database, not in the kernel's list of links, so they can *drift* from the record by
-//! themselves. Someone may delete the port or change its tag, and a port even stays behind when its
-//! link is gone.
-//!
-//! This file queries the database, and recognises netpipe's port by its *owner mark*, a text that
-//! names the attachment. A repair deletes the port and adds it again. If Open vSwitch does not
-//! answer, a check reports that as drift and carries on.
+//! A port and its VLAN live in Open vSwitch's database, so they can drift by themselves, and a port
+//! even stays behind when its link is gone. netpipe's port is recognised by its owner mark. If Open
+//! vSwitch does not answer, a check reports that as drift and carries on.
 
 use std::fmt;
 
@@ -26,7 +20,6 @@ use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::ovsdb::{self, OvsPortRow, OvsPortVlans, OvsdbClient};
 
-/// An attachment's host end and its state in Open vSwitch.
 #[derive(Debug)]
 pub struct OvsSideState {
     /// The host end, or `None` if it is missing.
@@ -61,7 +54,6 @@ enum OvsdbState {
     Reachable(Box<OvsBridge>, Option<(String, OvsPortRow)>),
 }
 
-/// One way in which Open vSwitch differs from the record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OvsDrift {
     Unreachable(String),
@@ -201,7 +193,6 @@ pub fn find_bridge_and_port_drift(record: &AttachmentRecord, side: &OvsSideState
     drifts
 }
 
-/// Returns the port if it is in the recorded bridge and has the attachment's owner mark.
 fn find_recorded_port<'p>(
     record: &AttachmentRecord,
     bridge_name_and_port: Option<&'p (String, OvsPortRow)>,

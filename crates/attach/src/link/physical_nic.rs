@@ -1,21 +1,9 @@
 //! Lends one of the host's NICs to a container, and gives it back to the host as it was.
 //!
-//! `netpipe attach web phys:eth1 10.0.0.5/24` moves `eth1` itself into the container. The kernel
-//! drops a NIC's addresses, routes and sysctls when it changes namespace, so
-//! `validate_and_snapshot_nic` saves them first. It also refuses a NIC that the host depends on,
-//! such as one with the default route.
-//!
-//! If the container ends, the kernel returns a physical NIC to the host after a short delay,
-//! unconfigured. netpipe finds it there by its *owner mark*, the text in its alias. A *virtual*
-//! NIC, which is one with a link `kind`, such as a VLAN, is destroyed with the namespace instead.
-//!
-//! Three functions restore the saved state:
-//!
-//! - `restore_nic_on_host` serves a detach after the namespace was destroyed. It waits for the NIC.
-//! - `restore_nic_after_stop` serves a container that has stopped but keeps its *attachment*,
-//!   netpipe's record of the loan. It does not wait.
-//! - `return_nic_to_host` serves a repair, which then moves the NIC into the container, or
-//!   *target*, again.
+//! The kernel drops a NIC's addresses, routes and sysctls when it changes namespace, so they are
+//! saved first. If the container ends, the kernel returns a physical NIC to the host after a short
+//! delay, unconfigured, and netpipe finds it there by its owner mark. A *virtual* NIC, which is one
+//! with a link `kind`, such as a VLAN, is destroyed with the namespace instead.
 
 use std::time::{Duration, Instant};
 
@@ -152,7 +140,6 @@ fn check_no_default_route(nic: &Link, routes: &[(u32, RawRoute)]) -> Result<()> 
     )))
 }
 
-/// The routes to restore when a NIC returns to the host.
 #[derive(Default)]
 struct RoutesToRestore {
     unique: Vec<RawRoute>,
@@ -208,7 +195,6 @@ fn is_recreated_by_kernel(route: &RawRoute, addresses: &[RawAddress]) -> bool {
         || LEARNED_ROUTE_PROTOCOLS.contains(&route.protocol)
 }
 
-/// Rejects a bridge, a port of another link, and a NIC that other links or attachments depend on.
 fn check_nic_unused_by_other_links(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -256,7 +242,6 @@ fn check_nic_unused_by_other_links(
     Ok(())
 }
 
-/// Rejects a NIC that other attachments use.
 fn check_no_other_attachments(ctx: &Context, name: &str, owner: &AttachmentId) -> Result<()> {
     let name: IfName = name.parse()?;
     let registry = ctx.registry()?;
@@ -296,7 +281,6 @@ fn find_movable_wiphy(
         return Ok(None);
     };
 
-    // Find the radio's other interfaces.
     let mut siblings = Vec::new();
     for interface in &interfaces {
         if interface.radio != nic_interface.radio || interface.index == nic.index {
@@ -420,7 +404,6 @@ fn can_return_to_host(record: &AttachmentRecord) -> bool {
         .is_some_and(|original_nic| original_nic.kind.is_none())
 }
 
-/// Explains why a NIC has not returned to the host.
 fn missing_nic_message(record: &AttachmentRecord) -> String {
     let name = &record.link;
     match record
@@ -464,8 +447,7 @@ pub fn restore_nic_on_host(
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
 ) -> Result<FailedSteps> {
-    // Run the steps even if the NIC has not come back. The `None` below says that they run on the
-    // host, without a target.
+    // Run the steps even if the NIC has not come back.
     wait_for_nic_return(ctx, host, record)?;
     let steps = teardown::detach_link_steps(record)?;
     Ok(Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(&steps))

@@ -1,13 +1,8 @@
 //! Turns the record of a container's interface into the list of kernel changes, or *steps*, that
 //! create it.
 //!
-//! For `web` on `br0` with `10.0.0.5/24`, the steps create a veth pair, plug it into the *attach
-//! point* (here the bridge, but it may be a NIC or a router), add the address and routes, and
-//! announce the address to the neighbours. The first attach and a later repair both plan from the
-//! record, so a restarted container gets the same interface again. Nothing is changed here.
-//!
-//! `simulate_steps_on_snapshot` applies steps to a copy of the container's state instead of to the
-//! kernel, for callers that must plan further steps before these have run.
+//! The first attach and a later repair both plan from the record, so a restarted container gets the
+//! same interface again. Nothing is changed here.
 
 use ipnetwork::IpNetwork;
 

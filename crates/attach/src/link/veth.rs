@@ -1,14 +1,9 @@
 //! Handles the far end of a veth pair that connects two containers directly.
 //!
-//! `netpipe attach web veth:db 10.0.0.1/30 --peer-address 10.0.0.2/30` gives each of the two
-//! *targets* (containers, processes or namespaces) an interface, with no bridge in between. The
-//! pair has one record, stored under `web`, and the end in `db` is its *peer*. `peer_view()`
-//! returns a copy of the record with the two ends swapped, so that code for an ordinary interface
-//! works on the peer too.
-//!
-//! Both targets must be locked for a change, and either may stop or restart without the other. So
-//! this file resolves and locks the two together, drafts the peer's part of the record, and cleans
-//! up at the peer's end.
+//! The pair has one record, stored under one target, and the end in the other is its *peer*.
+//! `peer_view()` returns a copy of the record with the two ends swapped, so that code for an
+//! ordinary interface works on the peer too. Both targets must be locked for a change, and either
+//! may stop or restart without the other.
 
 use std::iter;
 use std::time::Duration;
@@ -29,7 +24,6 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{AttachRequest, IfName};
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// How many times the targets are resolved and locked before giving up.
 const MAX_LOCK_ATTEMPTS: usize = 2;
 
 /// Resolves and locks a request's target and, for a veth pair, the peer target. Returns the target,
@@ -88,7 +82,6 @@ pub fn resolve_target_and_peer(
     Ok((resolved_target, Some(peer_target)))
 }
 
-/// Returns a copy of the request that names its peer target by the canonical name.
 pub fn with_canonical_peer_name(
     request: &AttachRequest,
     peer_target: Option<&ResolvedTarget>,
@@ -116,7 +109,6 @@ pub fn build_peer_end_record(
     let target = &peer.target;
     let ifname = choose_peer_ifname(ctx, peer_target, pair_owner, request.peer_ifname.as_ref())?;
 
-    // Check the peer end's addresses against the peer target's other links.
     let peer_id = ctx.attachment_id(target, &ifname);
     let addresses: Vec<_> = request
         .peer_addresses
@@ -149,8 +141,6 @@ pub fn build_peer_end_record(
     })
 }
 
-/// Returns the `requested` name for the peer end if it is free, or else, without one, the first free
-/// name.
 fn choose_peer_ifname(
     ctx: &Context,
     peer_target: &OpenVethPeerTarget,
@@ -213,8 +203,6 @@ pub fn is_peer_target_gone_for_good(ctx: &Context, record: &AttachmentRecord) ->
         return Ok(false);
     };
     Ok(match target_state::query_for_record(ctx, &peer_record)? {
-        // `Recreated`: a new container has the name. `Renewed`: the name or path refers to another
-        // namespace.
         TargetState::Here(_) | TargetState::Recreated(_) | TargetState::Stopped => false,
         TargetState::Renewed(_) | TargetState::Gone(_) => true,
     })

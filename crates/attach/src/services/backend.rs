@@ -1,13 +1,8 @@
 //! Adds a running container to a load-balanced service or takes it out, and records its health.
 //!
-//! A service such as `api` is one name and address for several containers, its *backends*. Which
-//! services a container is a backend of, and whether it is healthy, is stored in the record of its
-//! interface. The balancing itself happens in the tenant's *router*, a network namespace on the
-//! host. So a change needs no new link: the record is edited, and netpipe then *converges*, which
-//! brings the router in line with the records.
-//!
-//! A service that does not exist yet is created along with its first backend, and removed again if
-//! the change fails.
+//! A backend's services and health are stored in its record, and the tenant's router does the
+//! balancing, so a change needs no new link. A service that does not exist yet is created along
+//! with its first backend, and removed again if the change fails.
 
 use std::collections::BTreeSet;
 
@@ -60,7 +55,6 @@ pub fn set_services(
     })
 }
 
-/// Restores an attachment's services and health from its earlier record, `before`.
 pub fn roll_back_services_and_health(
     ctx: &Context,
     before: &AttachmentRecord,

@@ -1,12 +1,9 @@
 //! Decides whether a container that has just joined a load-balanced service gets connections right
 //! away.
 //!
-//! Such a container, a *backend*, should not get connections before its health check passes. The
-//! *agent*, netpipe's daemon, follows the engines' health checks and updates the backend's record.
-//! So a starting container begins as `Starting`, and waits for the agent to mark it as healthy.
-//!
-//! If no agent watches the container's engine, the backend would stay `Starting` for good. So it
-//! begins as `Healthy` instead, with a warning if it has a health check that will be ignored.
+//! A starting backend begins as `Starting`, and waits for the agent to mark it as healthy. If no
+//! agent watches its engine, it would stay so for good. So it begins as `Healthy` instead, with a
+//! warning if it has a health check that will be ignored.
 
 use std::path::PathBuf;
 
@@ -28,8 +25,6 @@ pub(crate) fn set_initial_status(
     }
 }
 
-/// Chooses a new backend's health. A container that no agent monitors counts as healthy, because it
-/// would otherwise never receive a connection.
 fn choose_initial_status(ctx: &Context, resolved_target: &ResolvedTarget) -> BackendHealth {
     let engine_network = ctx
         .origin
@@ -84,7 +79,6 @@ pub fn agent_watches_engine(ctx: &Context, engine: Option<&str>) -> bool {
     }
 }
 
-/// Returns the warning for a backend whose health check no agent monitors.
 pub fn unwatched_health_check_warning(target: &Target) -> String {
     format!(
         "`{target}` gets connections even if its health check fails, because no agent monitors \

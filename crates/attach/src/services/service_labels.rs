@@ -1,24 +1,13 @@
 //! Decides which of a container's network interfaces gets the services and ports that its labels
 //! ask for.
 //!
-//! Suppose a container has the labels `netpipe.service=api` and `netpipe.publish=8080:80`, and is
-//! on the networks `front` and `back` of one *tenant*, an isolated group of networks. The first
-//! label makes it a *backend* of the load-balanced *service* `api`. If both links acted on the
-//! labels, it would be counted twice, and would conflict with itself over port `8080`. So it must
-//! be a backend only once in each tenant, and only one link publishes the ports. A backend's ports
-//! belong to its service, so both go on the same link.
+//! A container must be a backend only once in each tenant, and only one link may publish its ports.
+//! A backend's ports belong to its service, so both go on the same link.
 //!
-//! Engines connect a container's networks one at a time, so each link decides from what the earlier
-//! ones have taken:
-//!
-//! - The first suitable link of a tenant gets the services, and the ports if it has outbound NAT.
-//! - A later link of that tenant gets neither.
-//! - The exception: if `back` is internal and came first, it cannot publish ports, so `front` takes
-//!   the services over.
-//! - The last link gets whatever no other has taken, so that a label which cannot work is reported.
-//!
-//! The last functions set the services of an existing attachment. That may add *reply routes*,
-//! which send a backend's replies out of the link on which the requests came in.
+//! Engines connect a container's networks one at a time. The first suitable link of a tenant gets
+//! the services, and the ports if it has outbound NAT. A later one gets neither, unless it takes
+//! them over from an internal network. The last link gets whatever no other has taken, so that a
+//! label which cannot work is reported.
 
 use std::net::IpAddr;
 
@@ -58,7 +47,6 @@ impl OtherContainerLink {
         }
     }
 
-    /// Returns whether this link is a backend in the tenant to which `network` belongs.
     pub fn is_backend_in(&self, network: &NetworkSpec) -> bool {
         self.backend_in.is_some() && self.backend_in == network.tenant
     }
@@ -127,7 +115,6 @@ pub fn select_for_link(
             .iter()
             .any(|other| other.keeps_services_from(network));
 
-    // If there are services, the ports must go on the same link.
     let ports_may_go_here = gets_services || labelled.services.is_empty();
     let gets_ports = network.has_outbound_nat() && ports_may_go_here;
 
@@ -185,7 +172,6 @@ pub fn select_remainder_for_last_link(
     unassigned
 }
 
-/// Returns the attachments of engine networks in the network namespace with the given cookie.
 pub fn list_engine_attachments_in_netns(
     ctx: &Context,
     cookie: u64,
@@ -244,8 +230,7 @@ fn add_and_check_label_ports(
 
     // The merge appends to the engine's ports.
     let mut added_ports = request.publish[engine_port_count..].to_vec();
-    // Skip fabric ports, those that a service opens on every host. The attach checks them later,
-    // unless they are already open for the service.
+    // The attach checks fabric ports later, unless they are already open for the service.
     added_ports.retain(|port| !port.fabric);
     // Check as `RequestOrigin::Netpipe`: for an engine that binds its ports itself, the check would
     // not look for conflicting sockets on the host.
@@ -270,7 +255,6 @@ pub fn deregister_other_links_as_backends(
     };
     for other in others.iter().filter(is_duplicate_backend) {
         if let Some(other_backend) = &other.backend
-            // An empty list of services takes the link out of all of them.
             && let Err(error) = backend::set_services(ctx, other, &[], other_backend.health)
         {
             ctx.warn(format!("{} stays a backend: {error}", other.owner));
@@ -298,8 +282,9 @@ pub fn list_service_addresses(
     Ok(addresses)
 }
 
-/// Sets an attachment's services. If the target has routes on other links, also adds the reply
-/// routes for the services to the record; the following repair installs them.
+/// Sets an attachment's services. If the target has routes on other links, also adds to the record
+/// the *reply routes*, which send a backend's replies out of the link on which the requests came
+/// in. The following repair installs them.
 pub(crate) fn set_services_and_reply_routes(
     ctx: &Context,
     open_target: &OpenTarget<'_>,
@@ -324,7 +309,6 @@ pub(crate) fn set_services_and_reply_routes(
     backend::edit_record_and_sync_router(ctx, &record.owner, |record_to_edit| {
         let is_new_backend = record_to_edit.backend.is_none();
         record_to_edit.set_services(services);
-        // A new backend also needs an initial health status.
         if is_new_backend {
             health::set_initial_status(ctx, open_target.resolved_target, record_to_edit);
             if has_other_links {

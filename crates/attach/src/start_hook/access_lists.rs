@@ -1,14 +1,8 @@
 //! Makes sure that a container does not start with less protection than its labels promise.
 //!
-//! A label such as `netpipe.in=5432 from app` is an *access list*: it says which clients may
-//! connect to the container. This code runs in *the hook*, netpipe's OCI hook, at each start of the
-//! container. The labels may have changed since its links were recorded, as when Compose recreates
-//! it, so `apply_to_attachments` brings the records up to date.
-//!
-//! The container may also get no link from the hook at all, and be on nothing but the engine's own
-//! network. The list would then silently do nothing, so `check_enforceable` makes the start fail.
-//! It makes an exception for *image lists*, which come from labels that the container shares with
-//! its image.
+//! This code runs in the OCI hook at each start. The labels may have changed since the links were
+//! recorded, as when Compose recreates the container, so the records are brought up to date. If
+//! nothing can enforce a list, the start fails, unless the list comes from the container's image.
 
 use crate::access;
 use crate::access::labels;
@@ -30,8 +24,6 @@ pub(super) fn apply_to_attachments(
 ) -> Result<Vec<AttachmentRecord>> {
     let mut updated = Vec::new();
     for mut record in records {
-        // `at_start` holds the attach arguments that the container declared for a link, so a
-        // request and its record have the same value.
         let request = requests
             .iter()
             .find(|request| request.at_start == record.at_start);

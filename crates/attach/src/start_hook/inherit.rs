@@ -49,7 +49,6 @@ pub(super) fn take_over_same_name_attachments(
     let mut records = Vec::new();
     for record in registry.attachments_of_target(&resolved_target.target)? {
         if record.sandbox.is_some() {
-            // Skip a link that the engine manages through a plugin.
             continue;
         }
         if record.container == resolved_target.container {
@@ -100,7 +99,6 @@ fn belongs_to_other_engine(record: &AttachmentRecord, resolved_target: &Resolved
     }
 }
 
-/// Returns whether the engine's state directory is readable and lacks the record's container.
 fn is_known_to_be_deleted(record: &AttachmentRecord, state_dir: &Path) -> bool {
     let id = record.container.as_deref().unwrap_or_default();
     matches!(starting::find_container_on_disk(state_dir, id), Ok(None))

@@ -1,24 +1,13 @@
 //! Gives a container its interfaces while its engine starts it, before the container runs its first
 //! instruction.
 //!
-//! A container asks for links with a device and labels, as in `docker run --device
-//! netpipe/net=label --label netpipe.attach='br0 10.0.0.5/24'`. The engine calls netpipe's OCI hook
-//! at each start, and the hook turns the labels into requests. The container gets all of the
-//! requested links, or does not start.
-//!
+//! The engine calls netpipe's OCI hook at each start, and the hook turns the labels into requests.
 //! A second start should get the same interface and addresses as the first. So each request, and
 //! each record that the hook created, holds the arguments that asked for it in `at_start`, and
-//! equal values pair a request with the record of an earlier start:
-//! - A request without a record gets a new link.
-//! - A request with a record gets that link again. It is recreated if its addresses, ports, aliases
-//!   or services have changed.
-//! - A record that no request asks for any more is removed.
+//! equal values pair the two. A record that no request asks for any more is removed.
 //!
-//! A recreated container takes over the records of its predecessor with the same name. *Access
-//! lists* are the container's firewall rules, which its labels can set.
-//!
-//! A *manual* attachment, as from `netpipe attach`, has no `at_start`. It is restored here too, but
-//! a failure to do so does not block the start.
+//! A recreated container takes over the records of its predecessor with the same name. A *manual*
+//! attachment, as from `netpipe attach`, has no `at_start`.
 
 mod access_lists;
 mod inherit;
@@ -41,15 +30,14 @@ use netpipe_tenants::services::allocate::CreatedServiceIds;
 /// Creates all attachments that the container requests, or none. Manually created attachments are
 /// restored if possible, and a failure to restore one does not block the start.
 ///
-/// # Errors Fails if a requested link cannot be created, or if the labels' access lists cannot be
-/// applied, even to a manual attachment. The container must not start in that case.
+/// Fails if a requested link cannot be created, or if the labels' access lists cannot be applied,
+/// even to a manual attachment. The container must not start in that case.
 pub fn attach_starting_container(
     ctx: &Context,
     target: &Target,
     mut requests: Vec<AttachRequest>,
 ) -> Result<Vec<AttachOutcome>> {
     with_error_context(&format!("cannot connect `{target}`"), || {
-        // `None` means not to wait for the container to start.
         let resolved_target = ctx.resolve_target(target, None)?;
         let _lock = ctx.lock_target(&resolved_target.target)?;
         let label_lists = labels::read_access_lists(ctx, &resolved_target)?;
@@ -73,7 +61,6 @@ pub fn attach_starting_container(
     })
 }
 
-/// Fills in the access lists that a request omits from the container's labels.
 fn complete_access_lists(requests: &mut [AttachRequest], label_lists: &AccessLists) {
     for request in requests {
         let lists = request
@@ -85,7 +72,6 @@ fn complete_access_lists(requests: &mut [AttachRequest], label_lists: &AccessLis
     }
 }
 
-/// Gives the records back to the earlier container with this name, after a failed start.
 fn give_records_back_or_warn(ctx: &Context, inherited: &[inherit::InheritedRecord]) {
     if let Err(error) = inherit::return_records_to_old_container(ctx, inherited) {
         ctx.warn(format!(
@@ -106,8 +92,6 @@ fn take_over_and_attach(
     inherited: &mut Vec<inherit::InheritedRecord>,
 ) -> Result<Vec<AttachOutcome>> {
     let has_requests = !requests.is_empty();
-    // Bring the records in line first: take over the predecessor's, remove the obsolete ones, and
-    // apply the labels' access lists to the rest.
     let all_records =
         inherit::take_over_same_name_attachments(ctx, resolved_target, has_requests, inherited)?;
     let kept_records =
@@ -149,8 +133,6 @@ fn reject_new_during_outage(
     }
 }
 
-/// Removes the attachments that the container requested at an earlier start but no longer requests.
-/// Returns the remaining records.
 fn remove_no_longer_requested_links(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -166,13 +148,7 @@ fn remove_no_longer_requested_links(
     Ok(kept)
 }
 
-/// Returns whether the attachment was created at an earlier start of the container and must be
-/// removed.
-///
-/// That is the case if it is no longer in `requests`, or if another request now publishes one of
-/// its ports.
 fn is_obsolete(record: &AttachmentRecord, requests: &[AttachRequest]) -> bool {
-    // A manual attachment is never obsolete.
     if record.at_start.is_none() {
         return false;
     }
@@ -242,7 +218,6 @@ fn attach_or_recreate_if_changed(
     attach::change_attachment(ctx, &request, ChangeMode::Exact, None)
 }
 
-/// Returns whether the record lacks a requested address, or has other ports, aliases or services.
 fn differs_from_request(record: &AttachmentRecord, request: &AttachRequest) -> bool {
     // Compare the addresses too: `attach --exact` may have replaced them since the last start.
     let lacks_auto_address = request.wants_auto_address() && !record.auto;

@@ -18,7 +18,6 @@ use netpipe_sys::{bridge_vlan, ovsdb};
 use netpipe_tenants::{ConvergeScope, lookup};
 
 impl StrayLink {
-    /// Returns whether this is the host's end of a veth pair, rather than a link in a container.
     fn is_host_end(&self) -> bool {
         self.cookie.is_none()
     }
@@ -65,10 +64,7 @@ impl StrayLink {
         ))
     }
 
-    /// Reconstructs the link's record from its owner mark, its addresses and routes, and what it is
-    /// plugged into.
     fn build_record_from_kernel(&self, ctx: &Context) -> Result<AttachmentRecord> {
-        // Find the link in the target that its mark names.
         let owner = self.owner.as_ref();
         let owner =
             owner.ok_or_else(|| self.cannot_adopt_error("its alias does not name its owner"))?;
@@ -82,8 +78,6 @@ impl StrayLink {
         let addresses = list_permanent_addresses(&netns_state, link_in_target);
         let gateways = list_default_gateways(&netns_state, link_in_target, &addresses);
 
-        // Work out what the link is plugged into. A tenant's router is tried first, and then the
-        // host's links.
         let (attach_point, network) = match self.detect_routed_network(ctx, &addresses)? {
             Some(detected) => detected,
             None => {
@@ -93,7 +87,6 @@ impl StrayLink {
             }
         };
 
-        // Build the record.
         let host_end = self.is_host_end().then_some(&self.link);
         let mut record = AttachmentRecord {
             boot_id: ctx.boot_id()?.to_owned(),
@@ -161,8 +154,6 @@ impl StrayLink {
             return Ok(None);
         };
 
-        // Find the router that has a port of that name, and then the tenant's routed network that
-        // contains the link's address.
         for tenant in lookup::list_tenants_with_router(ctx)? {
             let Some(mut router) = open_tenant_router(ctx, &tenant)? else {
                 continue;
@@ -217,7 +208,6 @@ impl StrayLink {
         self.detect_parent_nic(ctx, &links)
     }
 
-    /// Returns the Linux or Open vSwitch bridge that this host end of a veth pair is a port of.
     fn detect_bridge_of_port(
         &self,
         ctx: &Context,
@@ -237,7 +227,6 @@ impl StrayLink {
             return DetectedAttachPoint::new(LinkKind::Bridge, &bridge.name, vlan);
         }
 
-        // The link is in no Linux bridge, so try Open vSwitch.
         if ctx.has_ovs() {
             let bridges = ovsdb::list_bridges(&mut ctx.connect_ovsdb()?)?;
             for bridge in bridges {
@@ -250,7 +239,6 @@ impl StrayLink {
         Err(self.cannot_adopt_error("it is not a port of a bridge"))
     }
 
-    /// Returns the NIC, and the VLAN on it, that this macvlan or ipvlan is stacked on.
     fn detect_parent_nic(&self, ctx: &Context, host_links: &[Link]) -> Result<DetectedAttachPoint> {
         let (Some(mode), Some(parent)) = (
             self.link.nic_mode,
@@ -282,7 +270,6 @@ impl StrayLink {
     }
 }
 
-/// Returns the link's addresses, except the temporary ones.
 fn list_permanent_addresses(netns_state: &NetnsSnapshot, link: &Link) -> Vec<IpNetwork> {
     netns_state
         .addresses_on_link(link.index)
@@ -291,7 +278,6 @@ fn list_permanent_addresses(netns_state: &NetnsSnapshot, link: &Link) -> Vec<IpN
         .collect()
 }
 
-/// Returns the gateways of the link's default routes that are in the subnets of `addresses`.
 fn list_default_gateways(
     netns_state: &NetnsSnapshot,
     link: &Link,
@@ -310,7 +296,6 @@ fn find_link_by_index(links: &[Link], index: Option<u32>) -> Option<&Link> {
     links.iter().find(|link| Some(link.index) == index)
 }
 
-/// Fills in the tenant, the router port and the routes if the record is in a tenant's network.
 fn add_tenant_settings(
     ctx: &Context,
     record: &mut AttachmentRecord,
@@ -328,7 +313,6 @@ fn add_tenant_settings(
     managed_network::fill_routes_and_check_ports(record, Some(&spec), default_route)
 }
 
-/// The attach point of a stray link, as detected from the kernel.
 struct DetectedAttachPoint {
     kind: LinkKind,
     link: IfName,

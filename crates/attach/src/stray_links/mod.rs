@@ -1,20 +1,8 @@
 //! Finds interfaces that netpipe once created but no longer has a record of, and writes their
 //! records again.
 //!
-//! Suppose the store has lost its records while `web` keeps running with `10.0.0.5` on `br0`.
-//! netpipe would now think that address free. But each link that it creates carries an *owner
-//! mark*, a text in the link's alias that names the store, the host, the target and the interface.
-//! A link with this host's and store's mark and no record is a *stray* link, and
-//! `netpipe check --repair` *adopts* it: it writes a record, and leaves the link as it is.
-//!
-//! The best source for that record is the host's journal of store changes. Failing that, the record
-//! is pieced together from the kernel: the link's addresses and gateways, and what it is plugged
-//! into. That may be a bridge, a NIC, or the *router* of a *tenant*, which is the namespace that
-//! connects an isolated group of networks. Namespaces are identified by their *cookie*, a number
-//! that the kernel gives them for one boot.
-//!
-//! Start at `find_all`, and at `StrayLink::adopt_into_registry` in `adopt`. `engine_leftovers` has
-//! related checks for addresses and links that a container engine left behind.
+//! Such a *stray* link has this host's and store's owner mark. `netpipe check --repair` *adopts*
+//! it: it writes a record, and leaves the link as it is.
 
 mod adopt;
 mod engine_leftovers;
@@ -44,15 +32,12 @@ use netpipe_sys::netns::Netns;
 use netpipe_sys::netns::other_netns;
 use netpipe_tenants::lookup;
 
-/// A link that has this host's and store's owner mark, but no record.
 #[derive(Debug, Clone)]
 pub struct StrayLink {
-    /// The link's owner mark.
     pub mark: String,
     /// The attachment that the mark names, or `None` if the mark may have been truncated or cannot
     /// be parsed.
     pub owner: Option<AttachmentId>,
-    /// The link that carries the owner mark.
     pub link: Link,
     /// The cookie of the link's network namespace, or `None` for the host end of a veth pair.
     pub cookie: Option<u64>,
@@ -64,7 +49,6 @@ pub fn find_all(ctx: &Context) -> Result<Vec<StrayLink>> {
     find_in_namespaces(ctx, &other_netns::list_netns_paths_except_current())
 }
 
-/// Returns the stray links on the host and in the network namespace with the given cookie.
 pub fn find_in_host_and_netns(ctx: &Context, cookie: Option<u64>) -> Result<Vec<StrayLink>> {
     find_in_namespaces(
         ctx,
@@ -74,7 +58,6 @@ pub fn find_in_host_and_netns(ctx: &Context, cookie: Option<u64>) -> Result<Vec<
     )
 }
 
-/// Returns the stray links on the host and in the namespaces at `paths`.
 fn find_in_namespaces(ctx: &Context, paths: &[PathBuf]) -> Result<Vec<StrayLink>> {
     // Start with all marked links, and read the records only if there are any.
     let mut strays = find_links_with_our_owner_mark(ctx, paths)?;
@@ -124,7 +107,6 @@ fn find_links_with_our_owner_mark(ctx: &Context, paths: &[PathBuf]) -> Result<Ve
     Ok(links_by_mark.into_values().collect())
 }
 
-/// Links that were found in one network namespace.
 struct NetnsLinks {
     /// `None` for the host's namespace.
     cookie: Option<u64>,
@@ -172,7 +154,6 @@ fn parse_owner(
         .map_or(owner_path, |(owner, _)| owner);
     let (target, ifname) = owner_path.rsplit_once('/')?;
 
-    // A *host member* is the host's own link into a tenant's network.
     let is_host_member = cookie.is_none()
         && netpipe_plan::router::names::is_host_member_ifname(&link.name)
         && link.name == ifname;
@@ -184,7 +165,6 @@ fn parse_owner(
     Some(ctx.attachment_id(&target, &ifname.parse().ok()?))
 }
 
-/// Returns the links that no record describes.
 fn keep_links_without_record(ctx: &Context, mut links: Vec<StrayLink>) -> Result<Vec<StrayLink>> {
     let list = ctx.registry()?.attachments()?;
     let mut recorded = RecordedLinks::default();
@@ -233,7 +213,6 @@ impl RecordedLinks {
         }
     }
 
-    /// Returns whether some record accounts for the link, so that it is not stray.
     fn describes(&self, candidate: &StrayLink) -> bool {
         if self.marks.contains(&candidate.mark) {
             return true;
@@ -302,7 +281,6 @@ fn read_in_each_netns<T: Send>(
     })
 }
 
-/// Runs `read` with a socket in the namespace at `path`. Returns `None` on any failure.
 fn read_in_netns<T: Send>(
     path: &Path,
     read: &(impl Fn(&mut NetlinkSocket) -> Option<T> + Sync),

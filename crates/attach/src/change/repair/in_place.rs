@@ -1,23 +1,12 @@
 //! Plans how to repair a container's interface that still exists but is no longer as recorded.
 //!
-//! The input is the *drift*, a list of differences between the interface's record and the kernel.
-//! The output is a list of *steps*, each one change to the kernel. A step's `before` field holds
-//! the value that a rollback restores.
+//! Many items of drift map straight to a step. Addresses, routes and sysctls depend on each other,
+//! so for those the interface is planned as if it were new, and the steps that the drift does not
+//! call for are dropped.
 //!
-//! Many items map straight to a step: a wrong MTU is set again, and a port that was taken out of
-//! `br0` is put back.
-//!
-//! Addresses, routes and sysctls depend on each other. After `ip link set np0 down`, for instance,
-//! the routes are gone as well. So for those, the interface is planned as if it were new, and the
-//! steps that the drift does not call for are dropped.
-//!
-//! Some differences are intended, and are left alone:
-//!
-//! - The addresses and routes of a *self-managed* container, which looks after them itself.
-//! - The sysctls that a *chained* CNI plugin, one that runs after netpipe, may have set.
-//! - A default route that another of the container's interfaces has replaced.
-//!
-//! On the host, a repair also covers the *shim*, the host's own subinterface on a NIC.
+//! Some differences are intended, and are left alone: the addresses and routes of a self-managed
+//! container, the sysctls that a chained CNI plugin may have set, and a default route that another
+//! of the container's interfaces has replaced.
 
 use crate::inspect::drift::Drift;
 use crate::inspect::{HostSideState, cni_chain, find_missing_connected_routes};
@@ -34,8 +23,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, Sysctl};
 use netpipe_sys::route::RouteWithIfName;
 
-/// Plans the steps that repair an attachment whose link still exists. `records` are all attachments
-/// of its target.
+/// `records` are all attachments of the target.
 pub(crate) fn plan_repair_steps(
     record: &AttachmentRecord,
     records: &[AttachmentRecord],
@@ -77,7 +65,6 @@ pub(crate) fn plan_repair_steps(
     Ok(steps)
 }
 
-/// Plans the steps that repair the existing peer end of a veth pair.
 pub(crate) fn plan_peer_repair_steps(
     record: &AttachmentRecord,
     drift: &[Drift],
@@ -114,8 +101,6 @@ pub(crate) fn plan_peer_repair_steps(
         .collect())
 }
 
-/// Returns the step that puts the host end back into its bridge. Undoing the step restores the
-/// previous master.
 fn build_set_master_step(record: &AttachmentRecord, host_side: &HostSideState) -> Option<Step> {
     record.host_ifname.clone().map(|name| Step::SetMaster {
         name,
@@ -184,7 +169,6 @@ fn drift_to_repair_steps(
         })],
         Drift::NoFlag(name, flag) => vec![Step::new_enable_bridge_flag(name, *flag)],
         Drift::NoRule(rule) => vec![Step::AddRules(vec![(**rule).clone()])],
-        // The bridge itself is gone. Create it again, and put the host end back into it.
         Drift::NoBridge(name) => {
             let owner = record.owner.to_string();
             let mut steps = bridge::create_bridge_steps(
@@ -197,7 +181,6 @@ fn drift_to_repair_steps(
             steps.extend(build_set_master_step(record, host_side));
             steps
         }
-        // The traffic shaping differs. `root` is the link's current root qdisc.
         Drift::Shape(name, mismatch) => {
             let (root, expected) = &**mismatch;
             vec![shaping::set_qdiscs_step(
@@ -240,7 +223,6 @@ fn drift_to_repair_steps(
     }
 }
 
-/// Plans the steps that restore the link's missing addresses, routes and sysctls.
 fn plan_ip_config_steps(
     record: &AttachmentRecord,
     records: &[AttachmentRecord],
@@ -276,8 +258,6 @@ fn plan_ip_config_steps(
             route,
         }));
     }
-    // Keep the steps that the drift calls for. Before a route is added, delete any altered version
-    // of it.
     for step in steps_for_new_link {
         if !is_step_needed(&step, record, drift, netns_state) {
             continue;
@@ -290,7 +270,6 @@ fn plan_ip_config_steps(
     Ok(steps)
 }
 
-/// Returns whether the drift calls for a step that was planned as if the link were new.
 fn is_step_needed(
     step: &Step,
     record: &AttachmentRecord,
@@ -313,7 +292,6 @@ fn is_step_needed(
     }
 }
 
-/// Returns whether a repair should set a sysctl that a new link would get.
 fn is_sysctl_needed(setting: &Sysctl, record: &AttachmentRecord, drift: &[Drift]) -> bool {
     // Leave sysctls alone if a chained CNI plugin may have set them. The exception is
     // `disable_ipv6`: no IPv6 address can be added while IPv6 is off.

@@ -1,27 +1,11 @@
 //! Gives a container back the interface that its record describes.
 //!
-//! This runs for `netpipe check --repair`, for a repeated `netpipe attach`, and when a container
-//! has restarted. It starts from the *drift*, the list of differences between the record and the
-//! kernel. `try_repair_once` has three cases:
+//! An existing link is repaired in place, and a missing one is recreated with the same addresses.
+//! Before an address is restored, netpipe checks that no neighbour has taken it meanwhile. A repair
+//! may displace routes and sysctls as the first attach did: the record saves them for the detach.
 //!
-//! - There is no drift, and the link is left alone.
-//! - The link exists, but someone has deleted `10.0.0.5` from it, say. The address is added again
-//!   in place.
-//! - The link is missing, as in the new namespace of a restarted container. The module `recreate`
-//!   makes one with the same addresses.
-//!
-//! Before an address is restored, netpipe checks that no neighbour has taken it meanwhile.
-//!
-//! Not each difference is damage. A *self-managed* container has `NET_ADMIN` and may change its own
-//! network configuration, as a VPN client does. `NetAdminRepairMode` says how much of that a repair
-//! respects.
-//!
-//! A repair may *displace* routes and sysctls in the container, just as the first attach did. The
-//! record saves them, and a detach restores them. A repair also *converges*, which brings the
-//! host's routers and firewall rules in line with the records. Start at `repair_attachment`.
-//!
-//! Throughout this module, `record` is the attachment as stored, and `records` are all attachments
-//! of its container, the *target*.
+//! Throughout, `record` is the attachment as stored, and `records` are all attachments of its
+//! target. Start at `repair_attachment`.
 
 mod in_place;
 mod name_clash;
@@ -96,9 +80,7 @@ impl NetAdminRepairMode {
             return find_all_drift(&open_target.netns_state);
         }
 
-        // Find out whether the container manages its own network configuration. If it does,
-        // `limited_drift` leaves out the container's own changes. Return that drift, unless this
-        // mode must add settings to such a container.
+        // `limited_drift` leaves out the changes of a container that manages its own network.
         let processes = open_target.resolved_target.container_processes();
         let netns_state = &mut open_target.netns_state;
         let limited_drift = self_managed::find_drift_unless_self_managed(
@@ -131,7 +113,6 @@ impl NetAdminRepairMode {
     }
 }
 
-/// Returns whether the drift says that the link `dev` is down, is missing or lacks an address.
 fn makes_link_unusable(drift: &Drift, dev: &IfName) -> bool {
     match drift {
         Drift::Down(name) | Drift::NoLink(name) => name == dev,
@@ -191,8 +172,6 @@ pub fn repair_attachment(
     Ok(repaired)
 }
 
-/// Stores the access lists from a recreated container's labels, and restores the missing services of
-/// which the attachment is a backend. Returns the resulting record.
 fn refresh_lists_and_services(
     ctx: &Context,
     open_target: &OpenTarget<'_>,
@@ -207,8 +186,6 @@ fn refresh_lists_and_services(
     Ok(record)
 }
 
-/// Blocks or unblocks the container's access to Docker's DNS server, if the link is in the target's
-/// current namespace.
 fn repair_docker_dns_block(
     ctx: &Context,
     open_target: &OpenTarget<'_>,
@@ -241,7 +218,6 @@ fn repair_access_guard(
     container_guard::sync_guard(ctx, &[(record, None)], &open_target.resolved_target.netns)
 }
 
-/// Repairs the link, and tries again after sending the address probes that an attempt has queued.
 fn repair_link_with_probes(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -284,13 +260,10 @@ fn try_repair_once(
     }
 
     warn_if_firewall_blocks(ctx, &drift);
-    // For a veth pair between two targets, also open the target at the other end.
     if open_target.peer.is_none() {
         open_target.peer = OpenVethPeerTarget::open_for_record(ctx, record)?;
     }
     if needs_new_link(record, &drift) {
-        // Another link in the container may have taken the interface's name. The record is then
-        // given a free one.
         let renamed = name_clash::rename_if_ifname_taken(ctx, open_target, record, records)?;
         return recreate_link(
             ctx,
@@ -468,7 +441,6 @@ fn apply_repair_steps(
     Ok(repaired)
 }
 
-/// Requests missing or expired leases again, once the link is repaired.
 fn reacquire_leases(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,

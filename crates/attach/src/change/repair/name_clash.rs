@@ -1,12 +1,9 @@
 //! Gives an interface another name if its own is taken after the container has restarted.
 //!
-//! Suppose netpipe gave `web` the interface `eth1`. While `web` is stopped, the user connects it to
-//! a second Docker network. Docker numbers the interfaces of its networks by its own list, ignoring
-//! other links in the namespace (moby, `libnetwork/osl/interface_linux.go`). So at the next start,
-//! Docker's new interface is `eth1`, and netpipe cannot restore its own.
-//!
-//! If netpipe chose that name and nothing depends on it, the record moves to a free name, with a
-//! warning. A name that the user chose is not changed.
+//! Docker numbers the interfaces of its networks by its own list, ignoring other links in the
+//! namespace (moby, `libnetwork/osl/interface_linux.go`). So a container that was connected to
+//! another Docker network while stopped may get Docker's interface under netpipe's name. If netpipe
+//! chose that name and nothing depends on it, the record moves to a free name, with a warning.
 
 use crate::link::names;
 use netpipe_base::Result;
@@ -20,10 +17,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, LinkKind};
 use netpipe_tenants::{ConvergeScope, converge};
 
-/// Renames the attachment to a free interface name if its name is taken in the target's new
-/// namespace and `can_rename_interface` allows it.
-///
-/// Also removes the remains of its link in the old namespace. Returns the renamed record, or `None`
+/// Also removes the remains of the link in the old namespace. Returns the renamed record, or `None`
 /// if nothing was renamed.
 pub fn rename_if_ifname_taken(
     ctx: &Context,
@@ -82,7 +76,6 @@ fn choose_free_ifname(
         .first_free_ifname(open_target.resolved_target, &taken_names)
 }
 
-/// Deletes a veth pair through its end on the host.
 fn delete_link_from_host(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     let steps = teardown::detach_link_steps(record)?;
     let mut host = ctx.open_host_netlink()?;

@@ -55,7 +55,6 @@ fn remove_link_from_snapshot(
     Ok(addresses)
 }
 
-/// Resolves and prepares the bridge or NIC for the recreated link.
 fn resolve_and_check_attach_point(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -128,7 +127,6 @@ pub(super) fn recreate_link(
     records: &[AttachmentRecord],
     host_side: &HostSideState,
 ) -> Result<AttachmentRecord> {
-    // Build the new record, and plan the removal of whatever is left of the old link.
     let bridge_lock = ctx.lock_bridge(&record.link)?;
     let mut pending = build_record_for_current_netns(ctx, open_target, record)?;
     // The network may have changed while the container was stopped.
@@ -183,7 +181,7 @@ pub(super) fn recreate_link(
     )
 }
 
-/// Plans the steps that create the link of `pending`. `records` are all attachments of the target.
+/// `records` are all attachments of the target.
 fn plan_new_link(
     open_target: &OpenTarget<'_>,
     pending: &AttachmentRecord,
@@ -315,7 +313,6 @@ fn add_displaced_config_to_record(
             displaced_config::merge_saved_routes_and_sysctls(&record.saved, newly_displaced);
     }
 
-    // Also save the sysctls that the steps overwrite at the other end of a veth pair.
     if let (Some(peer), Some(previous_peer)) = (&mut pending.peer, &record.peer) {
         let displaced = displaced_config::original_peer_sysctls_from_steps(peer, steps);
         peer.saved = if peer.netns_cookie == previous_peer.netns_cookie {
@@ -327,7 +324,6 @@ fn add_displaced_config_to_record(
     }
 }
 
-/// Builds the pending record for recreating the link in the target's current namespace.
 fn build_record_for_current_netns(
     ctx: &Context,
     open_target: &OpenTarget<'_>,
@@ -369,7 +365,6 @@ fn derive_host_end_for_cookie(record: &mut AttachmentRecord, cookie: u64) -> Res
     Ok(())
 }
 
-/// Records which containers the target and its veth peer currently are.
 fn copy_container_identities(pending: &mut AttachmentRecord, open_target: &OpenTarget<'_>) {
     // `described_in` is where the engine stores the container's metadata. A target resolved through
     // the engine's socket has none, so keep the recorded path for the same container.
@@ -402,9 +397,8 @@ fn reset_state_of_previous_run(
     open_target: &OpenTarget<'_>,
     pending: &mut AttachmentRecord,
 ) -> Result<()> {
-    // The store's id is part of the owner mark, the text by which netpipe recognises its own links.
-    // Update the id only for a new namespace, because in the old namespace the link may still exist
-    // with its old mark.
+    // The store's id is part of the owner mark. Update the id only for a new namespace, because in
+    // the old namespace the link may still exist with its old mark.
     pending.store = Some(ctx.store_id()?);
     // Drop the DNS settings that refer to a process of the old namespace, because it has exited.
     // They are recorded again for the container's next process.
